@@ -266,11 +266,13 @@ def _choose_steps(state: State, sizing: Sizing, busy: int, most: int) -> Sizing:
         # A round may have more steps than its growth, so that unequal machines finish together.
         steps = max(sizing.growth, *(slot.batch.size for slot in head.slots))
         growth = min(most, ceil_div(steps * _HIDING_PERMILLE, busy))
-        grown = replace(sizing, growth=growth, reason=SizeReason.WAITS)
-        return grown if is_lone else _defer_probe(state, grown)
-    if is_lone or state.next_round < sizing.probe_round:
+        return _defer_probe(state, replace(sizing, growth=growth, reason=SizeReason.WAITS))
+    # Only rounds with company are compared with the fastest machine. Their length costs quality.
+    had_company = [timing.alone_ms is not None for timing in sizing.timings]
+    is_joined = not had_company[0] and all(had_company[-_MEASURED_ROUNDS:])
+    if not is_joined and state.next_round < sizing.probe_round:
         return sizing
-    return replace(sizing, growth=_halve(sizing.growth), reason=SizeReason.PROBE)
+    return replace(sizing, growth=_halve(sizing.growth), reason=SizeReason.PROBE, probe_round=0)
 
 
 def _find_aim(state: State, recent: Sequence[RoundTiming]) -> int:

@@ -28,7 +28,9 @@ def explain_slowdown(state: State) -> Slowdown | None:
 def _find_cause(state: State, timing: RoundTiming, alone_ms: int) -> tuple[str, str]:
     """Return the largest cause of the loss, and its remedy."""
     rules = state.rules
-    if rules.has_fixed_batch:
+    if rules.deals_steps:
+        larger = "more steps between evaluations and in all, which allow longer rounds"
+    elif rules.has_fixed_batch:
         larger = "a larger batch (gradient_accumulation_steps)"
     else:
         larger = "a run with a larger batch (--batch-size)"

@@ -415,8 +415,6 @@ def _tell_of_local_steps(optimizer: torch.optim.Optimizer, config: RunConfig) ->
         f"{describe_price(1)}. From scratch it hardly pays."
     )
     if not is_adamw(optimizer):
-        say(
-            f"warning: local steps were measured with AdamW, and not with {type(optimizer).__name__}"
-        )
+        say(f"warning: local steps were measured with AdamW, not with {type(optimizer).__name__}")
     if (machines := config.members.init_min_members) > USUAL_TRAINERS:
         say(f"warning: {machines} machines take {machines} times the rate, and can diverge")

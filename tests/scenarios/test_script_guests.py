@@ -1,7 +1,7 @@
 """A guest joins a script's run over a slow link. Such a run keeps its batch, and two bits.
 
 Links are given in *updates a step*: the 2-bit updates that they carry while the host alone takes
-one step. Below 1 no guest can catch up.
+one step. Below 1 no guest can catch up. A run of local steps lengthens its rounds instead.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from tests.scenarios.test_round_size import list_bits
 STEPS = 256
 LATE_STEPS = 8
 STEP_S = 1.3
+SHORT_STEP_S = 0.1
 TOO_SLOW = 0.8
 WIDTH = 768
 """With a much smaller model, consensus would outweigh the updates."""
@@ -86,3 +87,48 @@ def test_run_that_waits_for_that_guest_trains_with_it_and_says_that_it_is_slower
     assert list_bits(world) == {4, 2}
     assert host.seen(events.Slowdown)
     assert not list_dropped(world)
+
+
+def add_stepping_machines(world: World, count: int) -> RunConfig:
+    """Add equal machines, and return the template of a run in which they exchange weights."""
+    machines = [world.add() for _ in range(count)]
+    run = script_run(world, machines[0], 4000, exchange="weights")
+    for machine in machines:
+        machine.device.tokens_per_s = run.round_tokens / SHORT_STEP_S
+        machine.device.step_s = 0
+    return run
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_rounds_of_local_steps_grow_until_they_hide_the_exchange(world: World, count: int) -> None:
+    exchange_s = 1.0
+    run = add_stepping_machines(world, count)
+    for machine in world.machines:
+        machine.device.storing_s = exchange_s
+    world.start_run(run)
+    world.until_round(20)
+    began_s = world.now_s
+    world.until_round(30)
+    trained = world.machines[0].seen(events.Trained)
+    steps = sum(each.batch_end - each.batch_start for each in trained if 20 < each.round <= 30)
+    assert steps * SHORT_STEP_S > 0.95 * (world.now_s - began_s)
+    assert steps * SHORT_STEP_S / 10 < 1.6 * exchange_s, "and no further"
+    world.expect_one_root()
+
+
+def test_third_machine_stands_by_until_a_trainer_leaves(world: World) -> None:
+    run = add_stepping_machines(world, 3)
+    host, second, third = world.machines
+    world.create_run(run, host)
+    for machine in world.machines:
+        machine.device.tokens_per_s /= 10
+    host.start()
+    world.until_round(1)
+    world.join(second)
+    world.until(lambda: second.seen(events.Trained))
+    world.join(third)
+    world.until(lambda: third.seen(events.Idle, reason="standing by"))
+    assert third.has_logged("launch --machines 3")
+    assert not third.seen(events.Trained)
+    second.interrupt()
+    world.until(lambda: third.id in world.rounds[world.last_round].trainers)

@@ -34,6 +34,7 @@ class Trial:
     habit: str
     is_timed: bool
     """False where the machine may be busy, so that no time is judged."""
+    exchange: str
 
     def run_alone(self, row_s: float = 0.0, seeds: int = 1) -> list[dict[str, Any]]:
         """Return each seed's result. The first seed is the launcher's."""
@@ -43,7 +44,8 @@ class Trial:
         return read_results(alone)
 
     def host(self, row_s: float) -> Script:
-        return self.machines.launch("host", "--machines", 2, _SCRIPTS, self.habit, row_s)
+        flags = ("--machines", 2, "--exchange", self.exchange)
+        return self.machines.launch("host", *flags, _SCRIPTS, self.habit, row_s)
 
     def join(self, host: Script, row_s: float, *flags: str) -> Script:
         return self.machines.launch(
@@ -71,7 +73,10 @@ class Matches:
         losses = [result["eval_loss"] for result in seeds]
         spread = max(losses) - min(losses)
         assert spread < abs(alone["loss_before"] - losses[0]), "no training at all would match"
-        assert peers["eval_loss"] == pytest.approx(losses[0], abs=spread)
+        if trial.exchange == "weights":
+            host.read("which costs quality")
+        else:
+            assert peers["eval_loss"] == pytest.approx(losses[0], abs=spread)
         assert peers["steps"] == alone["steps"]
         assert peers["weights"] == read_results(guest)[0]["weights"]
         assert 25 <= int(host.read(r"Rows: .*guest (\d+)%")) <= 75
@@ -190,6 +195,6 @@ HABITS: dict[str, Matches | Stops | RefusesGuest | Warns] = {
 """By the function's name in `scripts.py`, and after a dash the variant."""
 
 
-def play_habit(name: str, folder: Path, *, is_timed: bool) -> None:
+def play_habit(name: str, folder: Path, *, is_timed: bool, exchange: str = "gradients") -> None:
     with open_machines(folder) as machines:
-        HABITS[name].play(Trial(machines, name.partition("-")[0], is_timed))
+        HABITS[name].play(Trial(machines, name.partition("-")[0], is_timed, exchange))

@@ -41,7 +41,7 @@ class Loop:
     def make_model(self) -> Any:
         return nn.ParameterList([torch.zeros(4096)])
 
-    def compute_loss(self, rows: list[int]) -> Any:  # noqa: ARG002
+    def compute_loss(self, rows: list[int]) -> Any:
         return -self.factor * (self.model[0] * torch.linspace(0, 2, 4096)).sum()
 
     @property
@@ -205,4 +205,4 @@ def test_price_follows_the_rounds(tmp_path: Path, capsys: pytest.CaptureFixture[
     output = capsys.readouterr().err
     assert "costs quality once two train: with up to 4 steps" in output
     assert "now takes 8 steps between two exchanges; with up to 16 steps" in output
-    assert "measured with AdamW, and not with SGD" in output
+    assert "measured with AdamW, not with SGD" in output

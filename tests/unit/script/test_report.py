@@ -55,3 +55,15 @@ def test_identical_gradients_are_told_once(capsys: pytest.CaptureFixture[str]) -
     play(waited_s=0.0, theirs=OURS)
     (line,) = capsys.readouterr().err.splitlines()
     assert "anna has computed the same gradient as this machine" in line
+
+
+@pytest.mark.parametrize(
+    ("passes_s", "steps", "is_advised"), [(0.1, 3000, True), (3.0, 3000, False), (0.1, 30, False)]
+)
+def test_local_steps_are_advised_with_both_times_if_they_are_much_faster(
+    passes_s: float, steps: int, is_advised: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Report(ME).advise_on_exchange([StepTimes(1, passes_s, 1.9, 0)], 0.3, steps)
+    line = "take 50 min or more, and with --exchange weights about 5 min"
+    output = capsys.readouterr().err
+    assert line in output if is_advised else not output

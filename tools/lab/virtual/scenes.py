@@ -23,6 +23,7 @@ from psyche_p2p.node.blocks.orders import give_order
 from psyche_p2p.node.options import PeerOptions, read_options
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.succession.successor import Predecessor, make_successor
+from psyche_p2p.script.environment import ExchangeName
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 
 ROUND_TOKENS = 12 * 32
@@ -46,7 +47,12 @@ def tiny_run(*changes: str) -> RunConfig:
 
 
 def script_run(
-    world: World, host: Machine, steps: int, parts: int = 16, width: int = 160
+    world: World,
+    host: Machine,
+    steps: int,
+    parts: int = 16,
+    width: int = 160,
+    exchange: ExchangeName = "gradients",
 ) -> RunConfig:
     """Return the template of a script's run, and give its host the initial weights.
 
@@ -54,7 +60,7 @@ def script_run(
     """
     initial = world.folder / "initial"
     host.options = replace(host.options, checkpoint=initial)
-    return write_script_run(initial, steps, parts, width)
+    return write_script_run(initial, steps, parts, width, exchange)
 
 
 def lasting(rounds: int) -> str:

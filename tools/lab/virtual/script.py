@@ -1,7 +1,8 @@
-"""A user's script on a virtual machine: the run that `launch` founds, with noise for gradients."""
+"""A user's script on a virtual machine: the run that `launch` founds, with noise for updates."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -10,8 +11,9 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.runs.create import pin_initial_weights
+from psyche_p2p.script.environment import ExchangeName
 from psyche_p2p.script.parts import Data
-from psyche_p2p.script.recipe import Recipe, Schedule, read_recipe
+from psyche_p2p.script.recipe import Recipe, Schedule, read_local_recipe, read_recipe
 from psyche_p2p.training.ipc.messages import Measured, Train, Trained
 from psyche_p2p.training.ipc.rounds import make_commitment
 from psyche_p2p.training.pipeline import Unstored, UpdatePipeline
@@ -31,11 +33,17 @@ def make_recipe(
     return read_recipe(model, optimizer, schedule, max_grad_norm=None, settings={}, data=data)
 
 
-def write_script_run(checkpoint: Path, steps: int, parts: int, width: int) -> RunConfig:
+def write_script_run(
+    checkpoint: Path, steps: int, parts: int, width: int, exchange: ExchangeName
+) -> RunConfig:
     """Write the initial weights of a script that trains one square matrix, and return its run."""
     matrix = torch.randn(width, width, generator=torch.Generator().manual_seed(0))
     model = torch.nn.ParameterDict({"weight": matrix})
-    recipe = make_recipe(model, torch.optim.AdamW(model.parameters()), steps, parts)
+    adamw = torch.optim.AdamW(model.parameters())
+    recipe = make_recipe(model, adamw, steps, parts)
+    if exchange == "weights":
+        data = replace(recipe.data, parts_per_step=1)
+        recipe = read_local_recipe(model, adamw, max_grad_norm=None, settings={}, data=data)
     config = recipe.configure(steps)
     weights = {name: parameter.detach() for name, parameter in recipe.parameters.items()}
     write_checkpoint(checkpoint, config.model, weights)
@@ -43,7 +51,10 @@ def write_script_run(checkpoint: Path, steps: int, parts: int, width: int) -> Ru
 
 
 class VirtualScript:
-    """Makes a round's update as `ScriptPeer` does, on a machine that has the host's data."""
+    """Makes a round's update as `ScriptPeer` does, on a machine that has the host's data.
+
+    Unlike a real script with local steps, it does not wait for the round before until it sends.
+    """
 
     def __init__(self, state: ReplicaState, replicator: Replicator) -> None:
         self._state = state

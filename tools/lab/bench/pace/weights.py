@@ -91,7 +91,7 @@ def _play(row: Row, machines: Sequence[Machine], peers: int, folder: Path) -> Re
     times_s = json.loads((folder / "host" / "steps.json").read_text())[:-1]
     steps_s = times_s[-1] - times_s[0]
     log = [each.event for each in read_events(folder / "host/home" / EVENTS)] if peers else []
-    shares = (each.end - each.start for each in log if isinstance(each, events.Trained))
+    shares = (each.batch_end - each.batch_start for each in log if isinstance(each, events.Trained))
     return {
         "command_s": command_s,
         "steps_s": steps_s,

@@ -170,6 +170,7 @@ def local(
     the rate. Speedups are to equal held-out loss, with free exchanges. --quick trains only LoRA.
     """
     torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # tiny gradients would slow a CPU down
     with bench_folder(keep) as folder:
         names = ["lora"] if quick else list(_RECIPES)
         figures = (figure for name in names for figure in _list_figures(name, seeds, folder))
