@@ -266,7 +266,10 @@ def _resized(before: State, after: State) -> Iterator[events.RoundResized]:
     else:
         return
     if new is not None:
-        yield events.RoundResized(new.round, new.bits, new.samples, new.local_steps, reason)
+        steps = new.local_steps
+        if after.rules.deals_steps:
+            steps = max(slot.batch.size for slot in new.slots)
+        yield events.RoundResized(new.round, new.bits, new.samples, steps, reason)
         return
     rules = after.rules
     samples = rules.batch_size * sizing.growth

@@ -125,7 +125,11 @@ def test_friends_go_on_without_the_owner_unless_it_decides(
         owner.start()
     else:
         owner.open_lid()
-    world.until_training(owner, *friends)
+    if kind == "local steps":  # one of the three stands by
+        world.pass_rounds(3)
+        world.until(lambda: len(world.rounds[world.last_round].trainers) == 2)
+    else:
+        world.until_training(owner, *friends)
     world.expect_one_root()
 
 

@@ -16,6 +16,7 @@ from psyche_p2p.common import events
 from psyche_p2p.common.errors import DiskFull, Unavailable
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import check_run_config, with_changes
+from psyche_p2p.coordinator.whole_steps import FEWEST_ROUNDS
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
@@ -34,8 +35,9 @@ FAULTS = (
     "clock step",
     "power cut",
 )
-KINDS = ("built-in", "owner decides", "script")
-"""The kinds of run: by `run create`, by `run create --owner-decides`, and by `launch`."""
+KINDS = ("built-in", "owner decides", "script", "local steps")
+"""The kinds of run: by `run create`, by `run create --owner-decides`, and by `launch` with either
+exchange."""
 _OWNER_DECIDES = {"committee.owner_decides": True}
 _WAYS_TO_STOP = ("sleep", "paused uptime", "interrupt", "kill")
 _NIGHTS_S = (60, 600, 5000)
@@ -162,6 +164,8 @@ def play_home(world: World, kind: str | None = None) -> None:
         home = Household(world, list(world.machines))
         stories = []
     rounds = count_rounds(config)
+    if kind == "local steps":  # faults must strike before the end
+        rounds = min(rounds // 2, FEWEST_ROUNDS)
     stories += [_suffer(home, rounds) for _ in range(rng.randint(1, 5))]
     stories += [story(home, rounds) for story in (_desert, _spend_night) if rng.random() < 0.4]
     stories.append(_fetch_result(home))
@@ -213,7 +217,7 @@ def _play(home: Household, stories: Sequence[Story], promises: Promises) -> None
 def _found_alone(world: World, kind: str, friends: int) -> RunConfig:
     founder = world.add(assume_yes=False)
     for tier in world.rng.choices((0, None), weights=(7, 1), k=friends):
-        world.add(0 if kind == "script" else tier, assume_yes=False)
+        world.add(0 if kind in ("script", "local steps") else tier, assume_yes=False)
     for machine in world.machines:
         machine.operator = partial(_consent_once, machine)
     round_s = world.rng.choice(_ROUNDS_S)
@@ -242,6 +246,8 @@ def plan_run(
     """
     if kind == "script":
         return script_run(world, world.machines[0], rounds, parts, width)
+    if kind == "local steps":  # two machines take at least two steps in a round
+        return script_run(world, world.machines[0], 2 * rounds, parts, width, exchange="weights")
     planned = plan_home_run(rounds, round_s)
     return with_changes(planned, _OWNER_DECIDES) if kind == "owner decides" else planned
 
