@@ -97,3 +97,31 @@ def test_steps_that_cannot_be_divided_are_shared(
     assert sorted([*host.rows, *guest.rows]) == list(range(32))
     assert 12 <= len(guest.rows) <= 20
     assert read_weights(host) == read_weights(guest)
+
+
+_SHORT_STEPS = """
+import sys, torch, psyche_p2p
+model = torch.nn.ParameterList([torch.ones(1), torch.ones(8000, 1000)])
+sampler = psyche_p2p.Sampler(range(9000), 2)
+adamw = torch.optim.AdamW(model.parameters())
+optimizer = psyche_p2p.Optimizer(model, adamw, sampler, steps=int(sys.argv[1]))
+for rows in sampler:
+    model[0].sum().backward()
+    optimizer.step()
+    if optimizer.steps_done >= int(sys.argv[2]):
+        optimizer.end_run()
+"""
+"""A loop whose passes take no time, with the steps of its recipe and those after which it stops."""
+
+
+def test_short_steps_are_told_of_local_steps_and_of_their_limit(
+    machines: Machines, tmp_path: Path
+) -> None:
+    (script := tmp_path / "loop.py").write_text(_SHORT_STEPS)
+    host = machines.launch("gradients", script, 4000, 3)
+    host.finish()
+    host.read("4,000 steps take .* or more, and with --exchange weights about")
+    host = machines.launch("weights", *_WEIGHTS, script, 60, 30)
+    host.finish()
+    host.read("rounds of 4 steps cannot hide the exchange")
+    assert 30 < int(host.read(r"done after (\d+) steps")) <= 30 + 3 * 4
