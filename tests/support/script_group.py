@@ -156,6 +156,10 @@ class Group:
 
     def _close_round(self) -> None:
         if self._round < 0:
+            peers = tuple(node.id for node in self.nodes if not node.has_left)
+            zeros = (0,) * len(peers)
+            for node in self.nodes:
+                node.emit(events.MembersListed(peers, peers, zeros, peers, zeros, zeros, zeros))
             return
         loser = self.nodes[-1].id if self._round in self._lost else None
         accepted = sorted((u for u in self.updates if u.trainer != loser), key=lambda u: u.batch)

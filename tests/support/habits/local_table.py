@@ -71,7 +71,7 @@ class Trains:
         assert _are_equal(host, guest)
         assert host.state.global_step == guest.state.global_step == alone.state.global_step
         gain, lone_gain = (before - scripts._evaluate(each)["eval_loss"] for each in (guest, alone))
-        assert gain / lone_gain > _LEAST_KEPT
+        assert gain / lone_gain > _LEAST_KEPT, f"{gain} of {lone_gain}"
         warnings = "\n".join(re.findall("psyche: warning: .*", read_output()))
         assert self.warning in warnings if self.warning else not warnings
 
