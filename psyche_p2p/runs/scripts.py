@@ -43,7 +43,12 @@ class ScriptSuccessor(Successor):
 
     def describe(self, earlier: Predecessor) -> str:
         config = self.config
-        steps = f"{config.resume.round:,} of the {earlier.state.closed_count:,} steps so far"
+        kept: int = config.resume.round
+        taken: int = earlier.state.closed_count
+        if config.optimizer.traits.deals_steps:  # a round has several
+            kept = config.resume.tokens // config.data.sequence_length
+            taken = earlier.state.trained_samples
+        steps = f"{kept:,} of the {taken:,} steps so far"
         lines = [f"{self.options.result_dir} has a new run, with the weights after {steps}"]
         if config.script.data_hash != earlier.config.script.data_hash:
             lines.append(

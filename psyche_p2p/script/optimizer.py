@@ -63,12 +63,17 @@ class RunOptimizer(torch.optim.Optimizer):  # type: ignore[misc]
             self.state = self._own.state
 
     def state_dict(self) -> dict[str, Any]:
-        state: dict[str, Any] = (self._own or super()).state_dict()
+        state: dict[str, Any] = (
+            super().state_dict() if self._own is None else self._own.state_dict()
+        )
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        (self._own or super()).load_state_dict(state_dict)
-        self._mirror()
+        if self._own is None:
+            super().load_state_dict(state_dict)
+        else:
+            self._own.load_state_dict(state_dict)
+            self._mirror()
 
     def follow_rate(self) -> None:
         """Show the run's learning rate where scripts look for it."""

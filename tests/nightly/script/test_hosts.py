@@ -138,3 +138,22 @@ def test_guest_of_a_dead_host_continues(machines: Machines, own_data: bool) -> N
     guest, said = follow_advice(machines, guest, last_step)
     assert ("warning: this machine has its own data" in said) == own_data
     finish(guest)
+
+
+def test_successor_keeps_the_exchange_of_weights_and_the_steps(machines: Machines) -> None:
+    host = machines.launch("host", "--machines", 2, "--exchange", "weights", _SCRIPT)
+    guest = machines.launch("guest", "--join", host.code, _SCRIPT)
+    guest.read(r"step [2-9]\d ")
+    cut_power(host)
+    advised = machines.shell("guest", guest.read(r"run stalled.*(psyche-peer run continue.*)\n"))
+    advised.finish()
+    guest.process.wait(PATIENCE_S)
+    kept = int(advised.read(r"weights after (\d+) of"))
+    (guest.folder.parent / "hurry").touch()
+    resumed = machines.shell("guest", advised.read("resume it with: (.*)"))
+    resumed.finish()
+    step, weight, row = list_steps(resumed)[0]
+    assert (step, row) == (kept, 8 * kept)
+    assert weight == pytest.approx(kept, abs=2)
+    result = float(resumed.read(r"result (\d.*)"))
+    assert result == pytest.approx(_STEPS - 7.5, abs=2), "a fresh optimizer warms up for 16 steps"

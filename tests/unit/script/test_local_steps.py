@@ -101,7 +101,7 @@ def test_lone_host_has_exactly_the_weights_and_buffers_of_the_loop_alone(tmp_pat
     finish(Group(tmp_path, (3,)), host)
     scheduler = OneCycleLR(alone.own, RATE, STEPS)
     for weights in host.epochs:
-        for rows in torch.arange(64).split(4):
+        for rows in torch.arange(64).view(-1, 4):
             alone.compute_loss(rows.tolist()).backward()
             nn.utils.clip_grad_norm_(alone.model.parameters(), 0.1)
             alone.own.step()

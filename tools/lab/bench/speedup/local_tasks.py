@@ -61,7 +61,7 @@ def _cut(tokens: Tensor, length: int) -> Tensor:
 def _draw(rows: Tensor, size: int, steps: int) -> list[Tensor]:
     count = size * (_HELDOUT_BATCHES + steps)
     assert count <= len(rows), "no row is trained twice"
-    return list(rows[torch.randperm(len(rows))[:count]].split(size))
+    return list(torch.split(rows[torch.randperm(len(rows))[:count]], size))
 
 
 def load_decoder() -> tuple[Any, Tensor]:
@@ -107,10 +107,11 @@ def last_layer(steps: int) -> Task:
     model.requires_grad_(False)
     ids_bt = torch.cat(_draw(_cut(tokens, 32), 2, steps))
     body = model.gpt_neox
-    inputs = [body(part, output_hidden_states=True).hidden_states[-2] for part in ids_bt.split(32)]
+    parts = torch.split(ids_bt, 32)
+    inputs = [body(part, output_hidden_states=True).hidden_states[-2] for part in parts]
     del body.layers[:-1]
     body.layers.requires_grad_()
-    batches = list(zip(torch.cat(inputs).split(2), ids_bt.split(2), strict=True))
+    batches = list(zip(torch.split(torch.cat(inputs), 2), torch.split(ids_bt, 2), strict=True))
     return Task(model, lambda b: model(inputs_embeds=b[0], labels=b[1]).loss, 2e-4, batches)
 
 
