@@ -27,9 +27,9 @@ from psyche_p2p.training.ipc.messages import Measured, StepDeal, Train, Trained
 from psyche_p2p.training.ipc.rounds import make_commitment
 from psyche_p2p.wire import Commitment
 
-_KEPT_PERCENT = {4: "93 to 100", 16: "90", 128: "90"}
-"""The part of a fine-tuning's fall in loss that two machines have kept, by the steps of each in a
-round (`tools/bench speedup local`)."""
+_PRICES = {4: ("94 to 100", "1.7 to 2"), 16: ("93 to 96", "about 1.5"), 128: ("94", "1.3")}
+"""By the steps of a machine in a round: the percent of the fall in loss that two machines have
+kept, and their speedup to equal loss (`tools/bench speedup local`)."""
 _JUDGED_ROUNDS = 3
 _LONG_WAIT = 0.1
 """The part of a round from which a wait is worth a warning."""
@@ -37,13 +37,13 @@ _LONG_WAIT = 0.1
 
 def describe_price(share: int) -> str:
     """Word the loss of quality with so many steps a machine in a round."""
-    for most, percent in _KEPT_PERCENT.items():
+    for most, (percent, speedup) in _PRICES.items():
         if share <= most:
             return (
                 f"with up to {most} steps a machine in a round, two machines have kept {percent}% "
-                "of small fine-tunings' fall in loss"
+                f"of small fine-tunings' fall in loss, which is worth {speedup} machines"
             )
-    return f"the price of over {max(_KEPT_PERCENT)} steps a machine in a round was never measured"
+    return f"the price of over {max(_PRICES)} steps a machine in a round was never measured"
 
 
 @dataclass(slots=True)

@@ -77,7 +77,7 @@ def load_decoder() -> tuple[Any, Tensor]:
 
 def _load_encoder() -> Any:
     model = AutoModel.from_pretrained(_ENCODER)
-    model.pooler = None
+    model.register_module("pooler", None)
     del model.encoder.layer[1:]
     model.embeddings.requires_grad_(False)
     return model
