@@ -55,9 +55,6 @@ class RunOptimizer(torch.optim.Optimizer):  # type: ignore[misc]
         """The next step's loss, for the dashboard."""
         self._groups = describe_groups(self)
         self._own = None if peer.own_optimizer is None else peer.own_optimizer.optimizer
-        self._mirror()
-
-    def _mirror(self) -> None:
         if self._own is not None:
             self.param_groups = self._own.param_groups
             self.state = self._own.state
@@ -72,8 +69,9 @@ class RunOptimizer(torch.optim.Optimizer):  # type: ignore[misc]
         if self._own is None:
             super().load_state_dict(state_dict)
         else:
-            self._own.load_state_dict(state_dict)
-            self._mirror()
+            self._own.load_state_dict(state_dict)  # which replaces both of these
+            self.param_groups = self._own.param_groups
+            self.state = self._own.state
 
     def follow_rate(self) -> None:
         """Show the run's learning rate where scripts look for it."""

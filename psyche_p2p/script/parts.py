@@ -93,7 +93,12 @@ def seeded_by(*keys: object) -> Iterator[None]:
     """Give a block noise of its own, such as dropout's or a rollout's, on the host and on GPUs."""
     seed = int.from_bytes(blake3(repr(keys).encode()).digest(7), "little")
     with seeded(seed):
-        torch.manual_seed(seed)  # which also reaches every device
+        # `torch.manual_seed` takes milliseconds, for a traceback for each unused kind of device.
+        for kind in (torch.cuda, torch.xpu):
+            if kind.is_initialized():
+                kind.manual_seed_all(seed)
+        if torch.backends.mps.is_available():
+            torch.mps.manual_seed(seed)
         yield
 
 

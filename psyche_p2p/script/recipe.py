@@ -23,7 +23,6 @@ from psyche_p2p.coordinator.whole_steps import BITS
 from psyche_p2p.data.samples import NoSamples
 from psyche_p2p.model.spec.schema import describe_parameters
 from psyche_p2p.script.environment import SEED_VARIABLE, ExchangeName
-from psyche_p2p.script.exchanges.local_steps import is_scalable
 from psyche_p2p.script.parts import Data
 
 PART_TOKENS = 4096
@@ -44,6 +43,8 @@ _SCHEDULES = {
 _ADAMW_NAME = re.compile(r"(Paged)?AdamW(\d+bit|Fp8)?")
 """The classes of torch, bitsandbytes and torchao, which differ only in how they store their
 moments. Ours are on the host, so they take none of the device's memory."""
+_UNSCALABLE_NAME = re.compile("LBFGS|Rprop|Prodigy|DAdapt|ScheduleFree|Lomo|Dummy")
+"""These find their own step size, keep weights of their own, or step in the backward pass."""
 _LONGEST_STEP_S = 3600.0
 _SAME_SCRIPT = "run the same script as the host, with the same arguments"
 _LAUNCH_SEED = "launch --seed"
@@ -291,6 +292,13 @@ def _read_model(
         settings={**settings, **dict(_list_model_settings(model))},
         data=data,
     )
+
+
+def is_scalable(optimizer: torch.optim.Optimizer) -> bool:
+    """Return True if an optimizer's steps are proportional to the `lr` of its groups."""
+    rates = (group.get("lr") for group in optimizer.param_groups)
+    has_rates = all(isinstance(rate, float | int | Tensor) for rate in rates)
+    return has_rates and not _UNSCALABLE_NAME.search(type(optimizer).__name__)
 
 
 def is_adamw(optimizer: torch.optim.Optimizer) -> bool:

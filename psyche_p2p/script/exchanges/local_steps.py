@@ -16,7 +16,6 @@ rule (P. Goyal et al., arXiv 1706.02677). Other scalings kept less of a fine-tun
 from __future__ import annotations
 
 import math
-import re
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -35,8 +34,6 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.training.quantizing import quantize_update
 
-_UNSCALABLE_NAME = re.compile("LBFGS|Rprop|Prodigy|DAdapt|ScheduleFree|Lomo|Dummy")
-"""These find their own step size, keep weights of their own, or step in the backward pass."""
 _RECENT_UPDATES = 8
 _MOST_LENGTHENING = 10
 """The factor by which an update may be longer than the recent ones explain."""
@@ -55,13 +52,6 @@ def interleave(shares: Sequence[int]) -> list[int]:
         for step in range(share)
     )
     return [machine for _, machine in sorted(middles)]
-
-
-def is_scalable(optimizer: torch.optim.Optimizer) -> bool:
-    """Return True if an optimizer's steps are proportional to the `lr` of its groups."""
-    rates = (group.get("lr") for group in optimizer.param_groups)
-    has_rates = all(isinstance(rate, float | int | Tensor) for rate in rates)
-    return has_rates and not _UNSCALABLE_NAME.search(type(optimizer).__name__)
 
 
 @contextmanager

@@ -13,7 +13,8 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.script.edits import CHANGES_OPTIMIZER, describe_groups, refuse_edit
-from psyche_p2p.script.exchanges.local_steps import is_scalable, scaled
+from psyche_p2p.script.exchanges.local_steps import scaled
+from psyche_p2p.script.recipe import is_scalable
 
 _WARM_UP_STEPS = 16
 """The steps over which the rate rises if an optimizer has missed the recipe's beginning."""

@@ -161,6 +161,7 @@ def _with_other_value(config: RunConfig, key: str) -> RunConfig:
         "objective.stop_tokens",
         "model.lora.eos_tokens",
         "optimizer.tensor_decays",
+        "script.sync_steps",
     ):
         other = (1,)
     else:
