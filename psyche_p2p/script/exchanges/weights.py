@@ -90,7 +90,7 @@ class WeightExchange(Exchange):
         """The time of the optimizer's step, which a rehearsal lacks."""
         self._waits = deque[float](maxlen=_JUDGED_ROUNDS)
         self._has_told_of_waits = False
-        self._told_prices = {describe_price(1)}
+        self._priced_share = 1
 
     @property
     def applied_steps(self) -> int:
@@ -113,10 +113,14 @@ class WeightExchange(Exchange):
         self.turn = turn
         self._round = _Round(command, deal, places)
         self.pass_to(deal.first_step, is_end=False)
-        price = describe_price(max(deal.shares))
-        if len(deal.shares) > 1 and price not in self._told_prices:
-            self._told_prices.add(price)
-            say(f"a machine now takes {max(deal.shares)} steps between two exchanges; {price}")
+        if len(deal.shares) > 1:
+            self._tell_of_higher_price(max(deal.shares))
+
+    def _tell_of_higher_price(self, share: int) -> None:
+        price = describe_price(share)
+        if share > self._priced_share and price != describe_price(self._priced_share):
+            self._priced_share = share
+            say(f"a machine now takes {share} steps between two exchanges; {price}")
 
     def _restart(self, *, is_first: bool) -> None:
         self.replica.pipeline.drain()
