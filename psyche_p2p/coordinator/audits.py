@@ -106,7 +106,7 @@ def find_tolerance(state: State, peer: PeerId) -> float:
 
 def is_convicting(state: State, verdict: Verdict, signers: frozenset[PeerId]) -> bool:
     """Return True if a failed verdict convicts once these principals have signed it."""
-    if state.rules.has_ejections and state.principal_of(verdict.peer) == state.rules.seat:
+    if state.rules.has_ejections and state.principal_of(verdict.peer) == state.rules.fixed_decider:
         return False  # it would have to sign its own ejection, so its auditors leave instead
     judges = list_judges(state, verdict.peer, verdict.tier)
     # More than f include an honest judge, and a majority keeps a minority from overruling the rest.

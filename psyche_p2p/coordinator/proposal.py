@@ -206,7 +206,7 @@ def _close_round(state: State, opened: OpenRound, statements: Statements) -> wir
     except Rejected:
         return None
     # After a long pause the deadline has passed, and the round would close before anyone can work.
-    if state.rules.seat is not None and state.rules.seat not in result.attested:
+    if state.rules.fixed_decider is not None and state.rules.fixed_decider not in result.attested:
         return None
     if state.time_ms < _find_veto_time_ms(state) and _is_vetoed(state, opened, command, result):
         return None

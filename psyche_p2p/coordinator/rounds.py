@@ -329,7 +329,7 @@ def _update_speed(known: int, reported: int) -> int:
 
 
 def _drop_missing(state: State) -> State:
-    """Drop members that miss too many rounds, but never the run's seat, nor all voters.
+    """Drop members that miss too many rounds, but never a fixed decider, nor all voters.
 
     They keep their voting rights until they are silent for long (`State.voters`). The last holders
     of the largest model are not dropped either, or a two-round outage could lose the weights: the
@@ -341,7 +341,7 @@ def _drop_missing(state: State) -> State:
         for member in state.active_members
         if member.missed_rounds >= most or member.silent_rounds >= WITNESS_SILENCE_FACTOR * most
     }
-    gone = {peer: member for peer, member in gone.items() if peer != state.rules.seat}
+    gone = {peer: member for peer, member in gone.items() if peer != state.rules.fixed_decider}
     voters = {voter.peer for voter in state.active_voters}
     if voters <= gone.keys() and not state.rules.authorities:
         gone = {peer: member for peer, member in gone.items() if peer not in voters}

@@ -149,13 +149,15 @@ def _select_available(
 ) -> set[int]:
     """Return the indices of the contributions that a quorum holds.
 
-    A run's seat must be in that quorum, because it goes on even if all other holders leave.
+    A fixed decider must be in that quorum, because it goes on even if all other holders leave.
     """
     available = {index for index, count in count_holders(witnessings).items() if count >= quorum}
-    if state.rules.seat is None:
+    if state.rules.fixed_decider is None:
         return available
-    seated = (each for each in witnessings if opened.committee[each.witness] == state.rules.seat)
-    return available.intersection(count_holders(seated))
+    own = (
+        each for each in witnessings if opened.committee[each.witness] == state.rules.fixed_decider
+    )
+    return available.intersection(count_holders(own))
 
 
 def _was_halted(witnessings: Sequence[Witnessing], quorum: int) -> bool:

@@ -34,7 +34,7 @@ _MOST_ADDED_STEPS = 6
 """The steps by which a round may grow for that."""
 
 
-def count_seats(rules: Rules) -> int:
+def count_trainers(rules: Rules) -> int:
     """Return the number of machines that train at once."""
     return max(USUAL_TRAINERS, rules.init_min_members)
 
@@ -43,12 +43,12 @@ def plan_steps(state: State, trainers: Sequence[Member]) -> SharePlan:
     """Divide the next round among the fastest trainers."""
     rules = state.rules
     speeds = {m.peer: Fraction(1, estimate_cost(rules, m, 1).sample_us) for m in trainers}
-    seated = {slot.trainer for opened in state.open_rounds for slot in opened.slots}
+    working = {slot.trainer for opened in state.open_rounds for slot in opened.slots}
 
     def rate(member: Member) -> Fraction:
-        return speeds[member.peer] * (_REPLACING_SPEED if member.peer in seated else 1)
+        return speeds[member.peer] * (_REPLACING_SPEED if member.peer in working else 1)
 
-    chosen = sorted(trainers, key=rate, reverse=True)[: count_seats(rules)]
+    chosen = sorted(trainers, key=rate, reverse=True)[: count_trainers(rules)]
     summed = sum(speeds[member.peer] for member in chosen)
     wanted = round(state.sizing.growth * summed / max(speeds[member.peer] for member in chosen))
 
@@ -84,7 +84,7 @@ def is_longest(state: State, opened: OpenRound) -> bool:
 
 def _fit(rules: Rules, first: int, wanted: int) -> int:
     """Return the size of a round that follows `first` steps: `wanted`, or else fewer."""
-    size = min(wanted, max(count_seats(rules), rules.total_samples // FEWEST_ROUNDS))
+    size = min(wanted, max(count_trainers(rules), rules.total_samples // FEWEST_ROUNDS))
     left = rules.total_samples - first
     until_sync = min((interval - first % interval for interval in rules.sync_steps), default=left)
     if until_sync < left:

@@ -182,7 +182,7 @@ def describe_footprint(
     yield f"run:      {config.run.name} (id {run_id(config).hex()[:16]})"
     is_claimed = config.run.owner and not is_announced(config)
     yield f"owner:    {config.run.owner or 'none'}{' (not signed by it)' if is_claimed else ''}"
-    if rules_of(config).seat is not None:
+    if rules_of(config).fixed_decider is not None:
         yield "decides:  its founder alone, which cannot be ejected; the run waits while it is away"
     yield f"model:    {name_model(config)}"
     yield f"contacts: {_describe_hosts(footprint)}"

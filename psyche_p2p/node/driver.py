@@ -100,8 +100,8 @@ def restore_member(services: RunServices, synced: SyncedLog) -> MemberCore:
     # A new WAL is marked as incomplete. But a key that is new to the run has no votes to lose.
     if not synced.is_returning:
         wal.note_whole()
-    # No block comes without a seat, whose stall has its own remedy (`stalls.py`).
-    if not wal.is_whole and state.rules.seat != services.local.peer_id:
+    # No block comes without a fixed decider, whose stall has its own remedy (`stalls.py`).
+    if not wal.is_whole and state.rules.fixed_decider != services.local.peer_id:
         _log.warning(
             "this peer has lost the record of its votes: it votes again after two more blocks",
             cure="if the run needs its vote, go on in a successor: psyche-peer run continue",
@@ -367,7 +367,10 @@ class Driver:
         if not self._member.is_finished:
             _log.info("leaving")
             # A script says this itself, since it may discard a run that has no step yet.
-            if self.state.rules.seat == self._me and not self._services.run.config.is_script:
+            if (
+                self.state.rules.fixed_decider == self._me
+                and not self._services.run.config.is_script
+            ):
                 _log.info("this machine decides, so the run waits until it is started again")
             return await self._stop_early()
         if self._me not in self._services.directory.participants():
@@ -481,7 +484,7 @@ class Driver:
 
     async def leave(self, reason: str) -> None:
         """Announce that this peer leaves, and repeat that briefly until a block records it."""
-        if self.state.rules.seat == self._me:  # no block can release it: the run waits instead
+        if self.state.rules.fixed_decider == self._me:  # no block can release it
             return
         was_decider = find_decider(self._member.state) == self._me
         self._released.clear()

@@ -8,7 +8,7 @@ from psyche_p2p.common import events
 from psyche_p2p.common.ids import EpochIndex, PeerId
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.whole_steps import count_seats
+from psyche_p2p.coordinator.whole_steps import count_trainers
 from psyche_p2p.wire import Phase, Role
 from psyche_p2p.wire.records import Member, OpenRound
 
@@ -74,12 +74,10 @@ class IdleWatch:
 
 def explain_idleness(state: State, opened: OpenRound, me: Member, config: RunConfig) -> events.Idle:
     """Return the reason why an active trainer has no slot in a round, and the remedy if any."""
-    seats = count_seats(state.rules)
-    if state.rules.deals_steps and len(opened.slots) == seats:
-        detail = (
-            f"the {seats} fastest machines take the steps, since each further one costs quality"
-        )
-        remedy = f"a new run whose host has launch --machines {seats + 1}"
+    most = count_trainers(state.rules)
+    if state.rules.deals_steps and len(opened.slots) == most:
+        detail = f"the {most} fastest machines take the steps, since each further one costs quality"
+        remedy = f"a new run whose host has launch --machines {most + 1}"
         return events.Idle(opened.round, "standing by", detail, remedy)
     if state.rules.deals_steps:
         detail = (

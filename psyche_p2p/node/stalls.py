@@ -68,7 +68,7 @@ def _explain_lost_votes(member: MemberCore, others: set[PeerId], home: Path) -> 
     is_needed = member.peer in committee and len(others) < compute_quorum(len(committee))
     if may_vote or not is_needed or member.is_finished:
         return None
-    if member.state.rules.seat == member.peer:
+    if member.state.rules.fixed_decider == member.peer:
         cause = "a damaged record of the blocks that this machine has signed, so it signs no more"
         remedy = f"keep the trained weights in a new run: {advise_continuing(home)}"
         return Stalled(cause, remedy, "damaged files")
@@ -102,8 +102,8 @@ def explain_stall(
     if state.phase is Phase.FINISHED or len(committee) - len(away) >= quorum:
         return Stalled(_explain_wait(state), "")
     remedy = _advise_going_on(state, away, me, home)
-    if state.rules.seat is not None:
-        return _explain_absent_seat(state, name_peers(state, away), remedy)
+    if state.rules.fixed_decider is not None:
+        return _explain_absent_decider(state, name_peers(state, away), remedy)
     # The absent voters are a quorum by themselves, so they may have gone on without the rest.
     if len(away) >= quorum:
         absent = [peer for peer in list_whole_holders(state) if peer not in reachable]
@@ -112,7 +112,7 @@ def explain_stall(
     return Stalled(f"no quorum: waiting for {name_peers(state, away)}", remedy, "quorum lost")
 
 
-def _explain_absent_seat(state: State, name: str, other_way: str) -> Stalled:
+def _explain_absent_decider(state: State, name: str, other_way: str) -> Stalled:
     if state.closed_count:
         remedy = f"it goes on when {name} is back (with --serve, if it has finished); {other_way}"
     else:  # nothing is worth continuing, and a script's host discards such a run
@@ -132,7 +132,7 @@ def _advise_going_on(state: State, away: Collection[PeerId], me: PeerId | None, 
     if not holders and me is not None:
         return "no other machine holds the whole model"
     rules = state.rules
-    may_decide = rules.seat is None and not (rules.is_open or rules.authorities)
+    may_decide = rules.fixed_decider is None and not (rules.is_open or rules.authorities)
     if may_decide and me == rules.founder:
         go_on += " (add --owner-decides, and this machine never waits for votes again)"
     return f"{go_on}: {advise_continuing(home)}"

@@ -45,13 +45,13 @@ def committee_at(state: State) -> tuple[PeerId, ...]:
 def find_decider(state: State) -> PeerId | None:
     """Return the *decider*, which alone signs blocks; None if a quorum does.
 
-    A run with a seat has one at every size. In any other, one of exactly two voters decides: a
+    The rules may fix one, at every size. Otherwise one of exactly two voters decides: a
     quorum of both would tolerate no Byzantine voter either, and would stop whenever one of them
     sleeps. Being dropped does not unseat a decider that still attests, since its partner can get it
     dropped.
     """
-    if state.rules.seat is not None:
-        return state.rules.seat
+    if state.rules.fixed_decider is not None:
+        return state.rules.fixed_decider
     if state.rules.authorities or len(state.voters) != 2:
         return None
 
@@ -113,8 +113,10 @@ def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tu
     trainers = [member for member in ranked if Role.TRAINER in member.join.roles]
     reserved = max(1, max_faulty(size))
     trainers.sort(key=lambda trainer: trainer.join.tier)
-    deciding = [member for member in ranked if member.peer == rules.seat]
-    kept = (deciding + [trainer for trainer in trainers if trainer.peer != rules.seat])[:reserved]
+    deciding = [member for member in ranked if member.peer == rules.fixed_decider]
+    kept = (deciding + [trainer for trainer in trainers if trainer.peer != rules.fixed_decider])[
+        :reserved
+    ]
     seated = {member.peer for member in kept}
     others = [member.peer for member in ranked if member.peer not in seated]
     seated.update(others[: size - len(kept)])

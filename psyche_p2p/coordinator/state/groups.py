@@ -21,7 +21,7 @@ def draw_groups(state: State, seed: bytes) -> tuple[Group, ...]:
     Every draw is a chance for attackers to get a whole group. So within an epoch the groups stay
     the same unless their number changes, and a spare voter takes a vacated seat.
     """
-    if state.rules.seat is not None:  # it would wait for the sums of machines that are gone
+    if state.rules.fixed_decider is not None:  # it must not wait for the sums of the gone
         return ()
     size = state.rules.group_size
     weak = list_weak(state)

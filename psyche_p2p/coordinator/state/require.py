@@ -52,15 +52,15 @@ def require_account(state: State, peer: PeerId) -> Account:
 
 def require_dispensable(state: State, peer: PeerId) -> None:
     """Refuse to remove a peer without which no block could be decided."""
-    if peer == state.rules.seat:
+    if peer == state.rules.fixed_decider:
         raise Rejected(f"{short_id(peer)} decides every block of this run")
     if is_indispensable(state, peer):
         raise Rejected(f"{short_id(peer)} is the last voter, and a log needs one")
 
 
 def is_indispensable(state: State, peer: PeerId) -> bool:
-    """Return True for the run's seat, and for its last active voter unless authorities vote."""
-    if peer == state.rules.seat:
+    """Return True for a fixed decider, and the last active voter unless authorities vote."""
+    if peer == state.rules.fixed_decider:
         return True
     if state.rules.authorities:
         return False

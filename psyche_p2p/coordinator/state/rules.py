@@ -101,7 +101,7 @@ class Rules:
     sequence_length: int
     witness_nodes: int
     authorities: tuple[PeerId, ...]
-    seat: PeerId | None
+    fixed_decider: PeerId | None
     """The machine that decides every block: a deciding owner's, or a single authority."""
     audit_permille: int
     has_ejections: bool
@@ -190,7 +190,7 @@ def rules_of(config: RunConfig) -> Rules:
         sequence_length=config.data.sequence_length,
         witness_nodes=config.committee.witness_nodes,
         authorities=tuple(map(PeerId, config.committee.authorities)),
-        seat=_find_seat(config),
+        fixed_decider=_find_fixed_decider(config),
         audit_permille=_audit_permille(config),
         has_ejections=config.committee.audit_action != "report",
         has_strict_audits=config.committee.audit_action == "strict",
@@ -216,7 +216,7 @@ def amend_rules(rules: Rules, amendments: Iterable[Amendment], epoch: EpochIndex
     return rules
 
 
-def _find_seat(config: RunConfig) -> PeerId | None:
+def _find_fixed_decider(config: RunConfig) -> PeerId | None:
     authorities = config.committee.authorities
     if len(authorities) == 1:
         return PeerId(authorities[0])

@@ -55,7 +55,7 @@ def estimate_round_bytes(config: RunConfig, members: int, bits: int = 0) -> int:
     group_size = rules.group_size
     update_bytes = estimate_update_bytes(config, bits)
     # Without shards, each update goes to all others.
-    if members < 2 * group_size or rules.seat is not None:
+    if members < 2 * group_size or rules.fixed_decider is not None:
         return (members - 1) * update_bytes
     sum_bytes = max(update_bytes, estimate_update_bytes(config, _COARSEST_SUM_BITS))
     return group_size * update_bytes + sum_bytes
@@ -85,7 +85,7 @@ def choose_store_bytes(config: RunConfig) -> int:
     """
     rules = rules_of(config)
     per_round = min(_PEERS, config.members.max_members)
-    if rules.seat is None:  # else the run has no groups
+    if rules.fixed_decider is None:  # else the run has no groups
         per_round = min(per_round, 2 * rules.group_size + 1)
     updates_bytes = KEPT_ROUNDS * per_round * estimate_update_bytes(config)
     snapshots_bytes = (KEPT_SNAPSHOTS + MAX_POINTS + 2) * count_state_bytes(config)
