@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import ADAMW, tiny_run
+from lab.virtual.scenes import ADAMW, script_run, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
@@ -117,3 +117,17 @@ def test_friend_fetches_no_new_update_before_the_old_ones(world: World) -> None:
     world.until(lambda: friend.seen(events.CatchingUp))
     assert len(friend.seen(events.Applied)) >= 4
     assert not friend.seen(events.Received)
+
+
+def test_small_weights_arrive_over_a_slow_link(world: World) -> None:
+    """They are one chunk, which takes 16 s: longer than a first call waits."""
+    host = world.add()
+    guest = world.add()
+    host.link.mbit = 0.05
+    run = script_run(world, host, steps=100, exchange="weights")
+    host.device.tokens_per_s = run.round_tokens / 4
+    world.create_run(run, host)
+    host.start()
+    world.until_round(0)
+    world.join(guest)
+    world.until(lambda: guest.has_logged("parameters fetched"), within_s=60)

@@ -171,6 +171,8 @@ class ParameterFetcher:
         """
         problems = []
         descriptions = await ask()
+        for description in descriptions:
+            self._swarm.book.note_answer(description.contact.peer)
         backers = self._count_backers(find_wanted, descriptions)
         begun = await asyncio.to_thread(self._swarm.store.incomplete)
         for offer in _choose(backers, frozenset(begun) - self._abandoned):

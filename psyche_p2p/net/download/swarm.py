@@ -314,7 +314,11 @@ class Swarm:
     async def _fetch_chunks(self, source: Contact, blob_hash: BlobHash, count: int) -> list[bytes]:
         """Fetch a blob's first `count` chunks in one call, unverified."""
         began_s = self._clock.monotonic_s()
-        chunks = [data async for data in self._client.fetch(source, blob_hash, range(count))]
+        # Only a whole chunk shows progress, so a source that has failed may just be slow. With the
+        # same patience as before it would be cut off every time.
+        stall_s = LONGEST_STALL_S if self.book.of(source.peer).failures else None
+        incoming = self._client.fetch(source, blob_hash, range(count), stall_s)
+        chunks = [data async for data in incoming]
         size_bytes = max(sum(map(len, chunks)), 1)  # a faulty source may send empty chunks
         self.book.note_speed(source.peer, size_bytes, self._clock.monotonic_s() - began_s)
         return chunks

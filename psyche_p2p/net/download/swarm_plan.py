@@ -102,6 +102,15 @@ class SourceBook:
         record.failures += 1
         record.retry_at = now + wait_s
 
+    def note_answer(self, peer: PeerId) -> None:
+        """End the backoff of a peer that has answered another call, and so is back.
+
+        One failure stays on record, since an answer does not show that its link is fast.
+        """
+        record = self.of(peer)
+        record.failures = min(record.failures, 1)
+        record.retry_at = 0.0
+
     def ban(self, peer: PeerId, problem: str) -> None:
         """Ban a peer that sent invalid data. A ban ends only when newer bans crowd it out."""
         if peer not in self.banned:

@@ -76,7 +76,7 @@ class SlowLink:
             yield chunks[index]
 
 
-async def fetch_snapshot(folder: Path, chunk_s: float) -> float:
+async def fetch_snapshot(folder: Path, chunk_s: float, earlier_failures: int = 0) -> float:
     """Download `BLOB` as a snapshot, and return the seconds that it took."""
     offer = ParameterOffer(Tier(0), RoundIndex(7), BLOB.blob_hash, BLOB.manifest.size_bytes)
     wanted = Wanted(offer.tier, [offer.param_round], offer.size_bytes)
@@ -85,6 +85,10 @@ async def fetch_snapshot(folder: Path, chunk_s: float) -> float:
         return [replace(claim(HEAD, 1), offers=(offer,))]
 
     joiner = Fetcher(folder, cast("BulkClient", SlowLink(chunk_s)))
+    book = joiner.swarm.book
+    for _ in range(earlier_failures):
+        retried_s = max(joiner.clock.monotonic_s(), book.of(DONOR.peer).retry_at)
+        book.note_failure(DONOR.peer, "it is away", retried_s)
     fetched = await ParameterFetcher(joiner.swarm, lambda _: None).fetch(ask, lambda: wanted)
     joiner.require_whole()
     return fetched.seconds
@@ -93,6 +97,11 @@ async def fetch_snapshot(folder: Path, chunk_s: float) -> float:
 @pytest.mark.virtual_time
 async def test_snapshot_may_take_any_time_while_its_chunks_arrive(tmp_path: Path) -> None:
     assert await fetch_snapshot(tmp_path, chunk_s=10) >= 10 * CHUNKS
+
+
+@pytest.mark.virtual_time
+async def test_source_that_is_back_is_asked_at_once(tmp_path: Path) -> None:
+    assert await fetch_snapshot(tmp_path, chunk_s=1, earlier_failures=8) < 2 * CHUNKS
 
 
 @pytest.mark.virtual_time

@@ -43,7 +43,7 @@ class Holders:
         self._is_called = asyncio.Event()
 
     async def fetch(
-        self, contact: Contact, blob_hash: BlobHash, _: Sequence[int]
+        self, contact: Contact, blob_hash: BlobHash, _: Sequence[int], _stall_s: float | None
     ) -> AsyncGenerator[bytes, None]:
         blob = await self._find("Fetch", contact, blob_hash)
         yield blob[::-1] if contact == self.corrupting else blob
