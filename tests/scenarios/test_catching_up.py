@@ -125,7 +125,8 @@ def test_small_weights_arrive_over_a_slow_link(world: World) -> None:
     guest = world.add()
     host.link.mbit = 0.05
     run = script_run(world, host, steps=100, exchange="weights")
-    host.device.tokens_per_s = run.round_tokens / 4
+    for machine in (host, guest):
+        machine.device.tokens_per_s = run.round_tokens / 4
     world.create_run(run, host)
     host.start()
     world.until_round(0)
