@@ -265,8 +265,13 @@ def _choose_steps(state: State, sizing: Sizing, busy: int, most: int) -> Sizing:
             return sizing
         # A round may have more steps than its growth, so that unequal machines finish together.
         steps = max(sizing.growth, *(slot.batch.size for slot in head.slots))
-        growth = min(most, ceil_div(steps * _HIDING_PERMILLE, busy))
+        # A hidden exchange still takes CPU from the steps, which no wait shows. So a lone trainer
+        # takes twice the length, which the first probe in company undoes.
+        length = 2 * _HIDING_PERMILLE if is_lone else _HIDING_PERMILLE
+        growth = min(most, ceil_div(steps * length, busy))
         return _defer_probe(state, replace(sizing, growth=growth, reason=SizeReason.WAITS))
+    if is_lone:
+        return sizing
     # Only rounds with company are compared with the fastest machine. Their length costs quality.
     had_company = [timing.alone_ms is not None for timing in sizing.timings]
     is_joined = not had_company[0] and all(had_company[-_MEASURED_ROUNDS:])
