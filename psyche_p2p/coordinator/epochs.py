@@ -323,7 +323,7 @@ def enter_cooldown(state: State) -> State:
         state,
         phase=Phase.COOLDOWN,
         phase_since_ms=state.time_ms,
-        closing_committee=select_committee(state.rules, state.vouchers, state.seed),
+        closing_committee=select_committee(state.rules, state.root_signers, state.seed),
     )
 
 

@@ -77,7 +77,7 @@ def make_close_epoch(
 
 def _is_disputed(state: State, attestations: Iterable[Signed]) -> bool:
     """Return True if voters attest different roots. Their decider then recounts first."""
-    counts = {peer: state.root_count_of(peer) for peer in _list_vouchers(state)}
+    counts = {peer: state.root_count_of(peer) for peer in _list_root_signers(state)}
     finals = latest_by_sender(
         signed
         for signed in attestations
@@ -185,8 +185,8 @@ def _count_needed_recounts(state: State) -> int:
 
 
 def list_closers(state: State) -> frozenset[PeerId]:
-    """Return the closing committee's remaining members, or all vouchers if none remains."""
-    closers = get_present(state, state.closing_committee) or _list_vouchers(state)
+    """Return the closing committee's remaining members, or all root signers if none remains."""
+    closers = get_present(state, state.closing_committee) or _list_root_signers(state)
     # The last of these times is the one from which a decider may close the epoch alone.
     is_late = state.time_ms >= list_closing_times_ms(state)[-1]
     return select_deciding(state, closers) if is_late else closers
@@ -209,17 +209,19 @@ def list_holders(state: State) -> list[frozenset[PeerId]]:
     work. Only a voter can restore a tier whose root is UNHELD.
     """
     seated = state.holders_among(list_closers(state))
-    vouchers = state.holders_among(_list_vouchers(state))
+    root_signers = state.holders_among(_list_root_signers(state))
     non_voters = state.holders_among(_list_working_non_voters(state))
     known = count_known(state.param_roots)
     return [
-        seated[place] or vouchers[place] or (non_voters[place] if place < known else frozenset())
+        seated[place]
+        or root_signers[place]
+        or (non_voters[place] if place < known else frozenset())
         for place in range(len(state.param_roots))
     ]
 
 
-def _list_vouchers(state: State) -> frozenset[PeerId]:
-    return frozenset(member.peer for member in state.vouchers)
+def _list_root_signers(state: State) -> frozenset[PeerId]:
+    return frozenset(member.peer for member in state.root_signers)
 
 
 def _list_working_non_voters(state: State) -> frozenset[PeerId]:

@@ -370,8 +370,8 @@ def _agreed_roots(
 
     A round settles no roots if none of its witnesses holds a tier that was known.
     """
-    vouchers = present.intersection(member.peer for member in state.vouchers)
-    holders = state.holders_among(vouchers)
+    root_signers = present.intersection(member.peer for member in state.root_signers)
+    holders = state.holders_among(root_signers)
     if any(not holders[place] for place in range(count_known(state.param_roots))):
         return None
     reached: dict[RoundIndex, dict[PeerId, tuple[ParamRoot, ...]]] = defaultdict(dict)

@@ -200,7 +200,7 @@ def _count_certified(before: State) -> int:
     """
     head = before.head_round
     committee = get_present(before, before.closing_committee if head is None else head.committee)
-    signers = committee.intersection(member.peer for member in before.vouchers)
+    signers = committee.intersection(member.peer for member in before.root_signers)
     return sum(
         bool(holders) and compute_quorum(len(holders)) > max_faulty(len(committee))
         for holders in before.holders_among(signers)

@@ -114,7 +114,7 @@ class State(StateRecord):
         return tuple(member for member in self.active_members if member.has_voting_rights)
 
     @property
-    def vouchers(self) -> tuple[Member, ...]:
+    def root_signers(self) -> tuple[Member, ...]:
         """The voters whose param roots count: all except those that are both dropped and silent.
 
         If a tier has two holders and one dies, the other must still be able to settle its root.

@@ -307,7 +307,7 @@ class Monitor:
         ]
         roots = duties.stub_param_roots(duties.find_origin(after.param_round, after.rewinds))
         for place, honest in enumerate(roots):
-            able = _holders(before.vouchers, place)
+            able = _holders(before.root_signers, place)
             if not able and any(before.param_roots[place]):
                 able = _holders(nonvoters, place)
             voters = able.intersection(committee) or able
