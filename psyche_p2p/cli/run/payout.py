@@ -26,12 +26,16 @@ from psyche_p2p.coordinator.state.payouts import Statement, VestingHistory, get_
 from psyche_p2p.node.blocks.catch_up import OnState
 from psyche_p2p.node.blocks.light_client import LightClient, require_begun
 from psyche_p2p.node.blocks.orders import require_owner, sign_order
-from psyche_p2p.node.blocks.stopped_run import apply_receipts, keep_receipt, open_receipt
+from psyche_p2p.node.blocks.stopped_run import (
+    apply_confirmations,
+    keep_confirmation,
+    open_confirmation,
+)
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.wire import Envelope
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 
-_RECEIPT = "receipt"
+_CONFIRMATION = "confirmation"
 _MAX_BYTES = 16 << 20
 _ASK_AGAIN = "do not pay by it; make one from the log: psyche-peer run payout --amount N"
 
@@ -80,7 +84,7 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
         statement, status = _verify(path, state, history)
     if paid is not None:
         signed, status = _mark_paid(target, statement)
-        _write(paid, asdict(statement) | {_RECEIPT: signed.raw.hex()})
+        _write(paid, asdict(statement) | {_CONFIRMATION: signed.raw.hex()})
     unaudited = list_unaudited(state)
     if args["as_json"]:
         values = {"statement": asdict(statement), "status": status, "unaudited": unaudited}
@@ -104,19 +108,19 @@ def _mark_paid(target: Run, statement: Statement) -> tuple[Envelope, str]:
     finished = target.find_finished()
     if finished is None:
         return target.submit(lambda _config, _state: order).envelope, "logged as paid"
-    # A finished run's log takes no more orders, so the signed order itself is the receipt.
+    # A finished run's log takes no more orders, so the signed order itself is the confirmation.
     folder, config, state = finished
     key = target.load_key()
     require_owner(config, key)
     signed = sign_order(state, key, order)
-    keep_receipt(folder, signed)
+    keep_confirmation(folder, signed)
     return signed, "signed as paid, in this file and home only"
 
 
 def _replay(target: Run, log: Path | None, on_state: OnState) -> State:
     """Verify the run's log from genesis, and return the final state.
 
-    If the log is read from a home, the payout receipts that are kept there are applied too.
+    If the log is read from a home, the payout confirmations that are kept there are applied too.
     """
 
     async def fetch(client: LightClient) -> State:
@@ -127,7 +131,7 @@ def _replay(target: Run, log: Path | None, on_state: OnState) -> State:
     if (folder := target.find_folder()) is None:
         return target.ask(fetch)
     with copied_log(folder.log) as copy:
-        return apply_receipts(folder, verify_log(copy.path, on_state)[1])
+        return apply_confirmations(folder, verify_log(copy.path, on_state)[1])
 
 
 def _verify(path: Path, state: State, history: VestingHistory) -> tuple[Statement, str]:
@@ -135,7 +139,7 @@ def _verify(path: Path, state: State, history: VestingHistory) -> tuple[Statemen
     try:
         with path.open("rb") as file:
             stated = json.loads(file.read(_MAX_BYTES), object_pairs_hook=_require_unique_keys)
-        receipt = bytes.fromhex(stated.pop(_RECEIPT, ""))
+        confirmation = bytes.fromhex(stated.pop(_CONFIRMATION, ""))
         since, until = (EpochIndex(int(stated[key])) for key in ("since_epoch", "until_epoch"))
         if (stated["run_id"], stated["genesis"]) != (state.run_id.hex(), state.genesis.hex()):
             cure = "give its run's log with --home, --log or --bootstrap"
@@ -165,9 +169,12 @@ def _verify(path: Path, state: State, history: VestingHistory) -> tuple[Statemen
     if statement.since_epoch != paid:  # it would pay some points twice, or skip some
         cause = f"{path} begins at epoch {statement.since_epoch}"
         raise InvalidStatement(f"{cause}, and the run is paid up to epoch {paid}", _ASK_AGAIN)
-    if receipt and not _is_owners_receipt(receipt, statement, state):
-        raise InvalidStatement(f"the receipt in {path} is not the owner's for it", _ASK_AGAIN)
-    return statement, "PAID ALREADY, says the owner's receipt" if receipt else "not paid yet"
+    if confirmation and not _is_owners_confirmation(confirmation, statement, state):
+        raise InvalidStatement(f"the confirmation in {path} is not the owner's for it", _ASK_AGAIN)
+    return (
+        statement,
+        "PAID ALREADY, says the owner's confirmation" if confirmation else "not paid yet",
+    )
 
 
 def _require_unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -178,9 +185,9 @@ def _require_unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return values
 
 
-def _is_owners_receipt(receipt: bytes, statement: Statement, state: State) -> bool:
+def _is_owners_confirmation(confirmation: bytes, statement: Statement, state: State) -> bool:
     try:
-        return open_receipt(receipt, state) == statement.to_payout()
+        return open_confirmation(confirmation, state) == statement.to_payout()
     except (WireError, Rejected):
         return False
 

@@ -1,7 +1,7 @@
-"""A run as a stopped peer's home has it: its state, its receipts, and edits of its run file.
+"""A run as a stopped peer's home has it: its state, its payouts, and edits of its run file.
 
 The log of a finished run takes no more blocks. The owner's orders that mark it as paid therefore
-stay beside the log as receipts, where `run payout` and `run continue` read them.
+stay beside the log as confirmations, where `run payout` and `run continue` read them.
 """
 
 from __future__ import annotations
@@ -30,37 +30,37 @@ from psyche_p2p.wire.messages import OwnerOrder, Payout
 
 _AMEND_OPTIONS = {"run.total_tokens": "--tokens", "schedule.learning_rate": "--learning-rate"}
 _MAX_NAMED_CHANGES = 4
-_RECEIPT = ".receipt"
+_CONFIRMATION = ".paid"
 
 
 def read_local_state(folder: RunFolder) -> State:
-    """Replay a run's local block log and its receipts."""
+    """Replay a run's local block log and its confirmations."""
     with copied_log(folder.log) as log:
-        return apply_receipts(folder, replay_own(log, lambda _: None))
+        return apply_confirmations(folder, replay_own(log, lambda _: None))
 
 
-def keep_receipt(folder: RunFolder, signed: Envelope) -> None:
+def keep_confirmation(folder: RunFolder, signed: Envelope) -> None:
     """Store the owner's order that marks a statement of a finished run as paid."""
     # Padded with zeros, so that the names sort by epoch.
-    name = f"{signed.message.payout.until_epoch:010}{_RECEIPT}"
+    name = f"{signed.message.payout.until_epoch:010}{_CONFIRMATION}"
     write_atomically(folder.root / name, signed.raw)
 
 
-def apply_receipts(folder: RunFolder, state: State) -> State:
+def apply_confirmations(folder: RunFolder, state: State) -> State:
     """Return the last state of a log, with the statements that were paid after the run's end."""
-    paths = sorted(folder.root.glob(f"*{_RECEIPT}"))
+    paths = sorted(folder.root.glob(f"*{_CONFIRMATION}"))
     try:
         for path in paths:
-            state = mark_paid(state, open_receipt(path.read_bytes(), state))
+            state = mark_paid(state, open_confirmation(path.read_bytes(), state))
     except (OSError, WireError, Rejected) as error:
         cure = "delete it, and repeat: psyche-peer run payout --paid"
-        raise StorageError(f"the receipt {str(path)!r} is damaged", cure) from error
+        raise StorageError(f"the confirmation {str(path)!r} is damaged", cure) from error
     return state
 
 
-def open_receipt(receipt: bytes, state: State) -> Payout:
+def open_confirmation(confirmation: bytes, state: State) -> Payout:
     """Return the payout that the run's owner has signed, or raise WireError or Rejected."""
-    signed = open_envelope(receipt, state.run_id)
+    signed = open_envelope(confirmation, state.run_id)
     order = signed.message
     is_owners = signed.sender == state.rules.owner
     if not (is_owners and signed.is_of(state.genesis) and isinstance(order, OwnerOrder)):

@@ -219,7 +219,7 @@ class TrainerClient:
         self._listening: asyncio.Task[None] | None = None
         self._pending: dict[str, deque[asyncio.Future[Event]]] = defaultdict(deque)
         """Calls that await a response, by command type."""
-        self._loss: BaseException | None = None
+        self._pending_error: BaseException | None = None
         """A crash that no caller has seen yet, or an error that prevents a restart."""
         self._training: Activity | None = None
         """The terminal's line for the last `Train`, to which `Progressed` events belong."""
@@ -303,9 +303,11 @@ class TrainerClient:
             TrainerFailed: The command failed.
             TrainerLost: The trainer died. Restore the weights before the next command.
         """
-        if (loss := self._loss) is not None:
+        if (loss := self._pending_error) is not None:
             if isinstance(loss, TrainerLost):
-                self._loss = None  # a crash is reported once, and a failed restart for ever
+                self._pending_error = (
+                    None  # a crash is reported once, and a failed restart for ever
+                )
             raise loss
         response: asyncio.Future[Event] = asyncio.get_running_loop().create_future()
         name = type(command).__name__
@@ -388,7 +390,7 @@ class TrainerClient:
                     is_delivered = True
                 self._resolve(command, loss)
         if not is_delivered or not isinstance(loss, TrainerLost):
-            self._loss = loss
+            self._pending_error = loss
 
     async def _spawn(self) -> None:
         """Start a trainer process; a failed setup is raised as a LocalError."""

@@ -32,7 +32,7 @@ from psyche_p2p.crypto.identity import load_key
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.node.blocks.catch_up import replay_own
 from psyche_p2p.node.blocks.orders import require_owner
-from psyche_p2p.node.blocks.stopped_run import apply_receipts
+from psyche_p2p.node.blocks.stopped_run import apply_confirmations
 from psyche_p2p.node.founding import Lineage, get_number, is_announced, locate_owner_key
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.jobs.snapshots import find_parameters_fault, read_offers
@@ -89,7 +89,7 @@ class Predecessor:
             history = RoundHistory()
             history.on_state(state)
             vesting.on_state(state)
-        state = apply_receipts(folder, state)
+        state = apply_confirmations(folder, state)
         paid_epoch = get_paid_epoch(state)
         if paid_epoch > intact.epoch:
             _log.warning("the log has lost the last payout: all vested points count as paid")

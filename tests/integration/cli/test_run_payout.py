@@ -56,14 +56,14 @@ def test_statement_adds_up_and_is_paid_once(
     assert finished.call("payout", "--amount", 7, "--out", "second.json") == ExitCode.OK
     assert finished.call("payout", "--paid", "statement.json") == ExitCode.OK
     assert verify_elsewhere() == ExitCode.OK
-    assert capsys.readouterr().out.endswith("PAID ALREADY, says the owner's receipt\n")
+    assert capsys.readouterr().out.endswith("PAID ALREADY, says the owner's confirmation\n")
     assert finished.call("payout", "--paid", "statement.json") == ExitCode.REJECTED
     assert finished.call("payout", "--paid", "second.json") == ExitCode.INVALID
     assert finished.call("payout", "--amount", 7) == ExitCode.REJECTED
     assert len(capsys.readouterr().err.splitlines()) == 3
-    receipt = json.loads(Path("statement.json").read_text())["receipt"]
+    confirmation = json.loads(Path("statement.json").read_text())["confirmation"]
     shutil.copy("second.json", "statement.json")
-    edit(lambda stated: stated.update(receipt=receipt))
+    edit(lambda stated: stated.update(confirmation=confirmation))
     assert verify_elsewhere() == ExitCode.INVALID
 
 
@@ -85,7 +85,7 @@ def test_forged_statement_is_refused_in_one_line(
     (line,) = capsys.readouterr().err.splitlines()
     assert message in line
     assert finished.call("payout", "--paid", "statement.json") == ExitCode.INVALID
-    assert not list(finished.home.rglob("*.receipt"))
+    assert not list(finished.home.rglob("*.paid"))
 
 
 def test_statement_with_a_repeated_key_is_refused(
@@ -108,7 +108,7 @@ def test_trainers_without_a_pass_are_named(
     assert f"audited the work of {printed['unaudited'][0]}" in capsys.readouterr().out
 
 
-def test_only_a_receipt_of_the_owner_counts(
+def test_only_a_confirmation_of_the_owner_counts(
     finished: StoppedRun, capsys: pytest.CaptureFixture[str]
 ) -> None:
     save_key(identity(1), Path("other.key"))
@@ -116,11 +116,11 @@ def test_only_a_receipt_of_the_owner_counts(
     assert finished.call(*paid, "--key", "other.key") == ExitCode.REJECTED
     assert "give the owner's key" in capsys.readouterr().err
     assert finished.call(*paid) == ExitCode.OK
-    (receipt,) = finished.home.rglob("*.receipt")
-    signed = open_envelope(receipt.read_bytes(), run_id(CONFIG))
+    (confirmation,) = finished.home.rglob("*.paid")
+    signed = open_envelope(confirmation.read_bytes(), run_id(CONFIG))
     forged = seal(signed.message, signed.run_id, identity(1), signed.genesis)
     for content in (forged, signed.raw[:-1]):
-        receipt.write_bytes(content)
+        confirmation.write_bytes(content)
         assert finished.call("payout", "--amount", 7) == ExitCode.STORAGE
         assert "is damaged; delete it" in capsys.readouterr().err
 
