@@ -65,13 +65,13 @@ def create_run(
     lora_alpha: float | None = None,
     quantization: str | None = None,
     minutes: float | None = None,
-    passes: float | None = None,
+    epochs: float | None = None,
     tokens: int | None = None,
     learning_rate: float | None = None,
     sequence_length: int | None = None,
     batch_size: int | None = None,
     settings: Mapping[str, Any] | None = None,
-    trainers: int | None = None,
+    machines: int | None = None,
     speeds: Sequence[float] = (),
     link_mbit: float = 100.0,
     is_open: bool = False,
@@ -104,13 +104,13 @@ def create_run(
         quantization: Of LoRA's frozen model: `none`, or `nf4` as in QLoRA. Default: `nf4` if the
             model would otherwise not stay resident on a card of 12 GB.
         minutes: The budget in time on this machine.
-        passes: The budget in passes over the data. Default: 3.
+        epochs: The budget in passes over the data. Default: 3.
         tokens: The budget in tokens.
         learning_rate: The peak learning rate.
         sequence_length: The tokens of a sample.
-        batch_size: The samples of a round, over all trainers.
+        batch_size: The samples of a step, over all machines.
         settings: Any other keys of the configuration, such as `{"objective.beta": 0.2}`.
-        trainers: The number of trainers that the first round waits for.
+        machines: The number of machines that the first step waits for.
         speeds: The relative speeds of the machines to predict the speedup for.
         link_mbit: The bandwidth of these machines.
         is_open: Admit peers without an invitation (experimental).
@@ -170,10 +170,10 @@ def create_run(
         source=source,
         pretrained=None if model is None else str(model),
         lora_rank=lora_rank,
-        trainers=trainers,
+        trainers=machines,
         is_open=is_open,
         with_checkpoint=with_checkpoint,
-        choices=Choices(minutes, passes, tokens, changes, tuple(speeds), link_mbit),
+        choices=Choices(minutes, epochs, tokens, changes, tuple(speeds), link_mbit),
         reward_source=reward_source,
     )
     created = make_run(request, progress or Progress(partial(print, file=sys.stderr)))

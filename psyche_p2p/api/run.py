@@ -38,7 +38,7 @@ from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, OWNER_KEY, Home, 
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.node.storage.issued import Issued, IssuedInvitation
 from psyche_p2p.runs.datasets import REST_IS_UNUSED
-from psyche_p2p.runs.resume import count_pass_tokens
+from psyche_p2p.runs.resume import count_epoch_tokens
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import Amendment, InviteCode, OwnerAction, OwnerOrder
 
@@ -143,32 +143,32 @@ class Run:
         self,
         *,
         tokens: int | None = None,
-        passes: float | None = None,
+        epochs: float | None = None,
         minutes: float | None = None,
         learning_rate: float | None = None,
-        epoch: int | None = None,
+        period: int | None = None,
     ) -> DecidedOrder:
         """Change the budget or the peak learning rate.
 
         Args:
             tokens: The new token budget, including the tokens already trained.
-            passes: The new budget, in passes over the data since the start.
+            epochs: The new budget, in passes over the data since the start.
             minutes: The new budget, in minutes from now at the run's speed.
             learning_rate: The new peak learning rate.
-            epoch: The membership epoch from which the change holds. By default the current epoch
+            period: The membership period from which the change holds. By default the current one
                 ends early, and the change holds from the next one.
         """
 
         def count(config: RunConfig, state: State) -> int | None:
-            if passes:
-                return count_pass_tokens(config, passes)
+            if epochs:
+                return count_epoch_tokens(config, epochs)
             return _count_tokens_within(state, minutes) if minutes else tokens
 
         def make_order(config: RunConfig, state: State) -> OwnerOrder:
             total_tokens = count(config, state)
             if config.data.truncated and (total_tokens or 0) > config.run.total_tokens:
                 _log.warning(REST_IS_UNUSED)
-            amendment = Amendment(epoch, total_tokens, learning_rate)  # type: ignore[arg-type]
+            amendment = Amendment(period, total_tokens, learning_rate)  # type: ignore[arg-type]
             return OwnerOrder(OwnerAction.AMEND, SystemClock().time_ms(), amendment=amendment)
 
         if finished := self.find_finished():
@@ -328,7 +328,7 @@ def _count_tokens_within(state: State, minutes: float) -> int:
     sizes = (sum(blob.batch.size for blob in closed.accepted) for closed in state.closed_rounds)
     samples = max(sizes, default=0)
     if not samples or not state.usual_round_ms:
-        raise ConfigError("the run's speed is not measured yet", "give --tokens or --passes")
+        raise ConfigError("the run's speed is not measured yet", "give --tokens or --epochs")
     rounds = math.ceil(minutes * 60_000 / state.usual_round_ms)
     return state.trained_tokens + rounds * samples * state.rules.sequence_length
 

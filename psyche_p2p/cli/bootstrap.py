@@ -12,6 +12,7 @@ from pathlib import Path
 
 import click
 
+from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.network import run_until_signal
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import ConfigError
@@ -34,10 +35,12 @@ _log = get_logger(__name__)
 
 
 @click.command(
-    epilog="Example: psyche-peer bootstrap --key seed.key --listen /ip4/0.0.0.0/tcp/4001"
+    cls=Command,
+    renamed={"--key": "--identity"},
+    epilog="Example: psyche-peer bootstrap --identity seed.key --listen /ip4/0.0.0.0/tcp/4001",
 )
 @click.option(
-    "--key",
+    "--identity",
     "key_path",
     type=PATH,
     metavar="FILE",

@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from psyche_p2p.cli import LazyCommand, LazyGroup
+from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.options import PATH, allow_host_option, selection_options
 from psyche_p2p.cli.terminal import TERMINAL, show_progress, show_reading
 from psyche_p2p.common.errors import DataError, ExitCode
@@ -50,14 +51,18 @@ def data() -> None:
     """Tokenize or score a large dataset ahead of a run."""
 
 
-@click.command(epilog="Example: psyche-peer inspect data run.toml --data-dir d --out mine.txt")
+@click.command(
+    cls=Command,
+    renamed={"--compare": "--diff"},
+    epilog="Example: psyche-peer inspect data run.toml --data-dir d --out mine.txt",
+)
 @click.argument("path", metavar="PATH", type=PATH)
 @click.option("--check", is_flag=True, help="For a directory: verify every token file.")
 @click.option("--data-dir", type=PATH, help="For a run file: the local directory of its data.")
 @allow_host_option
 @click.option("--out", type=PATH, help="For a run file: write the manifest to this file.")
 @click.option(
-    "--compare",
+    "--diff",
     "other_path",
     type=PATH,
     help="For a run file: name the file that differs from this manifest of another peer.",
@@ -74,7 +79,7 @@ def inspect_data(path: Path, check: bool, as_json: bool, **of_run: Any) -> int:
     if path.suffix == ".toml":
         return _show_manifest(path, as_json=as_json, **of_run)
     if any(of_run.values()):
-        raise click.UsageError("--data-dir, --allow-host, --out and --compare are for a run file")
+        raise click.UsageError("--data-dir, --allow-host, --out and --diff are for a run file")
     return _show_info(path, check=check, as_json=as_json)
 
 
@@ -116,6 +121,11 @@ def _require_same(local_manifest: Manifest, other_path: Path) -> None:
 
 @data.command(
     "prepare",
+    cls=Command,
+    groups={
+        "Options": ("--tokenizer", "--bytes", "--out", "--sample-tokens"),
+        "Data": ("--split", "--subset", "--field", "--format"),
+    },
     epilog="Example: psyche-peer data prepare books/ --tokenizer tokenizer.json --out tokens",
 )
 @click.argument("inputs", nargs=-1, required=True, metavar="IN...")

@@ -10,6 +10,7 @@ from typing import Any, NoReturn, get_args
 
 import click
 
+from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.options import with_options
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.node.joining.invite_code import SCHEME, parse_invite_code
@@ -41,6 +42,8 @@ validates them, and takes any other option of `start` from $PSYCHE_OPTIONS.
 
 @click.command(
     context_settings={"allow_interspersed_args": False},
+    cls=Command,
+    groups={"Options": ("--on", "--join", "--machines", "--exchange", "--own-data", "-m")},
     epilog="Example: psyche-peer launch train.py --output_dir out, and on another machine: "
     "psyche-peer launch --join psyche:... train.py --output_dir out",
 )

@@ -11,6 +11,7 @@ import click
 
 from psyche_p2p.api.discovery import parse_bootstrap
 from psyche_p2p.api.session import open_session, with_directory, with_environment, with_invitation
+from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.network import (
     bootstrap_option,
     run_with_graceful_stop,
@@ -44,16 +45,22 @@ class _DashboardPort(click.IntRange):
         return None if value == "off" else super().convert(value, param, ctx)
 
 
-_COMMON = (
-    "--device",
-    "--max-memory",
-    "--name",
-    "--home",
-    "--yes",
-    "--follow",
-    "--reward",
-    "--help",
-)
+_GROUPS = {
+    "Options": ("--device", "--max-memory", "--on", "--name", "--home", "--yes"),
+    "Following": ("--follow", "--limits", "--service", "--unfollow"),
+    "Network": (
+        "--bootstrap",
+        "--run",
+        "--listen",
+        "--announce",
+        "--lan",
+        "--upnp",
+        "--uplink-mbit",
+    ),
+    "Training": ("--tier", "--micro-batch", "--threads", "--compile", "--reward"),
+    "Data and model": ("--data-dir", "--share-data", "--base", "--share-base", "--allow-host"),
+    "Results": ("--dashboard-port", "--track", "--upload", "--merge", "--serve", "--canary"),
+}
 _WORDS = f"{__name__}.words"
 """The key in click's context under which a command keeps its arguments as they were typed."""
 _display_options = with_options(
@@ -90,23 +97,15 @@ def _peer_options(command: str) -> Option:
     return with_options(*options, _display_options)
 
 
-class _PeerCommand(click.Command):
-    """A command that lists its common options first, and keeps its arguments for `--service`."""
+class _PeerCommand(Command):
+    """A command that keeps its arguments for `--service`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[_WORDS] = tuple(args)
         return super().parse_args(ctx, args)
 
-    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        rows = {option.opts[0]: option.get_help_record(ctx) for option in self.get_params(ctx)}
-        common = [row for name in _COMMON if (row := rows.pop(name, None))]
-        others = [row for row in rows.values() if row is not None]  # hidden options have no row
-        for title, listed in (("Options", common), ("More options", others)):
-            with formatter.section(title):
-                formatter.write_dl(listed)
 
-
-@click.command(cls=_PeerCommand, epilog="Example: psyche-peer start my-run")
+@click.command(cls=_PeerCommand, groups=_GROUPS, epilog="Example: psyche-peer start my-run")
 @click.argument("directory", metavar="[RUN]", type=PATH, required=False)
 @bootstrap_option
 @_peer_options("start")
@@ -114,7 +113,7 @@ def start(directory: Path | None, **args: Any) -> int:
     """Train in a run until it finishes or you press Ctrl-C.
 
     RUN is the directory that `psyche-peer run create` wrote. Training begins at once, unless the
-    run was created with --trainers, and other machines join later with `psyche-peer join`. Without
+    run was created with --machines, and other machines join later with `psyche-peer join`. Without
     RUN, pass a peer's address as --bootstrap: the configuration, block log and weights are then
     downloaded from peers and verified, once the run's owner has typed the short code that this
     command shows. Ctrl-C leaves the run gracefully; a second Ctrl-C exits at once, or skips the
@@ -147,7 +146,7 @@ def start(directory: Path | None, **args: Any) -> int:
     return run_peer(options, args["dashboard_port"], args["track"])
 
 
-@click.command(cls=_PeerCommand, epilog="Example: psyche-peer join psyche:...")
+@click.command(cls=_PeerCommand, groups=_GROUPS, epilog="Example: psyche-peer join psyche:...")
 @click.argument("invitation", metavar="[psyche:...]", required=False)
 @_peer_options("join")
 @click.option(
@@ -214,7 +213,9 @@ def _write_service(options: PeerOptions, *, is_agreed: bool) -> int:
 
 
 @click.command(
-    epilog="Example: psyche-peer witness --bootstrap /ip4/203.0.113.7/tcp/4001/p2p/12D3KooW..."
+    cls=Command,
+    groups=_GROUPS,
+    epilog="Example: psyche-peer witness --bootstrap /ip4/203.0.113.7/tcp/4001/p2p/12D3KooW...",
 )
 @bootstrap_option
 @_peer_options("witness")

@@ -272,7 +272,7 @@ class PeerOptions(TrainingOptions):
     """
     kept_blocks: Annotated[int, Flag("--keep-blocks", "N", minimum=0)] = 4096
     """Prune the block log, but keep its newest N blocks and all that audits need. Of
-    an older epoch, only the certified state at its end stays. 0 keeps every block.
+    an older membership period, only its certified last state stays. 0 keeps every block.
     """
     parameters_bytes_per_s: Annotated[
         float,

@@ -156,9 +156,9 @@ class Planner:
         if choices.tokens:
             return choices.tokens // (batch * self.config.data.sequence_length)
         if not isinstance(self.samples, SlotSamples):
-            raise ConfigError("a data mixture has no passes", "give --minutes or --tokens")
-        rounds = int((choices.passes or _PASSES) * self.samples.train_count / batch)
-        return rounds if choices.passes else count_within(_LONGEST_DEFAULT_S, rounds)
+            raise ConfigError("a data mixture has no epochs", "give --minutes or --tokens")
+        rounds = int((choices.epochs or _PASSES) * self.samples.train_count / batch)
+        return rounds if choices.epochs else count_within(_LONGEST_DEFAULT_S, rounds)
 
     def _build(self, batch: int, rounds: int, *, is_tuned: bool) -> RunConfig:
         """Return the run of `rounds` rounds of `batch` samples, with a schedule that fits in it."""

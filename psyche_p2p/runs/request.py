@@ -32,7 +32,7 @@ class Choices:
 
     minutes: float | None = None
     """A budget in minutes, assuming that the run's first trainers are as fast as this machine."""
-    passes: float | None = None
+    epochs: float | None = None
     """A budget in passes over the training data."""
     tokens: int | None = None
     """A budget in tokens, rounded down to whole rounds."""
@@ -46,15 +46,15 @@ class Choices:
     """The bandwidth of each of these machines, in Mbit/s."""
 
     def __post_init__(self) -> None:
-        if sum(1 for budget in (self.minutes, self.passes, self.tokens) if budget) > 1:
-            raise ConfigError("a run has one budget", "give --minutes, --passes or --tokens")
+        if sum(1 for budget in (self.minutes, self.epochs, self.tokens) if budget) > 1:
+            raise ConfigError("a run has one budget", "give --minutes, --epochs or --tokens")
         if self.is_given(TOKENS_KEY):
             raise ConfigError(f"--set {TOKENS_KEY}: the plan sets this key", "use --tokens")
         require_valid_changes(self.changes)
 
     @property
     def has_budget(self) -> bool:
-        return bool(self.minutes or self.passes or self.tokens)
+        return bool(self.minutes or self.epochs or self.tokens)
 
     def is_given(self, key: str) -> bool:
         """Return whether the creator has set `SECTION.KEY`, by itself or with its whole section."""

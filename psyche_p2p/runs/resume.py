@@ -49,7 +49,7 @@ from psyche_p2p.runs.request import OWNER_DECIDES_KEY, QUANTIZATION_KEY, Dataset
 from psyche_p2p.runs.rewards import measure_prompts
 from psyche_p2p.runs.scripts import place_successor, require_script_record
 
-_NEW_DATA_PASSES = 3
+_NEW_DATA_EPOCHS = 3
 _KEPT_DATA_KEYS = {"answer_token_id", "answer_weight", "shuffle_seed"}
 """The keys of `[data]` that do not describe the files, and so carry over to other data."""
 
@@ -66,8 +66,8 @@ class Continuation:
     """Continue from an earlier state: the one after at most this number of rounds."""
     tokens: int | None = None
     """The budget for further training, in tokens."""
-    passes: float | None = None
-    """The budget for further training, in passes over the data."""
+    epochs: float | None = None
+    """The budget for further training, in epochs."""
     data: str | None = None
     """Other data to train on: a file, a directory, a URL or a hub name."""
     selection: Selection | None = None
@@ -108,9 +108,9 @@ def require_continuable(earlier: Predecessor, wish: Continuation) -> None:
     earlier.require_whole_model()
     find_successors_key(earlier, Home(earlier.folder.home), wish.key_path)  # raises if it is wrong
     if earlier.config.is_script:
-        if wish.out or wish.tokens or wish.passes or wish.data:
+        if wish.out or wish.tokens or wish.epochs or wish.data:
             cause = "a script sets the directory, the budget and the data of its run"
-            raise ConfigError(cause, "leave out --out, --tokens, --passes and --data")
+            raise ConfigError(cause, "leave out --out, --more-tokens, --more-epochs and --data")
         require_script_record(earlier)
     if wish.out is not None:
         require_free_name(wish.out)
@@ -131,7 +131,7 @@ def continue_run(
         progress: Progress callbacks.
 
     Raises:
-        ConfigError: A budget in passes cannot be computed, or the wish does not suit the run.
+        ConfigError: A budget in epochs cannot be computed, or the wish does not suit the run.
         DataError: The new data is unusable.
         ModelError: This machine does not hold the whole model.
         Rejected: The key is not the owner's.
@@ -173,19 +173,19 @@ def _change(
     out: Path,
 ) -> RunConfig:
     """Apply the wish to the successor's `config`, whose directory is `out`."""
-    passes = wish.passes
+    epochs = wish.epochs
     if wish.data is not None:
         base = None
         if config.model.lora.rank:
             is_own_copy = Path(options.base, TOKENIZER).exists()
             base = Path(options.base) if is_own_copy else earlier.folder.base
         config = _replace_data(config, wish, base, out, progress)
-        passes = passes or _NEW_DATA_PASSES
+        epochs = epochs or _NEW_DATA_EPOCHS
     elif config.data.truncated:
         progress.on_message(REST_IS_UNUSED)
     tokens = wish.tokens
-    if passes and not tokens:
-        tokens = count_pass_tokens(config, passes)
+    if epochs and not tokens:
+        tokens = count_epoch_tokens(config, epochs)
     changes: dict[str, object] = {"run.name": wish.name or config.run.name}
     if tokens:
         changes["run.total_tokens"] = config.resume.tokens + tokens
@@ -196,18 +196,20 @@ def _change(
     return with_changes(config, changes)
 
 
-def count_pass_tokens(config: RunConfig, passes: float) -> int:
-    """Return the number of tokens in `passes` passes over a run's training data.
+def count_epoch_tokens(config: RunConfig, epochs: float) -> int:
+    """Return the number of tokens in so many epochs of a run's training data.
 
     Raises ConfigError if the size of the data is not known.
     """
     data = config.data
     if data.provider not in ("tokens", "http") or not data.size_bytes:
-        raise ConfigError("the size of this run's data is not known here", "give --tokens")
+        raise ConfigError(
+            "the size of this run's data is not known here", "give the budget in tokens"
+        )
     positions = data.size_bytes // data.token_bytes
     # In GRPO, a slot also holds the bytes of the prompt's row, which do not count as tokens.
     tokens = positions * data.sequence_length // data.slot_length
-    return max(1, round(passes * tokens * (1 - data.heldout_fraction)))
+    return max(1, round(epochs * tokens * (1 - data.heldout_fraction)))
 
 
 def _replace_data(

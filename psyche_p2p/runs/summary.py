@@ -140,7 +140,7 @@ def _describe_speedup(
     ratios = f" of speeds {listed}" if len(set(speeds)) > 1 else ""
     setting = f"{len(speeds)} machines{ratios} at {predicted.link_mbit:g} Mbit/s"
     gain = f"about {predicted.speedup:.1f} times the fastest machine alone"
-    yield "speedup", f"{gain}, with {setting} (--machines, --link-mbit)"
+    yield "speedup", f"{gain}, with {setting} (--predict-for, --link-mbit)"
     size = f"{round_off(predicted.round_bytes / 1e6)} MB a round ({predicted.bits}-bit updates)"
     growth = f"; rounds grow {predicted.growth} times" if predicted.growth > 1 else ""
     yield "", f"each sends and receives {size}{growth}"

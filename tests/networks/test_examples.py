@@ -139,7 +139,7 @@ def test_notebook_trains_under_a_real_kernel_and_survives_an_interrupt(tmp_path:
     notebook = nbformat.read(EXAMPLES / "notebook.ipynb", as_version=4)
     settings = f"""
 from psyche_p2p.node.options import parse_listen
-model, data, budget = {str(model)!r}, {str(data)!r}, {{"passes": 10, "batch_size": 4}}
+model, data, budget = {str(model)!r}, {str(data)!r}, {{"epochs": 10, "batch_size": 4}}
 options = psyche_p2p.PeerOptions(home="home", listen=parse_listen("127.0.0.1"))
 """
     interrupted = """

@@ -33,9 +33,9 @@ from tests.support.readme import (
 from tests.support.real_peers import SMALL_MODEL, TIMEOUT_S, expect_progress, wait_until
 from tests.unit.data.test_encoders import CHAT, PLAIN, write_chat_model, write_chats
 
-_ENDLESS = "--passes 10000 --sequence-length 96 --batch-size 16"
+_ENDLESS = "--epochs 10000 --sequence-length 96 --batch-size 16"
 """A tiny model would finish the README's two passes before the second machine has started."""
-_TOGETHER = "--trainers 2 --set members.min_members=2"
+_TOGETHER = "--machines 2 --set members.min_members=2"
 """A machine on its own would train hundreds of rounds while the other starts."""
 _WEIGHTS = "adapter/adapter_model.safetensors"
 _MANY_CHATS = 6000
@@ -84,7 +84,7 @@ def test_two_machines_on_a_lan_fine_tune_through_a_ctrl_c(tmp_path: Path) -> Non
         assert founder.wait(TIMEOUT_S) == 0, first.output.read_text()
         founder = enter(first.doing(read_command("start"), owner.device))
         expect_progress(peers)
-        first.do(f"{read_command('run amend')} --passes 20000")
+        first.do(f"{read_command('run amend')} --epochs 20000")
 
         founder.kill()
         joiner.kill()

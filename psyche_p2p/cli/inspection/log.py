@@ -55,7 +55,7 @@ def _find_log(_ctx: click.Context, _param: click.Parameter, path: Path) -> Path:
     "--verify",
     is_flag=True,
     help="Replay the log from genesis, checking every certificate, signature and state root. Where "
-    "an epoch's blocks are pruned, its anchor is checked.",
+    "blocks are pruned, their anchor is checked.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, with the hashes of the updates.")
 def log(path: Path, verify: bool, as_json: bool) -> int:
@@ -215,7 +215,7 @@ def _summary(state: State) -> dict[str, Any]:
 def _summary_line(path: Path, head: LogHead, state: State) -> str:
     return (
         f"{path}: {state.height} blocks of run {head.config.run.name} are valid; "
-        f"{state.phase.name}, epoch {state.epoch}, {state.closed_count} rounds settled, "
+        f"{state.phase.name}, period {state.epoch}, {state.closed_count} rounds settled, "
         f"state root {short_id(state_root(state))}, "
         f"param root {short_id(state.param_root)} after {state.param_round}"
     )

@@ -15,6 +15,7 @@ from typing import Any
 import click
 
 from psyche_p2p.cli.activity import show_activity
+from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import ExitCode, ModelError
 from psyche_p2p.common.ids import Tier
@@ -115,13 +116,21 @@ def merge(sliced: Path, universal: str, out: Path, replace_old: bool) -> None:
 
 
 @checkpoint.command(
-    "upcycle", epilog="Example: psyche-peer checkpoint upcycle --experts 8 dense moe"
+    "upcycle",
+    cls=Command,
+    renamed={"--top-k": "--active-experts"},
+    epilog="Example: psyche-peer checkpoint upcycle --experts 8 dense moe",
 )
 @click.option(
     "--experts", type=click.IntRange(2, 256), required=True, help="Routed experts per layer."
 )
 @click.option(
-    "--top-k", type=click.IntRange(1, 256), default=2, show_default=True, help="Experts per token."
+    "--active-experts",
+    "top_k",
+    type=click.IntRange(1, 256),
+    default=2,
+    show_default=True,
+    help="Experts per token.",
 )
 @click.argument("source", metavar="IN", type=PATH)
 @click.argument("out", metavar="OUT", type=PATH)
@@ -135,7 +144,7 @@ def upcycle_(experts: int, top_k: int, source: Path, out: Path) -> None:
     if problem or dense.config.num_experts:
         cause = f"cannot upcycle {str(source)!r}: {problem or 'it has experts'}"
         raise ModelError(
-            cause, "give a dense Llama without RoPE scaling, and --top-k up to --experts"
+            cause, "give a dense Llama without RoPE scaling, and --active-experts up to --experts"
         )
     options = WriteOptions(dtype=dense.dtype, tokenizer_files=read_tokenizer_files(source))
     with show_activity("upcycling"):

@@ -10,6 +10,7 @@ import click
 
 from psyche_p2p.annotators.scores import open_scores
 from psyche_p2p.api.stages import train_stages
+from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.model.teacher import TEACHER_HELP
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.cli.terminal import show_reading
@@ -22,8 +23,10 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
 
 
 @click.command(
+    cls=Command,
+    groups={"Options": ("--student", "--teacher", "--scores", "--tokens", "--out", "--device")},
     epilog="Example: psyche-peer distill tokens --student small --scores scores "
-    "--teacher http://gpu:8000 --tokens 50e6 100e6 400e6 --out distilled"
+    "--teacher http://gpu:8000 --tokens 50e6 100e6 400e6 --out distilled",
 )
 @click.argument("data", metavar="DATA", type=PATH)
 @click.option("--student", type=PATH, required=True, help="The student's initial checkpoint.")
@@ -42,7 +45,7 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
     nargs=3,
     default=(1e9, 2e9, 8e9),
     metavar="N N N",
-    help="The budgets of the three stages; 0 leaves one out.  [default: 1e9 2e9 8e9]",
+    help="The total budget of each stage; 0 leaves one out.  [default: 1e9 2e9 8e9]",
 )
 @click.option(
     "--scored-share",

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import click
 
 from psyche_p2p.cli.activity import show_activity
+from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH, allow_host_option, with_options
 from psyche_p2p.common.errors import ModelError
@@ -71,7 +72,14 @@ _model_options = with_options(
 )
 
 
-@click.command(epilog="Example: psyche-peer eval my-run --data books/")
+@click.command(
+    cls=Command,
+    groups={
+        "Options": ("--data", "--samples", "--base", "--device", "--json"),
+        "Benchmarks": ("--tasks", "--task-dir", "--limit", "--num-fewshot"),
+    },
+    epilog="Example: psyche-peer eval my-run --data books/",
+)
 @_model_options
 @click.option(
     "--data",
@@ -181,7 +189,15 @@ def _score_tasks(args: dict[str, Any], *, as_json: bool) -> None:
             click.echo(f"{task} {metric}: {', '.join(values)}")
 
 
-@click.command(epilog="Example: psyche-peer generate my-run --chat")
+@click.command(
+    cls=Command,
+    groups={
+        "Options": ("--prompt", "--chat", "--compare", "--device"),
+        "Sampling": ("--max-new-tokens", "--temperature", "--top-k", "--top-p", "--seed"),
+    },
+    renamed={"--tokens": "--max-new-tokens"},
+    epilog="Example: psyche-peer generate my-run --chat",
+)
 @_model_options
 @click.option("--prompt", help="Text to continue.")
 @click.option(
@@ -193,8 +209,7 @@ def _score_tasks(args: dict[str, Any], *, as_json: bool) -> None:
 @click.option("--compare", is_flag=True, help="Print the base model's text for --prompt first.")
 @click.option("--tokenizer", type=PATH, help="A tokenizer.json, if the checkpoint has none.")
 @click.option(
-    "--tokens",
-    "max_new_tokens",
+    "--max-new-tokens",
     type=click.IntRange(1, 1_000_000),
     default=200,
     show_default=True,
@@ -232,7 +247,7 @@ def generate_text(prompt: str | None, chat: bool, compare: bool, **args: Any) ->
     """Generate text with MODEL, streaming it to standard output.
 
     MODEL is a run's directory, a checkpoint, a LoRA adapter or a Hugging Face hub name. Generation
-    stops after --tokens or at an end-of-sequence token. The same seed gives the same text.
+    stops after --max-new-tokens or at an end-of-sequence token. The same seed gives the same text.
     """
     compare = compare or args["base"] is not None
     if prompt is None and (compare or not chat):

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.run.control import directory_argument, find_target, owners_options, print_order
 from psyche_p2p.cli.run.report import describe_amendment
 from psyche_p2p.config.schema import MAX_INTEGER
@@ -16,26 +17,29 @@ from psyche_p2p.node.reporting import run_event
 from psyche_p2p.observe.units import find_units
 
 _POSITIVE = click.FloatRange(0, MAX_INTEGER, min_open=True)
-_CHANGES = ("tokens", "passes", "minutes", "learning_rate", "epoch")
+_CHANGES = ("tokens", "epochs", "minutes", "learning_rate", "period")
 
 
-@click.command(epilog="Example: psyche-peer run amend my-run --passes 5 --learning-rate 1e-4")
+@click.command(
+    cls=Command,
+    groups={"Options": ("--epochs", "--minutes", "--tokens", "--learning-rate", "--pause")},
+    renamed={"--passes": "--epochs", "--epoch": "--period (for the budget: --epochs)"},
+    epilog="Example: psyche-peer run amend my-run --epochs 5 --learning-rate 1e-4",
+)
 @click.option(
     "--tokens",
     type=click.IntRange(1, MAX_INTEGER),
-    help="The new token budget, including the tokens already trained.",
+    help="The new total budget in tokens, including those already trained.",
 )
-@click.option(
-    "--passes", type=_POSITIVE, help="The new budget, in passes over the data since the start."
-)
+@click.option("--epochs", type=_POSITIVE, help="The new total budget in epochs.")
 @click.option(
     "--minutes", type=_POSITIVE, help="The new budget, in minutes from now at the run's speed."
 )
 @click.option("--learning-rate", type=_POSITIVE, help="The new peak learning rate.")
 @click.option(
-    "--epoch",
+    "--period",
     type=click.IntRange(0, MAX_INTEGER),
-    help="The membership epoch from which the change holds.  "
+    help="The membership period from which the change holds.  "
     "[default: the next; the current one then ends early]",
 )
 @click.option(
@@ -75,9 +79,9 @@ def amend(**args: Any) -> None:
 
 
 def _check_options(args: dict[str, Any]) -> None:
-    budgets = [args[name] for name in ("tokens", "passes", "minutes") if args[name]]
+    budgets = [args[name] for name in ("tokens", "epochs", "minutes") if args[name]]
     if len(budgets) > 1:
-        raise click.UsageError("give only one of --tokens, --passes and --minutes")
+        raise click.UsageError("give only one of --tokens, --epochs and --minutes")
     # NaN passes click's range checks, so a budget of NaN is refused here.
     if not (budgets or args["learning_rate"]) or any(map(math.isnan, budgets)):
         raise click.UsageError("give a new budget, --learning-rate or --pause")

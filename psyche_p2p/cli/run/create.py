@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, get_args
 import click
 
 from psyche_p2p.cli.activity import CLEAR_LINE, show_activity
+from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.options import (
     PATH,
     allow_host_option,
@@ -42,7 +43,16 @@ owner_decides_option = click.option(
 )
 
 
-class _CreateCommand(click.Command):
+class _MachineCount(click.IntRange):
+    """A number of machines. Release 0.2 also took their speeds here."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if ":" in str(value):
+            raise click.ClickException(f"--machines {value} is now --predict-for {value}")
+        return super().convert(value, param, ctx)
+
+
+class _CreateCommand(Command):
     """A command that points to `launch` for an option or an objective that it does not have."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -59,12 +69,22 @@ class _CreateCommand(click.Command):
 
 @click.command(
     cls=_CreateCommand,
+    groups={
+        "Options": ("--from", "--data", "--out", "--epochs", "--minutes", "--tokens"),
+        "Training": ("--learning-rate", "--batch-size", "--sequence-length", "--objective"),
+        "LoRA": ("--lora-rank", "--lora-alpha", "--quantization", "--full"),
+        "Data": ("--split", "--subset", "--field", "--chat-template", "--private-data"),
+        "Machines": ("--machines", "--owner-decides", "--open", "--predict-for", "--link-mbit"),
+        "GRPO": ("--reward", "--reward-weight", "--num-generations", "--max-completion-length"),
+    },
+    renamed={"--passes": "--epochs", "--trainers": "--machines"},
     epilog="Example: psyche-peer run create --from HuggingFaceTB/SmolLM2-135M-Instruct "
     "--data books/ --minutes 30 --out my-run",
 )
 @click.argument("run_file", metavar="[FILE]", type=PATH, required=False)
 @click.option(
     "--from",
+    "--model",
     "model",
     metavar="MODEL",
     help="The model to fine-tune: a Hugging Face hub name, or the directory of a model, an adapter "
@@ -109,16 +129,16 @@ class _CreateCommand(click.Command):
     help="The budget in time, from start to exit on this machine. More machines finish sooner.",
 )
 @click.option(
-    "--passes",
+    "--epochs",
     type=_POSITIVE,
-    help="The budget in passes over the data.  [default: 3, but at least 30 rounds and at most a "
+    help="The total budget in epochs.  [default: 3, but at least 30 steps and at most a "
     "week; or the budget in FILE]",
 )
 @click.option(
     "--tokens",
     type=click.IntRange(1),
-    help="The budget in tokens. With it or --minutes, data above 100 MB is read only until twice "
-    "the budget is kept.",
+    help="The total budget in tokens. With it or --minutes, data above 100 MB is read only until "
+    "twice the budget is kept.",
 )
 @click.option(
     "--learning-rate",
@@ -136,21 +156,21 @@ class _CreateCommand(click.Command):
 @click.option(
     "--batch-size",
     type=click.IntRange(1),
-    help="Samples per round, over all trainers.  "
+    help="Samples per step, over all machines.  "
     "[default: about 16; 4 to 256 to suit the budget, and more if trainers would wait]",
 )
 @changes_option
 @click.option(
-    "--trainers",
-    type=click.IntRange(1, 256),
-    help="The number of invited trainers to wait for. Others can join later.  "
+    "--machines",
+    type=_MachineCount(1, 256),
+    help="The number of machines that the first step waits for. Others can join later.  "
     "[default: 1, or the value in FILE]",
 )
 @click.option(
-    "--machines",
+    "--predict-for",
     metavar="N|SPEEDS",
     help="The machines to predict the speedup for: their number, or their relative speeds with "
-    "this machine's first, such as 4:1:1.  [default: --trainers, and at least 2]",
+    "this machine's first, such as 4:1:1.  [default: --machines, and at least 2]",
 )
 @click.option(
     "--link-mbit",
@@ -193,7 +213,7 @@ def create(as_json: bool, **options: Any) -> None:
 
     FILE can also be the name of a built-in configuration, such as nano or small.
 
-    It measures the model on this machine, fits the rounds to the budget, and prints the time and
+    It measures the model on this machine, fits the steps to the budget, and prints the time and
     memory that the run will take, and the speedup of more machines. Chat data is trained with a
     completion-only loss. For other losses, models or shapes of data, run your own script with
     `psyche-peer launch`.
@@ -224,6 +244,8 @@ def create(as_json: bool, **options: Any) -> None:
         click.echo(line)
     if config.committee.owner_decides:
         click.echo(OWNER_DECIDES_PRICE)
+    if (machines := options["machines"] or 1) > 1:
+        click.echo(f"training begins once {machines} machines are in; --predict-for only predicts")
     _print_next_steps(options["out"], config, options["data_dir"])
 
 
@@ -268,9 +290,9 @@ def _create_run(options: dict[str, Any], progress: Progress) -> CreatedRun:
     from psyche_p2p.api.create import create_run  # imported late: torch takes seconds to load
     from psyche_p2p.runs.speedup import parse_machines
 
-    machines = options.pop("machines")
+    speeds = options.pop("predict_for")
     return create_run(
-        speeds=() if machines is None else parse_machines(machines),
+        speeds=() if speeds is None else parse_machines(speeds),
         settings=parse_changes(options.pop("changes")),
         with_checkpoint=not options.pop("no_checkpoint"),
         progress=progress,

@@ -12,6 +12,7 @@ import click
 
 from psyche_p2p.api.discovery import find_run, parse_bootstrap
 from psyche_p2p.api.run import Run
+from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.run.control import (
     find_target,
     owners_options,
@@ -39,7 +40,9 @@ from psyche_p2p.wire.messages import InviteCode, OwnerAction
 
 
 @click.command(
-    epilog="Example: psyche-peer run invite --uses 3, or: psyche-peer run invite 7KQ2-M9XD"
+    cls=Command,
+    groups={"Options": ("--uses", "--days", "--standing", "--list", "--revoke")},
+    epilog="Example: psyche-peer run invite --uses 3, or: psyche-peer run invite 7KQ2-M9XD",
 )
 @click.argument("whom", metavar="[CODE|PEER]", required=False)
 @click.option(

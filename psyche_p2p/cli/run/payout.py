@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from psyche_p2p.api.run import Run
+from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.inspection.log import verify_log
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.cli.run.control import directory_argument, find_target, owners_options
@@ -46,10 +47,21 @@ class InvalidStatement(RemoteError):
     exit_code = ExitCode.INVALID
 
 
-@click.command(epilog="Example: psyche-peer run payout --amount 100.00 --out statement.json")
+@click.command(
+    cls=Command,
+    groups={"Options": ("--amount", "--out", "--statement", "--paid")},
+    renamed={"--verify": "--statement"},
+    epilog="Example: psyche-peer run payout --amount 100.00 --out statement.json",
+)
 @click.option("--amount", metavar="N", help="Make a statement for this amount: 100 or 99.50.")
 @click.option("--out", type=PATH, metavar="FILE", help="With --amount: write the statement here.")
-@click.option("--verify", type=PATH, metavar="FILE", help="Recompute this statement from the log.")
+@click.option(
+    "--statement",
+    "verify",
+    type=PATH,
+    metavar="FILE",
+    help="Verify this statement against the log.",
+)
 @click.option(
     "--paid", type=PATH, metavar="FILE", help="Verify this statement and log it as paid (owner)."
 )
@@ -68,7 +80,9 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
     path = verify or paid
     actions = [given for given in (amount, verify, paid) if given is not None]
     if len(actions) != 1 or (args["out"] and path):
-        raise click.UsageError("give one of --amount (with or without --out), --verify and --paid")
+        raise click.UsageError(
+            "give one of --amount (with or without --out), --statement and --paid"
+        )
     target = find_target(args)
     history = VestingHistory()
     try:

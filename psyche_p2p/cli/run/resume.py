@@ -11,6 +11,7 @@ import click
 
 from psyche_p2p.api.run import Run
 from psyche_p2p.cli.activity import show_activity
+from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH, selection_options
 from psyche_p2p.cli.run.control import key_option
@@ -28,16 +29,29 @@ from psyche_p2p.runs.scripts import ScriptSuccessor
 _STOP_S = 300.0
 
 
-@click.command("continue", epilog="Example: psyche-peer run continue my-run --passes 2")
+@click.command(
+    "continue",
+    cls=Command,
+    groups={
+        "Options": ("--more-epochs", "--more-tokens", "--out", "--no-start", "--owner-decides"),
+        "Data": ("--data", "--split", "--subset", "--field"),
+    },
+    renamed={"--passes": "--more-epochs", "--tokens": "--more-tokens", "--name": "--run-name"},
+    epilog="Example: psyche-peer run continue my-run --more-epochs 2",
+)
 @click.argument("source", metavar="[RUN]", type=PATH, required=False)
 @click.option(
-    "--passes",
+    "--more-epochs",
+    "epochs",
     type=click.FloatRange(0, 1e9, min_open=True),
-    help="The budget from now on, in passes over the data.  [default: the rest; of a finished "
+    help="The budget from now on, in epochs.  [default: the rest; of a finished "
     "run, as much again; with --data, 3]",
 )
 @click.option(
-    "--tokens", type=click.IntRange(1, MAX_INTEGER // 2), help="The budget from now on, in tokens."
+    "--more-tokens",
+    "tokens",
+    type=click.IntRange(1, MAX_INTEGER // 2),
+    help="The budget from now on, in tokens.",
 )
 @click.option("--data", metavar="SOURCE", help="Other data to train on, as for `run create`.")
 @selection_options
@@ -56,7 +70,7 @@ _STOP_S = 300.0
 @owner_decides_option
 @key_option
 @click.option("--out", type=PATH, help="The run directory to create.  [default: RUN-2, or in HOME]")
-@click.option("--name", help="The successor's name.  [default: unchanged]")
+@click.option("--run-name", "name", help="The successor's name.  [default: unchanged]")
 @click.option("--no-start", is_flag=True, help="Only write the directory, for `psyche-peer start`.")
 @home_option("The home directory of this machine's peer.")
 @click.option("--json", "as_json", is_flag=True, help="Describe the successor in one JSON object.")
@@ -81,8 +95,8 @@ def continue_run(
     """
     selection = Selection(wishes.pop("split"), wishes.pop("subset"))
     wish = resume.Continuation(**wishes, selection=selection)
-    if wish.passes and wish.tokens:
-        raise click.UsageError("give only one of --tokens and --passes")
+    if wish.epochs and wish.tokens:
+        raise click.UsageError("give only one of --more-tokens and --more-epochs")
     earlier = resume.find_predecessor(source, home.expanduser())
     here = Home(earlier.folder.home)
     # Whatever can be refused is refused first, so that a mistake does not stop a working peer.

@@ -120,7 +120,7 @@ async def _first_roots(config: RunConfig, ready: Ready) -> tuple[ParamRoot, ...]
 def _data_cure(config: RunConfig) -> str:
     if config.data.provider == "builtin":
         return "use the run's Python version; psyche-peer inspect data shows which file differs"
-    return "compare with another peer's: psyche-peer inspect data --compare FILE"
+    return "compare with another peer's: psyche-peer inspect data --diff FILE"
 
 
 DocumentT = TypeVar("DocumentT")

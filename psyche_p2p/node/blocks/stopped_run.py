@@ -126,7 +126,7 @@ def advise_lengthening(state: State, home: Home, total_tokens: int | None) -> st
     more = max(0, (total_tokens or 0) - state.trained_tokens)
     command = advise_continuing(home.path)
     if more:
-        command += f" --tokens {more}"
+        command += f" --more-tokens {more}"
     return f"train on in its successor: {command}"
 
 

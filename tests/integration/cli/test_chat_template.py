@@ -68,7 +68,7 @@ def test_results_of_a_joiner_and_a_successor_have_the_template(
 ) -> None:
     chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 40)
     run = tmp_path / "run"
-    options = ("--chat-template", write_template(tmp_path), "--passes", "2", "--trainers", "2")
+    options = ("--chat-template", write_template(tmp_path), "--epochs", "2", "--machines", "2")
     result = create(base, chats, run, *options, *rank)
     assert result.exit_code == 0, result.output + repr(result.exception)
     assert "trained |  The fox.<|end|>" in result.stderr

@@ -273,5 +273,5 @@ def test_owner_invites_pauses_pays_amends_rewinds_and_resumes(
     assert (final["phase"], final["total_tokens"]) == ("FINISHED", tokens)
     assert final["learning_rate"] == 2**-16
     assert [old["to_round"] for old in run_json(capsys, "run", "status", *home)["rewinds"]] == [0]
-    checked = run_json(capsys, "run", "payout", "--verify", statement, *home)
+    checked = run_json(capsys, "run", "payout", "--statement", statement, *home)
     assert checked["status"] == "PAID ALREADY, says the owner"

@@ -68,7 +68,7 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     (tmp_path / "books").mkdir()
     (tmp_path / "books" / "a.txt").write_text(TEXT * 400)
     out = tmp_path / "My Run"
-    result = create(model, tmp_path / "books", out, "--trainers", "3")
+    result = create(model, tmp_path / "books", out, "--machines", "3")
     assert result.exit_code == 0, result.output + repr(result.exception)
     config = load_run_config(out / "run.toml")
     assert (config.run.name, config.members.init_min_members) == ("my-run", 3)
@@ -183,7 +183,7 @@ def test_kept_checkpoints_of_lora_are_counted_by_the_adapter(
 
 def test_options_decide_the_plan_and_one_trainer_begins(tmp_path: Path, model: Path) -> None:
     chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
-    options = "--lora-rank 4 --passes 2 --learning-rate 0.02 --sequence-length 96 --batch-size 2"
+    options = "--lora-rank 4 --epochs 2 --learning-rate 0.02 --sequence-length 96 --batch-size 2"
     changes: tuple[str, ...] = (
         "--set",
         "optimizer.adam_beta1=0.5",
@@ -208,7 +208,7 @@ def test_options_decide_the_plan_and_one_trainer_begins(tmp_path: Path, model: P
     [
         ("--tokens 10", r"too small for one round of 4 samples of \d+ tokens; give --tokens \d+"),
         ("--minutes 0.01", r"too small for one round .* with start-up; give --minutes \d+"),
-        ("--minutes 5 --passes 1", "a run has one budget"),
+        ("--minutes 5 --epochs 1", "a run has one budget"),
         ("--set schedule.learning_rat=1", r"did you mean schedule\.learning_rate"),
         ("--set data.sequence_length=long", "must be a whole number"),
         ("--sequence-length 9999", "max_seq_len"),
@@ -483,7 +483,7 @@ def test_successor_changes_the_quantization_and_keeps_the_adapter(
 ) -> None:
     chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
     first = tmp_path / "first"
-    assert create(model, chats, first, "--passes", "1", "--lora-rank", "2").exit_code == 0
+    assert create(model, chats, first, "--epochs", "1", "--lora-rank", "2").exit_code == 0
     with open_world(0) as world:
         founder = world.add()
         founder.options = add_files_beside(founder.options, first / "run.toml")
@@ -510,7 +510,7 @@ def test_every_part_of_a_result_begins_another_run(
 ) -> None:
     chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
     first = tmp_path / "first"
-    assert create(model, chats, first, "--passes", "1", *rank).exit_code == 0
+    assert create(model, chats, first, "--epochs", "1", *rank).exit_code == 0
     with open_world(0) as world:
         founder = world.add()
         founder.options = add_files_beside(founder.options, first / "run.toml")

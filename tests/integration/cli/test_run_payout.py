@@ -37,7 +37,7 @@ def finished(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StoppedRun:
 
 
 def verify_elsewhere(name: str = "statement.json") -> int:
-    return shell.run("run", "payout", "--verify", name, "--log", "copy.log", "--home", "none")
+    return shell.run("run", "payout", "--statement", name, "--log", "copy.log", "--home", "none")
 
 
 def edit(change: Callable[[dict[str, Any]], object]) -> None:

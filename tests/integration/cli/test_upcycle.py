@@ -33,5 +33,9 @@ def test_upcycled_model_has_its_parents_loss(
     assert abs(compute_loss(moe, tokens_bt) - compute_loss(dense, tokens_bt)) < 1e-4
     exported_btv = load_hf_model(Path("moe"), 64)(tokens_bt).logits
     torch.testing.assert_close(exported_btv, dense(tokens_bt), rtol=1e-3, atol=1e-3)
-    assert upcycle("moe", "again") == upcycle("--top-k", "5", "dense", "again") == ExitCode.MODEL
+    assert (
+        upcycle("moe", "again")
+        == upcycle("--active-experts", "5", "dense", "again")
+        == ExitCode.MODEL
+    )
     assert "it has experts; give a dense Llama" in capsys.readouterr().err

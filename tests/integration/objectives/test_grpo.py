@@ -30,7 +30,7 @@ from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.runs.create import CreatedRun
 from psyche_p2p.runs.progress import Progress
-from psyche_p2p.runs.resume import count_pass_tokens
+from psyche_p2p.runs.resume import count_epoch_tokens
 from psyche_p2p.training.ipc import messages as ipc
 from psyche_p2p.training.ipc.messages import Warned
 from psyche_p2p.training.ipc.rounds import read_update
@@ -233,7 +233,7 @@ def test_creation_says_if_the_curves_will_not_show_the_whole_reward(
 def test_unused_column_changes_neither_memory_nor_budget(tmp_path: Path, model: Path) -> None:
     def create(name: str, rows: list[Any]) -> CreatedRun:
         data = write_rows(tmp_path / f"{name}.jsonl", rows)
-        options: dict[str, Any] = {"reward": "last-number", "max_completion_length": 2, "passes": 2}
+        options: dict[str, Any] = {"reward": "last-number", "max_completion_length": 2, "epochs": 2}
         return create_run(tmp_path / name, model=model, data=data, lora_rank=4, **options).created
 
     solution = "x" * 10_000
@@ -243,7 +243,7 @@ def test_unused_column_changes_neither_memory_nor_budget(tmp_path: Path, model: 
     assert "54 prompts, and 6 held out" in wide.summary.lines[0]
     assert "108 prompts in 27 rounds of 4 (2 passes)" in wide.summary.lines[1]
     pass_tokens = 54 * wide.config.data.sequence_length
-    assert count_pass_tokens(wide.config, 1) == pytest.approx(pass_tokens, abs=1)
+    assert count_epoch_tokens(wide.config, 1) == pytest.approx(pass_tokens, abs=1)
     samples = load_samples(wide.config, tmp_path / "wide" / "tokens")
     samples_bt = [*samples.train_samples(BatchInterval(0, 54)), *samples.heldout_samples(0, 6)]
     assert solution in {row.columns.get("how") for row in map(decode_prompt, samples_bt) if row}

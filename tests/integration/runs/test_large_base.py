@@ -76,7 +76,7 @@ def test_offloaded_model_generates_and_scores_like_a_resident_one(
 ) -> None:
     model = [str(folder / name), "--base-precision", precision, "--device", "cpu"]
     commands = (
-        (generate_text, [*model, "--prompt", "The", "--tokens", "4", "--temperature", "0"]),
+        (generate_text, [*model, "--prompt", "The", "--max-new-tokens", "4", "--temperature", "0"]),
         (evaluate_checkpoint, [*model, "--data", str(folder / "text.txt"), "--samples", "1"]),
     )
     for command, words in commands:

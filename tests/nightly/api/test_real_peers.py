@@ -28,7 +28,7 @@ def test_three_peers_teach_smollm2_a_preference_and_pass_their_audits(tmp_path: 
         batch_size=9,
         tokens=20 * 9 * 32,
         learning_rate=5e-4,
-        trainers=3,
+        machines=3,
         settings={"committee.audit_fraction": 0.25},
     )
     (script := tmp_path / "peer.py").write_text(PEER_SCRIPT)

@@ -43,7 +43,7 @@ def test_three_peers_teach_smollm2_the_larger_number(tmp_path: Path, seed: int) 
         batch_size=6,
         tokens=24 * 6 * 64,
         learning_rate=1e-3,
-        trainers=3,
+        machines=3,
         settings=settings | {"checkpoint.every_rounds": 0},
     )
     (script := tmp_path / "peer.py").write_text(PEER_SCRIPT)

@@ -112,7 +112,7 @@ def test_the_command_installs_from_a_clone(tmp_path: Path) -> None:
 def test_a_peer_trains_from_the_wheel_in_any_folder(programs: Path, tmp_path: Path) -> None:
     environment = {"HOME": str(tmp_path), "PATH": os.environ["PATH"], "OMP_NUM_THREADS": "1"}
     for words in (
-        "run create nano --tokens 6200 --trainers 1 --out my-run",
+        "run create nano --tokens 6200 --machines 1 --out my-run",
         "start my-run --listen 127.0.0.1 --no-upnp --yes",
     ):
         command = [str(programs / "psyche-peer"), *words.split()]

@@ -191,7 +191,7 @@ def test_eval_refuses_too_little_text(shell: Shell, nano: Path, tmp_path: Path) 
 def test_run_directory_shows_its_result_beside_its_initial_model(
     shell: Shell, nano: Path, tmp_path: Path
 ) -> None:
-    run_folder, prompt = tmp_path / "run", ("--prompt", "def ", "--tokens", 5)
+    run_folder, prompt = tmp_path / "run", ("--prompt", "def ", "--max-new-tokens", 5)
     shell("run", "create", "nano", "--sequence-length", 8, "--out", run_folder)
     before = shell.json("eval", run_folder, "--samples", 1)
     initial = shell("generate", run_folder, *prompt)
@@ -228,7 +228,7 @@ def test_byte_level_checkpoint_has_a_tokenizer_that_no_run_pins(nano: Path) -> N
 
 @pytest.mark.slow
 def test_generate_is_deterministic_per_seed(shell: Shell, nano: Path) -> None:
-    base = ["generate", nano, "--prompt", "def ", "--tokens", "20"]
+    base = ["generate", nano, "--prompt", "def ", "--max-new-tokens", "20"]
     first = shell(*base, "--seed", 1)
     assert first.startswith("def ")
     assert shell(*base, "--seed", 1) == first
@@ -284,7 +284,7 @@ def test_new_model_keeps_the_tokenizer_of_its_data_and_generates(
     checkpoint = tmp_path / "run" / "checkpoint"
     made = load_run_config(tmp_path / "run" / "run.toml")
     assert made.resume.param_root, "joining peers get the tokenizer from the first peer"
-    said = shell("generate", checkpoint, "--prompt", "Würde", "--tokens", 5)
+    said = shell("generate", checkpoint, "--prompt", "Würde", "--max-new-tokens", 5)
     assert said.startswith("Würde")
     shell("generate", checkpoint, "--chat", "--prompt", "Würde", code=9)
     assert "has no chat template" in shell.error
@@ -294,13 +294,13 @@ def test_new_model_keeps_the_tokenizer_of_its_data_and_generates(
     changed = json.dumps(settings | {"chat_template": template})
     (checkpoint / "tokenizer_config.json").write_text(changed)
     words = ["generate", checkpoint, "--prompt", "Würde"]
-    assert not shell(*words, "--chat", "--tokens", 5).startswith("Würde"), "only the answer"
+    assert not shell(*words, "--chat", "--max-new-tokens", 5).startswith("Würde"), "only the answer"
     typed = io.StringIO("Die\n\nWürde\n")
     monkeypatch.setattr("sys.stdin", typed)
-    answers = shell(*words[:2], "--chat", "--tokens", 1, "--temperature", 0).splitlines()
+    answers = shell(*words[:2], "--chat", "--max-new-tokens", 1, "--temperature", 0).splitlines()
     assert len(answers) == 2
     both = f"Die{answers[0]}Würde"
-    asked = shell(*words[:2], "--chat", "--prompt", both, "--tokens", 1, "--temperature", 0)
+    asked = shell(*words[:2], "--chat", "--prompt", both, "--max-new-tokens", 1, "--temperature", 0)
     assert asked.splitlines() == answers[1:], "it remembers what was said"
     (checkpoint / "generation_config.json").write_text(json.dumps({"eos_token_id": [*range(600)]}))
     assert shell(*words).strip() == "Würde", "whatever the model says is its end"
@@ -311,7 +311,7 @@ def test_new_model_keeps_the_tokenizer_of_its_data_and_generates(
     assert theirs.eos_token == "<|endoftext|>"
     plain = tmp_path / "plain"
     write_initial(run_file, 0, plain)
-    words = ["generate", plain, "--prompt", "Die", "--tokens", 1]
+    words = ["generate", plain, "--prompt", "Die", "--max-new-tokens", 1]
     shell(*words, code=9)
     assert "--tokenizer" in shell.error
     assert shell(*words, "--tokenizer", tokenizer).startswith("Die")

@@ -60,12 +60,12 @@ def test_identical_data_has_the_same_manifest_hash(folder: Path) -> None:
 def test_the_file_that_differs_is_named(folder: Path) -> None:
     listed = str(folder / "theirs.txt")
     assert manifest(folder, "theirs", "--out", listed)[0] == ExitCode.OK
-    assert manifest(folder, "mine", "--compare", listed)[0] == ExitCode.OK
+    assert manifest(folder, "mine", "--diff", listed)[0] == ExitCode.OK
     (folder / "mine" / "b.bin").write_bytes(bytes(400))
-    code, message = manifest(folder, "mine", "--compare", listed)
+    code, message = manifest(folder, "mine", "--diff", listed)
     assert code == ExitCode.DATA
     assert message.startswith("b.bin differs: 400 bytes")
-    code, message = manifest(folder, "mine", "--compare", str(folder / "run.toml"))
+    code, message = manifest(folder, "mine", "--diff", str(folder / "run.toml"))
     assert (code, "is not a data manifest" in message) == (ExitCode.DATA, True)
 
 

@@ -39,7 +39,7 @@ def test_intact_log_is_valid(tmp_path: Path) -> None:
     path = RECORDED.write(tmp_path / "run.log")
     result = run("--verify", path)
     assert result.return_value == ExitCode.OK
-    assert "blocks of run test are valid; FINISHED, epoch 1, 3 rounds settled" in result.output
+    assert "blocks of run test are valid; FINISHED, period 1, 3 rounds settled" in result.output
     values = json.loads(run("--verify", path, "--json").output)
     state = RECORDED.world.state
     assert values["block_hash"] == state.block_hash.hex()

@@ -65,8 +65,8 @@ def test_order_to_a_run_that_is_not_up_is_one_line_with_the_remedy(
     monkeypatch.setattr("psyche_p2p.api.discovery.discover_on_lan", AsyncMock(return_value=[]))
     before = set(stopped.home.rglob("*"))
     for command in (
-        ("amend", stopped.folder, "--passes", 3, "--home", stopped.home),
-        ("amend", stopped.folder, "--passes", 3, "--home", stopped.home / "other"),
+        ("amend", stopped.folder, "--epochs", 3, "--home", stopped.home),
+        ("amend", stopped.folder, "--epochs", 3, "--home", stopped.home / "other"),
         ("amend", "--pause", "--key", stopped.folder / "owner.key", "--home", stopped.home),
     ):
         assert shell.run("--log-level", "warning", "run", *command) == ExitCode.NETWORK
@@ -114,7 +114,7 @@ def test_raised_budget_says_that_the_rest_of_the_data_stays_unused(
 def test_passes_and_minutes_become_tokens(
     stopped: StoppedRun, logged: list[Amendment], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert stopped.call("amend", "--passes", 2.5, "--json") == ExitCode.OK
+    assert stopped.call("amend", "--epochs", 2.5, "--json") == ExitCode.OK
     assert json.loads(capsys.readouterr().out)["total_tokens"] == 24_750
     assert stopped.call("amend", "--minutes", 1) == ExitCode.OK
     state = read_local_state(Home(stopped.home).locate_run(run_id(CONFIG)))
@@ -127,7 +127,7 @@ def test_passes_and_minutes_become_tokens(
     ("options", "code", "message"),
     [
         (("--tokens", ROUND), ExitCode.REJECTED, "the budget is the run's total: choose"),
-        (("--tokens", 9 * ROUND, "--epoch", 0), ExitCode.REJECTED, "choose epoch 1"),
+        (("--tokens", 9 * ROUND, "--period", 0), ExitCode.REJECTED, "choose period 1"),
     ],
 )
 def test_bad_amendment_is_one_line(
@@ -149,7 +149,7 @@ def test_finished_run_points_to_run_continue(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     finished = StoppedRun.create(tmp_path, Phase.FINISHED, 6)
-    command = f"psyche-peer run continue --home {finished.home} --tokens {3 * ROUND}"
+    command = f"psyche-peer run continue --home {finished.home} --more-tokens {3 * ROUND}"
     assert finished.call("amend", "--tokens", 9 * ROUND) == ExitCode.REJECTED
     assert command in capsys.readouterr().err
     with pytest.raises(ConfigError, match=command):

@@ -52,7 +52,7 @@ def test_model_of_a_run_directory_goes_on_with_new_data(
     (founder,) = finish(world, 0, changes={f"data.{key}": value for key, value in kept.items()})
     out, text = world.folder / "more", world.folder / "new.txt"
     text.write_text("".join(f"Line {number} of other data.\n" for number in range(500)))
-    options = ("--home", founder.options.home, "--out", out, "--data", text, "--passes", 2)
+    options = ("--home", founder.options.home, "--out", out, "--data", text, "--more-epochs", 2)
     assert run(world.folder / "model", *options, "--no-start", "--json") == ExitCode.OK
     values, config = json.loads(capsys.readouterr().out), load_run_config(out / "run.toml")
     assert (values["round"], values["tokens"], values["is_owners"]) == (4, 4 * ROUND_TOKENS, True)
@@ -70,7 +70,7 @@ def test_successor_says_that_the_rest_of_a_large_dataset_stays_unused(
     world: World, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (founder,) = finish(world, 0, changes={"data.truncated": True})
-    assert run("--home", founder.options.home, "--tokens", 10_000, "--no-start") == ExitCode.OK
+    assert run("--home", founder.options.home, "--more-tokens", 10_000, "--no-start") == ExitCode.OK
     assert "the rest stays unused" in capsys.readouterr().err
 
 
@@ -101,7 +101,7 @@ def test_script_that_stopped_after_its_last_step_gets_no_second_budget(
     write_run_file(folder, template)
     assert run(*home) == ExitCode.STORAGE, "another run's directory is not overwritten"
     write_run_file(folder, earlier)
-    assert run(*home, "--tokens", 1) == ExitCode.CONFIG
+    assert run(*home, "--more-tokens", 1) == ExitCode.CONFIG
     assert run(*home) == ExitCode.OK
     assert "resume it with: the command" in capsys.readouterr().out
     config = load_run_config(folder / "run.toml")
@@ -123,7 +123,7 @@ def test_what_cannot_go_on_is_refused_with_a_remedy(
         (("--home", tmp_path), ExitCode.CONFIG, "has no run; give the peer's --home"),
         ((tmp_path, "--home", founder.options.home), ExitCode.CONFIG, "run create --from"),
         (("--home", founder.options.home, "--out", tmp_path), ExitCode.STORAGE, "exists already"),
-        (("--passes", 1, "--tokens", 1), ExitCode.USAGE, "only one of"),
+        (("--more-epochs", 1, "--more-tokens", 1), ExitCode.USAGE, "only one of"),
     ):
         assert run(*arguments) == code
         assert message in capsys.readouterr().err

@@ -58,7 +58,7 @@ def test_no_checkpoint_gives_the_same_param_root(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_create_reports_the_traffic_and_the_disk_requirement(tmp_path: Path) -> None:
     """1.1 million parameters at 2.15 bits, to two other machines."""
-    named = ("--machines", "4:1:1", "--link-mbit", "0.01")
+    named = ("--predict-for", "4:1:1", "--link-mbit", "0.01")
     output = create("--out", str(tmp_path / "run"), "--no-checkpoint", *named).stdout
     assert "with 3 machines of speeds 4:1:1 at 0.01 Mbit/s" in output
     assert "each sends and receives 0.6 MB a round (2-bit updates)" in output
@@ -103,7 +103,7 @@ def test_model_too_large_to_transfer_is_refused(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "is_open", "trainers"),
-    [((), False, 1), (("--open",), True, 1), (("--open", "--trainers", "3"), True, 3)],
+    [((), False, 1), (("--open",), True, 1), (("--open", "--machines", "3"), True, 3)],
 )
 def test_run_has_an_owner_and_is_by_invitation_unless_it_asks_to_be_open(
     tmp_path: Path, options: tuple[str, ...], is_open: bool, trainers: int

@@ -62,10 +62,10 @@ def count_rounds(config: RunConfig) -> tuple[int, int]:
     ("slots", "choices", "rounds", "batch"),
     [
         (400, {}, 74, 16),
-        (400, {"passes": 0.5}, 49, 4),
+        (400, {"epochs": 0.5}, 49, 4),
         (400, {"tokens": 10_000}, 2, 4),
         (400, {"tokens": 10**8}, 762, 128),
-        (400, {"passes": 1, "changes": {"rounds.global_batch_size": 3}}, 132, 3),
+        (400, {"epochs": 1, "changes": {"rounds.global_batch_size": 3}}, 132, 3),
         (20, {}, 30, 4),
         (400, {"changes": {"members.init_min_members": 3}}, 79, 15),
         (400, {"speeds": (1,) * 6}, 66, 18),

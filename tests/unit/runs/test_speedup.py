@@ -127,8 +127,8 @@ def test_summary_says_when_a_second_machine_will_not_help_and_what_would() -> No
 
 
 def test_summary_warns_of_too_few_rounds_for_local_steps() -> None:
-    assert "muloco needs 64 rounds" in advise(passes=2, changes=MULOCO)
-    assert "warning" not in advise(passes=3, changes=MULOCO) + advise(passes=2)
+    assert "muloco needs 64 rounds" in advise(epochs=2, changes=MULOCO)
+    assert "warning" not in advise(epochs=3, changes=MULOCO) + advise(epochs=2)
 
 
 def test_summary_states_the_writes_of_a_day_only_above_100_gb() -> None:

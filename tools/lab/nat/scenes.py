@@ -54,7 +54,7 @@ class Homes:
         """Start a bootstrap peer at the last site, and return its multiaddr."""
         peer, port = self.peers[-1], _BOOTSTRAP_PORT
         key = str(peer.home / "peer.key")
-        self._start(peer, ["bootstrap", "--key", key, "--listen", f"/ip4/0.0.0.0/tcp/{port}"])
+        self._start(peer, ["bootstrap", "--identity", key, "--listen", f"/ip4/0.0.0.0/tcp/{port}"])
         self.wait("the bootstrap peer is up", lambda: "ready" in peer.log_path.read_text())
         return f"/ip4/{self.internet.addresses[-1]}/tcp/{port}/p2p/{peer.tally.peer}"
 

@@ -60,7 +60,7 @@ def time_peers(trial: Trial) -> Result:
     work.mkdir(parents=True)
     (work / "prompts.json").write_text(json.dumps(_ROWS))
     options = (
-        f"--lora-rank {RANK} --trainers 2 --batch-size {_PROMPTS} --sequence-length {_LENGTH} "
+        f"--lora-rank {RANK} --machines 2 --batch-size {_PROMPTS} --sequence-length {_LENGTH} "
         f"--tokens {trial.rounds * _PROMPTS * _LENGTH} --max-completion-length {_TOKENS} "
         f"--learning-rate {_RATE} --set schedule.kind=constant --set schedule.warmup_tokens=0 "
         f"--set run.seed={trial.seed} --set data.shuffle_seed={trial.seed}"

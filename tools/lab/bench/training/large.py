@@ -185,7 +185,7 @@ class Trial:
 
     def _create(self) -> None:
         settings = (
-            f"--lora-rank 8 --quantization nf4 --trainers 2 --batch-size {_BATCH} "
+            f"--lora-rank 8 --quantization nf4 --machines 2 --batch-size {_BATCH} "
             f"--sequence-length {_LENGTH} --tokens {_ROUNDS * _BATCH * _LENGTH} "
             f"--set data.heldout_fraction={_HELDOUT_FRACTION}"
         )

@@ -1,0 +1,56 @@
+"""A command whose `--help` has groups of options, and that knows its options' earlier names."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import click
+
+
+class Command(click.Command):
+    """The class for `click.command(cls=Command, groups=..., renamed=...)`.
+
+    Args:
+        groups: The options under each heading of `--help`, the common ones first. The rest follow
+            under "More options". Names that the command lacks are skipped, so that several
+            commands can share their groups.
+        renamed: The present name of each option that the last release called otherwise.
+    """
+
+    def __init__(
+        self,
+        *arguments: Any,
+        groups: Mapping[str, Sequence[str]] | None = None,
+        renamed: Mapping[str, str] | None = None,
+        **keywords: Any,
+    ) -> None:
+        super().__init__(*arguments, **keywords)
+        self._groups = groups or {}
+        self._renamed = renamed or {}
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            old = error.option_name
+            if old not in self._renamed:
+                raise
+            # Not a UsageError, which would bury this line under the usage.
+            raise click.ClickException(f"{old} is now {self._renamed[old]}") from error
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        rows = {
+            option.opts[0]: row
+            for option in self.get_params(ctx)
+            if isinstance(option, click.Option) and (row := option.get_help_record(ctx))
+        }
+        sections = {
+            title: [rows.pop(name) for name in names if name in rows]
+            for title, names in self._groups.items()
+        }
+        sections["More options" if self._groups else "Options"] = list(rows.values())
+        for title, listed in sections.items():
+            if listed:
+                with formatter.section(title):
+                    formatter.write_dl(listed)

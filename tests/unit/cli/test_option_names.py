@@ -1,0 +1,126 @@
+"""An option has one meaning in all commands, and a renamed one says its new name."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+
+import click
+import pytest
+
+from psyche_p2p.cli.main import cli
+from psyche_p2p.common.errors import ExitCode
+from tests.unit.cli.test_main import peer, refused
+
+pytestmark = pytest.mark.slow  # some commands import transformers
+
+_MEANINGS = {
+    "--against": "this checkpoint",
+    "--announce": "public (address|multiaddr)",
+    "--api": "server's API",
+    "--base": "base model|began from",
+    "--canary": "Out-of-domain text",
+    "--dashboard-port": "http://127.0.0.1:PORT",
+    "--data": "dataset|data to train on|Text or chats",
+    "--data-dir": "local directory of .*data",
+    "--device": "auto, cpu, cuda",
+    "--diff": "differs? |Compare two",
+    "--epochs": "total budget in epochs",
+    "--home": "directory",
+    "--json": "JSON",
+    "--learning-rate": "peak learning rate",
+    "--listen": "listen|0.0.0.0",
+    "--machines": "number of machines that the first step waits for",
+    "--megatron": "Megatron's format",
+    "--minutes": "budget",
+    "--name": "display name for this peer",
+    "--out": "directory|write the",
+    "--peer": "bootstrap peer|multiaddr of a peer",
+    "--quantization": "LoRA",
+    "--reward": "Python file .*`reward`",
+    "--round": "round",
+    "--seed": "seed",
+    "--serve": "missed the end",
+    "--teacher": "model directory, or the URL",
+    "--threads": "CPU threads",
+    "--tier": "sub-model|this tier",
+    "--tokenizer": "tokenizer.json",
+    "--tokens": "total budget",
+    "--upnp": "router",
+    "--verify": "Verify|checking",
+}
+"""What every help of an option must say, if commands word it differently."""
+_MOST_IN_ONE_LIST = 10
+
+
+def walk(command: click.Command = cli, path: str = "") -> Iterator[tuple[str, list[click.Option]]]:
+    """Yield each command's words, and its visible options."""
+    options = [option for option in command.params if isinstance(option, click.Option)]
+    yield path, [option for option in options if not option.hidden]
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            child = command.get_command(context, name)
+            assert child is not None
+            yield from walk(child, f"{path} {name}".strip())
+
+
+def test_option_has_one_meaning_in_all_commands() -> None:
+    uses: defaultdict[str, dict[str, click.Option]] = defaultdict(dict)
+    for command, options in walk():
+        for option in options:
+            for name in option.opts:
+                uses[name][command] = option
+    for name, by_command in uses.items():
+        assert len({option.is_flag for option in by_command.values()}) == 1, name
+        helps = {option.help or "" for option in by_command.values()}
+        if len(helps) > 1:
+            assert name in _MEANINGS, f"rename {name}, or list what it means in {list(by_command)}"
+            assert [text for text in helps if not re.search(_MEANINGS[name], text)] == [], name
+
+
+def test_help_leads_with_a_few_options_and_omits_none() -> None:
+    for command, options in walk():
+        text = peer(*command.split(), "--help").stdout.partition("\nOptions:\n")[2]
+        first_group = text.partition("\n\n")[0]
+        assert 0 < len(re.findall("(?m)^  -", first_group)) <= _MOST_IN_ONE_LIST, command
+        assert {option.opts[0] for option in options} <= set(re.findall(r"(?m)^  (-[\w-]+)", text))
+
+
+def test_only_a_budget_is_in_epochs() -> None:
+    options = [option for _, options in walk() for option in options]
+    texts = [option.help or "" for option in options]
+    assert [
+        text for text in texts if re.search(r"(?<!-)epoch", text) and "budget" not in text
+    ] == []
+
+
+def test_model_is_another_name_for_from() -> None:
+    assert ["--from", "--model"] in [option.opts for option in dict(walk())["run create"]]
+
+
+@pytest.mark.parametrize(
+    ("command", "old", "new"),
+    [
+        ("run create", "--passes 2", "--epochs"),
+        ("run create", "--passes=2", "--epochs"),
+        ("run create", "--trainers 2", "--machines"),
+        ("run create", "--machines 4:1:1", "--predict-for"),
+        ("run amend", "--passes 2", "--epochs"),
+        ("run amend", "--epoch 2", "--period"),
+        ("run continue", "--passes 2", "--more-epochs"),
+        ("run continue", "--tokens 2", "--more-tokens"),
+        ("run continue", "--name next", "--run-name"),
+        ("run payout", "--verify file", "--statement"),
+        ("generate", "--tokens 2", "--max-new-tokens"),
+        ("checkpoint upcycle", "--top-k 2", "--active-experts"),
+        ("inspect data", "--compare file", "--diff"),
+        ("bootstrap", "--key file", "--identity"),
+    ],
+)
+def test_renamed_option_gets_one_line_with_its_new_name(command: str, old: str, new: str) -> None:
+    code, line = refused(*command.split(), *old.split())
+    assert code is ExitCode.USAGE
+    assert f" is now {new}" in line
+    assert any(new in option.opts for option in dict(walk())[command])
