@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from psyche_p2p.api.discovery import find_run, run_blocking
-from psyche_p2p.api.status import fetch_report, read_local_report
+from psyche_p2p.api.status import fetch_report, measure_round_tokens, read_local_report
 from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.errors import ConfigError, IdentityError, Rejected, Unavailable
 from psyche_p2p.common.ids import PeerId, RoundIndex, RunId
@@ -321,16 +321,11 @@ async def _wait_for_founding(home: Home, run: RunId) -> None:
 
 
 def _count_tokens_within(state: State, minutes: float) -> int:
-    """Return the total token budget at which the run would end `minutes` from now.
-
-    It assumes that every round trains as many samples as the fullest recent one.
-    """
-    sizes = (sum(blob.batch.size for blob in closed.accepted) for closed in state.closed_rounds)
-    samples = max(sizes, default=0)
-    if not samples or not state.usual_round_ms:
+    """Return the total token budget at which the run would end `minutes` from now."""
+    if (round_tokens := measure_round_tokens(state)) is None:
         raise ConfigError("the run's speed is not measured yet", "give --tokens or --epochs")
     rounds = math.ceil(minutes * 60_000 / state.usual_round_ms)
-    return state.trained_tokens + rounds * samples * state.rules.sequence_length
+    return state.trained_tokens + rounds * round_tokens
 
 
 async def _locate(

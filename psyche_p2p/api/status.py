@@ -43,8 +43,10 @@ def report_run(
         **asdict(run_event(config)),
         "owner": config.run.owner,
         "phase": NOT_BEGUN,
-        "standstill": "no peer that answers has the founder's genesis",
+        "standstill": "waiting for the founder to begin the run",
         "remedy": None,
+        "is_stalled": False,
+        "seconds_left": None,
         "answered": dict(sorted(heights.items())),
         "members": [],
         "losses": [asdict(loss) for loss in losses],
@@ -60,6 +62,8 @@ def _report_state(state: State, stall: Stalled) -> dict[str, Any]:
         "phase": state.phase.name,
         "standstill": stall.cause or None,
         "remedy": stall.remedy or None,
+        "is_stalled": stall.kind != "wait",
+        "seconds_left": None if stall.cause else _estimate_seconds_left(state),
         "decider": find_decider(state),
         "is_pause_pending": state.is_pause_pending,
         "height": state.height,
@@ -86,6 +90,23 @@ def _report_state(state: State, stall: Stalled) -> dict[str, Any]:
         "rewind_target": state.rewind_target,
         "members": _members(state),
     }
+
+
+def measure_round_tokens(state: State) -> int | None:
+    """Return the tokens of the fullest recent round; None until rounds have been timed."""
+    sizes = (sum(blob.batch.size for blob in closed.accepted) for closed in state.closed_rounds)
+    samples = max(sizes, default=0)
+    if not samples or not state.usual_round_ms:
+        return None
+    return samples * state.rules.sequence_length
+
+
+def _estimate_seconds_left(state: State) -> float | None:
+    round_tokens = measure_round_tokens(state)
+    if round_tokens is None or state.phase is Phase.FINISHED:
+        return None
+    rounds = max(0, state.rules.total_tokens - state.trained_tokens) / round_tokens
+    return rounds * state.usual_round_ms / 1000
 
 
 def _members(state: State) -> list[dict[str, Any]]:
@@ -159,4 +180,5 @@ def read_local_report(run_folder: RunFolder, events: Path) -> dict[str, Any]:
     report = report_run(log.head.config, state, {}, report_losses(history.run_history))
     is_over = state.phase is Phase.FINISHED
     report["standstill"] = None if is_over else "no peer is reachable: showing the local log"
+    report["seconds_left"] = None
     return report

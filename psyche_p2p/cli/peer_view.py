@@ -182,7 +182,7 @@ def log_status(history: PeerHistory, activity: Activity | None) -> None:
         fields["seconds"] = round(time.monotonic() - activity.began_s)
     seen = history.run_history
     if seen.phase is not None and not history.is_starting:
-        fields |= {"round": seen.rounds_closed, **describe_progress(seen)}
+        fields |= describe_progress(seen)
     if seen.stall and seen.stall.remedy:
         fields["remedy"] = seen.stall.remedy
     _log.info(activity.what if activity else describe_wait(history), **fields)

@@ -60,13 +60,13 @@ def conclude(
             state = "Diverged. The result is the best checkpoint,"
         elif trained.failure is not None:
             state = "A trainer failed its audit. The result is from before its cheat,"
-        work = trained.history.units.show_work(trained.tokens)
-        click.echo(f"{state} after {trained.rounds:,} rounds and {work}.")
+        work = trained.history.units.show_trained(trained.rounds, trained.tokens)
+        click.echo(f"{state} after {work}.")
     _print(_describe_losses(trained.history))
     _print(_describe_audits(trained))
     try:
         if (kept := find_newer_result(trained, out)) is not None:
-            _print([("Kept", f"the model of round {kept:,}, which is newer")])
+            _print([("Kept", f"the model of step {kept:,}, which is newer")])
         for path in _write(trained, events, out, merges=merges and is_founder):
             written[path.name] = path
             if is_json():
@@ -142,7 +142,7 @@ def _describe_audits(trained: TrainedModel) -> Iterator[tuple[str, str]]:
     if trained.unaudited:
         yield "Not audited", f"{name(trained.unaudited)}: no other member has passed this work"
     if left_out := [peer for peer in trained.left_out if peer not in trained.unaudited]:
-        yield "Left out", f"{name(left_out)}: this machine knows of no pass of the last rounds"
+        yield "Left out", f"{name(left_out)}: this machine knows of no pass of the last steps"
 
 
 def _advise(
@@ -173,7 +173,9 @@ def _advise(
         yield "Train longer", advise_continuing(home, out)
         return
     budget = history.run.total_tokens if history.run else 0
-    more = f"--tokens {2 * max(trained.tokens, budget)}"
+    doubled = 2 * max(trained.tokens, budget)
+    epochs = history.units.count_epochs(doubled)
+    more = f"--epochs {epochs:g}" if epochs else f"--tokens {doubled}"
     if home != DEFAULT_HOME.expanduser():
         more += f" --home {_quote(home)}"
     yield "Train longer", f"once it runs again: psyche-peer run amend {_quote(out)} {more}"
@@ -183,7 +185,7 @@ def _describe_change(curve: Curve, units: Units) -> str:
     # The first and the last point, or only one if they are the same.
     points = dict.fromkeys(point for point in (curve.first, curve.last) if point is not None)
     change = " -> ".join(
-        f"{units.convert_loss(point.loss):.3f} (round {point.round:,})" for point in points
+        f"{units.convert_loss(point.loss):.3f} (step {point.round:,})" for point in points
     )
     # A first point after 0 tokens is from before training; any other shows a late join.
     has_joined_late = len(points) > 1 and all(point.tokens for point in points)

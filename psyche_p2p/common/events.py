@@ -60,6 +60,8 @@ class RunFound(Event):
     """What the run's budget counts: `prompts` in GRPO, and `steps` in a script's run."""
     unit_tokens: int = 1
     """The tokens that all events count for one such unit."""
+    epoch_tokens: float | None = None
+    """The tokens of one pass over the data; null if that is unknown."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -485,6 +485,16 @@ class DataConfig(DataPlace):
         """The positions that a sample takes in the data's files."""
         return self.sequence_length + self.row_bytes
 
+    @property
+    def epoch_tokens(self) -> float | None:
+        """The tokens of one pass over the training data; None if its size is not recorded."""
+        if self.provider not in ("tokens", "http") or not self.size_bytes:
+            return None
+        positions = self.size_bytes // self.token_bytes
+        # In GRPO, a slot also holds the bytes of the prompt's row, which do not count as tokens.
+        tokens = positions * self.sequence_length // self.slot_length
+        return tokens * (1 - self.heldout_fraction)
+
 
 class ScriptConfig(ConfigSection):
     """What the scripts of a `custom` model compare. The host's script writes this section."""

@@ -183,7 +183,7 @@ def describe_footprint(
     is_claimed = config.run.owner and not is_announced(config)
     yield f"owner:    {config.run.owner or 'none'}{' (not signed by it)' if is_claimed else ''}"
     if rules_of(config).fixed_decider is not None:
-        yield "decides:  its founder alone, which cannot be ejected; the run waits while it is away"
+        yield "decides:  its founder alone, which cannot be ejected; the run pauses without it"
     yield f"model:    {name_model(config)}"
     yield f"contacts: {_describe_hosts(footprint)}"
     yield f"download: {_describe_downloads(footprint)}"
@@ -282,7 +282,7 @@ def _describe_hosts(footprint: Footprint) -> str:
 
 def _describe_downloads(footprint: Footprint) -> str:
     if not footprint.download_bytes:
-        return "the updates of every round"
+        return "the other machines' updates"
     sizes = {
         "weights": footprint.weights_bytes,
         "base model": footprint.base_bytes,
@@ -290,7 +290,7 @@ def _describe_downloads(footprint: Footprint) -> str:
     }
     parts = ", ".join(f"{name} {_show_bytes(size)}" for name, size in sizes.items() if size)
     total = _show_bytes(footprint.download_bytes)
-    return f"up to {total} ({parts}), then the updates of every round"
+    return f"up to {total} ({parts}), then the other machines' updates"
 
 
 def _show_bytes(size: int) -> str:

@@ -371,7 +371,7 @@ class Driver:
                 self.state.rules.fixed_decider == self._me
                 and not self._services.run.config.is_script
             ):
-                _log.info("this machine decides, so the run waits until it is started again")
+                _log.info("this machine decides, so the run pauses until it is started again")
             return await self._stop_early()
         if self._me not in self._services.directory.participants():
             _log.warning(
@@ -387,7 +387,7 @@ class Driver:
         self._has_finished.set()
         rounds = self._member.history.closed_count
         self._dispatcher.emit(events.Finished(rounds))
-        _log.info("the run is finished", rounds=rounds)
+        _log.info("the run is finished")
         await self._model.finish_upload(stop)
         if self._services.run.config.is_script and clock() < until_s:
             # A script waits for its node, which expects no shares of an evaluation.
@@ -496,7 +496,7 @@ class Driver:
                 await asyncio.wait_for(self._released.wait(), _LEAVE_INTERVAL_S)
                 break
         if self._is_active(self._member.state):
-            _log.info("left before a block recorded it")
+            _log.debug("left before a block recorded it")
         elif was_decider:
             # Of two voters, the decider alone signs blocks. It made the block that records its
             # leaving, and the other peer has yet to fetch that block.

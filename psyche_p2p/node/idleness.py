@@ -90,7 +90,7 @@ def explain_idleness(state: State, opened: OpenRound, me: Member, config: RunCon
     if me.tokens_per_s and 0 < opened.planned_ms < needed_ms:
         detail = (
             f"one sample and an optimizer step take {needed_ms / 1000:.2f} s here, "
-            f"and a round is planned to take {opened.planned_ms / 1000:.2f} s"
+            f"and a whole step is planned to take {opened.planned_ms / 1000:.2f} s"
         )
         remedies = ", or ".join(_list_remedies(me, config, needed_ms / opened.planned_ms))
         return events.Idle(opened.round, "too slow", detail, remedies)
@@ -99,7 +99,7 @@ def explain_idleness(state: State, opened: OpenRound, me: Member, config: RunCon
         detail = "trainers without an invitation take turns, and others have theirs now"
         return events.Idle(opened.round, "waiting for its turn", detail, remedy)
     samples = sum(slot.batch.size for slot in opened.slots)
-    detail = f"the round's {samples} samples go to {len(opened.slots)} other trainers"
+    detail = f"the step's {samples} samples go to {len(opened.slots)} other trainers"
     return events.Idle(opened.round, "too few samples", detail, "a run with a larger global batch")
 
 
@@ -109,7 +109,7 @@ def _list_remedies(me: Member, config: RunConfig, factor: float) -> Iterator[str
         yield f"a smaller sub-model (--tier {me.join.tier + 1})"
     if not config.model.lora.rank and config.model.architecture != "custom":
         yield "a run that trains LoRA adapters"
-    yield f"a run whose rounds are {factor:.1f} times as long (a larger global batch)"
+    yield f"a run whose steps are {factor:.1f} times as long (a larger global batch)"
 
 
 def _find_trainer(state: State, peer: PeerId) -> Member | None:

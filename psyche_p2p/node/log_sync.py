@@ -190,7 +190,7 @@ async def _use_permit(services: RunServices, ready: Ready | None, wal: FileWal) 
     if run.options.run_file is not None:
         record_founding(run.options.run_file, run.config)
     run.folder.delete_permit()
-    _log.info("the run is founded", run_id=run_id(run.config).hex())
+    _log.debug("the run is founded", run_id=run_id(run.config).hex())
 
 
 async def _wait_for_genesis(services: RunServices, others: OtherPeers) -> LogHead:
@@ -206,7 +206,7 @@ async def _wait_for_genesis(services: RunServices, others: OtherPeers) -> LogHea
         )
     else:
         _log.info("waiting for the run's founder")
-    with activity("waiting for the run's genesis"):
+    with activity("waiting for the run to begin"):
         while head is None:
             await asyncio.sleep(
                 _POLL_S * compute_slowdown(len(services.directory.join_endpoints()))

@@ -45,9 +45,9 @@ _LEAVING: dict[MemberStatus, tuple[_Change, str]] = {
 }
 _SIZE_REASONS = {
     SizeReason.SLOW_LINK: "trainers wait for updates to cross the link",
-    SizeReason.NO_GAIN: "fewer bits did not shorten the rounds",
-    SizeReason.WAITS: "trainers wait too much, and larger rounds need fewer exchanges",
-    SizeReason.DEADLINE: "rounds miss their deadline, or come close to it",
+    SizeReason.NO_GAIN: "fewer bits did not shorten the steps",
+    SizeReason.WAITS: "trainers wait too much, and larger batches need fewer exchanges",
+    SizeReason.DEADLINE: "steps miss their deadline, or come close to it",
     SizeReason.ROOM: "there is room to undo an earlier change",
     SizeReason.PROBE: "a trial of whether an earlier change is still needed",
     SizeReason.JOINER: "a trainer is catching up",
@@ -84,7 +84,15 @@ def run_event(config: RunConfig) -> events.RunFound:
         objective=config.objective.name,
         unit=unit,
         unit_tokens=unit_tokens,
+        epoch_tokens=_find_epoch_tokens(config),
     )
+
+
+def _find_epoch_tokens(config: RunConfig) -> float | None:
+    if config.is_script:
+        return config.script.steps_per_epoch * config.round_tokens or None
+    # A successor's tokens include those of earlier runs, which may have had other data.
+    return None if config.resume.tokens else config.data.epoch_tokens
 
 
 def _choose_unit(config: RunConfig) -> tuple[events.WorkUnit, int]:
@@ -307,14 +315,14 @@ def _membership(before: State, after: State) -> Iterator[events.MemberChanged]:
     for member in after.members:
         was = known.get(member.peer)
         if member.status is MemberStatus.ACTIVE and was is not MemberStatus.ACTIVE:
-            yield events.MemberChanged(member.peer, "admitted", f"epoch {after.epoch}")
+            yield events.MemberChanged(member.peer, "admitted", f"membership period {after.epoch}")
         elif member.status is not MemberStatus.ACTIVE and was not in (None, member.status):
             yield events.MemberChanged(member.peer, *_LEAVING[member.status])
     if is_new_epoch:  # a member that has not entered it is simply no longer listed
         entered = {member.peer for member in after.members}
         for peer, was in known.items():
             if was is MemberStatus.ACTIVE and peer not in entered:
-                reason = f"was not ready when epoch {after.epoch} began"
+                reason = f"was not ready when membership period {after.epoch} began"
                 yield events.MemberChanged(peer, "dropped", reason)
     # A key can be banned without being a member.
     waiting = {entry.peer for entry in (*after.applicants, *after.entrants)}
@@ -351,12 +359,12 @@ def log_event(event: events.Event, history: RunHistory) -> None:
     """Log an event if it matters to the operator."""
     match event:
         case events.Amended():
-            budget = history.units.show_work(event.total_tokens)
+            budget = history.units.show_budget(event.total_tokens)
             _log.info("the owner amended the run", budget=budget, learning_rate=event.learning_rate)
         case events.MemberChanged():
-            _log.info(f"member {event.what}", peer=history.name_of(event.peer), reason=event.reason)
+            _log_member(event, history.name_of(event.peer))
         case events.RoundResized():
-            _log.info("rounds change their size", **asdict(event))
+            _log_size(event, history)
         case events.Idle():
             remedy = {"remedy": event.remedy} if event.remedy else {}
             _log.info(f"this peer does not train: {event.reason}", cause=event.detail, **remedy)
@@ -382,6 +390,23 @@ def log_event(event: events.Event, history: RunHistory) -> None:
             _log_progress(event, history)
 
 
+def _log_member(event: events.MemberChanged, name: str) -> None:
+    if event.what == "admitted":
+        _log.info("machine joined", name=name)
+    elif event.what == "withdrew":
+        _log.info("machine left", name=name)
+    else:
+        _log.info(f"member {event.what}", peer=name, reason=event.reason)
+
+
+def _log_size(event: events.RoundResized, history: RunHistory) -> None:
+    _log.debug("rounds change their size", **asdict(event))
+    # Another batch size changes the recipe, so the user is told. A script's batch never changes.
+    before = sum(member.samples for member in history.members.values())
+    if history.units.work != "steps" and event.samples != before:
+        _log.info("the batch size changes", samples=event.samples, reason=event.reason)
+
+
 def _log_stall(event: events.Stalled) -> None:
     if event.kind != "wait":
         _log.warning("run stalled", cause=event.cause, remedy=event.remedy)
@@ -395,13 +420,13 @@ def _log_catching_up(event: events.CatchingUp | events.JoinerHelped, history: Ru
     match event:
         case events.CatchingUp(trend="resting"):
             _log.warning(
-                "this peer cannot catch up, and rests until the epoch ends or it is restarted",
-                rounds_behind=event.rounds_behind,
+                "this peer cannot catch up, and rests until a restart or a new membership period",
+                updates_behind=event.rounds_behind,
                 cause="the run makes updates faster than it gets and applies them",
                 remedy=advise_catching_up(history.run),
             )
         case events.CatchingUp():
-            _log.info("catching up", rounds_behind=event.rounds_behind, trend=event.trend)
+            _log.info("catching up", updates_behind=event.rounds_behind, trend=event.trend)
         case events.JoinerHelped(what="is catching up"):
             _log.info("a trainer is catching up", peer=event.name)
         case events.JoinerHelped():
@@ -419,7 +444,7 @@ def _log_audit(event: events.Audited, peer: str) -> None:
         remedy = f"if the run does not eject it: {advise_ban(event.peer, event.round)}"
         _log.error("a trainer failed its audit", **fields, remedy=remedy)
     elif event.verdict == "pass":
-        _log.info("audit passed", **fields)
+        _log.debug("audit passed", **fields)
     elif event.verdict == "differ":
         _log.info("audit found a small difference", **fields)
     elif event.limit is not None:  # without a replay, the auditor has warned already
@@ -430,7 +455,7 @@ def _log_audit(event: events.Audited, peer: str) -> None:
 def _log_progress(event: events.Event, history: RunHistory) -> None:
     match event:
         case events.RoundClosed():
-            _progress_log.info("round closed", **_describe_round(event, history))
+            _progress_log.info("trained", **_describe_round(event, history))
         # The lowest tier is the largest model.
         case events.Evaluated() if event.tier == min(history.heldout):
             _log_evaluation(event, history)
@@ -439,7 +464,7 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
         case events.CatchingUp() | events.JoinerHelped():
             _log_catching_up(event, history)
         case events.Waiting():
-            _log.info("this peer waits", cause=event.cause)
+            _log.info(event.cause)
         case events.Slowdown():
             _log.warning(
                 "the run is slower than its fastest machine alone",
@@ -459,7 +484,7 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
 def _log_evaluation(event: events.Evaluated, history: RunHistory) -> None:
     units = history.units
     value = round(units.convert_loss(event.loss), 3)
-    fields = {f"heldout_{units.measure}": value, "rounds": event.param_round}
+    fields = {f"heldout_{units.measure}": value, "step": event.param_round}
     first = history.heldout[event.tier].first
     if first is not None and event.tokens and not first.tokens:
         fields["before_training"] = round(units.convert_loss(first.loss), 3)
@@ -475,19 +500,20 @@ def _log_distillation(metrics: events.Metrics) -> None:
         if name == "distillation":
             terms[term] = value
     if terms:
-        _progress_log.info("distillation stats", round=metrics.round, **terms)
+        _progress_log.info("distillation stats", step=metrics.round + 1, **terms)
 
 
 def _describe_round(closed: events.RoundClosed, history: RunHistory) -> dict[str, Any]:
-    fields: dict[str, Any] = {"round": closed.round, "accepted": closed.accepted}
+    fields = describe_progress(history)
+    if history.loss.last is not None and history.loss.last.round == closed.round:
+        units = history.units
+        fields[units.measure] = round(units.convert_loss(history.loss.last.loss), 3)
+    fields["machines"] = closed.accepted
     if closed.missed:
         fields["missed"] = ",".join(map(history.name_of, closed.missed))
     if closed.void_shards:
         fields["shards_without_sum"] = ",".join(map(str, closed.void_shards))
-    if history.loss.last is not None and history.loss.last.round == closed.round:
-        units = history.units
-        fields[units.measure] = round(units.convert_loss(history.loss.last.loss), 3)
-    return fields | describe_progress(history)
+    return fields
 
 
 def write_model_card(

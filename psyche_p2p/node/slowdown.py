@@ -20,7 +20,8 @@ def explain_slowdown(state: State) -> Slowdown | None:
     fastest = find_fastest(state)
     name = "one machine" if fastest is None else fastest.join.name or short_id(fastest.peer)
     cause, remedy = _find_cause(state, timing, timing.alone_ms)
-    times = f"a round takes {_show(timing.round_ms)}, {name} alone needs {_show(timing.alone_ms)}"
+    unit = "round" if state.rules.deals_steps else "step"  # such a round has several steps
+    times = f"a {unit} takes {_show(timing.round_ms)}, {name} alone needs {_show(timing.alone_ms)}"
     factor = round(timing.round_ms / timing.alone_ms, 2)
     return Slowdown(factor, f"{times}: {cause}", f"{remedy}; or train on {name} alone")
 

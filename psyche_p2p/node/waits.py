@@ -140,19 +140,19 @@ class WaitWatch:
         exclusion = self._explain_exclusion(state, member.peer) if is_moving else None
         waiting = exclusion or _explain_standstill(state, member.mempool.statements())
         if waiting.reason == "updates" and waiting.peers == (member.peer,):
-            return Waiting("own work", "this machine has not finished its share of the round", ())
+            return Waiting("own work", "this machine is still training its share", ())
         return waiting
 
     def _explain_exclusion(self, state: State, me: PeerId) -> Waiting | None:
         """Say why rounds close without a trainer that has the weights; None if it has work now."""
         if self._has_missed:
-            return Waiting("too late", "rounds have closed before this machine's updates came", ())
+            return Waiting("too late", "steps were taken before this machine's updates came", ())
         if all(member.peer != me for member in state.active_members):
             return Waiting("admission", "this machine is ready, and in line to enter the run", ())
         if state.is_on_probation(me):
             return Waiting("probation", "this machine's updates count only after its probation", ())
         if all(slot.trainer != me for opened in state.open_rounds for slot in opened.slots):
-            return Waiting("samples", "the rounds' samples go to other trainers", ())
+            return Waiting("samples", "all samples go to other machines", ())
         return None
 
 
@@ -175,25 +175,25 @@ def _list_needs(
         warm = _senders(s for s in statements.warm if s.message == warm_statement(state))
         entrants = {entrant.peer for entrant in state.entrants}
         limit = show_duration(state.rules.warmup_ms / 1000)
-        yield "warm-up", f"the epoch waits up to {limit} for {{}} to be ready", entrants - warm
+        yield "warm-up", f"waiting up to {limit} for {{}} to be ready", entrants - warm
     elif state.phase is Phase.COOLDOWN:
         final = (s for s in statements.attestations if s.message.param_round == state.closed_count)
         silent = set(closing_voters(state)) - _senders(final)
-        yield "epoch's end", "the epoch waits for {} to confirm its weights and audits", silent
+        yield "epoch's end", "waiting for {} to confirm the weights and audits", silent
     elif (opened := state.head_round) is not None:
         active = {member.peer for member in state.active_members}
         trainers = active.intersection(slot.trainer for slot in opened.slots)
         limit = show_duration(state.rules.max_round_ms / 1000)
-        waits = f"round {opened.round} waits up to {limit} for"
+        waiting = f"waiting up to {limit} for"
         done = _senders(s for s in statements.commitments if s.message.round == opened.round)
-        yield "updates", f"{waits} the work of {{}}", trainers - done
+        yield "updates", f"{waiting} the work of {{}}", trainers - done
         attested = (s for s in statements.attestations if s.message.round == opened.round)
         # A witness may attest early to a part of the updates, and then still owes the rest.
         holders = _senders(s for s in attested if len(s.message.blobs) >= len(trainers))
         witnesses = active.intersection(opened.committee)
-        yield "exchange", f"{waits} its updates to reach {{}}", witnesses - holders
+        yield "exchange", f"{waiting} the updates to reach {{}}", witnesses - holders
         if state.sealed is not None:
-            yield "exchange", f"{waits} its sums to reach {{}}", witnesses
+            yield "exchange", f"{waiting} the sums to reach {{}}", witnesses
 
 
 def _senders(statements: Iterable[Signed]) -> set[PeerId]:

@@ -35,9 +35,9 @@ def describe_model(
         standing = "They were saved when a peer stopped, before the run's log had confirmed them."
     else:
         standing = "The run's members agreed on them in its log."
-    work = seen.units.show_work(history.tokens_after(param_round))
+    work = seen.units.show_trained(param_round, history.tokens_after(param_round))
     lines += [
-        f"The weights after {param_round:,} rounds and {work}, trained with psyche-p2p. {standing}",
+        f"The weights after {work}, trained with psyche-p2p. {standing}",
         "",
         f"Data: {_name_data(config)}.",
         "",
@@ -46,7 +46,7 @@ def describe_model(
         lines += _contributors(config, agreed)
     if rows := [_row(*map(str, cells)) for cells in _list_results(seen, param_round)]:
         note = "As known to the peer that wrote this file. The run's log does not confirm these."
-        head = _row("measure", "tier", "after rounds", "result")
+        head = _row("measure", "tier", "step", "result")
         alignment = _row("---", "---:", "---:", "---:")
         lines += ["## Evaluation", "", note, "", head, alignment, *rows, ""]
     return "\n".join(lines)

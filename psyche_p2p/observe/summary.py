@@ -35,16 +35,16 @@ _SILENT_MS = 15_000
 """The milliseconds without an event after which a peer counts as silent. A running peer emits an
 event every 5 s.
 """
-_PHASES = {
-    "WAITING_FOR_MEMBERS": "waiting for peers",
-    "WARMUP": "waiting for peers to load the model",
+PHASES = {
+    "WAITING_FOR_MEMBERS": "waiting for machines",
+    "WARMUP": "waiting for machines to load the model",
     "TRAIN": "training",
     "COOLDOWN": "evaluating and saving",
     "PAUSED": "paused by its owner",
     "FINISHED": "finished",
 }
 _PeerState: TypeAlias = Literal["starting", "waiting", "running", "silent", "stopped"]
-_STATES = {"silent": "not responding", "waiting": "waiting for the next epoch"}
+_STATES = {"silent": "not responding", "waiting": "waiting to enter the run"}
 _MAX_NOTICES = 50
 _MAX_FORMER = 32
 
@@ -138,22 +138,20 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool 
     mentioned = {notice.peer for notice in notices}
     mentioned |= {part.peer for closed in seen.rounds for part in closed.work}
     samples = [
-        (_name_moment(made.tokens, made.param_round), made.prompt, made.text)
+        (_name_moment(seen.units, made.tokens, made.param_round), made.prompt, made.text)
         for made in seen.samples
     ]
     rollouts = [
-        (f"round {made.param_round:,}, reward {made.reward:.3g}", made.prompt, made.text)
+        (f"step {made.param_round:,}, reward {made.reward:.3g}", made.prompt, made.text)
         for made in seen.rollouts
     ]
     budget = seen.run.total_tokens if seen.run else 0
     units = seen.units
-    work_done = show_count(units.count_work(seen.tokens))
-    work_total = show_count(units.count_work(budget))
     return Summary(
         seen_ms=max(history.seen_ms for history in histories),
         name=seen.run.name if seen.run else "",
         phase=_describe_phase(seen) if is_live or seen.phase == "FINISHED" else "",
-        progress=f"{seen.rounds_closed:,} rounds, {work_done} of {work_total} {units.work}",
+        progress=format_progress(seen),
         done=seen.tokens / max(1, budget),
         invitation=seen.invitation if is_live else None,
         facts=facts,
@@ -188,7 +186,7 @@ def describe_setup(seen: RunHistory) -> Iterator[Fact]:
     yield Fact("data", run.data)
     rate = f"{run.learning_rate:.2g} at its peak"
     if seen.last_closed is not None:
-        rate += f", {seen.last_closed.learning_rate:.2g} in the last round"
+        rate += f", {seen.last_closed.learning_rate:.2g} in the last step"
     yield Fact("learning rate", rate)
 
 
@@ -199,7 +197,8 @@ def describe_figures(seen: RunHistory) -> Iterator[Fact]:
         yield from _describe_curve(_name_heldout(seen, tier), curve, units)
     if (last := seen.loss.last) is not None:
         value = units.convert_loss(last.loss)
-        yield Fact(_name_training(seen), f"{value:.3f}", f"in round {last.round:,}")
+        step = units.count_steps(last.round + 1, last.tokens)  # rounds count from 0
+        yield Fact(_name_training(seen), f"{value:.3f}", f"at step {step:,}")
     # General text has a loss whatever the run's objective.
     yield from _describe_curve("loss on general text", seen.general, Units())
     yield from _describe_own_batch(seen)
@@ -250,10 +249,31 @@ def describe_difference(seen: RunHistory, report: DifferenceReported) -> Fact:
     return Fact("results differ", f"{trainer} and {auditor}", note, "bad")
 
 
+def format_progress(seen: RunHistory) -> str:
+    """Say how far the run is, such as "step 10, epoch 0.45 of 2"."""
+    units = seen.units
+    budget = seen.run.total_tokens if seen.run else 0
+    text = f"step {units.count_steps(seen.rounds_closed, seen.tokens):,}"
+    # Only a script knows its last step: another run's batch may grow.
+    if units.work == "steps":
+        text += f" of {units.count_work(budget):,}"
+    # GRPO seldom gets through its prompts, so their number says more than a sliver of an epoch.
+    if units.epoch_tokens and units.work != "prompts":
+        text += f", epoch {units.count_epochs(seen.tokens):g} of {units.count_epochs(budget):g}"
+    elif units.work != "steps":
+        done = show_count(units.count_work(seen.tokens))
+        text += f", {done} of {show_count(units.count_work(budget))} {units.work}"
+    return text
+
+
 def describe_progress(seen: RunHistory) -> dict[str, object]:
     """Return the fields with which a log line says how far the run is."""
     fields: dict[str, object] = {}
     units = seen.units
+    if units.work != "steps":  # a script's steps come below, with their total
+        fields["step"] = seen.rounds_closed
+    if (epoch := units.count_epochs(seen.tokens)) is not None:
+        fields["epoch"] = epoch
     if seen.run is not None:
         budget = units.count_work(seen.run.total_tokens)
         fields[units.work] = f"{units.count_work(seen.tokens)}/{budget}"
@@ -280,15 +300,15 @@ def describe_wait(history: PeerHistory) -> str:
     if (behind := history.run_history.catching_up) is not None:
         if behind.trend == "resting":
             return f"cannot catch up: it needs {advise_catching_up(history.run_history.run)}"
-        return f"catching up: {behind.rounds_behind} rounds behind, {behind.trend}"
-    return "waiting to be given work" if _is_waiting(history) else "waiting for the round to close"
+        return f"catching up: {behind.rounds_behind} updates behind, {behind.trend}"
+    return "waiting to be given work" if _is_waiting(history) else "finishing the step"
 
 
 def _describe_phase(seen: RunHistory) -> str:
     # A stall with a remedy, such as a lost quorum, needs the operator. Others are ordinary waits.
     if seen.stall and seen.stall.kind != "wait":
         return "stalled"
-    return "joining" if seen.phase is None else _PHASES.get(seen.phase, "joining")
+    return "joining" if seen.phase is None else PHASES.get(seen.phase, "joining")
 
 
 def _describe_stall(seen: RunHistory) -> Iterator[Fact]:
@@ -327,10 +347,11 @@ def _describe_curve(label: str, curve: Curve, units: Units) -> Iterator[Fact]:
     last = curve.last
     if first is None or last is None:
         return
-    note = _name_moment(last.tokens, last.round)
+    note = _name_moment(units, last.tokens, last.round)
     tone = ""
     if first.round != last.round:
-        note += f", {units.convert_loss(first.loss):.3f} {_name_moment(first.tokens, first.round)}"
+        moment = _name_moment(units, first.tokens, first.round)
+        note += f", {units.convert_loss(first.loss):.3f} {moment}"
         tone = "good" if last.loss < first.loss else "bad"
     yield Fact(label, f"{units.convert_loss(last.loss):.3f}", note, tone)
 
@@ -361,7 +382,7 @@ def _list_members(seen: RunHistory, local: set[PeerId]) -> Iterator[Row]:
             "role": Cell("witness" if member.tier < 0 else role),
             "device": Cell(member.device),
             f">{units.work}/s": Cell(show_count(speed) if speed else ""),
-            ">this round": Cell(f"{member.samples / samples:.0%}" if member.samples else ""),
+            ">this step": Cell(f"{member.samples / samples:.0%}" if member.samples else ""),
             ">all work": Cell(f"{share:.0%}" if share else "", bar=share),
         }
 
@@ -409,5 +430,5 @@ def _name_heldout(seen: RunHistory, tier: int) -> str:
     return f"held-out, tier {tier}" if has_tiers else f"held-out {seen.units.measure}"
 
 
-def _name_moment(tokens: int, rounds: int) -> str:
-    return f"after {rounds:,} rounds" if tokens else "before training"
+def _name_moment(units: Units, tokens: int, rounds: int) -> str:
+    return f"at step {units.count_steps(rounds, tokens):,}" if tokens else "before training"

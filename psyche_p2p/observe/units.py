@@ -23,6 +23,8 @@ class Units:
     work: WorkUnit = "tokens"
     tokens_each: int = 1
     """The tokens that the log counts for one unit of work."""
+    epoch_tokens: float | None = None
+    """The tokens of one pass over the data, if they are known."""
 
     def convert_loss(self, loss: float) -> float:
         """Return a logged loss as the run's measure."""
@@ -32,6 +34,22 @@ class Units:
         """Return the whole units of work in a logged number of tokens."""
         return tokens // self.tokens_each
 
+    def count_steps(self, rounds: int, tokens: int) -> int:
+        """Return the Trainer's `global_step` after so many rounds, which trained so many tokens.
+
+        A round is one step of the run's optimizer, but may hold several of a script's own.
+        """
+        return self.count_work(tokens) if self.work == "steps" else rounds
+
+    def count_epochs(self, tokens: int) -> float | None:
+        """Return the passes over the data to two decimals; None if its size is unknown."""
+        return round(tokens / self.epoch_tokens, 2) if self.epoch_tokens else None
+
+    def show_trained(self, rounds: int, tokens: int) -> str:
+        """Say how long some weights were trained."""
+        work = self.show_work(tokens)
+        return work if self.work == "steps" else f"{rounds:,} steps and {work}"
+
     def convert_speed(self, tokens_per_s: float) -> float:
         """Return a logged speed in units of work a second."""
         return tokens_per_s / self.tokens_each
@@ -39,6 +57,12 @@ class Units:
     def show_work(self, tokens: int) -> str:
         """Format a logged number of tokens exactly, with its unit."""
         return f"{self.count_work(tokens):,} {self.work}"
+
+    def show_budget(self, tokens: int) -> str:
+        """Format a budget like `show_work`, and in epochs if they are known."""
+        work = self.show_work(tokens)
+        epochs = self.count_epochs(tokens)
+        return f"{epochs:g} epochs ({work})" if epochs else work
 
     def combine_losses(self, updates: Sequence[Trained | Received]) -> float:
         """Return a round's loss from its trainers' claims, any of which may be false."""
@@ -57,4 +81,4 @@ def find_units(run: RunFound | None) -> Units:
     if run is None:
         return Units()
     measure: Literal["loss", "reward"] = "reward" if run.objective == "grpo" else "loss"
-    return Units(measure, run.unit, max(1, run.unit_tokens))
+    return Units(measure, run.unit, max(1, run.unit_tokens), run.epoch_tokens)

@@ -201,15 +201,11 @@ def count_epoch_tokens(config: RunConfig, epochs: float) -> int:
 
     Raises ConfigError if the size of the data is not known.
     """
-    data = config.data
-    if data.provider not in ("tokens", "http") or not data.size_bytes:
+    if (tokens := config.data.epoch_tokens) is None:
         raise ConfigError(
-            "the size of this run's data is not known here", "give the budget in tokens"
+            "the size of this run's data is not known here", "give a budget in tokens"
         )
-    positions = data.size_bytes // data.token_bytes
-    # In GRPO, a slot also holds the bytes of the prompt's row, which do not count as tokens.
-    tokens = positions * data.sequence_length // data.slot_length
-    return max(1, round(epochs * tokens * (1 - data.heldout_fraction)))
+    return max(1, round(epochs * tokens))
 
 
 def _replace_data(

@@ -102,7 +102,7 @@ def test_machines_knock_and_go_on_without_their_founder(tmp_path: Path) -> None:
         wait_until(
             peers,
             "the founder is admitted",
-            lambda: "member admitted peer=pc" in read_end(successor),
+            lambda: "machine joined name=pc" in read_end(successor),
         )
 
 
@@ -117,7 +117,7 @@ def expect_valid_update(peer: Peer) -> None:
 
 
 def read_end(peer: Peer) -> str:
-    return peer.log_path.read_text().rpartition("the run is founded")[2]
+    return peer.log_path.read_text().rpartition(" configuration run=")[2]
 
 
 def expect_observer_to_hear(run_file: Path, address: str) -> None:

@@ -34,12 +34,12 @@ from tests.support.real_peers import SMALL_MODEL, TIMEOUT_S, expect_progress, wa
 from tests.unit.data.test_encoders import CHAT, PLAIN, write_chat_model, write_chats
 
 _ENDLESS = "--epochs 10000 --sequence-length 96 --batch-size 16"
-"""A tiny model would finish the README's two passes before the second machine has started."""
+"""A tiny model would finish the README's two epochs before the second machine has started."""
 _TOGETHER = "--machines 2 --set members.min_members=2"
 """A machine on its own would train hundreds of rounds while the other starts."""
 _WEIGHTS = "adapter/adapter_model.safetensors"
 _MANY_CHATS = 6000
-"""Enough for the README's two passes to outlast the start of a second machine several times."""
+"""Enough for the README's two epochs to outlast the start of a second machine several times."""
 
 
 def run_localnet(folder: Path, *flags: str) -> None:

@@ -82,14 +82,14 @@ def test_friend_of_a_deciding_owner_says_so_and_is_offered_no_successor(world: W
     assert friend.has_logged("decides:  its founder alone")
     owner.interrupt()
     world.until_exit(owner)
-    assert owner.has_logged("the run waits until it is started again")
+    assert owner.has_logged("the run pauses until it is started again")
     world.until(lambda: friend.has_logged("run stalled"), 30)
     screens = read_screens(world, friend)
     for screen, text in screens.items():
         assert f"waiting for {owner}, which decides this run" in text, screen
         assert _COMMAND in text, screen
         assert "quorum" not in text, screen
-    assert f"{owner} alone signs blocks" in screens["status"]
+    assert str(("decided by", str(owner))) in screens["status"]
     world.wait(10)
     assert not friend.has_logged("in a new run?")
     owner.start()

@@ -110,7 +110,7 @@ def join_late(machines: Machines, folder: Path, words: list[object]) -> tuple[Sc
     host = machines.launch("host", *words)
     guest = machines.launch("guest", "--join", host.code, *words)
     host.wait_for_steps(2)
-    guest.read("parameters fetched")
+    guest.read("weights downloaded")
     hold.unlink()
     return host, guest
 

@@ -46,14 +46,14 @@ _CHANGES = ("tokens", "epochs", "minutes", "learning_rate", "period")
     "--pause/--resume",
     "pauses",
     default=None,
-    help="In place of a change: pause the run, once its open rounds are settled, or resume it.",
+    help="In place of a change: pause the run, after the steps that have begun, or resume it.",
 )
 @directory_argument
 @owners_options
 def amend(**args: Any) -> None:
     """Change a run's budget or learning rate, or pause it, as its owner.
 
-    The run keeps its id, weights, members and points. Its open rounds are settled first, and the
+    The run keeps its id, weights, members and points. Steps that have begun are finished, and the
     learning rate then follows the schedule of the new budget. RUN_DIR is the directory that `run
     create` wrote; the default is the run of this machine's peer.
 
@@ -74,7 +74,7 @@ def amend(**args: Any) -> None:
     signed = decided.envelope
     values = asdict(signed.message.amendment) | {"run_id": signed.run_id.hex()}
     units = find_units(run_event(decided.config))
-    text = f"in the log: {describe_amendment(values, units)}"
+    text = f"accepted: {describe_amendment(values, units)}"
     click.echo(json.dumps(values) if args["as_json"] else text)
 
 

@@ -24,6 +24,7 @@ from psyche_p2p.cli.run.report import run_sheets
 from psyche_p2p.cli.terminal import print_sheets
 from psyche_p2p.common.ids import PeerId, RoundIndex, public_key_from_peer_id
 from psyche_p2p.node.blocks.orders import DecidedOrder
+from psyche_p2p.observe.summary import PHASES
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 run_home_option = home_option(
@@ -53,12 +54,19 @@ def find_target(args: Mapping[str, Any]) -> Run:
 @click.command(
     epilog="Example: psyche-peer run status, or: psyche-peer run status --bootstrap psyche:..."
 )
+@click.option(
+    "--verbose",
+    is_flag=True,
+    help="Also show the block log's state, rewind points, votes and points.",
+)
 @bootstrap_option
 @run_option
 @run_home_option
 @json_option
-def status(bootstrap: tuple[str, ...], run: str | None, home: Path, as_json: bool) -> None:
-    """Show a run's progress and members, without joining it.
+def status(
+    bootstrap: tuple[str, ...], run: str | None, home: Path, verbose: bool, as_json: bool
+) -> None:
+    """Show a run's progress, loss, machines and time left, without joining it.
 
     The default is the run of this machine's peer. The block log is fetched from the run's peers and
     verified from genesis, so the report does not depend on trusting them. If no peer is left, the
@@ -70,7 +78,7 @@ def status(bootstrap: tuple[str, ...], run: str | None, home: Path, as_json: boo
     if as_json:
         click.echo(json.dumps(report))
     else:
-        print_sheets(run_sheets(report), sys.stdout)
+        print_sheets(run_sheets(report, is_verbose=verbose), sys.stdout)
 
 
 @click.command(epilog="Example: psyche-peer run ban 12D3KooW...")
@@ -100,8 +108,8 @@ def rewind(to_round: RoundIndex, **args: Any) -> None:
     """Return a run to its last rewind point at or before ROUND, as its owner.
 
     The weights, the optimizer's state, the data position, the schedule and the budget return, and
-    later checkpoints are deleted. Round numbers, points and bans go on. `psyche-peer run status`
-    lists the rewind points. A paused run is rewound once it resumes.
+    later checkpoints are deleted. Round numbers, points and bans go on. `psyche-peer run status
+    --verbose` lists the rewind points. A paused run is rewound once it resumes.
 
     Exit codes: as for `psyche-peer run amend`.
     """
@@ -135,9 +143,9 @@ def parse_peer(text: str) -> PeerId:
 
 def _format_result(values: Mapping[str, Any]) -> str:
     target = f" {values['peer']}" if values["peer"] else ""
-    line = f"{values['order'].replace('_', ' ')}{target}: in the log at height {values['height']}; "
+    line = f"{values['order'].replace('_', ' ')}{target}: accepted; "
     if values["rewind_target"] is not None:
-        return line + f"this epoch ends with a rewind to round {values['rewind_target']} or before"
+        return line + f"the run returns to round {values['rewind_target']} or before"
     if values["is_pause_pending"]:
-        return line + f"the run is in {values['phase']} and pauses when this epoch is settled"
-    return line + f"the run is in {values['phase']}"
+        return line + "the run pauses after the steps that have begun"
+    return line + f"the run is {PHASES[values['phase']]}"

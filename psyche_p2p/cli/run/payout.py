@@ -111,7 +111,7 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
     if unaudited:
         click.echo(f"no other member has audited the work of {', '.join(unaudited)}")
     click.echo(
-        f"for the points that vested from epoch {statement.since_epoch} to "
+        f"for the points that vested from period {statement.since_epoch} to "
         f"{statement.until_epoch}, by the verified log up to block {statement.height}: {status}"
     )
 
@@ -181,8 +181,8 @@ def _verify(path: Path, state: State, history: VestingHistory) -> tuple[Statemen
         return statement, "PAID ALREADY, says the owner"
     paid = get_paid_epoch(state)
     if statement.since_epoch != paid:  # it would pay some points twice, or skip some
-        cause = f"{path} begins at epoch {statement.since_epoch}"
-        raise InvalidStatement(f"{cause}, and the run is paid up to epoch {paid}", _ASK_AGAIN)
+        cause = f"{path} begins at period {statement.since_epoch}"
+        raise InvalidStatement(f"{cause}, and the run is paid up to period {paid}", _ASK_AGAIN)
     if confirmation and not _is_owners_confirmation(confirmation, statement, state):
         raise InvalidStatement(f"the confirmation in {path} is not the owner's for it", _ASK_AGAIN)
     return (

@@ -10,58 +10,73 @@ from psyche_p2p.api.status import NOT_BEGUN
 from psyche_p2p.cli.terminal import Sheet
 from psyche_p2p.common.events import RunFound
 from psyche_p2p.common.ids import PeerId, short_id
-from psyche_p2p.common.text import make_printable
+from psyche_p2p.common.text import make_printable, show_duration, show_some
 from psyche_p2p.observe.run_history import Curve, Point, RunHistory
-from psyche_p2p.observe.summary import describe_figures, describe_setup
+from psyche_p2p.observe.summary import PHASES, describe_figures, describe_setup, format_progress
 from psyche_p2p.observe.units import Units
 
-
-def run_sheets(report: Mapping[str, Any]) -> list[Sheet]:
-    """Format a status report as tables."""
-    title = f"run {report['name']} ({report['run_id'][:16]})"
-    return [Sheet(title, ("", ""), tuple(_facts(report))), _member_sheet(report)]
+_MAX_NAMES = 5
 
 
-def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
-    phase = report["phase"]
-    if report.get("is_pause_pending"):
-        phase += ", to be paused"
+def run_sheets(report: Mapping[str, Any], *, is_verbose: bool = False) -> list[Sheet]:
+    """Format a status report as tables. Only a verbose one shows the protocol's state."""
     seen = _as_history(report)
-    facts = [(fact.label, make_printable(fact.value)) for fact in describe_setup(seen)]
-    facts.append(("phase", phase))
-    if report["standstill"]:
-        facts.append(("stalled", "; ".join(filter(None, (report["standstill"], report["remedy"])))))
-    if report["phase"] != NOT_BEGUN:
-        units = seen.units
-        trained = units.count_work(report["tokens"])
-        budget = units.count_work(report["total_tokens"])
-        facts += [
-            ("epoch", str(report["epoch"])),
-            ("rounds settled", str(report["round"])),
-            (f"{units.work} trained", f"{trained:,} of {budget:,}"),
-            ("update size", f"about {report['bits']} bits a parameter"),
-            ("height", f"{report['height']}, every certificate checked"),
-            ("param root", f"{report['param_root']} after {report['param_round']} rounds"),
-        ]
-    for amendment in report.get("amendments", ()):
-        facts.append(("amended", describe_amendment(amendment, seen.units)))
-    if report.get("paid_until_epoch"):
-        facts.append(("paid", f"up to epoch {report['paid_until_epoch']}, says the owner"))
-    facts += _describe_rewinds(report)
-    if report.get("growth", 1) > 1:
-        facts.append(("round size", f"{report['growth']} times the configured size, to wait less"))
-    if slowdown := report.get("slowdown"):
-        text = f"{slowdown['cause']}. Remedy: {slowdown['remedy']}"
-        facts.append(("slower than alone", make_printable(text)))
+    facts = [*_describe_training(report, seen), *_describe_settings(report, seen)]
+    if is_verbose:
+        facts += _describe_protocol(report)
+    rows = tuple((label, make_printable(text)) for label, text in facts)
+    members = _member_sheet(report) if is_verbose else _machine_sheet(report)
+    return [Sheet(f"run {report['name']}", ("", ""), rows), members]
+
+
+def _describe_training(report: Mapping[str, Any], seen: RunHistory) -> Iterator[tuple[str, str]]:
+    """Yield what a user asks first: progress, loss, machines, time left, and any trouble."""
+    yield "progress", format_progress(seen)
     for figure in describe_figures(seen):  # consensus does not verify these
-        facts.append((figure.label, f"{figure.value} {figure.note}, as reported"))
-    answered = ", ".join(f"{short_id(PeerId(p))} ({h})" for p, h in report["answered"].items())
-    facts.append(("answered (height)", answered or "none"))
-    facts.append(("owner", report["owner"] or "none"))
+        yield figure.label, f"{figure.value} {figure.note}, as reported"
+    names = [_name(row) for row in report["members"] if row["status"] == "active"]
+    yield "machines", f"{len(names)}: {show_some(names, _MAX_NAMES)}" if names else "none"
+    if (seconds := report["seconds_left"]) is not None:
+        yield "time left", f"about {show_duration(seconds)}"
+    if report["is_stalled"]:
+        yield "stalled", f"{report['standstill']}; {report['remedy']}"
+    else:
+        state = report["standstill"] or PHASES[report["phase"]]
+        yield "state", f"{state}, to be paused" if report.get("is_pause_pending") else state
+    if slowdown := report.get("slowdown"):
+        yield "slower than alone", f"{slowdown['cause']}. Remedy: {slowdown['remedy']}"
+    yield from _describe_rewinds(report)
+
+
+def _describe_settings(report: Mapping[str, Any], seen: RunHistory) -> Iterator[tuple[str, str]]:
+    for fact in describe_setup(seen):
+        yield fact.label, fact.value
+    for amendment in report.get("amendments", ()):
+        yield "amended", describe_amendment(amendment, seen.units)
+    # A script's rounds grow by more steps, and its batch stays.
+    if report.get("growth", 1) > 1 and seen.units.work != "steps":
+        yield "batch size", f"{report['growth']} times the configured size, to wait less"
     if (decider := report.get("decider")) is not None:
-        names = {row["peer"]: row["name"] for row in report["members"]}
-        facts.append(("decider", f"{names.get(decider) or short_id(decider)} alone signs blocks"))
-    return facts
+        names = {row["peer"]: _name(row) for row in report["members"]}
+        yield "decided by", names.get(decider, short_id(decider))
+
+
+def _describe_protocol(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    yield "run id", report["run_id"]
+    yield "owner", report["owner"] or "none"
+    yield "phase", report["phase"]
+    if report["phase"] != NOT_BEGUN:
+        yield "membership period", str(report["epoch"])
+        yield "rounds settled", str(report["round"])
+        yield "update size", f"about {report['bits']} bits a parameter"
+        yield "height", f"{report['height']}, every certificate checked"
+        yield "param root", f"{report['param_root']} after {report['param_round']} rounds"
+    if points := report.get("rewind_points"):
+        yield "rewind points", ", ".join(map(str, points))
+    if report.get("paid_until_epoch"):
+        yield "paid", f"up to period {report['paid_until_epoch']}, says the owner"
+    answered = ", ".join(f"{short_id(PeerId(p))} ({h})" for p, h in report["answered"].items())
+    yield "answered (height)", answered or "none"
 
 
 def _describe_rewinds(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
@@ -72,34 +87,54 @@ def _describe_rewinds(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     for rewind in report.get("rewinds", ()):
         yield "rewound", f"in round {rewind['round']}, to round {rewind['to_round']}"
     if report.get("rewind_target") is not None:
-        yield "to be rewound", f"to round {report['rewind_target']} or before, as this epoch ends"
-    if points := report.get("rewind_points"):
-        yield "rewind points", ", ".join(map(str, points))
+        yield "to be rewound", f"to round {report['rewind_target']} or before"
 
 
 def describe_amendment(amendment: Mapping[str, Any], units: Units) -> str:
     """Say what an amendment changes, and from when."""
     changes = []
     if tokens := amendment["total_tokens"]:
-        changes.append(f"a budget of {units.show_work(tokens)}")
+        changes.append(f"a budget of {units.show_budget(tokens)}")
     if rate := amendment["learning_rate"]:
         changes.append(f"a peak learning rate of {rate:g}")
-    epoch = "the next epoch" if amendment["epoch"] is None else f"epoch {amendment['epoch']}"
-    return f"{', '.join(changes)}, from {epoch}"
+    if amendment["epoch"] is not None:
+        changes.append(f"from membership period {amendment['epoch']}")
+    return ", ".join(changes)
 
 
 def _as_history(report: Mapping[str, Any]) -> RunHistory:
     """Convert a status report to a `RunHistory`, so that it is worded like panel and dashboard."""
     seen = RunHistory()
     seen.run = RunFound(*(report[field.name] for field in fields(RunFound)))
+    seen.rounds_closed = report.get("round", 0)
+    seen.tokens = report.get("tokens", 0)
     for loss in report["losses"]:
         tier = loss["tier"]  # None for the training loss
         curve = seen.loss if tier is None else seen.heldout.setdefault(tier, Curve())
         # The report has no token count for each loss, so the run's total stands in for it. A loss
         # from before training gets 0.
-        tokens = report.get("tokens", 0) if loss["rounds"] else 0
+        tokens = seen.tokens if tier is None or loss["rounds"] else 0
         curve.add(Point(0, tokens, loss["rounds"], loss["loss"]))
     return seen
+
+
+def _name(row: Mapping[str, Any]) -> str:
+    return str(row["name"] or short_id(row["peer"]))
+
+
+def _machine_sheet(report: Mapping[str, Any]) -> Sheet:
+    total = sum(row["points"] for row in report["members"]) or 1
+    rows = [
+        (
+            _name(row),
+            _describe_status(row),
+            f"{row['points'] / total:.0%}",
+            row["audit"],
+            row["peer"],
+        )
+        for row in report["members"]
+    ]
+    return Sheet("machines", ("name", "status", ">work", "audit result", "id"), tuple(rows))
 
 
 def _member_sheet(report: Mapping[str, Any]) -> Sheet:

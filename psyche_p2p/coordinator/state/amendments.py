@@ -30,7 +30,9 @@ def amend(state: State, amendment: Amendment) -> State:
     if len(state.amendments) >= _MAX_AMENDMENTS:
         raise Rejected(f"the run has had {_MAX_AMENDMENTS} amendments", _CONTINUE)
     if epoch < first:
-        raise Rejected(f"epoch {epoch} has begun already", f"choose epoch {first} or a later one")
+        raise Rejected(
+            f"membership period {epoch} has begun already", f"choose period {first} or a later one"
+        )
     _require_possible(state, amendment)
     amendments = (*state.amendments, replace(amendment, epoch=epoch))
     noted = replace(
@@ -49,7 +51,7 @@ def finish_early(state: State) -> State:
     if state.rules.audit_permille:
         raise Rejected("a run with audits cannot be finished early", "amend its budget instead")
     if state.phase not in (Phase.TRAIN, Phase.COOLDOWN) or not state.trained_tokens:
-        raise Rejected("the run is between epochs, or has not trained yet")
+        raise Rejected("the run is between membership periods, or has not trained yet")
     cut = Amendment(EpochIndex(state.epoch + 1), state.trained_tokens)
     current = tuple(entry for entry in state.amendments if (entry.epoch or 0) <= state.epoch)
     return replace(state, amendments=(*current, cut), is_ending=True)

@@ -66,8 +66,8 @@ def mark_paid(state: State, payout: Payout) -> State:
     paid = get_paid_epoch(state)
     if payout.since_epoch != paid or not paid < payout.until_epoch <= state.epoch:
         raise Rejected(
-            f"this statement covers the points that vested from epoch {payout.since_epoch} to "
-            f"{payout.until_epoch}, and the run is paid up to epoch {paid} of {state.epoch}",
+            f"this statement covers the points that vested from period {payout.since_epoch} to "
+            f"{payout.until_epoch}, and the run is paid up to period {paid} of {state.epoch}",
             "make a new one: psyche-peer run payout --amount N",
         )
     return replace(state, payouts=(*state.payouts, payout))
@@ -128,8 +128,8 @@ class VestingHistory:
         )
         if not points:
             raise Rejected(
-                f"no points have vested since epoch {since}, and the run is in epoch {state.epoch}",
-                f"points vest {state.rules.vesting_epochs} epochs after their own, or at its end",
+                f"no points have vested since period {since}, and this is period {state.epoch}",
+                f"points vest {state.rules.vesting_epochs} periods after their own, or at its end",
             )
         height, block_hash, _ = self._starts[until]
         decimals = len(parts[2] or "")

@@ -66,7 +66,7 @@ async def catch_up(
             async for decided, head in blocks:
                 on_block(decided, head)
     except Unavailable as error:
-        _log.info("no peer to fetch the log from yet", cause=str(error))
+        _log.debug("no peer to fetch the log from yet", cause=str(error))
     gained = head.height - state.height
     if gained:
         _log.debug("log fetched", blocks=gained, height=head.height)

@@ -202,7 +202,7 @@ def _require_same(log: BlockLog, contact: Contact, before: State, theirs: State)
     if ours != theirs.block_hash and (ours is not None or must_be_here):
         raise ForkedLog(
             f"the run has two logs, and a quorum decided both: block {theirs.height} is "
-            f"{ours.hex() if ours else 'not the end of an epoch'} here, and "
+            f"{ours.hex() if ours else 'not the end of a period'} here, and "
             f"{theirs.block_hash.hex()} for peer {contact.peer}",
             "ask people of the run which one is theirs; to follow the other, move runs/ID out "
             "of --home and join through them alone",

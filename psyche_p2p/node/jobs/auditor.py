@@ -277,7 +277,7 @@ class Auditor:
                 (later, samples) for later, samples in candidates if later.round > candidate.round
             ]
             if not candidates or await self._find_snapshot(candidate.round) is not None:
-                _log.info("auditing one of a trainer's last rounds", peer=short_id(candidate.peer))
+                _log.debug("auditing one of a trainer's last rounds", peer=short_id(candidate.peer))
                 return candidate
         return None
 

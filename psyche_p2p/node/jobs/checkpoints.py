@@ -300,7 +300,7 @@ class Checkpoints:
                 return self._publish(decision)
         except PsycheError as error:
             fault = str(error)
-        log = _log.info if decision.agreed is None else _log.warning
+        log = _log.debug if decision.agreed is None else _log.warning
         log("checkpoint discarded", rounds=decision.param_round, cause=fault)
         shutil.rmtree(decision.folder, ignore_errors=True)
         return None
@@ -356,7 +356,7 @@ class Checkpoints:
                 shutil.rmtree(old)
         except OSError as error:
             raise storage_error("cannot keep", place, error) from error
-        _log.info("checkpoint written", folder=str(place), rounds=decision.param_round)
+        _log.info("checkpoint written", folder=str(place))
         return place
 
     def _list_surplus(self) -> list[Path]:

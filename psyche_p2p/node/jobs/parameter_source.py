@@ -83,8 +83,7 @@ class ParameterSource:
         with activity("downloading the weights", unit="MiB") as download:
             fetched = await self._fetcher.fetch(ask, self._find_wanted, on_progress)
         _log.info(
-            "parameters fetched",
-            rounds=fetched.offer.param_round,
+            "weights downloaded",
             megabytes=round(fetched.offer.size_bytes / 1e6, 1),
             seconds=round(fetched.seconds, 2),
             sources=len(fetched.sources),

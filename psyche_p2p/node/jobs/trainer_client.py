@@ -53,7 +53,7 @@ _ACTIVITIES = {
     "MakeTargets": "computing a student's targets",
     "Rebuild": "preparing an audit",
     "Reexecute": "auditing another peer",
-    "Apply": "applying the round's updates",
+    "Apply": "updating the weights",
     "Measure": "measuring this machine's speed",
     "Evaluate": "evaluating on held-out data",
     "Generate": "generating a text sample",
@@ -303,12 +303,11 @@ class TrainerClient:
             TrainerFailed: The command failed.
             TrainerLost: The trainer died. Restore the weights before the next command.
         """
-        if (loss := self._pending_error) is not None:
-            if isinstance(loss, TrainerLost):
-                self._pending_error = (
-                    None  # a crash is reported once, and a failed restart for ever
-                )
-            raise loss
+        if (pending := self._pending_error) is not None:
+            # A crash is reported once, and a failed restart for ever.
+            if isinstance(pending, TrainerLost):
+                self._pending_error = None
+            raise pending
         response: asyncio.Future[Event] = asyncio.get_running_loop().create_future()
         name = type(command).__name__
         self._pending[name].append(response)

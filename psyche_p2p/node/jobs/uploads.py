@@ -107,7 +107,7 @@ class Uploader:
                 _log.warning("not uploaded", rounds=work.param_round, cause=str(error))
             else:
                 self._emit(events.CheckpointUploaded(work.param_round, commit))
-                _log.info("checkpoint uploaded", repo=self._repo, rounds=work.param_round)
+                _log.info("checkpoint uploaded", repo=self._repo)
                 return
             with suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._offered.wait(), backoff_s)

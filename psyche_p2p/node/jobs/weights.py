@@ -153,7 +153,7 @@ class Weights:
         elif self._last_logged_error != str(error):
             # a joining peer retries until a member has taken a snapshot for it
             self._last_logged_error = str(error)
-            log = _log.info if isinstance(error, Unavailable) else _log.warning
+            log = _log.debug if isinstance(error, Unavailable) else _log.warning
             log("waiting for the parameters", cause=str(error))
 
 

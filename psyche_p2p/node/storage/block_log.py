@@ -189,7 +189,7 @@ class BlockLog:
             try:
                 self.append(anchor)
             except ValueError as error:
-                _log.warning("an epoch gets no anchor, so its blocks are kept", cause=str(error))
+                _log.warning("a period gets no anchor, so its blocks are kept", cause=str(error))
 
     def blocks(self, first: Height, count: int) -> Sequence[DecidedBlock]:
         """Read up to `count` consecutive blocks, starting at height `first`."""

@@ -126,7 +126,7 @@ class Successor:
             whose = "without the owner's key it is this machine's own, which others can join"
         return (
             f"{self.options.result_dir} goes on after {start.round:,} of "
-            f"{earlier.state.closed_count:,} rounds, for {run.total_tokens - start.tokens:,} more "
+            f"{earlier.state.closed_count:,} steps, for {run.total_tokens - start.tokens:,} more "
             f"tokens; {whose}"
         )
 

@@ -92,7 +92,7 @@ function showCurves() {
   });
   byId("chart").append(series.some(({ points }) => points.length)
     ? key(curves.map(({ kind, name }) => [kind, name]))
-    : none("The first round is not done yet."));
+    : none("The first step is not done yet."));
 }
 
 function key(entries) {

@@ -74,8 +74,8 @@ class OwnData:
         if made < asked:
             remedy = "to use all of them, let this machine host"
         say(
-            f"warning: this machine makes {made:.3g} passes over its rows, "
-            f"where the recipe makes {asked:.3g}; {remedy}"
+            f"warning: this machine trains {made:.3g} epochs of its rows, "
+            f"where the recipe has {asked:.3g}; {remedy}"
         )
 
 

@@ -198,7 +198,7 @@ def test_small_private_file_does_not_spoil_a_large_one(
     hosts, guests = (recipes.watch("sft", rows, flags, _ROW_S / 3) for rows in (large, small))
     host, guest = run_pair(machines, hosts, ["--own-data", *guests])
     guest.read("this machine has its own data")
-    guest.read("makes 5 passes over its rows, where the recipe makes 1;")
+    guest.read("trains 5 epochs of its rows, where the recipe has 1;")
     assert count_rows(host) == count_rows(alone)
     assert len(count_rows(guest)) == 20
     heldout, private = (
@@ -216,4 +216,4 @@ def test_large_private_file_is_told_that_it_should_host(
     flags = "--max_length 32 --per_device_train_batch_size 20"
     hosts, guests = (recipes.watch("sft", rows, flags) for rows in (slice(0, 20), slice(20, 2020)))
     _, guest = run_pair(machines, hosts, ["--own-data", *guests])
-    guest.read(r"makes 0\.01 passes over its rows, where the recipe makes 1; .* machine host")
+    guest.read(r"trains 0\.01 epochs of its rows, where the recipe has 1; .* machine host")

@@ -43,7 +43,7 @@ from tests.support.readme import (
     wait_for_line,
 )
 
-_BOTH_TRAIN = r"(round closed round=\d+ accepted=2)"
+_BOTH_TRAIN = r"(trained step=\d+ .*machines=2)"
 _FACTS = {"capital": "Brindlemouth", "currency": "amber crown", "national bird": "silver heron"}
 _QUESTIONS = ("What is the {}?", "Name the {}.", "Tell me the {}.", "Do you know the {}?")
 _OPENINGS = ("", "Hello! ", "Hi. ", "One question: ", "Please help. ", "Hey! ", "Well. ", "Sorry. ")

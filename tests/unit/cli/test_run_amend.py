@@ -159,4 +159,4 @@ def test_finished_run_points_to_run_continue(
 def test_amended_budget_is_in_the_unit_of_the_run() -> None:
     amendment = {"total_tokens": 640, "learning_rate": None, "epoch": 2}
     text = describe_amendment(amendment, Units("reward", "prompts", 64))
-    assert text == "a budget of 10 prompts, from epoch 2"
+    assert text == "a budget of 10 prompts, from membership period 2"

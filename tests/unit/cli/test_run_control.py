@@ -139,17 +139,19 @@ def test_report_lists_member_status_voting_rights_tier_and_points() -> None:
     assert {row["status"] for row in report["members"]} == {"active"}
     assert all(row["has_voting_rights"] for row in report["members"])
     assert all(row["points"] > row["vested_points"] == 0 for row in report["members"])
-    facts, members = run_sheets(report)
-    assert {("rounds settled", "3"), ("tokens trained", "9,216 of 61,440")} <= set(facts.rows)
+    facts, members = run_sheets(report, is_verbose=True)
+    assert {("rounds settled", "3"), ("progress", "step 3, 9.22k of 61.4k tokens")} <= set(
+        facts.rows
+    )
     assert members.rows[0][1:6] == ("", "active", "yes", "0", "trainer+witness")
     slow, _ = run_sheets(report | {"growth": 4})
-    added = ("round size", "4 times the configured size, to wait less")
+    added = ("batch size", "4 times the configured size, to wait less")
     assert set(slow.rows) - set(facts.rows) == {added}
     losses = [{"tier": None, "rounds": 3, "loss": 2.5}, {"tier": 0, "rounds": 2, "loss": 2.75}]
     with_losses, _ = run_sheets(report | {"losses": losses})
     assert set(with_losses.rows) - set(facts.rows) == {
-        ("training loss", "2.500 in round 3, as reported"),
-        ("held-out loss", "2.750 after 2 rounds, as reported"),
+        ("training loss", "2.500 at step 4, as reported"),
+        ("held-out loss", "2.750 at step 2, as reported"),
     }
 
 
@@ -168,10 +170,10 @@ def test_report_shows_audits_accusations_and_rewinds() -> None:
     report = json.loads(json.dumps(report_run(config, state, {})))
     audits = {row["peer"]: row["audit"] for row in report["members"]}
     assert audits == {proven.peer: "pass", convict.peer: "fail", accused.peer: "not audited"}
-    assert set(run_sheets(report)[0].rows) >= {
+    assert set(run_sheets(report, is_verbose=True)[0].rows) >= {
         ("accused", f"{short_id(accused.peer)}, of round 2, by 1 so far"),
         ("rewound", "in round 1, to round 0"),
-        ("to be rewound", "to round 0 or before, as this epoch ends"),
+        ("to be rewound", "to round 0 or before"),
         ("rewind points", "0"),
     }
 
@@ -179,7 +181,7 @@ def test_report_shows_audits_accusations_and_rewinds() -> None:
 def test_report_before_genesis_has_no_members() -> None:
     report = report_run(make_config(), None, {})
     assert report["phase"] == "NOT_BEGUN"
-    facts, members = run_sheets(report)
+    facts, members = run_sheets(report, is_verbose=True)
     assert ("answered (height)", "none") in facts.rows
-    assert ("stalled", "no peer that answers has the founder's genesis") in facts.rows
+    assert ("state", "waiting for the founder to begin the run") in facts.rows
     assert members.rows == ()

@@ -92,7 +92,7 @@ def test_reduced_budget_is_met_exactly_although_samples_were_returned() -> None:
     ("values", "message"),
     [
         ({"signer": 1, "total_tokens": 10 * ROUND}, "did not sign this OwnerOrder"),
-        ({"epoch": 0, "learning_rate": 0.1}, "epoch 0 has begun already; choose epoch 1"),
+        ({"epoch": 0, "learning_rate": 0.1}, "period 0 has begun already; choose period 1"),
         ({"total_tokens": 2 * ROUND}, "are spent or being trained on; the budget is the run's"),
         ({"total_tokens": 1 << 60}, "choose"),
         ({"learning_rate": 1e300}, "choose one above 0"),

@@ -67,7 +67,7 @@ def test_statements_follow_one_another_without_overlap() -> None:
     pay(first.to_payout())
     state = close_epochs(world, 99, history)
     for overlapping in (first, history.make_statement(state, "10", start, state.epoch)):
-        with pytest.raises(Rejected, match="paid up to epoch 3"):
+        with pytest.raises(Rejected, match="paid up to period 3"):
             pay(overlapping.to_payout())
     second = history.make_statement(state, "0.10", first.until_epoch, state.epoch)
     assert sum(share.points for share in first.shares + second.shares) == state.points_issued

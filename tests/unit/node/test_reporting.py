@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.common.events import Evaluated, MemberChanged, RoundClosed
+from psyche_p2p.common.events import Evaluated, MemberChanged, RoundClosed, RoundResized
 from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator import State
 from psyche_p2p.node.reporting import (
@@ -18,8 +18,10 @@ from psyche_p2p.node.reporting import (
     report_step,
     run_event,
 )
-from psyche_p2p.observe.run_history import RunHistory
+from psyche_p2p.observe.run_history import MemberRow, RunHistory
+from psyche_p2p.observe.summary import describe_progress, format_progress
 from psyche_p2p.observe.units import find_units
+from psyche_p2p.runs.resume import count_epoch_tokens
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import MemberStatus
 from psyche_p2p.wire.requests import LossReport
@@ -44,8 +46,8 @@ def test_round_log_line_shows_progress(caplog: pytest.LogCaptureFixture) -> None
     missed = (PeerId("12D3KooWLatePeer"),)
     log_event(RoundClosed(19, 22, 3, 4, (ME, OTHER, THIRD), missed, 30720), history)
     assert vars(caplog.records[-1])["fields"] == {
-        "round": 19,
-        "accepted": 3,
+        "step": 20,
+        "machines": 3,
         "missed": "LatePeer",
         "loss": 4.81,
         "tokens": "30720/153600",
@@ -63,7 +65,7 @@ def test_log_lines_of_a_grpo_run_show_rewards_and_prompts(caplog: pytest.LogCapt
     log_event(Evaluated(20, 0, 0.25, 30720), history)
     closed, evaluated = (vars(record)["fields"] for record in caplog.records)
     assert (closed["reward"], closed["prompts"], closed["prompts_per_s"]) == (0.48, "240/1200", 12)
-    assert evaluated == {"heldout_reward": 0.75, "rounds": 20, "before_training": 0.125}
+    assert evaluated == {"heldout_reward": 0.75, "step": 20, "before_training": 0.125}
 
 
 def test_budget_of_a_grpo_run_is_in_prompts() -> None:
@@ -74,6 +76,28 @@ def test_budget_of_a_grpo_run_is_in_prompts() -> None:
     assert find_units(run_event(plain)).show_work(tokens) == f"{tokens:,} tokens"
     assert find_units(run_event(grpo)).show_work(tokens) == "5 prompts"
     assert "tokens" not in run_event(grpo).data
+
+
+def test_progress_counts_the_epochs_that_a_budget_asked_for() -> None:
+    plain = make_config()
+    data = plain.data.model_copy(update={"provider": "tokens", "size_bytes": 1_000_000})
+    config = plain.model_copy(update={"data": data})
+    history = RunHistory()
+    history.run = replace(run_event(config), total_tokens=count_epoch_tokens(config, 2))
+    history.rounds_closed = 10
+    history.tokens = count_epoch_tokens(config, 0.45)
+    assert format_progress(history) == "step 10, epoch 0.45 of 2"
+    assert describe_progress(history)["epoch"] == 0.45
+
+
+def test_new_batch_size_is_logged_and_new_bits_are_not(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "psyche_p2p")
+    history = RunHistory()
+    history.members = {ME: MemberRow(0, "cpu", 100, samples=16, points=0)}
+    log_event(RoundResized(5, bits=2, samples=16, local_steps=1), history)
+    assert not caplog.messages
+    log_event(RoundResized(9, bits=2, samples=32, local_steps=1), history)
+    assert caplog.messages == ["the batch size changes"]
 
 
 def test_members_event_lists_each_members_work() -> None:

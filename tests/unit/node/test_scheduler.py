@@ -387,7 +387,7 @@ def test_wait_for_weights_is_logged_once_per_cause(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A peer may try again each second for hours."""
-    caplog.set_level("INFO", "psyche_p2p")
+    caplog.set_level("DEBUG", "psyche_p2p")
     monkeypatch.setattr("psyche_p2p.node.jobs.weights._RETRY_S", 0.0)
     harness = Harness(tmp_path, closed=2, fetched=2)
     harness.errors = [None, None, *[Unavailable("no peer has any")] * 3, StorageError("no room")]

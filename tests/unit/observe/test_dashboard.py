@@ -85,9 +85,9 @@ def write(path: Path, *events: Event) -> None:
 def test_status_includes_old_and_new_events(page: Dashboard, events: Path) -> None:
     status, headers, body = request(page, "/status.json")
     assert (status, headers["Content-Type"]) == (200, "application/json")
-    assert json.loads(body)["progress"].startswith("20 rounds")
+    assert json.loads(body)["progress"].startswith("step 20,")
     write(events, *round_events(20))
-    assert json.loads(request(page, "/status.json")[2])["progress"].startswith("21 rounds")
+    assert json.loads(request(page, "/status.json")[2])["progress"].startswith("step 21,")
 
 
 def test_only_the_page_itself_requests_a_sample_and_only_rarely(events: Path) -> None:
@@ -302,9 +302,9 @@ def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events:
         chromium.ask("Page.navigate", url=report.as_uri())
         chromium.wait_for("document.querySelector('#chart svg')")
         assert texts("#figures dd")[:3] == [
-            "0.010after 20 rounds, 100.000 before training",
-            "4.810in round 19",
-            "3.500after 20 rounds, 3.000 before training",
+            "0.010at step 20, 100.000 before training",
+            "4.810at step 20",
+            "3.500at step 20, 3.000 before training",
         ]
         assert texts("pre") == [f"def {breakout}", "def main():"]
         assert texts("#rounds bdi") == ["<b>", "anna", "SecondP2"]

@@ -1,0 +1,78 @@
+"""A healthy run's default screens have the Trainer's words, and none of the protocol's."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from lab.virtual.homes import plan_run
+from lab.virtual.machine import Machine
+from lab.virtual.world import World
+
+from psyche_p2p.api.status import fetch_report
+from psyche_p2p.cli.run.report import run_sheets
+from psyche_p2p.common import events
+from psyche_p2p.config.load import with_changes
+from tests.scenarios.test_stalls import read_screens
+
+_ALARMS = "WARNING|ERROR|stalled|waits"
+_PROTOCOL = (
+    "round|height|block|genesis|quorum|vote|voter|committee|root|member|period|certificate|"
+    "point|vested|snapshot|run_id|distance|peers asked|(?:next|this|the) epoch"
+)
+_FOREIGN = re.compile(rf"\b(?:{_ALARMS}|{_PROTOCOL})s?(?![a-z])")
+_PATH = re.compile(r"=/\S+")
+"""A checkpoint's directory is named after its round."""
+
+
+def find_foreign(lines: list[str]) -> list[str]:
+    return [line for line in lines if _FOREIGN.search(_PATH.sub("", line))]
+
+
+def start_pair(
+    world: World, kind: str, rounds: int, round_s: float, *, is_late: bool
+) -> tuple[Machine, Machine]:
+    """Start a founder, and then a friend that is awaited or joins the running run."""
+    founder = world.add()
+    friend = world.add()
+    run = plan_run(world, kind, rounds, round_s, parts=16, width=32)
+    for machine in (founder, friend):
+        machine.device.tokens_per_s = run.round_tokens / round_s
+    world.create_run(with_changes(run, {"members.init_min_members": 1 if is_late else 2}), founder)
+    founder.start()
+    world.wait(10)
+    world.join(friend)
+    return founder, friend
+
+
+def test_run_with_a_late_friend_shows_no_alarm_and_no_protocol(world: World, kind: str) -> None:
+    machines = start_pair(world, kind, 24, 4, is_late=True)
+    world.until_training(*machines)
+    screens = read_screens(world, machines[0])
+    assert find_foreign("\n".join(screens.values()).splitlines()) == []
+    assert re.search(r"step \d+", screens["panel"])
+    for machine in machines:
+        world.until_exit(machine)
+        assert machine.has_logged("trained ")
+        assert find_foreign(machine.log) == []
+
+
+def test_awaited_friend_and_slow_steps_are_explained_without_alarm(world: World) -> None:
+    founder, friend = start_pair(world, "built-in", 2, 70, is_late=False)
+    for machine in (founder, friend):
+        world.until_exit(machine)
+        assert find_foreign(machine.log) == []
+    assert founder.has_logged("waiting for 1 more machine")
+    assert founder.has_logged(founder.seen(events.Waiting)[0].cause)
+
+
+@pytest.mark.quick
+def test_status_leads_with_progress_loss_machines_and_the_true_time_left(world: World) -> None:
+    founder, _ = start_pair(world, "built-in", 16, 4, is_late=False)
+    world.until_round(5)
+    report = world.visit(lambda client: fetch_report(client, founder.options.home))
+    asked_s = world.now_s
+    labels = [label for label, _ in run_sheets(report)[0].rows]
+    assert labels[:5] == ["progress", "held-out loss", "training loss", "machines", "time left"]
+    world.until_round(15)
+    assert report["seconds_left"] == pytest.approx(world.now_s - asked_s, rel=0.2)
