@@ -131,4 +131,4 @@ def test_small_weights_arrive_over_a_slow_link(world: World) -> None:
     host.start()
     world.until_round(0)
     world.join(guest)
-    world.until(lambda: guest.has_logged("parameters fetched"), within_s=60)
+    world.until(lambda: guest.has_logged("weights downloaded"), within_s=60)
