@@ -62,6 +62,43 @@ def test_owner_types_the_code_at_its_prompt_or_in_a_command(world: World) -> Non
     assert {f"to {trainer}", f"to {witness}"} < {e.note for e in Issued(founder.open_home())}
 
 
+def count_prompts(machine: Machine) -> int:
+    return sum("PROMPT" in line for line in machine.log)
+
+
+def start_unattended(world: World) -> Machine:
+    """Start a founder that waits for more trainers, at whose terminal nothing is typed yet."""
+    founder = world.add()
+    founder.operator = lambda _: None
+    world.create_run(tiny_run("members.init_min_members=3"), founder)
+    founder.start()
+    world.until(lambda: founder.seen(events.Invited))
+    return founder
+
+
+def test_prompt_stays_while_the_joiner_waits(world: World) -> None:
+    founder = start_unattended(world)
+    joiner = knock(world, founder)
+    world.wait(400)
+    joiner.kill()
+    joiner.start()  # with another code
+    world.wait(100)
+    founder.operator = lambda _: read_code(joiner)
+    world.until(lambda: joiner.seen(events.Started))
+    assert count_prompts(founder) == 1
+
+
+def test_prompt_returns_if_another_machines_code_was_typed(world: World) -> None:
+    founder = start_unattended(world)
+    first = knock(world, founder)
+    world.until(lambda: count_prompts(founder))
+    second = knock(world, founder)
+    type_code(world, founder, str(world.until(lambda: read_code(second))))
+    founder.operator = lambda _: read_code(first)
+    world.until(lambda: first.seen(events.Started))
+    assert count_prompts(founder) == 2
+
+
 def test_knock_is_not_repeated_after_a_restart(world: World) -> None:
     (founder,) = start_run(world, [0])
     joiner = knock(world, founder)

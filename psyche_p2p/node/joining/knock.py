@@ -31,6 +31,7 @@ from psyche_p2p.coordinator import Rules
 from psyche_p2p.coordinator.state.rules import MAX_NAME_CHARACTERS
 from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.crypto.identity import Identity, verify
+from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.node.consent import Prompt
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.records import read_record, write_record
@@ -51,7 +52,8 @@ _MAX_CODES = 3
 _CODE_LIFE_S = 30.0
 """Seconds for which a typed code waits for its knock."""
 _POLL_S = 0.2
-_PROMPT_S = 120.0
+_SILENCE_S = 30.0
+"""Seconds without a knock after which a joiner counts as gone. It knocks about once a second."""
 _FIRST_PAUSE_S = 15.0
 _LONGEST_PAUSE_S = 3600.0
 _WAIT = AdmissionReply(Denial.NOT_INVITED, is_pending=True)
@@ -199,7 +201,11 @@ class Doorman:
         self._news = asyncio.Queue[tuple[str, PeerId, Knock]](maxsize=1)
         """The next knock to tell the operator of. A flood of others is dropped."""
         self._told: str | None = None
-        """The tag of the last knock that the operator was told of."""
+        """The tag of a knock that the operator knows of, and is not told of again."""
+        self._awaited: PeerId | None = None
+        """The joiner whose code the prompt asks for. A restart changes its tag, but not its key."""
+        self._has_knocked = asyncio.Event()
+        """Set at each knock of that joiner."""
         self._has_code = asyncio.Event()
         """Set when the operator reacts: a typed code has met its knock, or has failed."""
 
@@ -208,6 +214,8 @@ class Doorman:
         tag = _compute_tag(self._owner, peer, knock)
         if tag is None:
             return _WAIT
+        if peer == self._awaited:
+            self._has_knocked.set()
         if (guess := self._guesses.get(tag)) is None:
             code = read_record(TypedCode, self._home.locate_code(tag))
             if code is None or not code.password or code.expires_ms <= self._clock.time_ms():
@@ -225,6 +233,7 @@ class Doorman:
 
     async def run(self, prompt: Prompt | None) -> None:
         """Tell the operator of knocks, ever more rarely while the operator types no code."""
+        now_s = asyncio.get_running_loop().time
         pause_s = _FIRST_PAUSE_S
         while True:
             self._told, peer, knock = await self._news.get()
@@ -233,19 +242,40 @@ class Doorman:
             if knock.is_follower:
                 who += f" (with a code that ends in {FOLLOW}, your later runs too)"
             _log.info(f"{who}; admit it with the code that it shows: psyche-peer run invite CODE")
-            with suppress(asyncio.TimeoutError):
-                if prompt is not None:
-                    asking = finish_unless(self._has_code, prompt(f"{who}. Its code, or Enter: "))
-                    typed = await asyncio.wait_for(asking, _PROMPT_S)
-                    if typed:  # else Enter, or the code came by `run invite`
-                        await self._use_typed(typed)
-            with suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._has_code.wait(), pause_s)
+            quiet_until_s = now_s() + pause_s
+            if prompt is not None:
+                typed = await self._ask(prompt, f"{who}. Its code, or Enter: ", peer)
+                if typed:
+                    await self._use_typed(typed)
+                # Only Enter dismisses a joiner. After a sleep, a typing error or another machine's
+                # code it still waits, and the question returns.
+                if typed != "":
+                    self._told = None
+            if (left_s := quiet_until_s - now_s()) > 0:
+                with suppress(asyncio.TimeoutError):
+                    await asyncio.wait_for(self._has_code.wait(), left_s)
             is_heeded = self._has_code.is_set()
             pause_s = _FIRST_PAUSE_S if is_heeded else min(2 * pause_s, _LONGEST_PAUSE_S)
             # Drop the queued knock: its machine may have given up meanwhile.
             while not self._news.empty():
                 self._news.get_nowait()
+
+    async def _ask(self, prompt: Prompt, question: str, joiner: PeerId) -> str | None:
+        """Return the typed line; None once the joiner is gone, or `run invite` has given a code."""
+        self._awaited = joiner
+        asking = asyncio.create_task(finish_unless(self._has_code, prompt(question)))
+        try:
+            while True:
+                self._has_knocked.clear()
+                await asyncio.wait([asking], timeout=_SILENCE_S)
+                if asking.done():
+                    return asking.result()
+                if not self._has_knocked.is_set():
+                    break
+        finally:
+            await end_tasks([asking])
+        _log.info("the machine that asked to join is gone")
+        return None
 
     async def _use_typed(self, text: str) -> None:
         if (code := parse_knock_code(text, self._clock.time_ms())) is None:
@@ -258,7 +288,6 @@ class Doorman:
 
     def _ask_again(self, cause: str) -> None:
         _log.warning("no machine was admitted", cause=cause)
-        self._told = None
         self._has_code.set()  # the operator is there, so the pause ends
 
     def _begin_guess(self, code: TypedCode, peer: PeerId, knock: Knock) -> _Guess:

@@ -167,3 +167,30 @@ def test_flood_of_knocks_neither_floods_the_owner_nor_keeps_a_friend_out(tmp_pat
     friend = make_knocker(FRIEND)
     door.type(friend.code)
     assert door.exchange(FRIEND, friend).granted
+
+
+@pytest.mark.virtual_time
+async def test_prompt_leaves_and_returns_with_its_joiner_until_enter(tmp_path: Path) -> None:
+    doorman = Door.open(tmp_path).inviter.doorman
+    knock = make_knocker(FRIEND).knock
+    answers: list[asyncio.Future[str]] = []
+
+    async def prompt(_question: str) -> str:
+        answers.append(asyncio.Future())
+        return await answers[-1]
+
+    async def knock_for_ten_minutes() -> None:
+        for _ in range(60):
+            doorman.on_knock(FRIEND.peer_id, knock)
+            await asyncio.sleep(10)
+
+    telling = asyncio.create_task(doorman.run(prompt))
+    await knock_for_ten_minutes()
+    assert [answer.done() for answer in answers] == [False]
+    await asyncio.sleep(60)  # the joiner's lid is closed
+    assert answers[0].cancelled()
+    await knock_for_ten_minutes()
+    answers[1].set_result("")
+    await knock_for_ten_minutes()
+    assert len(answers) == 2
+    telling.cancel()
