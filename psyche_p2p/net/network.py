@@ -15,6 +15,7 @@ from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.dht.records import FoundPeer, FoundRun
 from psyche_p2p.net.gossip.mesh import Meshes, StreamMesh
 from psyche_p2p.net.gossip.pubsub import Mesh
+from psyche_p2p.net.libp2p.interfaces import InterfaceKind, find_own_ips
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.streams.paths import Paths
 from psyche_p2p.wire import PeerRecord
@@ -34,6 +35,8 @@ class Location:
     """True if any peer can dial one of `addresses`."""
     hubs: tuple[Multiaddr, ...] = ()
     """Other peers through which this one can be found, each address with its peer id."""
+    in_vpn: tuple[Multiaddr, ...] = ()
+    """Those of `addresses` that belong to a VPN."""
 
     @property
     def multiaddrs(self) -> tuple[Multiaddr, ...]:
@@ -101,12 +104,15 @@ class Libp2pNetwork:
 
     def locate(self) -> Location:
         own = self._paths.own
+        addresses = own.addresses()
+        vpn_ips = {ip for ip, kind in find_own_ips().items() if kind is InterfaceKind.VPN}
         return Location(
             peer=self._paths.host.daemon.peer_id,
-            addresses=own.addresses(),
+            addresses=addresses,
             port=own.port,
             is_hub=own.is_hub,
             hubs=tuple(self._paths.hub_addresses()),
+            in_vpn=tuple(address for address in addresses if address.ip in vpn_ips),
         )
 
     def prefer(self, members: frozenset[PeerId], admitted: frozenset[PeerId] | None) -> None:

@@ -93,14 +93,24 @@ class Advertiser:
                     self.publish_invite_code(self._block, self._awaited)
 
     def warn_if_unreachable(self) -> None:
-        """Tell the operator which port to forward, if only the LAN can reach this peer."""
+        """Tell a founder that cannot be dialed from the internet how other machines reach it."""
         own = self._network.locate()
-        if not (own.is_hub or self._options.bootstrap or self._options.listen.is_loopback):
-            _log.warning(
-                f"only this LAN can join: this machine has no public IPv4 address. Forward port "
-                f"{own.port} (TCP and UDP) to it and start with --listen 0.0.0.0:{own.port} "
-                "--announce PUBLIC_IP, or name a peer that can be dialed with --bootstrap"
+        if own.is_hub or self._options.bootstrap or self._options.listen.is_loopback:
+            return
+        if own.in_vpn:
+            _log.info(
+                "machines outside this LAN can join if they are in the same VPN",
+                address=own.in_vpn[0].host,
             )
+            return
+        # A forwarded port comes last, since a home behind CGNAT cannot have one.
+        _log.warning(
+            "only this LAN can join: this machine has no public IPv4 address. For friends "
+            "elsewhere, put all machines into a VPN such as Tailscale; a new code then appears "
+            "here. For a machine that you reach by ssh, start with --on MACHINE. Or forward port "
+            f"{own.port} (TCP and UDP), and start with --listen 0.0.0.0:{own.port} "
+            "--announce PUBLIC_IP"
+        )
 
     def publish_invite_code(self, block: TrustedBlock | None, awaited: int = 0) -> None:
         """Publish the run's invite code. Only the terminal gets one that holds an invitation.

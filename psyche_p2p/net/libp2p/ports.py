@@ -7,11 +7,9 @@ import errno
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from ipaddress import ip_address
-
-import ifaddr
 
 from psyche_p2p.common.errors import ConfigError, ResourceError
+from psyche_p2p.net.libp2p.interfaces import find_own_ips
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 
 EVERY_ADDRESS = (parse_multiaddr("/ip4/0.0.0.0/tcp/0"), parse_multiaddr("/ip6/::/tcp/0"))
@@ -89,19 +87,16 @@ def can_listen(addresses: Sequence[Multiaddr]) -> bool:
 
 
 def expand_wildcards(listen: Sequence[Multiaddr]) -> tuple[Multiaddr, ...]:
-    """Replace 0.0.0.0 and :: with this machine's current addresses, loopback last."""
+    """Replace 0.0.0.0 and :: with this machine's current addresses, the most useful first."""
     has_wildcard = any(address.ip and address.ip.is_unspecified for address in listen)
-    adapters = ifaddr.get_adapters() if has_wildcard else ()
-    named = (ip.ip for adapter in adapters for ip in adapter.ips)
-    # ifaddr gives an IPv6 address as a tuple, with its flow info and scope id.
-    own = [ip_address(name if isinstance(name, str) else name[0]) for name in named]
+    own = find_own_ips() if has_wildcard else {}
     expanded = []
     for address in listen:
         if address.ip is None or not address.ip.is_unspecified:
             expanded.append(address)
             continue
         for ip in own:
-            if ip.version == address.ip.version and not ip.is_link_local:
+            if ip.version == address.ip.version:
                 host = (f"ip{ip.version}", str(ip))
                 expanded.append(Multiaddr((host, *address.parts[1:])))
     return tuple(sorted(expanded, key=lambda address: bool(address.ip and address.ip.is_loopback)))

@@ -10,9 +10,9 @@ inviter need not know the joiner, and the public log holds nothing that could be
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable
 from datetime import datetime, timezone
-from itertools import chain, zip_longest
 from random import Random
 
 from psyche_p2p.common.clock import SYSTEM_ENTROPY
@@ -38,8 +38,10 @@ _SECRET_BYTES = 16
 _CHECK_BYTES = 4
 _MAX_CHARACTERS = 1500
 """The longest base58 text that is decoded: enough for a message of 1 KiB."""
-_MAX_ADDRESSES = 3
-"""The most addresses that a code lists for one peer."""
+_MAX_ADDRESSES = 4
+"""The most addresses that a code lists for one peer: public IPv4 and IPv6, LAN and VPN."""
+_PRIVATE_IPV4_A_TURN = 3
+"""Enough for a LAN and two VPNs, such as an employer's and Tailscale."""
 _MAX_ENDPOINTS = 4
 """The most peers that a code lists."""
 _HUB_BYTES = 300
@@ -199,20 +201,24 @@ def choose_addresses(
 ) -> list[Multiaddr]:
     """Select addresses of each kind in turn: public before private, and loopback only if alone.
 
-    A machine's many IPv6 addresses must not crowd out its IPv4 ones.
+    A machine's many IPv6 addresses must not crowd out its IPv4 ones. Private IPv4 addresses get
+    several places in each turn, because each leads to another network. Within a kind the given
+    order decides, in which a peer has put its LAN and its VPNs before any bridge.
     """
-    kinds: dict[tuple[bool, bool], list[Multiaddr]] = {}
+    counts = Counter[tuple[bool, bool]]()
+    ranks: dict[Multiaddr, tuple[int, bool, bool]] = {}
     loopback = []
-    for address in addresses:
+    for address in dict.fromkeys(addresses):
         if address.ip is not None and address.ip.is_loopback:
             loopback.append(address)
-        else:
-            is_private = not address.is_public
-            is_ipv6 = address.parts[0][0] == "ip6"
-            kinds.setdefault((is_private, is_ipv6), []).append(address)
-    # The first address of each kind, then the second of each, and so on.
-    turns = chain.from_iterable(zip_longest(*(kinds[kind] for kind in sorted(kinds))))
-    chosen = [address for address in turns if address is not None] or loopback
+            continue
+        is_private = not address.is_public
+        is_ipv6 = address.parts[0][0] == "ip6"
+        places = _PRIVATE_IPV4_A_TURN if is_private and not is_ipv6 else 1
+        turn = counts[is_private, is_ipv6] // places
+        counts[is_private, is_ipv6] += 1
+        ranks[address] = (turn, is_private, is_ipv6)
+    chosen = sorted(ranks, key=lambda address: ranks[address]) or loopback
     return sorted(chosen[:limit], key=lambda address: not address.is_public)
 
 

@@ -1,17 +1,24 @@
-"""The dialing order, the addresses that a hub may state, and a founder without one."""
+"""The dialing order, the addresses that a hub or a code states, and a founder without a hub."""
 
 from __future__ import annotations
 
+import re
 from types import SimpleNamespace
 from typing import cast
 
+import ifaddr
 import pytest
 
 from psyche_p2p.common.errors import RemoteError
 from psyche_p2p.common.ids import PeerId
+from psyche_p2p.net.libp2p import interfaces
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
+from psyche_p2p.net.libp2p.ports import EVERY_ADDRESS, expand_wildcards
+from psyche_p2p.net.network import Location
 from psyche_p2p.net.streams.host import PeerStream, rank_addresses
 from psyche_p2p.net.streams.hub import require_observable
+from psyche_p2p.net.streams.paths import MAX_ADDRESSES
+from psyche_p2p.node.joining.invite_code import choose_addresses
 from psyche_p2p.node.options import Listen
 from psyche_p2p.node.services import Advertiser
 from tests.support.coordinator.world import identity
@@ -58,23 +65,73 @@ def test_malformed_address_of_a_hub_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("is_hub", "bootstrap", "host", "is_warned"),
+    ("is_hub", "in_vpn", "bootstrap", "host", "is_warned"),
     [
-        (False, (), "0.0.0.0", True),
-        (True, (), "0.0.0.0", False),
-        (False, (PUBLIC_HUB.remote,), "0.0.0.0", False),
-        (False, (), "127.0.0.1", False),
+        (False, (), (), "0.0.0.0", True),
+        (True, (), (), "0.0.0.0", False),
+        (False, (parse_multiaddr("/ip4/10.8.0.1/tcp/4711"),), (), "0.0.0.0", False),
+        (False, (), (PUBLIC_HUB.remote,), "0.0.0.0", False),
+        (False, (), (), "127.0.0.1", False),
     ],
 )
-def test_founder_without_a_hub_is_told_which_port_to_forward(
+def test_founder_without_a_hub_is_told_of_a_vpn_and_ssh_before_a_port(
     is_hub: bool,
+    in_vpn: tuple[Multiaddr, ...],
     bootstrap: tuple[Multiaddr, ...],
     host: str,
     is_warned: bool,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    network = SimpleNamespace(locate=lambda: SimpleNamespace(is_hub=is_hub, port=4711))
+    network = SimpleNamespace(locate=lambda: Location(PEER, in_vpn, 4711, is_hub, in_vpn=in_vpn))
     options = SimpleNamespace(bootstrap=bootstrap, listen=Listen(host, 0))
     advertiser = SimpleNamespace(_network=network, _options=options)
     Advertiser.warn_if_unreachable(cast("Advertiser", advertiser))
-    assert ("Forward port 4711 (TCP and UDP)" in caplog.text) == is_warned
+    warning = re.search("only this LAN.*Tailscale.*--on MACHINE.*forward port 4711", caplog.text)
+    assert bool(warning) == is_warned
+
+
+def pretend_interfaces(monkeypatch: pytest.MonkeyPatch, *lines: str) -> None:
+    """Give this machine the interfaces "NAME ADDRESS/BITS ...", from the oldest on."""
+    adapters = []
+    for name, *addresses in map(str.split, lines):
+        ips = []
+        for address in addresses:
+            host, bits = address.split("/")
+            ips.append(ifaddr.IP((host, 0, 0) if ":" in host else host, int(bits), name))
+        adapters.append(ifaddr.Adapter(name, name, ips))
+    monkeypatch.setattr(ifaddr, "get_adapters", lambda: adapters)
+    monkeypatch.setattr(interfaces, "_is_tunnel", lambda name: name in ("friends", "work", "ppp0"))
+
+
+@pytest.mark.parametrize(
+    ("vpns", "expected"),
+    [
+        (["friends 10.8.0.1/24"], {"10.8.0.1"}),
+        (["work 10.1.0.9/16", "friends 10.8.0.1/24"], {"10.1.0.9", "10.8.0.1"}),
+        (["ztks5abcde 172.25.3.4/16"], {"172.25.3.4"}),
+        (["eth1 100.101.1.2/32 fd7a:115c:a1e0::1/128"], {"100.101.1.2"}),
+    ],
+)
+def test_lan_and_vpn_survive_bridges_and_ipv6(
+    monkeypatch: pytest.MonkeyPatch, vpns: list[str], expected: set[str]
+) -> None:
+    pretend_interfaces(
+        monkeypatch,
+        "lo 127.0.0.1/8 ::1/128",
+        "docker0 172.17.0.1/16",
+        *(f"br-{number:012x} 172.{number}.0.1/16" for number in range(18, 22)),
+        "wlan0 192.168.1.2/24 2a00::1/64 2a00::2/64 fd00::1/64 fe80::1/64",
+        *(f"unknown{number} 10.200.{number}.1/24" for number in range(8)),
+        *vpns,
+    )
+    own = expand_wildcards(EVERY_ADDRESS)
+    in_record = choose_addresses(own, MAX_ADDRESSES)  # of which other peers make codes
+    for addresses in (own, in_record):
+        hosts = {address.host for address in choose_addresses(addresses)}
+        assert hosts >= {"2a00::1", "192.168.1.2", *expected}
+
+
+@pytest.mark.parametrize("uplink", ["eth0 100.70.1.2/10", "ppp0 100.70.1.2/32"])
+def test_cgnat_is_no_vpn(monkeypatch: pytest.MonkeyPatch, uplink: str) -> None:
+    pretend_interfaces(monkeypatch, uplink)
+    assert list(interfaces.find_own_ips().values()) == [interfaces.InterfaceKind.LAN]
