@@ -142,6 +142,10 @@ class Internet:
         """Return the command that runs `arguments` on the site's machine."""
         return [*self._homes[site], *arguments]
 
+    def run(self, site: int, *commands: str) -> str:
+        """Run shell commands on the site's machine, and return their output."""
+        return _run(self._homes[site], *commands)
+
     def forget_mappings(self, site: int) -> None:
         """Empty the outermost router's connection table, as its restart would."""
         _run(self._wan.command(site, ()), "conntrack --flush")
