@@ -16,7 +16,7 @@ from psyche_p2p.common.text import make_printable, show_some
 from psyche_p2p.config.schema import MAX_TEMPLATE_CHARACTERS
 from psyche_p2p.data.prepare.encoders import ChatTemplate, find_answer_end, load_tokenizer
 from psyche_p2p.data.tokens import TOKENIZER
-from psyche_p2p.model.checkpoint.pretrained import find_model
+from psyche_p2p.model.checkpoint.pretrained import find_files
 from psyche_p2p.model.spec.tokenizer_files import (
     TEMPLATE_FILE,
     read_chat_template,
@@ -46,7 +46,7 @@ def find_chat_template(source: str) -> str:
         except OSError as error:
             raise storage_error("cannot read the chat template", path, error) from error
     else:
-        folder = find_model(source, files=(TEMPLATE_FILE, TOKENIZER_SETTINGS))
+        folder = find_files(source, (TEMPLATE_FILE, TOKENIZER_SETTINGS))
         template = read_chat_template(read_tokenizer_files(folder))
     if template is None:
         raise ModelError(f"{source!r} has no chat template", _SOURCES)

@@ -14,6 +14,7 @@ import re
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
@@ -30,7 +31,13 @@ from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.checkpoint.safetensors import INDEX_FILE
 from psyche_p2p.model.nn.feed_forward import FeedForward
 from psyche_p2p.model.nn.generation import as_causal_lm
-from psyche_p2p.model.nn.hf_config import CONFIG_FILE
+from psyche_p2p.model.nn.hf_config import (
+    CONFIG_FILE,
+    USE_A_SCRIPT,
+    QuantizedModel,
+    check_config,
+    read_values,
+)
 from psyche_p2p.model.nn.hf_decoder import build_hf_model, read_hf_config
 from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.model.nn.transformer import Transformer, compute_loss
@@ -41,13 +48,64 @@ from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE_NAMES
 _LOSS_TOLERANCE = 1e-3
 """Tolerance in nats per token: above float32 reordering noise, below a real difference."""
 _FIRST_LAYERS = 2
-_MODEL_FILES = (CONFIG_FILE, "model*.safetensors", INDEX_FILE, *TOKENIZER_FILE_NAMES)
+_WEIGHTS = "model*.safetensors"
+_CARD_FILE = "README.md"
+_HUB_NAME = re.compile(r"[\w.-]{1,96}/[\w.-]{1,96}", re.ASCII)
+_MODEL_FILES = (CONFIG_FILE, _WEIGHTS, INDEX_FILE, *TOKENIZER_FILE_NAMES)
 _NOT_FOUND = frozenset({401, 404})
 """Without a token, the hub answers 401 both for a private model and for a wrong name."""
 _SEARCH = "https://huggingface.co/models?search="
 
 
-def find_model(source: str, files: Sequence[str] = _MODEL_FILES) -> Path:
+def find_model(source: str, revision: str | None = None) -> Path:
+    """Resolve a local directory or a Hugging Face hub name, downloading the model if needed.
+
+    Raises:
+        ModelError: There is no such model, or the hub's is unsupported. Its config.json tells
+            that, before gigabytes of weights are downloaded.
+    """
+    if (folder := Path(source).expanduser()).is_dir():
+        return folder
+    snapshot = find_files(source, [CONFIG_FILE], revision)
+    _check_hub_config(source, snapshot)
+    folder = find_files(source, _MODEL_FILES, find_revision(snapshot) or revision)
+    if not any(folder.glob(_WEIGHTS)):
+        raise _explain_other_format(source, "weights in safetensors format")
+    return folder
+
+
+def _check_hub_config(source: str, snapshot: Path) -> ModelConfig:
+    if not (snapshot / CONFIG_FILE).exists():
+        raise _explain_other_format(source, CONFIG_FILE)
+    try:
+        return check_config(read_values(snapshot), snapshot, name=source).model
+    except QuantizedModel as error:
+        raise QuantizedModel(error.cause + _mention_base(source), error.cure) from error
+
+
+def _explain_other_format(source: str, missing: str) -> ModelError:
+    return ModelError(
+        f"{source!r} has no {missing}{_mention_base(source)}",
+        "of a GGUF release give the unquantized original, and of an adapter the directory that "
+        f"`hf download` prints; or {USE_A_SCRIPT}",
+    )
+
+
+def _mention_base(source: str) -> str:
+    """Return a clause that names the `base_model` of a hub model's card; empty if it has none."""
+    from huggingface_hub import metadata_load
+
+    try:
+        card = metadata_load(find_files(source, [_CARD_FILE]) / _CARD_FILE)
+    except Exception:  # noqa: BLE001 - no error of the hub or of YAML may hide the refusal
+        return ""
+    match card:
+        case {"base_model": str(base) | [str(base)]} if _HUB_NAME.fullmatch(base):
+            return f", and its model card says that it was made from {base}"
+    return ""
+
+
+def find_files(source: str, files: Sequence[str], revision: str | None = None) -> Path:
     """Resolve a local directory or a Hugging Face hub name, downloading these files if needed."""
     folder = Path(source).expanduser()
     if folder.is_dir():
@@ -68,9 +126,9 @@ def find_model(source: str, files: Sequence[str] = _MODEL_FILES) -> Path:
         def __init__(self, *arguments: Any, **options: Any) -> None:
             super().__init__(*arguments, **options, delay=1)
 
-    wanted = list(files)
+    download = partial(snapshot_download, source, revision=revision, allow_patterns=list(files))
     try:
-        return Path(snapshot_download(source, allow_patterns=wanted, tqdm_class=DelayedBar))
+        return Path(download(tqdm_class=DelayedBar))
     except GatedRepoError as error:
         raise ModelError(
             f"{source!r} is a gated model on the Hugging Face hub",
@@ -78,7 +136,7 @@ def find_model(source: str, files: Sequence[str] = _MODEL_FILES) -> Path:
         ) from error
     except Exception as error:  # huggingface_hub lets its HTTP client's errors through
         with suppress(LocalEntryNotFoundError, ValueError):  # fall back to the local cache
-            return Path(snapshot_download(source, allow_patterns=wanted, local_files_only=True))
+            return Path(download(local_files_only=True))
         raise _explain_missing(source, error) from error
 
 

@@ -40,6 +40,8 @@ _LEARNED_GATE = "matformer_learned_gate_tier"
 _MAX_BYTES = 1 << 20
 _ACTIVATIONS = {"silu": "silu", "relu_squared": "relu2"}
 _CURE = "use a model of a supported family, or correct its config.json"
+USE_A_SCRIPT = "train this one with a script of your own: psyche-peer launch train.py"
+_QUANTIZATION_KEYS = ("quantization_config", "quantization")  # of transformers, and of MLX
 _ARCHITECTURE_KEY = "psyche_architecture"
 _MOE_MODEL_TYPE = "glm4_moe"
 _MOE_SETTINGS = {
@@ -58,6 +60,10 @@ _MOE_SETTINGS = {
 _DEFAULT_EXPERTS_PER_TOKEN = ModelConfig.model_fields["experts_per_token"].default
 _OWN_PREFIXES = ("psyche_", "matformer_")
 _HEAD = "lm_head.weight"
+
+
+class QuantizedModel(ModelError):
+    """A quantized release of a model whose family is supported."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,9 +158,12 @@ def read_values(folder: Path) -> dict[str, Any]:
     return read_json_object(folder / CONFIG_FILE, _MAX_BYTES)
 
 
-def check_config(values: Mapping[str, Any], folder: Path) -> StoredConfig:
-    """Validate a checkpoint's config.json, and return the model that it describes."""
-    source = str(folder / CONFIG_FILE)
+def check_config(values: Mapping[str, Any], folder: Path, name: str | None = None) -> StoredConfig:
+    """Validate a checkpoint's config.json, and return the model that it describes.
+
+    Errors refer to the model by `name`, or else by the file's path.
+    """
+    source = name or str(folder / CONFIG_FILE)
     values = take_text_config(values)
     try:
         claimed = _optional_tier(values, "matformer_tier")
@@ -163,6 +172,8 @@ def check_config(values: Mapping[str, Any], folder: Path) -> StoredConfig:
             model, width = _own_model(values, claimed)
         else:
             model, width = _pretrained_model(values, claimed)
+    except UnsupportedModel as error:
+        raise _explain_unsupported(source, values, error) from error
     except (ValueError, KeyError) as error:
         reason = f"{error} is missing" if isinstance(error, KeyError) else _first_line(error)
         raise ModelError(f"{source!r}: {reason}", _CURE) from error
@@ -175,6 +186,21 @@ def check_config(values: Mapping[str, Any], folder: Path) -> StoredConfig:
         raise ModelError(f"{source!r}: {problem}", _CURE)
     names_base = values.get("matformer_base_intermediate_size") is not None
     return StoredConfig(model, width, claimed, names_base, _suffix_gate(values, source))
+
+
+def _explain_unsupported(
+    source: str, values: Mapping[str, Any], error: UnsupportedModel
+) -> ModelError:
+    key = next((key for key in _QUANTIZATION_KEYS if values.get(key)), None)
+    # Of an unsupported family, the original would be refused too.
+    if key is not None and error.key != "model_type":
+        return QuantizedModel(
+            f"{source!r} is a quantized release (it has {key!r})",
+            "give the unquantized original, which `run create --quantization nf4` trains as "
+            f"QLoRA; or {USE_A_SCRIPT}",
+        )
+    cure = f"choose a supported model, or {USE_A_SCRIPT}"
+    return ModelError(f"{source!r}: {_first_line(error)}", cure)
 
 
 def _own_model(values: Mapping[str, Any], claimed: Tier | None) -> tuple[ModelConfig, int]:
