@@ -22,7 +22,7 @@ from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import PretrainedConfig, load_run_config
 from psyche_p2p.config.rules import find_model_contradictions
 from psyche_p2p.model.checkpoint.base_model import merge_adapter, write_merged
-from psyche_p2p.model.checkpoint.peft import is_adapter
+from psyche_p2p.model.checkpoint.peft import is_adapter, read_base_name, read_base_revision
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import Checkpoint, LoadStrategy, open_checkpoint, plan_load
 from psyche_p2p.model.checkpoint.safetensors import StoredDtype
@@ -98,8 +98,11 @@ def merge(sliced: Path, universal: str, out: Path, replace_old: bool) -> None:
     that it holds; the remaining FFN neurons come from MODEL.
     """
     part = None if is_adapter(sliced) else _open(sliced)
+    # The hub's newest weights may no longer be those that the adapter was trained on.
+    is_own_base = part is None and read_base_name(sliced).lower() == universal.lower()
+    revision = read_base_revision(sliced) if is_own_base else None
     with show_activity(f"looking for {universal}"):
-        folder = find_model(universal)
+        folder = find_model(universal, revision)
     full = _open(folder)
     with show_activity("merging") as relabel:
         if part is None:

@@ -15,7 +15,13 @@ from psyche_p2p.common.files import stamp_file
 from psyche_p2p.common.ids import ParamRoot
 from psyche_p2p.config import LoRAConfig, ModelConfig
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
-from psyche_p2p.model.checkpoint.peft import is_adapter, open_adapter, read_base_name, read_lora
+from psyche_p2p.model.checkpoint.peft import (
+    is_adapter,
+    open_adapter,
+    read_base_name,
+    read_base_revision,
+    read_lora,
+)
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import find_tensors
 from psyche_p2p.model.checkpoint.writer import ReadTensor, WriteOptions, stream_checkpoint
@@ -44,19 +50,29 @@ def _list_files(folder: Path) -> list[Path]:
     return [folder / name for name in sorted(names)]
 
 
-def locate_base(source: str) -> Path:
+def locate_base(source: str, revision: str | None = None) -> Path:
     """Find a base model in a directory or in the local Hugging Face cache, without any download."""
     if (folder := Path(source).expanduser()).is_dir():
         return folder
     from huggingface_hub import snapshot_download
 
     try:
-        return Path(snapshot_download(source, local_files_only=True, allow_patterns=CONFIG_FILE))
+        snapshot = snapshot_download(
+            source, revision=revision, local_files_only=True, allow_patterns=CONFIG_FILE
+        )
     except (OSError, ValueError) as error:
+        download = f"hf download {shlex.quote(source)}"
+        if revision is not None:
+            raise ModelError(
+                f"the adapter was trained on revision {revision} of {source!r}, which is not in "
+                "the Hugging Face cache",
+                f"download it first: {download} --revision {revision}",
+            ) from error
         raise ModelError(
             f"the base model {source!r} is neither a directory nor in the Hugging Face cache",
-            f"correct the path, or download the model first: hf download {shlex.quote(source)}",
+            f"correct the path, or download the model first: {download}",
         ) from error
+    return Path(snapshot)
 
 
 def open_base(config: ModelConfig, folder: Path) -> Checkpoint:
@@ -175,8 +191,8 @@ def find_base_of(adapters: Path) -> Path:
     """Locate an adapter's base model, without downloading it.
 
     An adapter that a peer saved in `RUN/adapter` or `RUN/checkpoints/round-N` uses `RUN/base`, if
-    that exists. Otherwise the adapter's config names the base. The run's founder chose that name,
-    so it is looked up only locally.
+    that exists. Otherwise the adapter's config names the base and its revision. The run's founder
+    chose that name, so it is looked up only locally.
     """
     parent = adapters.resolve().parent
     is_of_a_round = parent.name == "checkpoints"
@@ -184,4 +200,4 @@ def find_base_of(adapters: Path) -> Path:
     is_of_a_run = is_of_a_round or (adapters / MANIFEST_FILE).exists()
     if is_of_a_run and (beside / CONFIG_FILE).exists():
         return beside
-    return locate_base(read_base_name(adapters))
+    return locate_base(read_base_name(adapters), read_base_revision(adapters))

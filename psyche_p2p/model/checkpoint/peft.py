@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,6 +33,8 @@ ADAPTER_CONFIG = "adapter_config.json"
 _TENSORS = "adapter_model.safetensors"
 _PREFIX = "base_model.model."
 _MAX_BYTES = 1 << 20
+_REVISION = re.compile(r"\w[\w.+-]{0,99}(/\w[\w.+-]{0,99}){0,3}", re.ASCII)
+"""A commit, branch or tag. It becomes a path in the Hugging Face cache, so it must not climb."""
 _A = ".lora_A.weight"
 _B = ".lora_B.weight"
 _PLAIN_KEYS = frozenset(
@@ -94,6 +97,7 @@ def _describe(config: ModelConfig, state: Mapping[str, Tensor], base: str) -> di
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
         "base_model_name_or_path": base,
+        "revision": config.pretrained.revision or None,
         "r": config.lora.rank,
         "lora_alpha": config.lora.alpha,
         "target_modules": in_tower if config.lora.multimodal else sorted(layers),
@@ -106,6 +110,17 @@ def _describe(config: ModelConfig, state: Mapping[str, Tensor], base: str) -> di
 def read_base_name(folder: Path) -> str:
     """Return the directory or hub name of an adapter's base model."""
     return str(read_json_object(folder / ADAPTER_CONFIG, _MAX_BYTES).get("base_model_name_or_path"))
+
+
+def read_base_revision(folder: Path) -> str | None:
+    """Return the hub's revision of an adapter's base model; None if the adapter records none."""
+    revision = read_json_object(folder / ADAPTER_CONFIG, _MAX_BYTES).get("revision")
+    if not revision:
+        return None
+    if not isinstance(revision, str) or not _REVISION.fullmatch(revision):
+        cause = f"{str(folder / ADAPTER_CONFIG)!r}: revision is not a commit, branch or tag"
+        raise ModelError(cause, "correct the file")
+    return revision
 
 
 def find_adapters(folder: Path) -> dict[str, StoredTensor]:
