@@ -1,0 +1,142 @@
+"""Models on the hub: refusals that cost no download, and the revision of an adapter's base."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from click.testing import CliRunner
+from safetensors.torch import load_file, save_file
+
+from psyche_p2p.cli.main import cli
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.config import load_run_config
+from psyche_p2p.model.checkpoint.base_model import find_base_of
+from psyche_p2p.model.checkpoint.peft import ADAPTER_CONFIG
+from psyche_p2p.model.checkpoint.pretrained import find_model
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.runs.chat_template import find_chat_template
+from psyche_p2p.training.lora_base import save_adapters
+from tests.support.model.model_hub import NAME, ModelHub
+from tests.support.model.pretrained_models import store_pretrained_model
+from tests.unit.config.test_families import PUBLISHED
+from tests.unit.data.test_encoders import CHAT, PLAIN, write_chat_model, write_chats
+
+CREATE = f"run create --from {NAME} --data chats.jsonl --out run"
+WEIGHTS = "model.safetensors"
+CARD = "---\nbase_model:\n- acme/original\n---\n"
+BNB = {"quantization_config": {"quant_method": "bitsandbytes", "load_in_4bit": True}}
+SUPPORTED = PUBLISHED["Ministral-3-3B"]
+ORIGINAL = "made from acme/original; .*give the unquantized original"
+
+
+@pytest.fixture
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModelHub]:
+    monkeypatch.chdir(tmp_path)
+    write_chats(Path("chats.jsonl"), [CHAT] * 80)
+    with ModelHub(tmp_path / "hub") as server:
+        download_url = server.url + "/{repo_id}/resolve/{revision}/{filename}"
+        settings = {
+            "ENDPOINT": server.url,
+            "HUGGINGFACE_CO_URL_TEMPLATE": download_url,
+            "HF_HUB_CACHE": str(tmp_path / "cache"),
+            "HF_HUB_OFFLINE": False,
+        }
+        for key, value in settings.items():
+            monkeypatch.setattr(f"huggingface_hub.constants.{key}", value)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def run(command: str) -> None:
+    result = CliRunner().invoke(cli, shlex.split(command), catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+
+
+def publish(hub: ModelHub, config: dict[str, Any] | None, weights: str = WEIGHTS) -> Path:
+    folder = hub.add_commit()
+    (folder / weights).write_text("gigabytes")
+    (folder / "README.md").write_text(CARD)
+    if config is not None:
+        (folder / "config.json").write_text(json.dumps(config))
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("config", "weights", "message"),
+    [
+        ({"model_type": "lfm2"}, WEIGHTS, "not a supported model family"),
+        ({"model_type": "gpt_oss"} | BNB, WEIGHTS, "not a supported model family"),
+        (SUPPORTED | BNB, WEIGHTS, f"is a quantized release.*{ORIGINAL}"),
+        (SUPPORTED, "model-Q4_K_M.gguf", f"has no weights in safetensors format.*{ORIGINAL}"),
+        (None, "model-Q4_K_M.gguf", f"has no config.json.*{ORIGINAL}"),
+    ],
+)
+def test_model_is_refused_before_its_weights_are_downloaded(
+    hub: ModelHub, config: dict[str, Any] | None, weights: str, message: str
+) -> None:
+    publish(hub, config, weights)
+    with pytest.raises(ModelError, match=f"^'{NAME}'.*{message}.*psyche-peer launch"):
+        run(CREATE)
+    assert weights not in hub.requested
+    assert not Path("run").exists()
+
+
+@pytest.mark.parametrize("card", ["", "---\n[: x\n---\n", '---\nbase_model: "a/\\e[2J"\n---\n'])
+def test_broken_or_hostile_model_card_is_not_quoted(hub: ModelHub, card: str) -> None:
+    (publish(hub, SUPPORTED | BNB) / "README.md").write_text(card)
+    with pytest.raises(ModelError, match=r"'quantization_config'\); give the unquantized"):
+        find_model(NAME)
+
+
+def test_unsupported_model_lends_its_chat_template(hub: ModelHub) -> None:
+    write_chat_model(publish(hub, {"model_type": "lfm2"}), PLAIN)
+    assert find_chat_template(NAME) == PLAIN
+
+
+def test_lone_adapter_keeps_its_base_when_the_hub_has_newer_weights(hub: ModelHub) -> None:
+    from peft import AutoPeftModelForCausalLM
+
+    old = hub.add_commit()
+    store_pretrained_model(old, "llama", vocab_size=300)
+    (old / "chat_template.jinja").unlink()
+    write_chat_model(old, PLAIN)
+    run(f"{CREATE} --lora-rank 1")
+    model = load_run_config(Path("run/run.toml")).model
+    adapter = Path("adapter")
+    save_adapters(adapter, model, initial_state(model, 0), base=None)
+
+    weights = load_file(old / WEIGHTS)
+    new = shutil.copytree(old, hub.add_commit(), dirs_exist_ok=True)
+    save_file({name: tensor + 1 for name, tensor in weights.items()}, new / WEIGHTS)
+    shutil.rmtree("cache")
+    assert find_model(NAME).name == new.name
+    with pytest.raises(ModelError, match=f"hf download {NAME} --revision {old.name}"):
+        find_base_of(adapter)
+
+    run(f"checkpoint merge adapter {NAME} merged")
+    norm = "model.norm.weight"
+    assert torch.equal(open_checkpoint(Path("merged")).read_tensor(norm), weights[norm])
+    assert find_base_of(adapter).name == old.name
+    in_peft = AutoPeftModelForCausalLM.from_pretrained(adapter, local_files_only=True)
+    assert torch.equal(in_peft.get_base_model().get_parameter(norm), weights[norm])
+
+    (adapter / ADAPTER_CONFIG).write_text(json.dumps({"base_model_name_or_path": NAME}))
+    assert find_base_of(adapter).name == new.name, "an older adapter records no revision"
+
+
+@pytest.mark.parametrize("revision", ["../../token", "/etc/passwd", "a; reboot", 7])
+def test_hostile_revision_is_refused(tmp_path: Path, revision: object) -> None:
+    settings = {"base_model_name_or_path": NAME, "revision": revision}
+    (tmp_path / ADAPTER_CONFIG).write_text(json.dumps(settings))
+    with pytest.raises(ModelError, match="revision is not a commit, branch or tag"):
+        find_base_of(tmp_path)
