@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from psyche_p2p.api.discovery import find_lan_run
 from psyche_p2p.common.errors import ConfigError, ExitCode, PsycheError
@@ -27,6 +28,9 @@ from psyche_p2p.observe.dashboard import Dashboard, write_report
 from psyche_p2p.observe.event_log import EventLog, follow_events
 from psyche_p2p.observe.telemetry import export_telemetry
 from psyche_p2p.observe.tracking import Tracking, find_tracker
+
+if TYPE_CHECKING:
+    from psyche_p2p.node.peer import Peer
 
 REPORT = "report.html"
 _SAMPLE_POLL_S = 0.5
@@ -83,6 +87,17 @@ def with_invitation(options: PeerOptions, code: str | None) -> PeerOptions:
     )
 
 
+def import_peer() -> type[Peer]:
+    """Import the peer and its network, which takes a second."""
+    # gRPC's C core logs every failed handshake, which includes each rejected non-member; our
+    # own failures are raised. It reads this variable once, on import.
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    with activity("starting"):
+        from psyche_p2p.node.peer import Peer
+
+    return Peer
+
+
 @dataclass
 class Session:
     """One running peer and the listeners to its events. The caller holds the lock of its home."""
@@ -114,13 +129,7 @@ class Session:
             listener(event)
 
     async def _run_peer(self, stop: asyncio.Event, prompt: Prompt | None) -> TrainedModel | None:
-        # gRPC's C core logs every failed handshake, which includes each rejected non-member; our
-        # own failures are raised. It reads this variable once, on import.
-        os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-        with activity("starting"):
-            from psyche_p2p.node.peer import Peer  # imported late: it takes a second to load
-
-        peer = Peer(self.options, SystemHost(), self._emit, prompt, self._keep)
+        peer = import_peer()(self.options, SystemHost(), self._emit, prompt, self._keep)
 
         async def forward_requests() -> None:
             while True:

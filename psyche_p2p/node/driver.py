@@ -71,6 +71,8 @@ from psyche_p2p.wire import Phase, Withdraw
 
 LINGER_S = 3.0
 """Seconds that a peer stays after the run's end, so that others can fetch the last block."""
+_GUESTS_LINGER_S = 60.0
+"""The same for a host of --on, as long as a machine that lacks the final weights still answers."""
 _LINGER_POLL_S = 0.05
 """Well below `_FLUSH_S`, so that two peers both learn that the other is done."""
 _FLUSH_S = 0.2
@@ -389,7 +391,14 @@ class Driver:
         self._dispatcher.emit(events.Finished(rounds))
         _log.info("the run is finished")
         await self._model.finish_upload(stop)
-        if self._services.run.config.is_script and clock() < until_s:
+        if self._services.run.options.has_guests:
+            with suppress(asyncio.TimeoutError), activity("serving the final weights"):
+                await asyncio.wait_for(
+                    finish_unless(stop, self._wait_for_others()), _GUESTS_LINGER_S
+                )
+            if self._services.run.config.is_script:
+                until_s = clock()
+        elif self._services.run.config.is_script and clock() < until_s:
             # A script waits for its node, which expects no shares of an evaluation.
             with suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(
@@ -401,17 +410,20 @@ class Driver:
         return await self._model.save_result()
 
     async def _wait_for_others(self) -> None:
-        """Wait until all other participants say that they have the last block and its weights."""
+        """Wait until each other participant has the last block and its weights, or is silent."""
         others = self._services.directory.participants() - {self._me}
         await asyncio.gather(*map(self._wait_until_done, sorted(others)))
 
     async def _wait_until_done(self, peer: PeerId) -> None:
         services = self._services
         ours = run_id(services.run.config)
-        while True:
+        clock = asyncio.get_running_loop().time
+        answered_s = clock()
+        while clock() < answered_s + LINGER_S:
             if (contact := services.directory.members().get(peer)) is not None:
                 with suppress(PsycheError):  # a peer that is out of reach may be back in time
                     claim = await services.endpoint.client.describe(contact, ours)
+                    answered_s = clock()
                     offered = {offer.param_round for offer in claim.offers}
                     if claim.height >= self.state.height and self.state.closed_count in offered:
                         return

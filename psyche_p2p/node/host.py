@@ -93,6 +93,7 @@ class SystemHost:
             identity,
             listen=listen.multiaddrs,
             announce=options.announced,
+            is_private=options.is_guest,
         )
         daemon = await stack.enter_async_context(Daemon(config, on_died))
         home.write_port(daemon.listen[0].port)

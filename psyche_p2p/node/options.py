@@ -47,6 +47,8 @@ _OF_ONE_START = (
     "assume_yes",
     "is_script_only",
     "skips_checkpoints",
+    "has_guests",
+    "is_guest",
     "follows",
     "serves_result",
 )
@@ -230,6 +232,12 @@ class PeerOptions(TrainingOptions):
         bool, Flag("--skip-checkpoints", is_hidden=True, only=_TRAINERS)
     ] = False
     """Write no checkpoint or result, unless for --upload. A script passes it, and saves its own."""
+    has_guests: Annotated[bool, Flag("--with-guests", is_hidden=True, only=("start",))] = False
+    """Machines of --on may have no other path to the run, so wait for them at its end."""
+    is_guest: Annotated[bool, Flag("--as-guest", is_hidden=True, only=("join",))] = False
+    """Be no hub and store no DHT records: others may reach a guest of --on only through its host,
+    and no dial-back can tell that through a tunnel.
+    """
     follows: Annotated[bool, Flag("--follow", only=("join",))] = False
     """Also join this owner's later runs and successors, unasked within --limits, and wait for the
     next when a run is over.

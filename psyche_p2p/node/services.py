@@ -236,7 +236,8 @@ async def open_run(stack: AsyncExitStack, local: LocalPeer, connection: Connecti
     if options.advertises_on_lan:
         await advertiser.enter_lan()
         stack.push_async_callback(advertiser.leave_lan)
-    advertiser.warn_if_unreachable()
+    if not options.has_guests:
+        advertiser.warn_if_unreachable()
     return RunServices(
         local=local,
         network=network,
