@@ -10,4 +10,6 @@ the place of its optimizer; or it deals whole steps, which the script's own opti
     exchanges/     what travels: each step's gradients, or weights after local steps
     edits.py       notices what the script changes, and the run would undo
     child_node.py  the node's process, and the replicated state
+
+`publishing.py` and `second_device.py` keep a guest from doing what only the host should.
 """

@@ -12,6 +12,9 @@ from pathlib import Path
 from typing import Literal
 
 ExchangeName = Literal["gradients", "weights"]
+RUN_FOLDER = "_psyche-run"
+"""It is emptied at the run's end. The underscore keeps it out of a Trainer's uploads to the hub."""
+CODE_FILE_PREFIX = "awaited-in:"
 EXCHANGE_VARIABLE = "PSYCHE_EXCHANGE"
 HOST_COMMAND_VARIABLE = "PSYCHE_HOST_COMMAND"
 """The line for the shell with which this script would host."""
@@ -19,10 +22,20 @@ JOIN_VARIABLE = "PSYCHE_JOIN"
 MACHINES_VARIABLE = "PSYCHE_MACHINES"
 OPTIONS_VARIABLE = "PSYCHE_OPTIONS"
 OWN_DATA_VARIABLE = "PSYCHE_OWN_DATA"
+OWN_FOLDER_VARIABLE = "PSYCHE_OWN_FOLDER"
+"""The working directory of a guest on its host's own PC."""
 SEED_VARIABLE = "PSYCHE_SEED"
 HASH_SEED_VARIABLE = "PYTHONHASHSEED"
 became_peer = threading.Event()
 """Set once this process has started a node."""
+
+
+def parse_code_file(code: str) -> Path | None:
+    """Return the file that an agent names in place of an invite code, which it writes there later.
+
+    So a guest of `--on` loads before its host has a run, and no command line shows the secret.
+    """
+    return Path(code.removeprefix(CODE_FILE_PREFIX)) if code.startswith(CODE_FILE_PREFIX) else None
 
 
 def parse_home(options: Sequence[str]) -> Path:

@@ -23,6 +23,7 @@ from typing import Any
 
 from psyche_p2p.script.environment import JOIN_VARIABLE, SEED_VARIABLE, became_peer
 from psyche_p2p.script.publishing import GUEST_PATCHES
+from psyche_p2p.script.second_device import copy_on_write, is_second_device
 
 
 class _AfterImport:
@@ -150,6 +151,9 @@ def _main() -> int:
     if os.environ.get(JOIN_VARIABLE):
         for name, patch in GUEST_PATCHES.items():
             _after_import(name, patch)
+    if is_second_device():
+        for name, wrap_saving in copy_on_write().items():
+            _after_import(name, wrap_saving)
     os.execv = _warn_before(os.execv)
     os.execve = _warn_before(os.execve)
     try:

@@ -31,6 +31,7 @@ from psyche_p2p.script.recipe import (
     read_recipe,
     refuse_scheduler,
 )
+from psyche_p2p.script.second_device import exit_after_training
 from psyche_p2p.script.speedup import TimeSheet
 
 _WATCHED_STEPS = 20
@@ -163,6 +164,7 @@ class Sampler:
                 peer.close()
             raise
         peer.close()
+        exit_after_training()
 
     def _deal(self, optimizer: RunOptimizer, share: Share) -> Iterator[list[int]]:
         """Yield a share's rows, if it has any, and check that the loop has taken their step."""

@@ -30,13 +30,12 @@ from psyche_p2p.script.environment import (
     MACHINES_VARIABLE,
     OPTIONS_VARIABLE,
     OWN_DATA_VARIABLE,
+    RUN_FOLDER,
     ExchangeName,
     parse_home,
 )
 from psyche_p2p.script.recipe import Recipe, count_steps, find_exchange
 
-RUN_FOLDER = "_psyche-run"
-"""It is emptied at the run's end. The underscore keeps it out of a Trainer's uploads to the hub."""
 _FINISHED_FILE = "finished.toml"
 """What remains of a finished run, so that its host can still serve the result."""
 

@@ -41,6 +41,7 @@ from psyche_p2p.script.recipe import (
     read_recipe,
     refuse_scheduler,
 )
+from psyche_p2p.script.second_device import exit_after_training, redirect_checkpoints
 from psyche_p2p.script.speedup import TimeSheet
 
 _COMPARED_ARGUMENTS = (
@@ -124,8 +125,10 @@ def attached(trainer: Any, placement: Placement, resume_from_checkpoint: object)
         stack.callback(loader.close)
         if not placement.is_host:
             mute_trainer(trainer)
+            redirect_checkpoints(trainer.args)
         _DealtLoop(trainer, peer, loader).install(stack)
         yield
+    exit_after_training()
 
 
 def _list_warnings(args: Any, loader: DealtLoader, *, divides_steps: bool) -> Iterator[str]:

@@ -13,7 +13,7 @@ from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.config import RunConfig
-from psyche_p2p.script.placement import RUN_FOLDER
+from psyche_p2p.script.environment import RUN_FOLDER
 from tests.scenarios.test_round_size import list_bits
 
 STEPS = 256
