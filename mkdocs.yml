@@ -33,6 +33,7 @@ nav:
       - how-to/large.md
       - how-to/own-trainer.md
       - how-to/local-steps.md
+      - how-to/several-machines.md
       - how-to/join.md
       - how-to/cluster.md
       - how-to/invite.md

@@ -1,0 +1,199 @@
+"""All guests of one command: a line for each change, another try after a failure, and the end."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from typing import BinaryIO
+
+from typing_extensions import Self
+
+from psyche_p2p.common.errors import DiskFull, ExitCode, PsycheError, Unavailable
+from psyche_p2p.common.files import make_folder
+from psyche_p2p.common.text import make_printable
+from psyche_p2p.net.tasks import report_bug
+from psyche_p2p.remote.host import HostNode
+from psyche_p2p.remote.jobs import Plan
+from psyche_p2p.remote.machines import Machine
+from psyche_p2p.remote.session import Session
+
+_FIRST_PAUSE_S = 2.0
+_LONGEST_PAUSE_S = 30.0
+_MOST_CRASHES = 3
+_HEALTHY_S = 600.0
+"""A guest that has run for so long is forgiven its earlier crashes."""
+_LAST_NEWS_S = 3.0
+_SAVING_S = 60.0
+"""The time after the host's end in which a guest's script may go on saving or evaluating."""
+_POLL_S = 0.1
+_SHOWN_LINES = 10
+_TRACEBACK = "Traceback (most recent call last):"
+_PASSING_CODES = (ExitCode.OK, ExitCode.NETWORK, ExitCode.INTERRUPTED)
+"""With these, a guest ends early when it loses its network, or its machine shuts down."""
+
+
+@dataclass(slots=True)
+class Retries:
+    """Decides whether a machine is tried again, and when."""
+
+    _pause_s: float = _FIRST_PAUSE_S
+    _crashes: int = 0
+    _was_reached: bool = False
+
+    def allows_after_error(self, error: PsycheError, *, has_connected: bool) -> bool:
+        # A machine that sleeps or boots may lose its name, or refuse a key that it took before.
+        is_away = self._was_reached and not has_connected
+        self._was_reached |= has_connected
+        return is_away or isinstance(error, Unavailable | DiskFull)
+
+    def allows_after_exit(self, code: int, lasted_s: float, *, has_trained: bool) -> bool:
+        """A script that fails by itself before its first step would only fail again."""
+        self._was_reached = True
+        self._crashes = 1 if lasted_s > _HEALTHY_S else self._crashes + 1
+        may_pass = has_trained or code < 0 or code in _PASSING_CODES
+        return may_pass and self._crashes < _MOST_CRASHES
+
+    def take_pause_s(self, *, has_trained: bool) -> float:
+        pause_s = _FIRST_PAUSE_S if has_trained else self._pause_s
+        self._pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+        return pause_s
+
+
+def find_last_words(output: Sequence[str]) -> list[str]:
+    """Return the lines of a failed guest that say why: our error, a traceback, or else the last."""
+    lines = list(output)
+    last = lines[-_SHOWN_LINES:]
+    if errors := [line for line in last if line.startswith("error: ")]:
+        return errors
+    first = next((index for index, line in enumerate(lines) if _TRACEBACK in line), None)
+    return last if first is None else lines[first:]
+
+
+class _Guest:
+    """Keeps one machine in the run."""
+
+    def __init__(
+        self, machine: Machine, plan: Plan, host: HostNode, say: Callable[[str], None]
+    ) -> None:
+        self.session: Session | None = None
+        """None between two tries, and after the last."""
+        self._machine = machine
+        self._plan = plan
+        self._host = host
+        self._say = say
+        self._retries = Retries()
+        self._told: set[str] = set()
+        """The lines of the tries that came to nothing: a machine may fail alike all night."""
+        self._log_path = host.home.guest_logs / f"{machine.name}.log"
+
+    def say(self, line: str) -> None:
+        self._say(make_printable(f"{self._machine.name}: {line}".expandtabs()))
+
+    def _say_if_new(self, line: str) -> None:
+        if self.session is not None and self.session.has_trained:
+            self._told.clear()
+        elif line in self._told:
+            return
+        else:
+            self._told.add(line)
+        self.say(line)
+
+    async def keep(self) -> None:
+        with self._log_path.open("wb", buffering=0) as log:
+            while not self._host.is_finished:
+                if (pause_s := await self._try(log)) is None:
+                    return
+                await asyncio.sleep(pause_s)
+
+    async def _try(self, log: BinaryIO) -> float | None:
+        """Run the guest once, and return the pause before another try, if there is to be one."""
+        session = Session(self._machine, self._plan, self._host, self._say_if_new, log)
+        self.session = session
+        began_s = time.monotonic()
+        try:
+            code = await session.run()
+        except PsycheError as error:
+            cause = str(error)
+            is_again = self._retries.allows_after_error(error, has_connected=session.has_connected)
+        else:
+            if session.has_finished and not code:
+                return None
+            for line in find_last_words(session.output) if code > 0 else ():
+                self.say(line)
+            ending = f"signal {-code}" if code < 0 else f"exit code {code}"
+            cause = f"it ended with {ending}; its output is in {self._log_path}"
+            lasted_s = time.monotonic() - began_s
+            is_again = self._retries.allows_after_exit(
+                code, lasted_s, has_trained=session.has_trained
+            )
+        finally:
+            self.session = None
+        if not is_again or session.has_finished:
+            self.say(f"failed: {cause}")
+            return None
+        self._say_if_new(f"failed, and is tried again: {cause}")
+        return self._retries.take_pause_s(has_trained=session.has_trained)
+
+
+class Fleet:
+    """The guests of a host, inside `with`. Enter it before the host's node starts.
+
+    It has a thread of its own, so that heartbeats go on whatever the host computes.
+    """
+
+    def __init__(self, plan: Plan, host: HostNode, say: Callable[[str], None]) -> None:
+        self._host = host
+        self._say = say
+        self._guests = [_Guest(machine, plan, host, say) for machine in plan.jobs]
+        self._is_ending = False
+        # A second Ctrl-C need not wait for it: agents stop when this process ends.
+        self._thread = threading.Thread(target=self._run, name="guests", daemon=True)
+
+    def __enter__(self) -> Self:
+        make_folder(self._host.home.guest_logs, mode=0o700)
+        self._host.open()
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if not self._is_ending:  # or else `dismiss` has waited, or a second Ctrl-C has ended it
+            self._is_ending = True
+            self._thread.join()
+
+    async def dismiss(self) -> None:
+        """Have all guests leave, and wait until they have."""
+        self._say("the machines of --on leave first")
+        self._is_ending = True
+        while self._thread.is_alive():  # noqa: ASYNC110 (a thread's `join` cannot be cancelled)
+            await asyncio.sleep(_POLL_S)
+
+    def _run(self) -> None:
+        with closing(self._host):
+            asyncio.run(self._supervise())
+
+    async def _supervise(self) -> None:
+        tasks = [asyncio.create_task(guest.keep()) for guest in self._guests]
+        for task in tasks:
+            task.add_done_callback(report_bug)
+        while not self._is_ending:
+            await asyncio.sleep(_POLL_S)
+            self._host.read_events()
+        await asyncio.gather(*map(self._end, self._guests, tasks))
+
+    async def _end(self, guest: _Guest, task: asyncio.Task[None]) -> None:
+        session = guest.session
+        if session is not None and self._host.is_finished:
+            if session.has_trained or session.has_finished:
+                await asyncio.wait([task], timeout=_LAST_NEWS_S)
+            if session.has_finished and not task.done():
+                guest.say(f"is ending, for up to {_SAVING_S:.0f} s; Ctrl-C does not wait")
+                await asyncio.wait([task], timeout=_SAVING_S)
+        is_running = guest.session is not None and guest.session.has_connected
+        task.cancel()
+        await asyncio.wait([task])
+        if is_running:
+            guest.say("is stopped")

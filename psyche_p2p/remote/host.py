@@ -1,0 +1,119 @@
+"""The host's node as its guests see it: a port for their tunnels, and invitations to its run."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+from psyche_p2p.common import events
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.common.ids import RunId
+from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
+from psyche_p2p.net.libp2p.ports import can_listen, reserve_ports
+from psyche_p2p.node.founding import find_founding, find_owner_key
+from psyche_p2p.node.joining.invite_code import (
+    DEFAULT_LIFE_MS,
+    format_invite_code,
+    make_voucher,
+    open_voucher,
+    parse_invite_code,
+)
+from psyche_p2p.node.options import Listen, read_options
+from psyche_p2p.node.storage.block_log import read_log_head
+from psyche_p2p.node.storage.home import EVENTS, Home
+from psyche_p2p.node.storage.issued import Issued, IssuedInvitation
+from psyche_p2p.observe.event_log import EventTail
+from psyche_p2p.remote.messages import Invitation
+from psyche_p2p.wire.messages import Endpoint, Voucher
+
+_LOOPBACKS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+
+
+class HostNode:
+    """A view of the host's node through its home, since a script's node is another process."""
+
+    def __init__(self, home: Path, listen: Listen) -> None:
+        self.home = Home(home)
+        self.is_finished = False
+        self._listen = listen
+        self._tail = EventTail(home / EVENTS)
+        self._started: events.Started | None = None
+        self._invited: events.Invited | None = None
+        self._has_run = asyncio.Event()
+
+    def open(self) -> None:
+        """Choose the node's port before it starts, because ssh must know where a tunnel leads."""
+        self._tail.skip_to_end()
+        if self._listen.port:
+            return
+        former = self.home.read_port()
+        if former is None or not can_listen(replace(self._listen, port=former).multiaddrs):
+            self.home.write_port(reserve_ports(self._listen.multiaddrs)[0].port)
+
+    def close(self) -> None:
+        self._tail.close()
+
+    @property
+    def address(self) -> Multiaddr:
+        """The address at which a process of this machine reaches the node."""
+        host = _LOOPBACKS.get(self._listen.host, self._listen.host)
+        return Listen(host, self._listen.port or self.home.read_port() or 0).multiaddrs[0]
+
+    def read_events(self) -> None:
+        for recorded in self._tail.follow():
+            match recorded.event:
+                case events.Started() as started:
+                    self._started = started
+                case events.Invited() as invited if self._started is not None:
+                    self._invited = invited
+                    self._has_run.set()
+                case events.Finished():
+                    self.is_finished = True
+
+    async def invite(self, name: str, tunnel_port: int | None) -> Invitation:
+        """Wait until the node has its run, and invite one guest; one of this PC has no tunnel."""
+        await self._has_run.wait()
+        assert self._started is not None
+        assert self._invited is not None
+        tunnel = None
+        if tunnel_port is None:
+            addresses = [self.address]
+        else:
+            tunnel = f"/ip4/127.0.0.1/tcp/{tunnel_port}"
+            own = (parse_multiaddr(text).without_peer for text in self._started.addresses)
+            addresses = [address for address in own if not (address.ip and address.ip.is_loopback)]
+            addresses.append(parse_multiaddr(tunnel))
+        code = parse_invite_code(self._invited.invitation)
+        code = replace(code, voucher=self._issue(code.run_id, name))
+        codes = {}
+        for address in addresses:
+            endpoint = Endpoint(self._started.peer, (address.to_bytes(),))
+            codes[str(address)] = format_invite_code(replace(code, endpoints=(endpoint,)))
+        return Invitation(codes, tunnel)
+
+    def _issue(self, run_id: RunId, name: str) -> Voucher | None:
+        options = read_options(self.home.locate_run(run_id))
+        run_file = None if options is None else options.run_file
+        config = self._read_config(run_id, run_file)
+        owner = find_owner_key(config, self.home, run_file)
+        if owner is None:
+            if config.members.open:
+                return None
+            cure = "use --on where the run was founded, or join there with: psyche-peer join"
+            raise ConfigError("this machine lacks the owner's key, and so cannot invite it", cure)
+        voucher = make_voucher(run_id, owner, SystemClock().time_ms() + DEFAULT_LIFE_MS, uses=1)
+        signed, _ = open_voucher(run_id, voucher)
+        Issued(self.home).add(IssuedInvitation(signed, f"--on {name}"))
+        return voucher
+
+    def _read_config(self, run_id: RunId, run_file: Path | None) -> RunConfig:
+        folder = self.home.locate_run(run_id)
+        if run_file is not None and folder.read_permit():  # there is no log before the genesis
+            stated = load_run_config(run_file)
+            founded = find_founding(stated, run_file, self.home) if stated.is_template else stated
+            if founded is not None:
+                return founded
+        return read_log_head(folder.log).config

@@ -1,0 +1,122 @@
+"""Finding this package on another machine, and comparing that installation with this one."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import shlex
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+
+from psyche_p2p import __version__
+from psyche_p2p.common.errors import ConfigError, VersionError
+from psyche_p2p.common.version import PROTOCOL_VERSION
+from psyche_p2p.remote import probe
+from psyche_p2p.remote.machines import Remote
+
+_USUAL_PLACES = (
+    '"${peer%/*}/python" python3 python '
+    '"$HOME/psyche" "$HOME/psyche-p2p/.venv" "$HOME/.venv" "$HOME/venv"'
+)
+"""Where a login shell finds the command or Python, and where docs/install.md puts them."""
+# The braces make the shell read all of this before it runs any. The rest of its input is the
+# agent's. The login shell is interactive, because conda is set up in the part of .bashrc that
+# others skip. It only reports its variables, since it might read input or start tmux.
+_FINDER = """{{
+report='echo; echo psyche-variables; exec /bin/sh -c "export -p"'
+variables=$("${{SHELL:-sh}}" -l -i -c "$report" </dev/null 2>/dev/null)
+command eval "$(printf '\\n%s\\n' "$variables" | sed '1,/^psyche-variables$/d')" 2>/dev/null
+cd /
+peer=$(readlink -f "$(command -v psyche-peer)" 2>/dev/null)
+for python in {places}; do
+    [ -d "$python" ] && python=$python/bin/python
+    if "$python" -c 'import psyche_p2p.common.version' </dev/null >/dev/null 2>&1; then
+        exec "$python" -c {probe} {protocol}
+    fi
+done
+echo; echo '{greeting}{{}}'
+exit
+}}
+"""
+
+
+def format_finder(machine: Remote) -> str:
+    """Return the shell script that finds the installation, and runs `probe.py` with it."""
+    places = _USUAL_PLACES
+    if machine.python is not None:
+        places = _quote_path(machine.python)
+    elif Path(sys.prefix).is_relative_to(Path.home()):  # one's machines are often set up alike
+        places += " " + _quote_path(f"~/{Path(sys.prefix).relative_to(Path.home())}")
+    return _FINDER.format(
+        places=places,
+        probe=shlex.quote(inspect.getsource(probe)),
+        protocol=PROTOCOL_VERSION,
+        greeting=probe.GREETING,
+    )
+
+
+def _quote_path(path: str) -> str:
+    return f'"$HOME"{shlex.quote(path[1:])}' if path.startswith("~") else shlex.quote(path)
+
+
+def compare_installations(
+    machine: Remote, here: Mapping[str, str], there: Mapping[str, str], *, is_script: bool
+) -> list[str]:
+    """Return the warnings about another machine's installation.
+
+    Raises:
+        ConfigError: No guest can run there. The remedy is a command to type on this machine.
+    """
+    if "executable" not in there:
+        if machine.python is not None:
+            cure = "correct that path, or leave it out"
+            raise ConfigError(f"{machine.python} is no Python with psyche-p2p there", cure)
+        command = _advise_installing(machine, "python3 -m venv psyche && psyche/bin/pip install")
+        cure = f"name its environment with --on {machine.name}:PATH, or install it with: {command}"
+        raise ConfigError("psyche-p2p was not found there", cure)
+    pip = f"{shlex.quote(there['executable'])} -m pip"
+    if there.get("protocol") != here["protocol"]:
+        # Without the removal, pip would keep another commit of the same version.
+        command = _advise_installing(machine, f"{pip} uninstall -y psyche-p2p && {pip} install")
+        cause = f"its psyche-p2p {there.get('psyche-p2p')} speaks another protocol than this one"
+        raise VersionError(cause, f"replace it with: {command}")
+    libraries = (*probe.OWN_LIBRARIES, *(probe.SCRIPT_LIBRARIES if is_script else ()))
+    warnings = []
+    if missing := [name for name in libraries if name in here and name not in there]:
+        pins = " ".join(f"{name}=={here[name]}" for name in missing)
+        command = f"ssh {machine.login} {shlex.quote(f'{pip} install {pins}')}"
+        cause = f"it lacks {', '.join(missing)}"
+        if any(name in probe.OWN_LIBRARIES for name in missing):
+            raise ConfigError(cause, f"install that with: {command}")
+        warnings.append(f"{cause}; if the script needs that: {command}")
+    differences = [
+        f"{name} is {there[name]} there and {here[name]} here"
+        for name in ("Python", "psyche-p2p", *libraries)
+        if name in here and there.get(name, here[name]) != here[name]
+    ]
+    if differences:
+        warnings.append(", ".join(differences))
+    return warnings
+
+
+def _advise_installing(machine: Remote, install: str) -> str:
+    """Return the command that takes this very package there. It is not on PyPI."""
+    wheel = f"psyche_p2p-{__version__}-py3-none-any.whl"
+    build = shlex.join([sys.executable, "-m", "pip", "wheel", "--no-deps", _find_source()])
+    remote = shlex.quote(f"cat > {wheel} && {install} ./{wheel}")
+    return f"{build} && ssh {machine.login} {remote} < {wheel}"
+
+
+def _find_source() -> str:
+    """Return the checkout or the wheel that this package came from (PEP 610)."""
+    checkout = Path(__file__).parents[2]
+    if (checkout / "setup.cfg").exists():
+        return str(checkout)
+    with suppress(metadata.PackageNotFoundError, ValueError, KeyError):
+        origin = json.loads(metadata.distribution("psyche-p2p").read_text("direct_url.json") or "")
+        if "vcs_info" not in origin:
+            return str(origin["url"])
+    return "YOUR_CHECKOUT"

@@ -1,0 +1,156 @@
+"""What the guests of `launch --on` and `start --on` run, and on which device."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import secrets
+import shlex
+import socket
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.coordinator.state.rules import MAX_NAME_CHARACTERS
+from psyche_p2p.node.options import Listen, PeerOptions
+from psyche_p2p.remote.arguments import read_arguments
+from psyche_p2p.remote.machines import Device, Machine
+from psyche_p2p.remote.messages import Job
+from psyche_p2p.remote.selection import Selection, select_files
+from psyche_p2p.script.environment import OPTIONS_VARIABLE
+
+_VISIBLE_CARDS = "CUDA_VISIBLE_DEVICES"
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The job of each machine, and the files that all of them get."""
+
+    jobs: dict[Machine, Job]
+    selection: Selection
+
+
+def read_variables(texts: Sequence[str]) -> dict[str, str]:
+    """Parse the values of `--env`, or raise ConfigError."""
+    variables = {}
+    for text in texts:
+        name, equals, value = text.partition("=")
+        if not name.isidentifier() or not (equals or name in os.environ):
+            # The text is not repeated: `--env $HF_TOKEN` is an easy mistake.
+            cure = "write --env NAME for an exported variable, or --env NAME=VALUE"
+            raise ConfigError("--env names a variable that is not set", cure)
+        variables[name] = value if equals else os.environ[name]
+    return variables
+
+
+def plan_script(
+    machines: Sequence[Machine],
+    options: Sequence[str],
+    words: Sequence[str],
+    variables: Mapping[str, str],
+    home: Path,
+    listen: Listen,
+) -> Plan:
+    """Plan the guests of `launch OPTIONS WORDS`, of which the first word is the script."""
+    root = Path.cwd()
+    arguments = read_arguments(words, root)
+    selection = select_files(root, arguments, home)
+    jobs = {}
+    for machine in machines:
+        named = shlex.split(variables.get(OPTIONS_VARIABLE, ""))
+        node_options = shlex.join([*_list_node_options(machine, listen), *named])
+        job = Job(
+            "launch",
+            [*options, "--", *arguments.words],
+            {**variables, OPTIONS_VARIABLE: node_options},
+            _name_folder(root.name, root, home, machine),
+            secrets.token_hex(),
+            selection.listing,
+            arguments.outside,
+        )
+        if isinstance(machine, Device):
+            job.variables.update(_show_only(machine.card))
+            job = replace(job, source=str(root), needs_gpu=machine.card is not None)
+        jobs[machine] = job
+    return Plan(jobs, selection)
+
+
+def choose_hosts_card(machines: Sequence[Machine]) -> dict[str, str]:
+    """Return the variables with which the host's script sees only the first card without a guest.
+
+    A Trainer that saw two would train on both, with twice the batch.
+    """
+    taken = {machine.card for machine in machines if isinstance(machine, Device)}
+    if not taken:
+        return {}
+    if 0 in taken:
+        raise ConfigError("--on cuda:0 is the card of the host's script", "write --on cuda:1")
+    return _show_only(0)
+
+
+def _show_only(card: int | None) -> dict[str, str]:
+    if card is None:
+        return {_VISIBLE_CARDS: "", "ACCELERATE_USE_CPU": "true"}  # the latter hides a Mac's GPU
+    visible = os.environ.get(_VISIBLE_CARDS)
+    if visible is None:
+        return {_VISIBLE_CARDS: str(card)}
+    cards = visible.split(",")
+    if card >= len(cards):
+        raise ConfigError(f"{_VISIBLE_CARDS}={visible} leaves no cuda:{card}", "unset it")
+    return {_VISIBLE_CARDS: cards[card]}
+
+
+def plan_peer(
+    machines: Sequence[Machine], options: PeerOptions, variables: Mapping[str, str]
+) -> Plan:
+    """Plan the guests of `start`. They get model and data from the run, as any joiner does."""
+    common = ["--yes", "--skip-checkpoints"]  # the result is the host's to write
+    common += [f"--allow-host={host}" for host in options.allowed_hosts]
+    selection = Selection(Path.cwd())
+    if options.reward is not None and options.reward.is_file():  # code, which no run supplies
+        selection = Selection(options.reward.absolute().parent)
+        selection.add_file(options.reward.name)
+        common.append(f"--reward={options.reward.name}")
+    jobs = {}
+    for machine in machines:
+        job = Job(
+            "join",
+            [*common, *_list_node_options(machine, options.listen)],
+            dict(variables),
+            _name_folder("start", Path(), options.home, machine),
+            secrets.token_hex(),
+            selection.listing,
+        )
+        if isinstance(machine, Device):
+            job.arguments.extend([f"--device={machine.name}", *_list_local_files(options)])
+            job = replace(job, source=str(selection.root))
+        jobs[machine] = job
+    return Plan(jobs, selection)
+
+
+def _list_local_files(options: PeerOptions) -> list[str]:
+    """Return the options with which a guest on this PC reads the host's data and base model."""
+    arguments = []
+    if options.data_dir is not None:
+        arguments.append(f"--data-dir={options.data_dir.absolute()}")
+    if options.base:
+        base = Path(options.base)
+        arguments.append(f"--base={base.absolute() if base.is_dir() else options.base}")
+    return arguments
+
+
+def _list_node_options(machine: Machine, listen: Listen) -> list[str]:
+    name = machine.name.rpartition("@")[2][:MAX_NAME_CHARACTERS]
+    options = [f"--name={name}", "--as-guest", "--no-upnp", "--no-lan", "--dashboard-port=off"]
+    if isinstance(machine, Device):
+        options.append(f"--listen={listen.host}")
+    return options
+
+
+def _name_folder(label: str, root: Path, home: Path, machine: Machine) -> str:
+    """Name a folder that no other host uses, and no other guest with the same network disk."""
+    key = ascii((socket.gethostname(), str(root), str(home.resolve()), machine.name))
+    digest = hashlib.sha256(key.encode()).hexdigest()[:12]
+    return f"{re.sub(r'[^A-Za-z0-9]+', '-', label)[:32]}-{digest}"

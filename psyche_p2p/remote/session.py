@@ -1,0 +1,284 @@
+"""One connection to one agent: check the installation, copy, start the guest, and watch it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import shutil
+import signal
+import time
+from asyncio.subprocess import PIPE, Process
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from pydantic import TypeAdapter
+
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import ConfigError, ExitCode, LocalError, Unavailable
+from psyche_p2p.common.text import show_bytes, show_some
+from psyche_p2p.net.libp2p.launch import with_parent_death_signal
+from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.remote import messages, probe
+from psyche_p2p.remote.host import HostNode
+from psyche_p2p.remote.installation import compare_installations, format_finder
+from psyche_p2p.remote.jobs import Plan
+from psyche_p2p.remote.machines import (
+    CopyProgress,
+    Machine,
+    Remote,
+    explain_rsync_failure,
+    explain_ssh_failure,
+)
+from psyche_p2p.remote.messages import Message
+
+_TUNNEL_PORTS = range(20_000, 32_768)
+"""Below the ports that kernels hand out. Each try draws anew: a dead session may hold the last."""
+_KEPT_LINES = 200
+_READ_BYTES = 1 << 16
+_MESSAGE_BYTES = 1 << 26
+_PROGRESS_S = 5.0
+_EXIT_S = 3.0
+_RSYNC_VANISHED = 24
+_INSTALLATION = TypeAdapter(dict[str, str])
+
+
+class Session:
+    """One try to run a machine's guest.
+
+    Args:
+        say: Shows a line about this machine.
+        log: Receives all that the guest and ssh print.
+    """
+
+    def __init__(
+        self,
+        machine: Machine,
+        plan: Plan,
+        host: HostNode,
+        say: Callable[[str], None],
+        log: BinaryIO,
+    ) -> None:
+        self.output = deque[str](maxlen=_KEPT_LINES)
+        self.has_connected = False
+        self.has_trained = False
+        self.has_finished = False
+        self._machine = machine
+        self._job = plan.jobs[machine]
+        self._selection = plan.selection
+        self._host = host
+        self._say = say
+        self._log = log
+        self._tunnel_port = random.choice(_TUNNEL_PORTS) if isinstance(machine, Remote) else None
+        self._tunnel_end = host.address
+        self._wanted = asyncio.Queue[messages.Wanted]()
+        self._is_silent = False
+
+    async def run(self) -> int:
+        """Return the guest's exit code. If this is cancelled, the guest leaves first.
+
+        Raises:
+            Unavailable: Another try may succeed.
+            PsycheError: The user must mend something first.
+        """
+        async with _open_process(self._make_command()) as agent:
+            assert agent.stdin is not None
+            reading = asyncio.create_task(self._keep_output(agent))
+            try:
+                if isinstance(self._machine, Remote):
+                    await self._compare(agent, self._machine, reading)
+                self.has_connected = True
+                return await self._converse(agent)
+            except (ValueError, IndexError) as error:
+                cure = "install the same psyche-p2p on both machines"
+                raise ConfigError("its answer is not understood", cure) from error
+            finally:
+                agent.stdin.close()
+                # The tunnel must stay open while the guest announces that it leaves.
+                if self.has_connected and not self._is_silent:
+                    await asyncio.wait([reading], timeout=messages.LEAVE_S + _EXIT_S)
+                await cancel_all([reading])
+
+    def _make_command(self) -> list[str]:
+        if not isinstance(self._machine, Remote):
+            return list(module_command(probe.AGENT))
+        assert self._tunnel_port is not None
+        node = self._tunnel_end
+        arguments = self._machine.list_ssh_arguments(self._tunnel_port, node.host, node.port)
+        return [_find_program("ssh", "openssh-client"), *arguments]
+
+    async def _keep_output(self, agent: Process) -> None:
+        async for line in _read_lines(agent.stderr):
+            self.output.append(line)
+            with suppress(OSError):
+                self._log.write(f"{line}\n".encode())
+
+    async def _compare(self, agent: Process, machine: Remote, reading: asyncio.Task[None]) -> None:
+        _write(agent, format_finder(machine).encode())
+        greeting = probe.GREETING.encode()
+        while not (line := await self._read_line(agent)).startswith(greeting):
+            if not line:
+                await asyncio.wait([reading], timeout=_EXIT_S)
+                raise explain_ssh_failure(machine, self.output)
+        self.has_connected = True
+        there = _INSTALLATION.validate_json(line.removeprefix(greeting))
+        here = probe.read_installation()
+        is_script = self._job.command == "launch"
+        for warning in compare_installations(machine, here, there, is_script=is_script):
+            self._say(f"warning: {warning}")
+
+    async def _read_line(self, agent: Process) -> bytes:
+        """Return the agent's next line, which is empty if the connection is closed or silent."""
+        assert agent.stdout is not None
+        # Before Python 3.12, `wait_for` can swallow a cancellation.
+        reading = asyncio.create_task(agent.stdout.readline())
+        try:
+            await asyncio.wait([reading], timeout=messages.SILENCE_S)
+            self._is_silent = not reading.done()
+            return b"" if self._is_silent else reading.result()
+        finally:
+            reading.cancel()
+
+    async def _converse(self, agent: Process) -> int:
+        listening = asyncio.create_task(self._listen(agent))
+        tasks: list[asyncio.Task[Any]] = [listening, asyncio.create_task(_beat(agent))]
+        tasks.append(asyncio.create_task(self._start_guest(agent)))
+        try:
+            for task in asyncio.as_completed(tasks):
+                await task
+                if listening.done():
+                    break
+            return listening.result()
+        finally:
+            await cancel_all(tasks)
+
+    async def _listen(self, agent: Process) -> int:
+        while (line := await self._read_line(agent)).endswith(b"\n"):
+            if line == messages.HEARTBEAT:
+                continue
+            match messages.decode_message(line):
+                case messages.Wanted() as wanted if self._wanted.empty():
+                    self._wanted.put_nowait(wanted)
+                case messages.Status(text, stage):
+                    self.has_trained |= stage == "trains"
+                    self.has_finished |= stage == "finished"
+                    self._say(text)
+                case messages.Failed(cause, cure, may_pass):
+                    raise Unavailable(cause, cure) if may_pass else LocalError(cause, cure)
+                case messages.Exited(code):
+                    return code
+        # ssh passes on the agent's own exit code, as after an import that fails there.
+        with suppress(asyncio.TimeoutError):
+            if await asyncio.wait_for(agent.wait(), _EXIT_S) == ExitCode.BUG:
+                return ExitCode.BUG
+        raise Unavailable("the connection is lost")
+
+    async def _start_guest(self, agent: Process) -> None:
+        _send(agent, self._job)
+        wanted = await self._wanted.get()
+        if isinstance(self._machine, Remote) and wanted.indices:
+            await self._copy(self._machine, wanted)
+        _send(agent, messages.Copied())
+        self._say("loads")
+        invitation = await self._host.invite(self._machine.name, self._tunnel_port)
+        if self._host.address != self._tunnel_end:
+            raise Unavailable("this machine's port was taken while it loaded")
+        _send(agent, invitation)
+
+    async def _copy(self, machine: Remote, wanted: messages.Wanted) -> None:
+        if wanted.rsync is None:
+            cure = f"install it, on Debian or Ubuntu with: ssh -t {machine.login} sudo apt install"
+            raise ConfigError("it has no rsync", f"{cure} rsync")
+        selection = self._selection
+        listed = list(selection.listing.files)
+        names = [listed[index] for index in wanted.indices]
+        names = [name for name in names if (selection.root / name).exists()]
+        total_bytes = sum(selection.listing.files[name][0] for name in names)
+        arguments = machine.list_rsync_arguments(wanted.rsync, wanted.folder)
+        command = with_parent_death_signal([_find_program("rsync", "rsync"), *arguments])
+        self._say(f"copies {selection.describe(names)}")
+        async with _open_process(command, selection.root) as rsync:
+            assert rsync.stdin is not None
+            assert rsync.stderr is not None
+            # Without the dot, rsync would take a name that begins with # for a comment.
+            _write(rsync, b"".join(os.fsencode(f"./{name}\0") for name in names))
+            rsync.stdin.close()
+            errors, _ = await asyncio.gather(
+                rsync.stderr.read(), self._show_progress(rsync, total_bytes)
+            )
+            code = await rsync.wait()
+        if code not in (0, _RSYNC_VANISHED):
+            raise explain_rsync_failure(code, errors.decode(errors="replace"))
+        if edited := selection.list_edited(names):
+            self._say(f"warning: it has a newer {show_some(edited, 3)} than the host began with")
+
+    async def _show_progress(self, rsync: Process, total_bytes: int) -> None:
+        progress = CopyProgress()
+        began_s = time.monotonic()
+        due_s = _PROGRESS_S
+        async for line in _read_lines(rsync.stdout):
+            progress.on_line(line)
+            if (elapsed_s := time.monotonic() - began_s) >= due_s:
+                due_s = 1.2 * elapsed_s + _PROGRESS_S  # a long copy must not bury the host's lines
+                share = f"{show_bytes(progress.done_bytes)} of {show_bytes(total_bytes)}"
+                self._say(f"copies: {share}, {show_bytes(progress.done_bytes / elapsed_s)}/s")
+
+
+def _find_program(name: str, package: str) -> str:
+    if (path := shutil.which(name)) is None:
+        cure = f"install it, on Debian or Ubuntu with: sudo apt install {package}"
+        raise ConfigError(f"this machine has no {name}", cure)
+    return path
+
+
+@asynccontextmanager
+async def _open_process(command: Sequence[str], cwd: Path | None = None) -> AsyncIterator[Process]:
+    process = await asyncio.create_subprocess_exec(
+        *command,
+        cwd=cwd,
+        stdin=PIPE,
+        stdout=PIPE,
+        stderr=PIPE,
+        limit=_MESSAGE_BYTES,
+        start_new_session=True,  # Ctrl-C must not close a tunnel before its guest has left
+    )
+    try:
+        yield process
+    finally:
+        if process.returncode is None:
+            # Not `terminate`, which may reap the child behind asyncio's back.
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(process.pid, signal.SIGTERM)
+        with suppress(asyncio.TimeoutError):  # ssh's master connection may hold the pipes
+            await asyncio.wait_for(process.wait(), _EXIT_S)
+
+
+async def _read_lines(stream: asyncio.StreamReader | None) -> AsyncIterator[str]:
+    """Yield the lines that are not empty. A progress bar's carriage return ends one too."""
+    assert stream is not None, "piped"
+    rest = b""
+    while data := await stream.read(_READ_BYTES):
+        *lines, rest = (rest[-_READ_BYTES:] + data).replace(b"\r", b"\n").split(b"\n")
+        for line in filter(bytes.strip, lines):
+            yield line.decode(errors="replace")
+    if rest.strip():
+        yield rest.decode(errors="replace")
+
+
+async def _beat(agent: Process) -> None:
+    while True:
+        await asyncio.sleep(messages.HEARTBEAT_S)
+        _write(agent, messages.HEARTBEAT)
+
+
+def _send(agent: Process, message: Message) -> None:
+    _write(agent, messages.encode_message(message))
+
+
+def _write(process: Process, data: bytes) -> None:
+    assert process.stdin is not None, "piped"
+    if not process.stdin.is_closing():
+        process.stdin.write(data)
