@@ -6,12 +6,12 @@ import os
 import shlex
 import sys
 from pathlib import Path
-from typing import Any, NoReturn, get_args
+from typing import Any, get_args
 
 import click
 
 from psyche_p2p.cli.command import Command
-from psyche_p2p.cli.options import with_options
+from psyche_p2p.cli.options import guest_options, with_options
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.node.joining.invite_code import SCHEME, parse_invite_code
 from psyche_p2p.node.storage.home_version import open_home
@@ -26,6 +26,7 @@ from psyche_p2p.script.environment import (
     OWN_DATA_VARIABLE,
     SEED_VARIABLE,
     ExchangeName,
+    parse_code_file,
     parse_home,
 )
 
@@ -44,9 +45,9 @@ validates them, and takes any other option of `start` from $PSYCHE_OPTIONS.
     context_settings={"allow_interspersed_args": False},
     cls=Command,
     groups={"Options": ("--on", "--join", "--machines", "--exchange", "--own-data", "-m")},
-    epilog="Example: psyche-peer launch train.py --output_dir out, and on another machine: "
-    "psyche-peer launch --join psyche:... train.py --output_dir out",
+    epilog="Example: psyche-peer launch --on pc2 train.py --output_dir out",
 )
+@guest_options
 @click.option(
     "--join",
     "code",
@@ -100,19 +101,25 @@ validates them, and takes any other option of `start` from $PSYCHE_OPTIONS.
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def launch(
     script: str, arguments: tuple[str, ...], code: str | None, machines: int, **args: Any
-) -> NoReturn:
+) -> int:
     """Run a training script unchanged, with its work divided among several machines.
 
     SCRIPT trains a transformers or TRL Trainer, or has a loop with psyche_p2p.Sampler. It gets all
-    arguments after its name. The first machine trains at once, and prints a code. The others run
-    their own copy of the script with that code, and join whenever they like. Ctrl-C on the host
-    pauses the run, and on a guest leaves it. The same command resumes.
+    arguments after its name. This machine, the host, trains at once. --on copies the working
+    directory to your other machines, and runs the script there. Others run their own copy with the
+    code that the host prints, and join whenever they like. Ctrl-C on the host pauses the run, and
+    on a guest leaves it. The same command resumes.
 
     The exit code is the script's own, or as for `psyche-peer start` if the run refuses it.
     """
     if not (args["is_module"] or Path(script).exists()):
         raise ConfigError(f"there is no script {script!r}", "for a module, write: -m NAME")
-    if code is not None:
+    if args["guests"] and (code is not None or args["serve"]):
+        cure = f"leave out --join, --serve and ${JOIN_VARIABLE}"
+        raise ConfigError("--on is for the host of a run that trains", cure)
+    if args["variables"] and not args["guests"]:
+        raise click.UsageError("--env is for the machines of --on")
+    if code is not None and parse_code_file(code) is None:
         if args["serve"]:
             raise ConfigError(
                 "--serve is for the host, which has every result", "leave it out here"
@@ -138,7 +145,12 @@ def launch(
         HASH_SEED_VARIABLE: str(args["seed"]),  # it orders `list(set(labels))`
     }
     # A new interpreter, so that the script finds none of our imports, handlers and log settings.
-    os.execve(sys.executable, [sys.executable, launcher.__file__, *target, *arguments], environment)
+    command = [sys.executable, launcher.__file__, *target, *arguments]
+    if not args["guests"]:
+        os.execve(sys.executable, command, environment)
+    from psyche_p2p.cli.guests import host_script  # late, for a quick start without guests
+
+    return host_script(command, environment, [script, *arguments], args)
 
 
 def _format_host_command(script_words: list[str], args: dict[str, Any]) -> str | None:

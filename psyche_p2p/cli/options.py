@@ -126,6 +126,24 @@ def _read_docstrings(declaration: type) -> dict[str, str]:
 
 
 allow_host_option = make_options(TrainingOptions)["allowed_hosts"]
+guest_options = with_options(
+    click.option(
+        "--on",
+        "guests",
+        multiple=True,
+        metavar="MACHINE",
+        help="Also train there: [USER@]HOST[:PORT][:PATH] over ssh, where PATH is its Python "
+        "environment if that is not found; or cuda:1 or cpu of this PC. Repeatable.",
+    ),
+    click.option(
+        "--env",
+        "variables",
+        multiple=True,
+        metavar="NAME[=VALUE]",
+        help="Give the machines of --on this environment variable, such as HF_TOKEN. No other "
+        "travels. Repeatable.",
+    ),
+)
 
 
 selection_options = with_options(

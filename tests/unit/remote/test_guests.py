@@ -1,0 +1,160 @@
+"""The decisions of `--on`, without ssh: machines, cards, installations, routes and retries."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from psyche_p2p.common.errors import ConfigError, DiskFull, ExitCode, Unavailable
+from psyche_p2p.config import load_run_config
+from psyche_p2p.node.founding import let_owner_decide
+from psyche_p2p.node.options import Listen, PeerOptions
+from psyche_p2p.remote.agent import choose_route
+from psyche_p2p.remote.fleet import Retries, find_last_words
+from psyche_p2p.remote.installation import compare_installations
+from psyche_p2p.remote.jobs import choose_hosts_card, plan_peer, plan_script, read_variables
+from psyche_p2p.remote.machines import (
+    CopyProgress,
+    Device,
+    Remote,
+    explain_rsync_failure,
+    parse_machines,
+)
+from psyche_p2p.remote.messages import Invitation, decode_message, encode_message
+from tests.support.cli.shell import run
+from tests.support.paths import ROOT
+
+PC2 = Remote("pc2")
+HERE = {"executable": "/py", "protocol": "11", "Python": "3.11", "torch": "2.9", "trl": "1.0"}
+
+
+def test_machines_are_parsed() -> None:
+    texts = ["pc2", "me@10.0.0.2:2222:~/my env", "cuda:1"]
+    assert parse_machines(texts) == [PC2, Remote("me@10.0.0.2", 2222, "~/my env"), Device("cuda:1")]
+    with pytest.raises(ConfigError, match="twice"):
+        parse_machines(["pc2", "pc2:/opt/env"])
+
+
+@pytest.mark.parametrize("text", ["-oProxyCommand=id", "-v", "me@-v", "a b", "$(id)", "", "cuda"])
+def test_name_that_is_no_machine_is_refused(
+    text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run("launch", "--home", tmp_path, "--on", text, __file__) == ExitCode.CONFIG
+    assert "is no machine" in capsys.readouterr().err
+
+
+def test_unset_variable_is_refused_without_showing_it() -> None:
+    assert read_variables(["A=b=c", "EMPTY="]) == {"A": "b=c", "EMPTY": ""}
+    with pytest.raises(ConfigError) as refused:
+        read_variables(["hf_secret"])
+    assert "hf_secret" not in str(refused.value)
+
+
+def test_each_script_sees_one_card(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5,3")
+    machines = parse_machines(["cuda:1", "pc2"])
+    plan = plan_script(machines, [], ["not utf-8 \udcff"], {}, tmp_path / "h", Listen("0.0.0.0", 0))
+    card, remote = plan.jobs.values()
+    assert choose_hosts_card(machines) == {"CUDA_VISIBLE_DEVICES": "5"}
+    assert card.variables["CUDA_VISIBLE_DEVICES"] == "3"
+    assert list(remote.variables) == ["PSYCHE_OPTIONS"]
+    assert card.folder != remote.folder
+    assert decode_message(encode_message(card)) == card
+    with pytest.raises(ConfigError, match="the host's script"):
+        choose_hosts_card([Device("cuda:0")])
+
+
+def test_built_in_run_copies_only_its_reward(tmp_path: Path) -> None:
+    for name in ("reward.py", "other.py"):
+        (tmp_path / name).touch()
+    job = plan_peer([PC2], PeerOptions(reward=tmp_path / "reward.py"), {}).jobs[PC2]
+    assert list(job.listing.files) == ["reward.py"]
+    assert "--reward=reward.py" in job.arguments
+
+
+@pytest.mark.parametrize("more", ["", "\n[committee] # ours\nowner_decides = false"])
+def test_template_gets_a_deciding_owner(tmp_path: Path, more: str) -> None:
+    path = tmp_path / "run.toml"
+    path.write_text("# mine\n" + (ROOT / "configs" / "nano.toml").read_text() + more)
+    let_owner_decide(path)
+    assert load_run_config(path).committee.owner_decides
+    assert path.read_text().startswith("# mine")
+
+
+def test_installations_are_compared() -> None:
+    def compare(**changes: str) -> list[str]:
+        there = {name: value for name, value in (HERE | changes).items() if value}
+        return compare_installations(PC2, HERE, there, is_script=True)
+
+    assert compare() == []
+    assert compare(torch="2.8") == ["torch is 2.8 there and 2.9 here"]
+    assert compare(trl="")[0].endswith("ssh pc2 '/py -m pip install trl==1.0'")
+    with pytest.raises(ConfigError, match=r"pip install torch==2\.9"):
+        compare(torch="")
+    with pytest.raises(ConfigError, match=r"another protocol.*pip wheel.*ssh pc2.*/py -m pip"):
+        compare(protocol="10")
+
+
+@pytest.mark.parametrize(
+    "line", [b"Welcome", b"[]", b'["Exited", {}]', b'["Exited", {"code": []}]']
+)
+def test_malformed_message_is_refused(line: bytes) -> None:
+    with pytest.raises(ValueError):
+        decode_message(line)
+
+
+def test_rsync_is_understood() -> None:
+    progress = CopyProgress()
+    for line in ("a", "  500  50%  1kB/s", "  1,000 100% 1kB/s (xfr#1, to-chk=1/2)", "  20  1% "):
+        progress.on_line(line)
+    assert progress.done_bytes == 1020
+    assert isinstance(explain_rsync_failure(11, "write failed: No space left on device"), DiskFull)
+    assert isinstance(explain_rsync_failure(30, "timeout"), Unavailable)
+
+
+async def test_direct_path_is_preferred_and_a_missing_tunnel_is_explained() -> None:
+    async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            writer.write(await reader.readline())
+
+    async def choose(*addresses: str) -> str:
+        return await choose_route(Invitation(dict.fromkeys(addresses, ""), addresses[-1]))
+
+    async with (
+        await asyncio.start_server(echo, "127.0.0.1") as first,
+        await asyncio.start_server(echo, "127.0.0.1") as second,
+    ):
+        with socket.socket() as other:
+            other.bind(("127.0.0.1", 0))
+            bound = (first.sockets[0], second.sockets[0], other)
+            direct, tunnel, dead = (f"/ip4/127.0.0.1/tcp/{each.getsockname()[1]}" for each in bound)
+            assert await choose(dead, direct, tunnel) == direct
+            assert await choose(dead, tunnel) == tunnel
+            with pytest.raises(Unavailable, match="is taken"):
+                await choose(dead)
+        with pytest.raises(ConfigError, match="AllowTcpForwarding"):
+            await choose(dead)
+
+
+def test_only_what_may_pass_is_tried_again() -> None:
+    retries = Retries()
+    unknown = ConfigError("no such machine")
+    assert not retries.allows_after_error(unknown, has_connected=False)
+    assert retries.allows_after_error(Unavailable("lost"), has_connected=True)
+    assert retries.allows_after_error(unknown, has_connected=False), "its name sleeps with it"
+    assert not Retries().allows_after_exit(1, 5, has_trained=False)
+    tries = [
+        retries.allows_after_exit(1, lasted_s, has_trained=True) for lasted_s in (5, 5, 5, 999)
+    ]
+    assert tries == [True, True, False, True]
+
+
+def test_failure_shows_our_error_or_the_whole_traceback() -> None:
+    traceback = ["Traceback (most recent call last):", *["  File"] * 30, "KeyError"]
+    assert find_last_words(["loading", *traceback]) == traceback
+    assert find_last_words(["loading", "error: other rows"]) == ["error: other rows"]
