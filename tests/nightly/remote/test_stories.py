@@ -1,0 +1,169 @@
+"""The longer stories of `--on`, over real OpenSSH and rsync."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from lab.scripts.machines import PATIENCE_S
+
+from psyche_p2p.common.events import Finished
+from psyche_p2p.config import load_run_config
+from tests.support.remote.network import needs_ssh, open_network, wait_until
+from tests.support.remote.scenes import (
+    GONE_S,
+    end_toy,
+    play_sft,
+    play_start,
+    wait_for_trainers,
+    write_run,
+    write_toy,
+)
+
+pytestmark = [needs_ssh, pytest.mark.filterwarnings("ignore")]  # transformers' and peft's
+_CUT = "; ".join(
+    f"add chain inet cut {hook} {{ type filter hook {hook} priority filter; }}; "
+    f"add rule inet cut {hook} {side} wire drop"
+    for hook, side in (("input", "iif"), ("output", "oif"))
+)
+_SQUATTER = """
+import resource, socket, sys
+resource.setrlimit(resource.RLIMIT_NOFILE, (13_000, 13_000))
+held = [socket.create_server(("127.0.0.1", port)) for port in range(20_000, 32_768)]
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+def test_three_machines_of_a_lan_need_no_tunnel(tmp_path: Path) -> None:
+    with open_network(tmp_path) as network:
+        output = play_sft(network, "cpu")
+    assert "through ssh" not in output
+    assert "failed" not in output
+    # The host's second device has checkpoints of its own, and saves no result.
+    assert list(network.host.work.glob("out/checkpoint-*"))
+    assert not list(network.host.work.glob("out/*.safetensors"))
+
+
+def test_sweep_needs_no_key_and_copies_once(tmp_path: Path) -> None:
+    with open_network(tmp_path) as network:
+        write_toy(network.project)
+        guest = network.add("pc2")
+        script = network.type(
+            "for rate in 0.01 0.02 0.03; do echo rate $rate; "
+            "psyche-peer launch --on pc2 toy.py $rate || exit; rm ~/is-enough; done"
+        )
+        for rate in (0.01, 0.02, 0.03):
+            script.read(f"(?s)rate {rate}.*pc2: trains")
+            delay_s = time.time() - float(script.read(rf"(?s)rate {rate}.*?a batch at ([\d.]+)"))
+            print(f"the guest trains {delay_s:.1f} s after the host")  # noqa: T201
+            assert delay_s < 20
+            (network.host.home / "is-enough").touch()
+        script.finish()
+        assert script.output.count("pc2: copies") == 1
+        assert script.output.count("pc2: has the final weights") == 3
+        assert not list(guest.work.parent.glob("home-*/runs/*"))
+
+
+def test_slow_copy_shows_progress_and_ctrl_c_at_a_terminal_ends_a_sweep(tmp_path: Path) -> None:
+    keyboard, terminal = os.openpty()
+    with open_network(tmp_path) as network:
+        (network.project / "idle.py").write_text("import time; time.sleep(600)")
+        (network.project / "large").write_bytes(bytes(100_000_000))
+        (tmp_path / "shared").mkdir()
+        (outside := tmp_path / "shared" / "rows").touch()
+        guest = network.add("pc2", is_on_path=False)
+        (guest.home / "psyche").rename(guest.home / "my env")
+        network.add("pc3", mounts=f"mount -t tmpfs none {outside.parent}")
+        damaged = network.add("pc4").home
+        (damaged / "psutil.py").write_text("raise ImportError('a damaged installation')")
+        with (damaged / ".profile").open("a") as profile:
+            profile.write("PYTHONPATH=$HOME:$PYTHONPATH")
+        network.host.do("tc qdisc add dev wire root tbf rate 8mbit burst 16k latency 100ms")
+        machines = "--on 'pc2:22:~/my env' --on pc3 --on pc4 --on cuda:99"
+        script = network.type(
+            f"for _ in 1 2; do psyche-peer launch {machines} idle.py {outside}; done", terminal
+        )
+        script.read("pc3: failed: .*rows is outside the working directory")
+        script.read("pc4: ImportError: a damaged(?s:.*)pc4: failed: ")
+        script.read("cuda:99: failed: torch finds no such card")
+        script.read(r"pc2:22: copies: [\d.]+ MB of 100 MB")
+        os.write(keyboard, b"\x03")
+        assert script.process.wait(GONE_S) == -signal.SIGINT
+        assert script.output.count("KeyboardInterrupt") == 1
+        wait_until(lambda: not guest.list_commands() + network.host.list_commands(), GONE_S)
+    os.close(keyboard)
+    os.close(terminal)
+
+
+def test_tunnel_whose_port_is_taken_gets_another(tmp_path: Path) -> None:
+    with open_network(tmp_path, has_only_ssh=True) as network:
+        write_toy(network.project)
+        squat = network.add("pc2").command(f"{sys.executable} -c '{_SQUATTER}'")
+        with subprocess.Popen(squat, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as squatter:
+            assert squatter.stdout is not None
+            assert squatter.stdout.readline()
+            script = network.type("psyche-peer launch --on pc2 toy.py 0.01")
+            script.read("pc2: failed, and is tried again: the port .* is taken")
+        script.read("pc2: trains")
+
+
+def test_guest_behind_a_cut_link_ends_and_returns(tmp_path: Path) -> None:
+    with open_network(tmp_path, has_only_ssh=True) as network:
+        write_toy(network.project)
+        guest = network.add("pc2")
+        strict = network.add("strict", ["AllowTcpForwarding no"])
+        script = network.type("psyche-peer launch --on pc2 --on strict toy.py 0.01")
+        script.read("strict: failed: .*forbids forwarding; set AllowTcpForwarding")
+        assert strict.list_commands() == []
+        wait_for_trainers(network, script, 2)
+        guest.do(f"nft 'add table inet cut; {_CUT}'")
+        gone_s = wait_until(lambda: not guest.list_commands(), GONE_S)
+        print(f"nothing runs there after {gone_s:.0f} s")  # noqa: T201
+        wait_for_trainers(network, script, 1)
+        guest.do("nft delete table inet cut")
+        wait_for_trainers(network, script, 2)
+        end_toy(network, script, guest)
+
+
+@pytest.mark.parametrize("exchange", ["gradients", "weights"])
+def test_ctrl_c_ends_all_and_the_same_command_resumes(tmp_path: Path, exchange: str) -> None:
+    with open_network(tmp_path, has_only_ssh=True) as network:
+        write_toy(network.project)
+        guest = network.add("pc2")
+        line = f"psyche-peer launch --on pc2 --exchange {exchange} --machines 2 toy.py 0.01"
+        script = network.type(line)
+        wait_for_trainers(network, script, 2)
+        script.process.send_signal(signal.SIGINT)
+        assert script.process.wait(PATIENCE_S) == -signal.SIGINT
+        assert guest.list_commands() == []
+        script = network.type(line)
+        script.read("resuming the unfinished run(?s:.*)pc2: trains")
+        wait_for_trainers(network, script, 2)
+        end_toy(network, script, guest)
+        assert not (guest.work / "_psyche-run").exists()
+
+
+def test_guests_leave_first_where_they_vote(tmp_path: Path) -> None:
+    with open_network(tmp_path) as network:
+        write_run(network.project, "members.init_min_members=3", "members.open=true")
+        play_start(network)
+    assert not load_run_config(network.project / "my-run" / "run.toml").committee.owner_decides
+
+
+def test_built_in_run_ends_with_equal_weights(tmp_path: Path) -> None:
+    with open_network(tmp_path, has_only_ssh=True) as network:
+        write_run(network.project, "members.init_min_members=3", "run.total_tokens=100000")
+        guest = network.add("pc2")
+        script = network.type("psyche-peer start my-run --on pc2 --on cpu")
+        script.finish()
+        assert set(re.findall(r"(\w+): has the final weights", script.output)) == {"pc2", "cpu"}
+        (end,) = (event.param_round for event in guest.read_events() if isinstance(event, Finished))
+        assert guest.read_roots()[end] == network.host.read_roots()[end]
+        assert guest.list_commands() == []

@@ -1,0 +1,130 @@
+"""Scripts and stories of `--on` that several tiers of tests share."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import signal
+from importlib.util import find_spec
+from pathlib import Path
+
+from lab.scripts.machines import Script
+
+from psyche_p2p.common.events import RoundClosed
+from psyche_p2p.config import load_run_config, toml_lines
+from psyche_p2p.config.load import parse_changes, with_changes
+from tests.support.real_peers import SMALL_MODEL
+from tests.support.remote.network import Computer, Network, wait_until
+from tests.support.scripts import SFT, Recipes
+
+GONE_S = 90.0
+"""The promised time until nothing runs on a machine that has lost its host."""
+_TOY = """
+import json, os, sys, time
+from pathlib import Path
+
+Path("seen.log").write_text(json.dumps({"arguments": sys.argv[2:], "variables": dict(os.environ)}))
+if Path("~/is-broken").expanduser().exists():
+    raise ZeroDivisionError("only on this machine")
+import torch
+import psyche_p2p
+
+inputs = torch.tensor(json.loads(Path("data/rows.json").read_text())).unsqueeze(1)
+model = torch.nn.Linear(1, 1)
+sampler = psyche_p2p.Sampler(inputs, batch_size=16)
+adamw = torch.optim.AdamW(model.parameters(), lr=float(sys.argv[1]))
+optimizer = psyche_p2p.Optimizer(model, adamw, sampler, steps=len(sampler))
+for rows in sampler:
+    print("a batch at", time.time(), flush=True)
+    time.sleep(0.04 * len(rows))
+    (model(inputs[rows]) - inputs[rows]).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    if Path("~/is-enough").expanduser().exists():
+        optimizer.end_run()
+    if Path("notes.txt").exists():
+        torch.save(os.getpid(), "checkpoint.pt")
+        with open("notes.txt", "a") as notes:
+            print(os.getpid(), file=notes)
+Path(__file__).resolve().with_name(f"result-{os.getpid()}.log").write_text(str(model.weight.item()))
+"""
+
+
+def write_toy(project: Path) -> None:
+    """Write `toy.py RATE`, a loop with local data that trains until `end_toy`."""
+    (project / "toy.py").write_text(_TOY)
+    (project / "data").mkdir()
+    (project / "data" / "rows.json").write_text(str([row / 16_000 for row in range(16_000)]))
+
+
+def end_toy(network: Network, script: Script, *guests: Computer) -> None:
+    """Have the host stop early, and check that all end with its weights, and then are gone."""
+    (network.host.home / "is-enough").touch()
+    script.finish()
+    (result,) = network.project.glob("result-*.log")
+    for guest in guests:
+        assert [path.read_text() for path in guest.work.glob("result-*")] == [result.read_text()]
+        assert guest.list_commands() == []
+
+
+def list_rounds(computer: Computer) -> list[RoundClosed]:
+    return [event for event in computer.read_events() if isinstance(event, RoundClosed)]
+
+
+def wait_for_trainers(network: Network, script: Script, count: int) -> None:
+    """Wait for a further round that accepts the updates of so many machines."""
+    before = len(list_rounds(network.host))
+
+    def is_reached() -> bool:
+        assert script.process.poll() is None, script.output[-3000:]
+        return any(closed.accepted == count for closed in list_rounds(network.host)[before:])
+
+    wait_until(is_reached)
+
+
+def play_sft(network: Network, *devices: str) -> str:
+    """Train TRL's script with a local model and data on three machines, and return the output."""
+    guests = [network.add("pc2"), network.add("pc3", is_on_path=False)]
+    trl = find_spec("trl")
+    assert trl is not None
+    shutil.copy(Path(trl.origin or "").with_name("scripts") / "sft.py", network.project)
+    arguments = shlex.join(Recipes(network.project).list_arguments("sft", slice(0, 315), SFT))
+    names = ("pc2", "root@pc3", *devices)
+    machines = " ".join(f"--on {name}" for name in names)
+    count = 1 + len(names)
+    # A tiny model's run would be over before a guest has joined.
+    script = network.type(f"psyche-peer launch {machines} --machines {count} sft.py {arguments}")
+    script.finish()
+    assert any(closed.accepted == count for closed in list_rounds(network.host))
+    weights = "out/adapter_model.safetensors"
+    for guest in guests:
+        assert (guest.work / weights).read_bytes() == (network.project / weights).read_bytes()
+        assert guest.list_commands() == []
+    return script.output
+
+
+def write_run(project: Path, *changes: str) -> None:
+    """Write the directory `my-run` of a small built-in run without an end."""
+    lone = ("members.init_min_members=1", "members.min_members=1", "run.total_tokens=1000000000")
+    # In shorter rounds, a machine that was measured under load might get no sample.
+    changed = parse_changes((*SMALL_MODEL, *lone, "rounds.global_batch_size=192", *changes))
+    config = with_changes(load_run_config(Path("nano")), changed)
+    (project / "my-run").mkdir()
+    (project / "my-run" / "run.toml").write_text("\n".join(toml_lines(config, is_brief=True)))
+
+
+def play_start(network: Network) -> None:
+    """Train `my-run` on three machines and, after Ctrl-C, on the host alone."""
+    guests = [network.add("pc2"), network.add("pc3")]
+    script = network.type("psyche-peer start my-run --on pc2 --on pc3")
+    wait_for_trainers(network, script, 3)
+    shared = list_rounds(network.host)[-1].round + 1
+    for computer in (network.host, *guests):
+        wait_until(lambda: shared in computer.read_roots())  # noqa: B023 (called at once)
+        assert computer.read_roots()[shared] == network.host.read_roots()[shared]
+    script.process.send_signal(signal.SIGINT)
+    script.finish()
+    assert [guest.list_commands() for guest in guests] == [[], []]
+    alone = network.type("psyche-peer start my-run")
+    for _ in range(3):  # the first may be rounds that were open at the Ctrl-C
+        wait_for_trainers(network, alone, 1)
