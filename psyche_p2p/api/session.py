@@ -153,7 +153,7 @@ class Session:
             paths = ", ".join(map(str, export_result(trained, trained.home, merges=False)))
             _log.info("result written", path=paths)
         except PsycheError as error:
-            _log.warning("the result is incomplete", cause=str(error))
+            _log.error("the result is incomplete", cause=str(error))
 
 
 @contextmanager

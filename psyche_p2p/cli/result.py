@@ -48,22 +48,21 @@ def conclude(
     """Write the result into the run's directory, or else into the peer's home, and print it.
 
     An adapter is merged only if `merges` is true and this peer has the run's directory. Each path
-    is printed as soon as it exists. A failed export is only a warning: the checkpoint is still
-    there. Ctrl-C ends a merge, and the command that repeats it is printed.
+    is printed as soon as it exists. Ctrl-C ends a merge, and the command that repeats it is
+    printed.
+
+    Raises:
+        PsycheError: A part could not be written. The way to the weights is printed first.
+        click.Abort: Ctrl-C came before the weights were written.
     """
     out = run_folder or trained.home
     written: dict[str, Path] = {}
     is_founder = run_folder is not None
     if not is_json():
-        state = "Done" if trained.is_finished else "Stopped"
-        if isinstance(trained.failure, LossDiverged):
-            state = "Diverged. The result is the best checkpoint,"
-        elif trained.failure is not None:
-            state = "A trainer failed its audit. The result is from before its cheat,"
-        work = trained.history.units.show_trained(trained.rounds, trained.tokens)
-        click.echo(f"{state} after {work}.")
+        click.echo(_describe_end(trained))
     _print(_describe_losses(trained.history))
     _print(_describe_audits(trained))
+    failure: Exception | None = None
     try:
         if (kept := find_newer_result(trained, out)) is not None:
             _print([("Kept", f"the model of step {kept:,}, which is newer")])
@@ -74,9 +73,12 @@ def conclude(
             if path.name in _LABELS:
                 _print([(_LABELS[path.name], str(path))])
     except PsycheError as error:
-        _log.warning("the result is incomplete", cause=str(error))
+        failure = error
+        _print([("Incomplete", error.cause)])
     except KeyboardInterrupt:
         _log.warning("the result is incomplete", cause="interrupted")
+        if written.keys().isdisjoint((MODEL_FOLDER, ADAPTER_FOLDER)):
+            failure = click.Abort()
     _print(_advise(trained, written, out, is_founder=is_founder))
     if is_json():
         paths = {name: str(path) for name, path in written.items()}
@@ -87,6 +89,11 @@ def conclude(
             "left_out": trained.left_out,
         }
         click.echo(json.dumps({**counts, **audits, **paths}))
+    if failure is None:
+        return
+    if trained.failure is not None:  # the caller, which would raise it, does not get that far
+        _log.error("the run has failed", cause=str(trained.failure))
+    raise failure
 
 
 def _write(trained: TrainedModel, events: Path, out: Path, *, merges: bool) -> Iterator[Path]:
@@ -110,6 +117,16 @@ def _print(lines: Iterable[tuple[str, str]]) -> None:
     if not is_json():
         for label, text in lines:
             click.echo(f"  {label:17}{text}")
+
+
+def _describe_end(trained: TrainedModel) -> str:
+    state = "Done" if trained.is_finished else "Stopped"
+    if isinstance(trained.failure, LossDiverged):
+        state = "Diverged. The result is the best checkpoint,"
+    elif trained.failure is not None:
+        state = "A trainer failed its audit. The result is from before its cheat,"
+    work = trained.history.units.show_trained(trained.rounds, trained.tokens)
+    return f"{state} after {work}."
 
 
 def _describe_losses(history: RunHistory) -> Iterator[tuple[str, str]]:

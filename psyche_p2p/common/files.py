@@ -3,6 +3,9 @@
 The new version is written beside the target, fsynced, and renamed into place; an existing directory
 is exchanged in one system call. The next writer removes what a killed one left, and a lock keeps
 two writers apart.
+
+macOS, NFS and Windows drives under WSL2 have no such exchange. There the old directory is first
+renamed aside, and after a kill at that moment `restore_folder` puts it back.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import shutil
 import stat
 import tempfile
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
@@ -27,6 +30,7 @@ from psyche_p2p.common.errors import DiskFull, StorageError
 # Arguments of renameat2, from <fcntl.h> and <linux/fs.h>.
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
+_UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
 _MOST_OPEN_FILES = 1 << 16
 """The most file descriptors to which `allow_open_files` raises the soft limit."""
 _CURES = {
@@ -107,27 +111,57 @@ def write_atomically(
 @contextmanager
 def new_folder(target: Path, *, replace: bool = False) -> Iterator[Path]:
     """Yield a directory to fill, which atomically becomes `target` unless the block raises."""
+    restore_folder(target)
     if target.exists() and not replace:
         raise StorageError(f"{str(target)!r} exists already", "choose another name, or --replace")
-    partial = target.parent / f".{target.name}.partial"
+    partial = _name_partial(target)
     try:
-        lock = _claim(partial)
-        is_placed = False
-        try:
-            yield partial
-            _sync_files(partial)
-            if target.exists():
-                _replace(partial, target)
-            else:
-                partial.rename(target)
-            is_placed = True
-            sync_folder(target.parent)
-        finally:
-            if not is_placed:  # from then on the partial name may be another writer's
-                shutil.rmtree(partial, ignore_errors=True)
-            os.close(lock)
+        with _claim(target):
+            is_placed = False
+            try:
+                yield partial
+                _sync_files(partial)
+                if target.exists():
+                    _replace(partial, target)
+                else:
+                    partial.rename(target)
+                is_placed = True
+                sync_folder(target.parent)
+            finally:
+                if not is_placed:  # from then on the partial name may be another writer's
+                    restore_folder(target)
+                    shutil.rmtree(partial, ignore_errors=True)
     except OSError as error:
         raise storage_error("cannot write", target, error) from error
+
+
+def restore_folder(target: Path) -> None:
+    """Put a directory back if its writer stopped between two renames. Raises StorageError."""
+    aside = _name_aside(target)
+    try:
+        # Without the partial directory the second rename was done, and what lies aside may be half
+        # deleted.
+        if not target.exists() and aside.is_dir() and _name_partial(target).is_dir():
+            with _lock(aside):
+                aside.rename(target)
+    except (BlockingIOError, FileNotFoundError):
+        pass  # its writer is alive, or another reader was faster
+    except OSError as error:
+        raise storage_error("cannot use", target, error) from error
+
+
+def remove_folder(target: Path) -> None:
+    """Remove a directory, if it exists, so that a crash leaves all of it or nothing."""
+    restore_folder(target)
+    if not target.exists():
+        return
+    partial = _name_partial(target)
+    try:
+        with _claim(target):
+            target.rename(partial / target.name)
+            shutil.rmtree(partial, ignore_errors=True)
+    except OSError as error:
+        raise storage_error("cannot remove", target, error) from error
 
 
 def find_folder(parent: Path, names: Iterable[str]) -> Path | None:
@@ -205,29 +239,53 @@ def storage_error(action: str, path: Path, error: OSError | ValueError) -> Stora
     return kind(f"{action} {str(path)!r}: {os.strerror(code)}", _CURES.get(code, ""))
 
 
-def _claim(partial: Path) -> int:
-    """Lock the partial directory, and remove what a killed writer left in it.
+def _name_partial(target: Path) -> Path:
+    return target.parent / f".{target.name}.partial"
 
-    Returns the descriptor that holds the lock. Raises StorageError if another writer has it.
-    """
-    partial.mkdir(exist_ok=True)
-    lock = os.open(partial, os.O_RDONLY | os.O_DIRECTORY)
+
+def _name_aside(target: Path) -> Path:
+    return target.parent / f".{target.name}.replaced"
+
+
+@contextmanager
+def _lock(folder: Path) -> Iterator[int]:
+    """Lock a directory, and yield its descriptor. Raises BlockingIOError if it is locked."""
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        is_same = os.path.samestat(os.fstat(lock), partial.stat())
-    except (BlockingIOError, FileNotFoundError):
-        is_same = False
-    if not is_same:  # locked by another writer, or put in place by one since we opened it
-        os.close(lock)
-        raise StorageError(
-            f"another process is writing {str(partial)!r}", "wait until it has finished"
-        )
-    for left_over in partial.iterdir():
-        if left_over.is_dir() and not left_over.is_symlink():
-            shutil.rmtree(left_over)
-        else:
-            left_over.unlink()
-    return lock
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def _claim(target: Path) -> Iterator[None]:
+    """Lock a target's partial directory, and remove what a killed writer left.
+
+    Raises StorageError if another writer has it.
+    """
+    partial = _name_partial(target)
+    aside = _name_aside(target)
+    # First, since `restore_folder` takes it for whole while there is a partial directory.
+    with suppress(BlockingIOError, FileNotFoundError), _lock(aside):
+        shutil.rmtree(aside)
+    partial.mkdir(exist_ok=True)
+    with ExitStack() as stack:
+        try:
+            lock = stack.enter_context(_lock(partial))
+            is_same = os.path.samestat(os.fstat(lock), partial.stat())
+        except (BlockingIOError, FileNotFoundError):
+            is_same = False
+        if not is_same:  # locked by another writer, or put in place by one since we opened it
+            raise StorageError(
+                f"another process is writing {str(partial)!r}", "wait until it has finished"
+            )
+        for left_over in partial.iterdir():
+            if left_over.is_dir() and not left_over.is_symlink():
+                shutil.rmtree(left_over)
+            else:
+                left_over.unlink()
+        yield
 
 
 def _sync_files(folder: Path) -> None:
@@ -242,31 +300,34 @@ def _sync_files(folder: Path) -> None:
 
 
 def _replace(partial: Path, target: Path) -> None:
-    """Exchange the two directories, and remove the old one.
+    """Put the partial directory in the target's place, and remove the old one.
 
-    The exchange gives the old directory the partial name. It is locked first, so that no other
-    writer can claim it under that name while it is being removed.
+    The old one is locked first, so that no other process claims or restores it under its new name.
     """
-    old = os.open(target, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        fcntl.flock(old, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        _exchange(partial, target)
+    with _lock(target):
+        if _exchange(partial, target):
+            old = partial
+        else:
+            old = target.rename(_name_aside(target))
+            partial.rename(target)
         sync_folder(target.parent)
-        shutil.rmtree(partial, ignore_errors=True)
-    finally:
-        os.close(old)
+        if old.is_symlink():
+            old.unlink()
+        else:
+            shutil.rmtree(old, ignore_errors=True)
 
 
-def _exchange(left: Path, right: Path) -> None:
-    """Swap two names in one step (renameat2 of Linux)."""
+def _exchange(left: Path, right: Path) -> bool:
+    """Swap two names in one step (renameat2 of Linux); return False if that is not supported."""
     renameat2 = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None)
     if renameat2 is None:
-        raise StorageError(
-            f"this system cannot replace {str(right)!r} in one step", "choose a new name"
-        )
+        return False
     result = renameat2(
         _AT_FDCWD, os.fsencode(left), _AT_FDCWD, os.fsencode(right), _RENAME_EXCHANGE
     )
-    if result != 0:
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code), str(right))
+    if result == 0:
+        return True
+    code = ctypes.get_errno()
+    if code in _UNSUPPORTED:
+        return False
+    raise OSError(code, os.strerror(code), str(right))

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.common.errors import ConfigError, DataError, ModelError, VersionError
-from psyche_p2p.common.files import find_folder
+from psyche_p2p.common.files import find_folder, restore_folder
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import DataConfig, RunConfig, load_run_config, run_id
 from psyche_p2p.data.load import Downloads, load_samples
@@ -169,6 +169,8 @@ def find_checkpoint(
         return FoundModel(folder, find_base_of(folder))
     latest = _find_latest(folder, home)
     results = (ADAPTER_FOLDER, MODEL_FOLDER) if prefers_adapter else (MODEL_FOLDER, ADAPTER_FOLDER)
+    for name in results:
+        restore_folder(folder / name)
     result = find_folder(folder, results)
     initial = find_folder(folder, (CHECKPOINT_FOLDER, BASE_FOLDER))
     if latest and (result is None or result.stat().st_mtime < latest.stat().st_mtime):

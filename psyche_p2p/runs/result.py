@@ -14,11 +14,18 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from psyche_p2p.common.errors import DataError, StorageError
-from psyche_p2p.common.files import link_or_copy, new_folder, write_atomically
+from psyche_p2p.common.files import (
+    link_or_copy,
+    new_folder,
+    remove_folder,
+    restore_folder,
+    write_atomically,
+)
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.common.text import is_printable
 from psyche_p2p.config import run_id
@@ -76,6 +83,7 @@ def export_result(
         StorageError: A part cannot be written, or its name is taken by something else.
     """
     for name in (MODEL_FOLDER, ADAPTER_FOLDER, BEST_FOLDER):
+        restore_folder(out / name)
         if (out / name).exists() and not (out / name / MANIFEST_FILE).exists():
             raise StorageError(f"{str(out / name)!r} is not a peer's result", "move it away")
     if find_newer_result(trained, out) is not None:
@@ -84,11 +92,13 @@ def export_result(
         return
     stamp = _Stamp(run_id(trained.config).hex(), trained.rounds)
     _set_longer_aside(_locate_weights(trained, out), stamp)
-    shutil.rmtree(out / BEST_FOLDER, ignore_errors=True)
+    remove_folder(out / BEST_FOLDER)
     if trained.base is not None:
+        # The merged model goes first, or a kill could leave it beside a newer adapter.
+        remove_folder(out / MODEL_FOLDER)
+        with suppress(OSError):  # the adapter's write reports a directory that cannot be changed
+            (out / MODELFILE).unlink()
         _link(trained.newest, out / ADAPTER_FOLDER, stamp)
-        shutil.rmtree(out / MODEL_FOLDER, ignore_errors=True)  # it is older than the adapter
-        (out / MODELFILE).unlink(missing_ok=True)
         yield out / ADAPTER_FOLDER
     is_large = count_parameters(without_adapter(trained.config.model)) >= _LARGE_PARAMETERS
     is_over = trained.is_finished or trained.failure is not None
@@ -141,6 +151,7 @@ def _locate_weights(trained: TrainedModel, out: Path) -> Path:
 
 
 def _read_stamp(weights: Path) -> _Stamp | None:
+    restore_folder(weights)
     return read_record(_Stamp, weights / _STAMP_FILE)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,7 +15,7 @@ import torch
 
 from psyche_p2p.common import files
 from psyche_p2p.common.errors import StorageError
-from psyche_p2p.common.files import new_folder
+from psyche_p2p.common.files import new_folder, restore_folder
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
@@ -41,18 +43,18 @@ def dying(function):
     return call
 
 os.fsync, os.unlink = dying(os.fsync), dying(os.unlink)
-os.rename = files.Path.rename = dying(os.rename)
-files._exchange = dying(files._exchange)
+files.Path.rename = dying(files.Path.rename)
+files._exchange = dying(files._exchange if sys.argv[3] == "exchange" else lambda *_: False)
 with files.new_folder(Path(sys.argv[1]), replace=True) as partial:
     for name in ("one", "two", "three"):
         (partial / name).write_text("new")
 """
 
 
-def run_killed(script: str, folder: Path, argument: str) -> bool:
+def run_killed(script: str, folder: Path, *arguments: str) -> bool:
     """Run a writer that kills itself; return False if it ran to completion."""
     result = subprocess.run(
-        [sys.executable, "-c", script, str(folder), argument],
+        [sys.executable, "-c", script, str(folder), *arguments],
         check=False,
         cwd=ROOT,
     )
@@ -73,9 +75,9 @@ def seed_in(folder: Path) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("existed", [True, False])
+@pytest.mark.parametrize(("existed", "way"), [(True, "exchange"), (True, "renames"), (False, "")])
 def test_writer_killed_anywhere_leaves_the_old_or_the_new_directory(
-    tmp_path: Path, existed: bool
+    tmp_path: Path, existed: bool, way: str
 ) -> None:
     seen, calls, killed = [], 0, True
     while killed:
@@ -84,8 +86,13 @@ def test_writer_killed_anywhere_leaves_the_old_or_the_new_directory(
             folder.mkdir()
             for name in ("one", "two"):
                 (folder / name).write_text("old")
-        killed = run_killed(_KILLED_WRITER, folder, str(calls))
+        killed = run_killed(_KILLED_WRITER, folder, str(calls), way)
+        restore_folder(folder)
         seen.append({path.name: path.read_text() for path in folder.glob("*")})
+        shutil.rmtree(folder, ignore_errors=True)
+        with new_folder(folder):  # what its user has deleted does not come back
+            pass
+        assert not list(tmp_path.glob(".*"))
         calls += 1
     new = dict.fromkeys(("one", "two", "three"), "new")
     old = dict.fromkeys(("one", "two"), "old") if existed else {}
@@ -134,12 +141,35 @@ def test_concurrent_writer_is_refused(tmp_path: Path) -> None:
     assert (tmp_path / "c" / "file").read_text() == "first"
 
 
-def test_missing_atomic_exchange_is_reported(tmp_path: Path) -> None:
-    for name in ("old", "new"):
-        (tmp_path / name).mkdir()
-    no_renameat2 = mock.patch("ctypes.CDLL", return_value=object())
-    with no_renameat2, pytest.raises(StorageError, match=r"cannot replace .* in one step"):
-        files._exchange(tmp_path / "new", tmp_path / "old")
+@pytest.mark.parametrize(
+    "libc", [object(), mock.Mock(renameat2=lambda *_: -1)], ids=["macOS", "Windows drive"]
+)
+def test_directory_is_replaced_without_an_atomic_exchange(tmp_path: Path, libc: object) -> None:
+    (tmp_path / "c" / "old").mkdir(parents=True)
+    with (
+        mock.patch.multiple("ctypes", CDLL=lambda *_, **__: libc, get_errno=lambda: errno.EINVAL),
+        new_folder(tmp_path / "c", replace=True) as partial,
+    ):
+        (partial / "new").touch()
+    assert [path.name for path in tmp_path.rglob("*")] == ["c", "new"]
+
+
+def test_ctrl_c_between_the_renames_leaves_the_old_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt_second(source: Path, target: Path) -> Path:
+        if source.suffix != ".partial":
+            return source.replace(target)
+        restore_folder(target)
+        assert not target.exists(), "a reader has got in a living writer's way"
+        raise KeyboardInterrupt
+
+    (tmp_path / "c" / "old").mkdir(parents=True)
+    monkeypatch.setattr(files, "_exchange", lambda *_: False)
+    monkeypatch.setattr(Path, "rename", interrupt_second)
+    with pytest.raises(KeyboardInterrupt), new_folder(tmp_path / "c", replace=True):
+        pass
+    assert [path.name for path in tmp_path.rglob("*")] == ["c", "old"]
 
 
 def test_missing_parent_directory_is_reported(tmp_path: Path) -> None:

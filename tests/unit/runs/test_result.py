@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+import shutil
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
 
+import click
 import pytest
 import torch
 
@@ -95,6 +102,66 @@ def test_older_model_replaces_no_newer_one(
     assert is_same_model(out / "model", trained.newest)
     assert (out / "best").exists()
     assert "the model of step 8, which is newer" in capsys.readouterr().out
+
+
+def list_crash_states(trained: TrainedModel, out: Path) -> list[Path]:
+    """Export as on macOS, and return a copy of `out` from before each rename and deletion."""
+    states: list[Path] = []
+
+    def copy_first(change: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+        states.append(shutil.copytree(out, out.with_name(f"killed-{len(states)}")))
+        return change(*arguments, **named)
+
+    rename = Path.rename
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("psyche_p2p.common.files._exchange", lambda *_: False)
+        patch.setattr(Path, "rename", lambda *paths: copy_first(rename, *paths))
+        for name in ("unlink", "rmdir"):
+            patch.setattr(os, name, partial(copy_first, getattr(os, name)))
+        list(export_result(trained, out))
+    return states
+
+
+@pytest.mark.slow
+def test_result_survives_a_kill_at_any_point(trained: TrainedModel, tmp_path: Path) -> None:
+    older = export_then_go_back(trained, tmp_path / "out")
+    states = list_crash_states(trained, tmp_path / "out")
+    assert not all((out / "model").exists() for out in states)
+    for out in states:
+        read = shutil.copytree(out, out.with_suffix(".read"))
+        assert is_same_model(find_checkpoint(str(read)).folder, trained.newest)
+        list(export_result(older, out))
+        assert is_same_model(out / "model", trained.newest)
+
+
+@pytest.mark.slow
+def test_kill_leaves_no_older_model_beside_a_newer_adapter(
+    adapted: TrainedModel, tmp_path: Path
+) -> None:
+    list(export_result(adapted, tmp_path / "out"))
+    for name in ("adapter", "model"):
+        (tmp_path / "out" / name / "older").touch()
+    for out in list_crash_states(adapted, tmp_path / "out"):
+        assert is_adapter(find_checkpoint(str(out), prefers_adapter=True).folder)
+        if (out / "model").exists():
+            assert (out / "model" / "older").exists() == (out / "adapter" / "older").exists()
+
+
+@pytest.mark.parametrize(
+    ("fault", "error"), [(OSError(28, "full"), StorageError), (KeyboardInterrupt, click.Abort)]
+)
+def test_unwritten_result_is_an_error_and_names_the_checkpoint(
+    trained: TrainedModel,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    fault: object,
+    error: type[Exception],
+) -> None:
+    monkeypatch.setattr(shutil, "copyfile", Mock(side_effect=fault))
+    with pytest.raises(error):
+        conclude(trained, tmp_path / "events", tmp_path / "out")
+    assert str(trained.newest) in capsys.readouterr().out
 
 
 def test_rewind_and_divergence_replace_a_newer_model(trained: TrainedModel, tmp_path: Path) -> None:
@@ -221,13 +288,11 @@ def test_adapter_stays_if_the_disk_has_no_room_for_the_merge(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
-    caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1000))
     monkeypatch.setattr(StoredAdapter, "merge", lambda *_: pytest.fail("the merge has begun"))
-    conclude(adapted, tmp_path / "events", tmp_path / "out")
-    (warning,) = caplog.records
-    assert "its disk has 1 kB free" in str(vars(warning))
+    with pytest.raises(StorageError, match="its disk has 1 kB free"):
+        conclude(adapted, tmp_path / "events", tmp_path / "out")
     assert f"checkpoint merge {tmp_path}/out/adapter" in capsys.readouterr().out
     assert {path.name for path in (tmp_path / "out").iterdir()} == {"adapter", "report.html"}
 
