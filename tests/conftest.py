@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, settings
 from lab.virtual.loop import run_virtually
 
 from tests.support.paths import ROOT
+from tests.support.pretended import pretend
 from tests.support.timeouts import NEVER_S
 
 # Machines are shared and noisy, so no test fails for being slow; a failing example is printed as a
@@ -52,6 +53,8 @@ _EXPECTED_SKIPS = (
 
 # Processes that tests start import this tree, the lab and the tests' own programs.
 os.environ["PYTHONPATH"] = os.pathsep.join(map(str, (ROOT, ROOT / "tools")))
+if _machine := os.environ.get("PSYCHE_TEST_MACHINE"):
+    os.environ.update(pretend(_machine))
 os.environ["PSYCHE_UPNP"] = "false"  # no test may reconfigure a real router
 
 gc.set_threshold(50_000)  # simulations make millions of objects, and hardly a cycle among them

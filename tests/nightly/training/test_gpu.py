@@ -1,8 +1,7 @@
-"""All scenes on the simulated GPU, real peers on it, Inductor, and a system that is not Linux."""
+"""All scenes on the simulated GPU, real peers on it, and Inductor."""
 
 from __future__ import annotations
 
-import os
 import shlex
 import subprocess
 import sys
@@ -20,22 +19,6 @@ from tests.support.real_peers import expect_progress, found_network, wait_until
 from tests.support.training.gpu import expect_pass, needs_simulated_gpu
 from tests.support.training.gpu.checks import FAULTS, USES
 from tests.support.training.gpu.scenes import SCENES, Peer, Stage, close, order_training, pretrained
-
-_NOT_LINUX = """\
-import ctypes, os, sys
-
-def hide_proc(event, arguments):
-    if event in ("open", "os.scandir", "os.listdir") and str(arguments[0]).startswith("/proc"):
-        if "psutil" not in sys._getframe(1).f_code.co_filename:  # it has other means on a Mac
-            raise FileNotFoundError(2, "hidden", arguments[0])
-    if event == "ctypes.dlsym" and arguments[1] in ("prctl", "mallopt", "malloc_trim"):
-        raise AttributeError(arguments[1])
-
-del os.fdatasync, os.sched_getaffinity
-sys.addaudithook(hide_proc)
-with open(os.path.join(os.path.dirname(__file__), "started"), "a") as file:
-    print(*sys.orig_argv, file=file)
-"""
 
 
 @needs_simulated_gpu
@@ -92,18 +75,3 @@ def test_run_compiled_by_inductor_passes_an_eager_audit(tmp_path: Path) -> None:
     work = Work(command.epoch, closed[-1], closed[-1].accepted[0], initial, tuple(closed[:-1]))
     assert (compiled.warnings, compiled.trainer.gradients.compiles) == ([], True)
     assert eager.audit(work).distance < 0.01
-
-
-def test_localnet_needs_no_call_that_only_linux_has(tmp_path: Path) -> None:
-    (tmp_path / "sitecustomize.py").write_text(_NOT_LINUX)
-    paths = os.pathsep.join((str(tmp_path), os.environ["PYTHONPATH"]))
-    command = (sys.executable, "-m", "lab.localnet", "--headless", "--config", "nano")
-    result = subprocess.run(
-        (*command, "--tiers", "0,1", "--exit-after-steps", "6"),
-        env=os.environ | {"PYTHONPATH": paths},
-        text=True,
-        capture_output=True,
-        check=False,
-    )
-    assert result.returncode == 0, result.stdout + result.stderr
-    assert "psyche_p2p.training" in (tmp_path / "started").read_text()

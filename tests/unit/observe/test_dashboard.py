@@ -5,11 +5,11 @@ from __future__ import annotations
 import http.client
 import json
 import re
-import socket
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import psutil
 import pytest
 from click.testing import CliRunner
 from lab import browser
@@ -185,8 +185,8 @@ def test_nothing_can_be_written(page: Dashboard, method: str) -> None:
 
 def test_server_binds_to_loopback_only(page: Dashboard) -> None:
     port = urlsplit(page.address).port
-    with socket.socket() as other:  # would fail were it bound to all addresses
-        other.bind(("127.0.0.2", port))
+    bound = [each.laddr for each in psutil.Process().net_connections("tcp")]
+    assert {address.ip for address in bound if address.port == port} == {"127.0.0.1"}
 
 
 def test_port_is_reused_after_a_restart(tmp_path: Path) -> None:
