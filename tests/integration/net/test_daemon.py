@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
+import psutil
 import pytest
 
 from psyche_p2p.common.errors import ConfigError, ResourceError, Unavailable
@@ -32,6 +33,7 @@ from psyche_p2p.net.libp2p.ports import reserve_ports
 from psyche_p2p.net.streams.host import StreamHost
 from tests.support.net.real import LOOPBACK, daemon_of, daemons, identity_of, kill
 from tests.support.paths import ROOT
+from tests.support.pretended import pretend
 from tests.support.timeouts import NEVER_S
 
 
@@ -116,7 +118,8 @@ async def test_pending_requests_fail_when_daemon_dies() -> None:
         assert [type(result) for result in results] == [Unavailable]
 
 
-def test_daemon_dies_with_its_parent() -> None:
+@pytest.mark.parametrize("machine", ["linux", "mac"])
+def test_daemon_dies_with_its_parent(machine: str) -> None:
     code = (
         "import asyncio, os, sys\n"
         "from tests.support.net.real import daemon_of\n"
@@ -126,15 +129,20 @@ def test_daemon_dies_with_its_parent() -> None:
         "        await asyncio.Event().wait()\n"
         "asyncio.run(main())\n"
     )
-    root = ROOT
     command = [sys.executable, "-c", code]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=root) as parent:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, text=True, cwd=ROOT, env=pretend(machine)
+    ) as parent:
         assert parent.stdout is not None
         pid, folder = parent.stdout.readline().split()
         assert _is_alive(int(pid))
+        watchers = psutil.Process(int(pid)).children()
+        assert bool(watchers) == (machine == "mac")
         parent.kill()
         parent.wait()
     _wait_until_dead(int(pid))
+    for watcher in watchers:
+        _wait_until_dead(watcher.pid)
     shutil.rmtree(folder, ignore_errors=True)  # the next daemon of any test may have been faster
 
 
