@@ -29,6 +29,8 @@ NEWEST_PYTHON = (3, 14)
 EXIT_RESOURCES = 10
 _SERVED_BY = {"run": {"run", "dev"}, "dev": {"dev"}}
 _CPU_INDEX = "https://download.pytorch.org/whl/cpu"
+_ROCM_INDEX = "https://download.pytorch.org/whl/rocm7.2"
+_AMD_DEVICE = Path("/dev/kfd")
 _INPUTS = ("constraints.txt", "requirements.txt", "setup.cfg")
 _OBSERVER_NEEDS = "#include <gmp.h>\n#include <Python.h>\n"
 _MODULE = str(ROOT / "psyche_p2p" / "common" / "child.py")
@@ -144,6 +146,9 @@ def _install_torch(environment: Environment) -> None:
     if environment.torch_index:
         _pip(environment, "torch", ["torch", "--index-url", environment.torch_index])
         return
+    # Only a hint: the graphics of a Ryzen have this device too, and ROCm supports few of them.
+    if _AMD_DEVICE.exists() and not _has_gpu():
+        _say(f"to train on this machine's AMD GPU, repeat with PSYCHE_TORCH_INDEX={_ROCM_INDEX}")
     if not _has_gpu() and not _has_own_package_source(environment):
         try:
             _pip(environment, "torch for CPUs", ["torch", "--index-url", _CPU_INDEX, "--retries=1"])

@@ -34,7 +34,7 @@ from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.devices.health import describe_error, require_sound_device
 from psyche_p2p.training.devices.memory import available_bytes, return_freed_memory
-from psyche_p2p.training.devices.select import choose_device, describe_driver, find_device_problem
+from psyche_p2p.training.devices.select import describe_driver, find_device_problem, find_gpu
 from psyche_p2p.training.dispatcher import execute_command
 from psyche_p2p.training.gradients import wait_for_device
 from psyche_p2p.training.ipc.messages import Apply, Reexecute, Setup, Snapshot, Train, Warned, Work
@@ -94,7 +94,7 @@ def examine_gpu() -> Iterator[Finding]:
     """Train on this machine's GPU, and check its results, its speed and its memory."""
     libraries = ", ".join(f"{name} {version(name)}" for name in ("transformers", "peft"))
     yield Finding("version", f"{__version__}, {libraries}, {platform.platform()}")
-    device = choose_device("auto")
+    device = find_gpu() or torch.device("cpu")  # not `auto`, which skips a faulty GPU
     try:
         problem = find_device_problem("auto", device)
         if device.type == "cpu":

@@ -14,6 +14,7 @@
     |   |-- DataError          training data that is missing or not what the manifest says
     |   |-- DivergenceError    this machine keeps computing other parameters than the run
     |   `-- ResourceError      too little memory, no such device, a taken port
+    |       `-- DeviceFault    a GPU that cannot compute, or computes wrong results
     |-- RemoteError            a peer sent something unacceptable; carries a code
     |   `-- WireError          bytes that are not a message of this protocol
     |-- Rejected               a command the replicated state refuses: identical on every replica
@@ -167,6 +168,10 @@ def require_library(module: str, extra: str, purpose: str) -> Any:
         library = module.partition(".")[0]
         cure = advise_extra(extra)
         raise ResourceError(f"{purpose} needs {library}, which is not here", cure) from error
+
+
+class DeviceFault(ResourceError):
+    """A GPU cannot compute, or computes wrong results. One that is only full has no fault."""
 
 
 class RemoteError(PsycheError):

@@ -83,7 +83,7 @@ from psyche_p2p.training.devices.memory import (
     choose_placement,
     return_freed_memory,
 )
-from psyche_p2p.training.devices.select import choose_device
+from psyche_p2p.training.devices.select import choose_device, warn_of_fallback
 
 _BUILTIN = "builtin:stdlib"
 _MAX_SAMPLE_TOKENS = 1024
@@ -235,6 +235,7 @@ def load_checkpoint(
         ResourceError: There is no such device, or it lacks the memory even for offloading.
     """
     place = choose_device(device)
+    warn_of_fallback(device)
     is_quantized = precision is not BasePrecision.FLOAT32
     if tier and (is_quantized or is_adapter(folder)):
         raise ModelError("adapters and quantized models have no tiers", "omit --matformer-tier")

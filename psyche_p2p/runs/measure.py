@@ -51,7 +51,7 @@ from psyche_p2p.training.devices.memory import (
     choose_recomputation,
     largest_micro_batch,
 )
-from psyche_p2p.training.devices.select import choose_device, set_threads
+from psyche_p2p.training.devices.select import choose_device, find_device_problem, set_threads
 from psyche_p2p.training.ipc.messages import Apply, Evaluate, Previous, Save, Train
 from psyche_p2p.training.ipc.rounds import open_means
 from psyche_p2p.training.options import TrainingOptions
@@ -162,6 +162,8 @@ def measure_model(
         scorer: The rewards of a GRPO run, which are tried on the whole model if it fits.
     """
     device = choose_device("auto")
+    if problem := find_device_problem("auto", device):
+        progress.on_message(f"warning: {problem}")
     part = _shorten(config, _count_measured_layers(config, device))
     placement = _place_base(config, part, device)
     with _default_threads(), TemporaryDirectory(prefix="psyche-measure-") as scratch:

@@ -26,7 +26,7 @@ from psyche_p2p.common.log import configure_logging
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.devices.awake import keep_awake
 from psyche_p2p.training.devices.memory import share_one_heap, unmap_freed_tensors
-from psyche_p2p.training.devices.select import find_device_problem
+from psyche_p2p.training.devices.select import choose_devices, find_device_problem
 from psyche_p2p.training.dispatcher import CommandDispatcher, respond
 from psyche_p2p.training.ipc.messages import Failed, Setup, Warned
 from psyche_p2p.training.ipc.pipe import MessagePipe, die_with_parent
@@ -81,6 +81,9 @@ def _begin(pipe: MessagePipe, setup: Setup, stack: ExitStack) -> Callable[[objec
     """Open the trainer, report that it is ready, and return the function that takes commands."""
     began = time.monotonic()
     setup = settle_setup(setup)
+    # Before loading, which may fail for this very reason.
+    if hint := find_device_problem(setup.device, choose_devices(setup.device)[0]):
+        pipe.send(Warned(hint))
     launch = launch_ranks(setup, stack, _exit_on_rank_loss(pipe))  # they start while we load
     state = open_training_state(setup, launch)
     if state.recomputes and state.device.type == "cpu":
@@ -89,8 +92,6 @@ def _begin(pipe: MessagePipe, setup: Setup, stack: ExitStack) -> Callable[[objec
     trainer.warm_up()
     stack.enter_context(keep_awake())
     pipe.send(trainer.ready(time.monotonic() - began))
-    if hint := find_device_problem(setup.device, state.device):
-        pipe.send(Warned(hint))
     return CommandDispatcher(trainer, AuditExecutor(state), pipe.send).submit
 
 

@@ -40,8 +40,9 @@ class TrainingOptions:
     """The operator's settings for a peer that trains."""
 
     device: Annotated[str, Flag()] = "auto"
-    """The training device: auto, cpu, cuda, cuda:N or mps. A list such as cuda:0,cuda:1 shards the
-    model and the optimizer across them (FSDP2), as one peer.
+    """The training device: auto, cpu, cuda, cuda:N or mps. auto is the GPU if it works, else the
+    CPU. A list such as cuda:0,cuda:1 shards the model and the optimizer across them (FSDP2), as one
+    peer.
     """
     remote_ranks: Annotated[int, Flag(minimum=0)] = 0
     """The number of further devices, on other machines, that join through torchrun."""

@@ -42,7 +42,7 @@ from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.model.nn.precision import best_precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.packing import find_begins, to_ids
-from psyche_p2p.training.devices.select import choose_device
+from psyche_p2p.training.devices.select import choose_device, warn_of_fallback
 from psyche_p2p.training.ipc.messages import Setup
 
 _ROLLOUT_BATCH_SIZE = 64
@@ -56,6 +56,7 @@ def open_teacher(place: str, api: Api, device: str, vocab_size: int) -> Teacher:
     """Open the teacher at `place`: a server's URL, or a local model directory."""
     if place.startswith(("http://", "https://")):
         return ServerTeacher(place, api, vocab_size)
+    warn_of_fallback(device)
     model = load_hf_model(Path(place), vocab_size).to(choose_device(device))
     require_plain_logits(model, "serve it with vLLM or SGLang, and give the URL as --teacher")
     return ModelTeacher(model)

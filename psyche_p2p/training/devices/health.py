@@ -7,7 +7,7 @@ import math
 import torch
 from torch import Tensor
 
-from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.errors import DeviceFault, ResourceError
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.model.nn.precision import Precision, is_bfloat16_fast
 from psyche_p2p.model.nn.transformer import initial_model
@@ -27,13 +27,17 @@ _MODEL = ModelConfig(
 )
 _MAX_ERROR = 0.1
 """The largest relative error of the test gradient on a sound device; bf16 causes about 0.003."""
-_DRIVER_CURE = "update its driver and PyTorch, or use --device cpu"
+BUILD_CURE = (
+    "update its driver, or install the PyTorch build for it (CUDA 12.6 for a GTX 10 or older, ROCm "
+    'for AMD): see docs/how-to/troubleshoot.md, "If the GPU is not used"'
+)
 
 
 def require_sound_device(device: torch.device) -> None:
     """Raise ResourceError unless a GPU computes a small model's gradient as the CPU does."""
     if device.type == "cpu":
         return
+    cure = f"use --device cpu, or {advise_on_fault(device)}"
     try:
         precision = Precision.BFLOAT16 if is_bfloat16_fast(device) else Precision.FLOAT32
         found_n = _compute_gradient(device, precision)
@@ -41,13 +45,17 @@ def require_sound_device(device: torch.device) -> None:
         if is_out_of_memory(failure):
             cure = "close the other programs that use it, or choose another --device"
             raise ResourceError(f"the memory of {device} is full", cure) from failure
-        cause = f"{device} cannot compute: {describe_error(failure)}"
-        raise ResourceError(cause, _DRIVER_CURE) from failure
+        raise DeviceFault(f"{device} cannot compute: {describe_error(failure)}", cure) from failure
     exact_n = _compute_gradient(torch.device("cpu"), Precision.FLOAT32)
     error = float((found_n - exact_n).norm() / exact_n.norm())
     if math.isnan(error) or error > _MAX_ERROR:
         cause = f"{device} computes wrong results: a test gradient has a relative error of"
-        raise ResourceError(f"{cause} {error:.2g}", _DRIVER_CURE)
+        raise DeviceFault(f"{cause} {error:.2g}", cure)
+
+
+def advise_on_fault(device: torch.device) -> str:
+    """Return the remedy for a GPU that has a `DeviceFault`."""
+    return "update macOS and PyTorch" if device.type == "mps" else BUILD_CURE
 
 
 def describe_error(error: Exception) -> str:
@@ -56,6 +64,7 @@ def describe_error(error: Exception) -> str:
     return lines[0][:200] if lines else type(error).__name__
 
 
+@torch.inference_mode(mode=False)  # this also enables gradients, which a caller may have disabled
 def _compute_gradient(device: torch.device, precision: Precision) -> Tensor:
     model = initial_model(_MODEL, 0).to(device)
     # Two full samples of varied tokens, without drawing random numbers.

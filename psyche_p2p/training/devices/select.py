@@ -5,29 +5,40 @@ from __future__ import annotations
 import os
 import platform
 from collections.abc import Sequence
+from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 import torch
 
 from psyche_p2p import __version__
-from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.errors import DeviceFault, ResourceError
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.model.nn.precision import is_bfloat16_fast
+from psyche_p2p.training.devices.health import (
+    BUILD_CURE,
+    advise_on_fault,
+    require_sound_device,
+)
 
 DEVICE_HELP = "auto, cpu, cuda, cuda:N or mps"
 _NAMED_DEVICES = 8
 """The most devices that `describe_devices` lists by name."""
-_GPU_CURE = 'see docs/how-to/troubleshoot.md, "If the GPU is not used"'
 _GPU_DEVICE_NODES = (Path("/dev/nvidia0"), Path("/dev/dxg"), Path("/dev/kfd"))
 """Device nodes of NVIDIA GPUs, of any GPU under WSL, and of AMD GPUs."""
 _PCI_DEVICES = Path("/sys/bus/pci/devices")
 _NVIDIA = "0x10de"  # its PCI vendor id
+_log = get_logger(__name__)
 
 
 def choose_device(wanted: str) -> torch.device:
-    """Resolve a `--device` value; raise ResourceError if this machine has no such device."""
+    """Resolve a `--device` value; raise ResourceError if this machine has no such device.
+
+    `auto` is the GPU if it works, and otherwise the CPU; `find_device_problem` then has the cause.
+    """
     if wanted == "auto":
-        return torch.device(_best_kind())
+        gpu = find_gpu()
+        return torch.device("cpu") if gpu is None or _explain_fallback(gpu) else gpu
     kind, _, number = wanted.partition(":")
     is_numbered_gpu = kind == "cuda" and number.isdigit()
     if wanted not in ("cpu", "cuda", "mps", "mps:0") and not is_numbered_gpu:
@@ -112,10 +123,38 @@ def find_device_problem(wanted: str, device: torch.device) -> str | None:
         return f"{device} has no bf16: {cost}; use an RTX 30 or a newer GPU if you can"
     if wanted != "auto" or device.type != "cpu":
         return None
+    if (gpu := find_gpu()) is not None:
+        return _explain_fallback(gpu)
     if any(path.exists() for path in _GPU_DEVICE_NODES):
-        return f"this machine seems to have a GPU that PyTorch cannot use: {_GPU_CURE}"
+        return f"this machine seems to have a GPU that PyTorch cannot use; {BUILD_CURE}"
     if torch.version.cuda and _has_nvidia_chip():
-        return f"training on the CPU, since the NVIDIA GPU has no driver: install it; {_GPU_CURE}"
+        return "using the CPU, since the NVIDIA GPU has no driver: install it"
+    return None
+
+
+def warn_of_fallback(wanted: str) -> None:
+    """Log the cause if `auto` is the CPU because the GPU has a fault."""
+    gpu = find_gpu() if wanted == "auto" else None
+    if gpu is not None and (warning := _explain_fallback(gpu)):
+        _log.warning(warning)
+
+
+def find_gpu() -> torch.device | None:
+    """Return the GPU that torch sees, whether or not it works."""
+    if torch.cuda.is_available():
+        return torch.device("cuda")
+    return torch.device("mps") if torch.backends.mps.is_available() else None
+
+
+@cache  # `auto` must mean one device for as long as a process lives
+def _explain_fallback(gpu: torch.device) -> str | None:
+    """Return why `auto` does not take this GPU, with the remedy; None if it does."""
+    try:
+        require_sound_device(gpu)
+    except DeviceFault as fault:
+        return f"using the CPU, since {fault.cause}; {advise_on_fault(gpu)}"
+    except ResourceError:
+        pass  # it is only full, and its user would rather close a program than wait for a CPU
     return None
 
 
@@ -123,17 +162,11 @@ def _has_nvidia_chip() -> bool:
     return any(path.read_text().strip() == _NVIDIA for path in _PCI_DEVICES.glob("*/vendor"))
 
 
-def _best_kind() -> str:
-    if torch.cuda.is_available():
-        return "cuda"
-    return "mps" if torch.backends.mps.is_available() else "cpu"
-
-
 def _require_cuda(number: int) -> None:
     if not torch.cuda.is_available():
         why = "its driver is missing or too old" if torch.version.cuda else "it is not built for it"
         cause = f"torch sees no CUDA device: {why}"
-        raise ResourceError(cause, f"use --device cpu, or {_GPU_CURE}")
+        raise ResourceError(cause, f"use --device cpu, or {BUILD_CURE}")
     if number >= torch.cuda.device_count():
         count = torch.cuda.device_count()
         raise ResourceError(f"there is no cuda:{number}, only {count}", "choose a smaller number")

@@ -193,3 +193,14 @@ def test_torch_index_suits_the_machine(
     monkeypatch.setattr(_environment, "_has_own_package_source", lambda _: "mirror" in machine)
     _environment._install_torch(Environment(project(tmp_path), counting_install))
     assert indexes == tried
+
+
+def test_amd_gpu_gets_the_index_of_the_rocm_build(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("PSYCHE_TORCH_INDEX", "")
+    monkeypatch.setattr(_environment, "_AMD_DEVICE", tmp_path)
+    for name in ("_pip", "_has_gpu", "_has_own_package_source"):
+        monkeypatch.setattr(_environment, name, lambda *_: False)
+    _environment._install_torch(Environment(project(tmp_path), counting_install))
+    assert "PSYCHE_TORCH_INDEX=https://download.pytorch.org/whl/rocm" in capsys.readouterr().err

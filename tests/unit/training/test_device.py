@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -12,6 +14,7 @@ import pytest
 import torch
 
 from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.training.devices import awake, health, select
 from psyche_p2p.training.devices.select import (
     available_cores,
@@ -37,7 +40,7 @@ def test_unknown_device_is_refused(wanted: str) -> None:
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a CUDA device")
 def test_missing_cuda_device_error_has_a_hint() -> None:
-    with pytest.raises(ResourceError, match="use --device cpu, or see docs"):
+    with pytest.raises(ResourceError, match=r"use --device cpu, or .* ROCm .* see docs"):
         choose_device("cuda")
 
 
@@ -92,6 +95,7 @@ def test_cuda_build_without_a_driver_says_so(
 ) -> None:
     monkeypatch.setattr(torch.version, "cuda", "13.0")
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
     monkeypatch.setattr(select, "_GPU_DEVICE_NODES", ())
     monkeypatch.setattr(select, "_PCI_DEVICES", tmp_path)
     with pytest.raises(ResourceError, match="its driver is missing or too old; use --device cpu"):
@@ -107,8 +111,50 @@ def test_gpu_that_torch_has_no_kernels_for_fails_in_one_line(
 ) -> None:
     failure = RuntimeError("CUDA error: no kernel image is available\nSearch for it")
     monkeypatch.setattr(health, "is_bfloat16_fast", Mock(side_effect=failure))
-    with pytest.raises(ResourceError, match="image is available; update its driver and PyTorch"):
+    with pytest.raises(
+        ResourceError, match="image is available; use --device cpu, or update its driver"
+    ):
         health.require_sound_device(torch.device("cuda"))
+
+
+@pytest.fixture
+def gpu_gradient(monkeypatch: pytest.MonkeyPatch) -> Iterator[Mock]:
+    """Let torch see a CUDA card, and return what computes its test gradient; the CPU's is 1."""
+    on_gpu = Mock()
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(health, "is_bfloat16_fast", lambda _: True)
+    monkeypatch.setattr(
+        health, "_compute_gradient", lambda on, _: torch.ones(1) if on.type == "cpu" else on_gpu()
+    )
+    select._explain_fallback.cache_clear()
+    yield on_gpu
+    select._explain_fallback.cache_clear()
+
+
+@pytest.mark.parametrize(
+    ("outcome", "cause"),
+    [(RuntimeError("no kernel image"), "no kernel image"), (torch.zeros(1), "wrong results")],
+)
+def test_auto_takes_the_cpu_for_a_faulty_gpu_and_says_why(
+    gpu_gradient: Mock, outcome: object, cause: str
+) -> None:
+    gpu_gradient.side_effect = [outcome]
+    device = choose_device("auto")
+    assert device.type == "cpu"
+    assert re.search(f"{cause}.*CUDA 12.6.*ROCm", str(find_device_problem("auto", device)))
+    assert find_device_problem("cpu", device) is None
+
+
+@pytest.mark.parametrize("outcome", [torch.ones(1), torch.OutOfMemoryError()])
+def test_auto_takes_a_gpu_that_works_or_is_only_full(gpu_gradient: Mock, outcome: object) -> None:
+    gpu_gradient.side_effect = [outcome]
+    assert choose_device("auto").type == "cuda"
+
+
+def test_gpu_is_checked_for_a_caller_that_has_disabled_gradients() -> None:
+    for without_gradients in (torch.no_grad(), torch.inference_mode()):
+        with without_gradients:
+            assert health._compute_gradient(torch.device("cpu"), Precision.FLOAT32).any()
 
 
 @pytest.mark.parametrize(
