@@ -58,6 +58,12 @@ _CODE_PROMPT, _ENGLISH_PROMPT = "def __init__(self, ", "The people of the "
 )
 @config_option(None)
 @click.option(
+    "--device",
+    default="cpu",
+    show_default=True,
+    help="The device that all trainers share: auto, cpu, cuda, cuda:N or mps.",
+)
+@click.option(
     "--witnesses",
     type=click.IntRange(0, 64),
     default=0,

@@ -126,6 +126,7 @@ class LocalNetwork:
         if peer.tally.role == "witness":
             return [*program, "witness", *argv, *own]
         argv += ["--tier", str(peer.tally.tier), "--threads", str(self.plan.threads)]
+        argv += ["--device", self.plan.device]
         if self.plan.helper_fractions:
             argv += ["--helper-fraction", str(self.plan.helper_fractions[peer.number])]
         if self.plan.data_dir is not None:

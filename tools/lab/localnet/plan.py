@@ -45,6 +45,8 @@ class Plan:
     """The command that starts a peer."""
     helper_fractions: tuple[float, ...] = ()
     """Each trainer's --helper-fraction; empty if there are no helpers."""
+    device: str = "cpu"
+    """Each trainer's --device. On a GPU, each would first compile its toy model."""
 
     @property
     def peers(self) -> int:
