@@ -18,8 +18,11 @@ import torch
 from psyche_p2p.common.ids import BatchInterval, Tier
 from psyche_p2p.coordinator.state.schedule import needs_targets
 from psyche_p2p.data.samples import Samples
+from psyche_p2p.model.spec.packing import find_begins, mark_begin
 from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.objectives.evaluation import TierLoss, evaluate_each
+from psyche_p2p.objectives.grpo import count_positions
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.training.gradients import Emit, GradientAccumulator
 from psyche_p2p.training.ipc.messages import Generated, Train, Warned
@@ -40,6 +43,8 @@ from psyche_p2p.training.targets_io import add_targets
 
 ASSUMED_SAMPLING = 1.0
 """The time to sample rollouts, as a multiple of their gradient's, until a round has measured it."""
+_SURVEYED_SAMPLES = 32
+"""The samples among which the warm-up looks for packed and unpacked ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +130,16 @@ class BatchMaker:
         """Return a batch to time the device with, and the assigned samples that take as long."""
         return self.make_trial(count), count
 
+    def list_typical_samples(self) -> list[Batch]:
+        """Return one sample of each kind that needs a compiled graph of its own.
+
+        A sample of several packed documents has an attention mask, and one of a single has none.
+        """
+        first = self._state.read_batch(BatchInterval(0, _SURVEYED_SAMPLES))
+        are_packed = find_begins(first.tokens_bt[:, 1:-1]).any(dim=1).tolist()
+        places = (are_packed.index(is_packed) for is_packed in sorted(set(are_packed)))
+        return [first[place : place + 1] for place in places]
+
     def evaluate(
         self,
         samples_bt: Samples,
@@ -182,6 +197,20 @@ class RolloutBatchMaker(BatchMaker):
         """Return made-up rollouts. Sampling one group takes nearly as long as sampling a round."""
         prompts = 2 * count / self._state.config.objective.num_generations
         return invent_rollouts(self._state, count), prompts / (1 + ASSUMED_SAMPLING)
+
+    def list_typical_samples(self) -> list[Batch]:
+        """Return made-up samples, since the lengths of rollouts change while the model learns."""
+        longest = count_positions(self._state.config)
+        single_bt = torch.zeros(1, longest, dtype=torch.int64)
+        packed_bt = single_bt.clone()
+        packed_bt[0, 1] = mark_begin(0)
+        # Once torch has seen two lengths, it makes a graph for any. Packed samples come first, so
+        # that it learns this of the mask too.
+        return [
+            as_text(tokens_bt[:, :length]).to(self._state.device)
+            for tokens_bt in (packed_bt, single_bt)
+            for length in (longest, max(2, longest - 1))
+        ]
 
     def evaluate(
         self,

@@ -97,6 +97,11 @@ class GradientAccumulator:
         self.seconds += time.perf_counter() - began
         return value
 
+    def warm_up(self, batch: Batch) -> None:
+        """Compile the graphs for a batch's shapes; `compute` makes none. Raises ResourceError."""
+        self._model.suffix_gate = None  # only the rounds without a gate are compiled
+        self.fit_memory(0, lambda: self._accumulate(batch, is_warm_up=True))
+
     def fit_memory(self, round_index: int, attempt: Callable[[], _ResultT]) -> _ResultT:
         """Repeat an attempt that runs out of memory, each time with a smaller `micro_batch`."""
         if round_index >= self._grows_from:  # memory may be free again
@@ -126,10 +131,15 @@ class GradientAccumulator:
         cure = "training without it, which is slower; --no-compile skips the attempt"
         self._emit(Warned(f"torch.compile failed ({cause}): {cure}"))
 
-    def _accumulate(self, batch: Batch) -> dict[str, float]:
+    def _accumulate(self, batch: Batch, *, is_warm_up: bool = False) -> dict[str, float]:
         self._model.zero_grad(set_to_none=True)
         try:
-            with run_layers(self._model, compiles=self.compiles, recomputes=self._recomputes):
+            with run_layers(
+                self._model,
+                compiles=self.compiles,
+                recomputes=self._recomputes,
+                is_warm_up=is_warm_up,
+            ):
                 terms = accumulate_gradients(
                     self._model,
                     batch,

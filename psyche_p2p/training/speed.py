@@ -55,10 +55,8 @@ def measure_speed(
         count = gradients.micro_batch
     gpus = [state.device] if state.device.type == "cuda" else []
     with torch.random.fork_rng(gpus):
-        seconds = _time(partial(compute, count))  # the first pass allocates and compiles
-        if gradients.compiles:  # several samples have another graph than one
-            compute(gradients.micro_batch)
-        if gradients.compiles or state.device.type != "cpu" or seconds < _FIRST_ENOUGH_S:
+        seconds = _time(partial(compute, count))  # the first pass allocates
+        if state.device.type != "cpu" or seconds < _FIRST_ENOUGH_S:
             seconds = _time_fastest(partial(compute, count))
         most = gradients.micro_batch
         while seconds < _SATURATED_S and count < most:

@@ -10,9 +10,10 @@ import math
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from itertools import product
 
 from psyche_p2p.common.errors import (
     LossDiverged,
@@ -28,6 +29,7 @@ from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.moe import measure_loads
 from psyche_p2p.model.nn.quantized import choose_nf4_backend
+from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.optimizer import split_samples
 from psyche_p2p.training.audits.precision import PrecisionTest
 from psyche_p2p.training.batches import RoundBatch, open_batch_maker
@@ -124,8 +126,10 @@ class Trainer(Replicator):
             # This imports bitsandbytes, which takes seconds.
             choose_nf4_backend(state.device, self.gradients.precision.dtype)
         if self.gradients.compiles:
-            with suppress(PsycheError), self.use_device():  # a round will report it
-                self.measure()
+            try:
+                self._compile_layers()
+            except PsycheError as error:  # such as unreachable data, which a round will report too
+                self.gradients.stop_compiling(error.cause)
 
     @contextmanager
     def use_device(self) -> Iterator[None]:
@@ -276,6 +280,18 @@ class Trainer(Replicator):
             "free_memory_bytes": available_bytes(self._state.device),
             **{f"expert_load/quantile={decile / 10}": load for decile, load in loads},
         }
+
+    def _compile_layers(self) -> None:
+        """Make a graph for each shape of micro-batch that rounds are likely to have."""
+        state = self._state
+        with self.use_device():
+            state.working.load(state.masters)
+            # torch has a graph for one sample a rank. The second size makes one for all others.
+            counts = sorted({len(state.devices), self.gradients.micro_batch})
+            for count, sample in product(counts, self._batches.list_typical_samples()):
+                if not self.gradients.compiles:  # the compiler has failed
+                    return
+                self.gradients.warm_up(Batch(sample.objective, sample.tokens_bt.repeat(count, 1)))
 
     def _make_batch(self, command: Train) -> RoundBatch:
         self.has_begun.set()  # the step asks for its batch once it has loaded the start weights

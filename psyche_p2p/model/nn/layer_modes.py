@@ -2,12 +2,15 @@
 
 Each layer is compiled whole, with its checkpoint, so all layers share one graph. A graph break
 is an error: the caller then runs eagerly, which is faster than many small graphs.
+
+Only a trainer's warm-up makes graphs. A round cannot wait for the compiler, since a late peer loses
+its update and then its membership, so there a shape without a graph runs eagerly.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any
 
@@ -26,7 +29,9 @@ _DYNAMO = {
 
 
 @contextmanager
-def run_layers(model: Transformer, *, compiles: bool, recomputes: bool = False) -> Iterator[None]:
+def run_layers(
+    model: Transformer, *, compiles: bool, recomputes: bool = False, is_warm_up: bool = False
+) -> Iterator[None]:
     """Compile or checkpoint the layers wherever gradients are enabled; the rest stays eager."""
     compiles = compiles and model.suffix_gate is None  # a graph would hold for one round only
     layers = model.model.layers if compiles or recomputes else ()
@@ -34,8 +39,11 @@ def run_layers(model: Transformer, *, compiles: bool, recomputes: bool = False) 
     usual = {layer: vars(layer).get("forward") for layer in layers}
     for layer, checkpointed in usual.items():
         layer.forward = partial(_dispatch, layer, compiles, recomputes or checkpointed is not None)
+    # The stance is the whole process's, and setting it imports the compiler, which takes seconds.
+    reuses_graphs = compiles and not is_warm_up
     try:
-        yield
+        with torch.compiler.set_stance("eager_on_recompile") if reuses_graphs else nullcontext():
+            yield
     finally:
         for layer, checkpointed in usual.items():
             del layer.forward

@@ -130,12 +130,12 @@ class Rank:
             return self.model.hidden(part_bt, view)[: len(own)].float()
 
     def compute_gradients(
-        self, batch: Batch, gate: SuffixGate | None, micro_batch: int
+        self, batch: Batch, gate: SuffixGate | None, micro_batch: int, is_warm_up: bool
     ) -> dict[str, float]:
         """Fill `gradients`, and return this rank's share of the objective's terms."""
         self.gradients = {}  # frees the last ones before the passes
         self.model.suffix_gate = gate
-        with run_layers(self.model, compiles=self._compiles):
+        with run_layers(self.model, compiles=self._compiles, is_warm_up=is_warm_up):
             terms = accumulate_gradients(
                 self.model,
                 batch,

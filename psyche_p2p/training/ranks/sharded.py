@@ -71,9 +71,10 @@ class ShardedAccumulator(GradientAccumulator):
         """Make one attempt: the other ranks would wait in a collective for one that retries."""
         return attempt()
 
-    def _accumulate(self, batch: Batch) -> dict[str, float]:
+    def _accumulate(self, batch: Batch, *, is_warm_up: bool = False) -> dict[str, float]:
         gate = self._model.suffix_gate
-        return add_terms(self._team.call(Rank.compute_gradients, batch, gate, self.micro_batch))
+        shares = self._team.call(Rank.compute_gradients, batch, gate, self.micro_batch, is_warm_up)
+        return add_terms(shares)
 
 
 class ShardedCopy(WorkingCopy):

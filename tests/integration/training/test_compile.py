@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import random
+from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,12 +14,23 @@ import pytest
 import torch
 from lab.gpu.meter import Meter
 
+import psyche_p2p
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.nn import layer_modes, precision
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import recompute_activations
-from psyche_p2p.training.ipc.messages import Evaluate, Generate
-from tests.support.training.gpu.scenes import Peer, Stage, built_in, order_training, pretrained
+from psyche_p2p.training.ipc.messages import Apply, Evaluate, Generate
+from tests.support.model import chat_model, pretrained_models
+from tests.support.training.gpu.scenes import (
+    Peer,
+    Run,
+    Stage,
+    built_in,
+    close,
+    order_training,
+    pretrained,
+)
+from tests.support.training.grpo import create_grpo_run
 from tests.support.training.teams import measure_difference
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's own
@@ -66,6 +81,7 @@ def test_all_layers_are_one_graph_that_keeps_no_weights(
         peer.trainer.gradients.precision = Precision.BFLOAT16
         if recomputes:
             recompute_activations(peer.state.model)
+        peer.trainer.warm_up()
     compiled, eager = (peer.ask(order_training(run[0], 0)) for peer in peers)
     assert measure_difference(peers[0].trainer, compiled, eager) < 0.1
     peers[0].ask(Evaluate(1))
@@ -76,6 +92,88 @@ def test_all_layers_are_one_graph_that_keeps_no_weights(
     kept = [tuple(tensor.shape) for tensor in saved if tensor.is_floating_point()]
     assert bool(kept) != recomputes
     assert base != "nf4" or not {(WIDTH, 32), (32, WIDTH)} & {*kept}, "a dequantized weight"
+
+
+@pytest.fixture
+def counts(monkeypatch: pytest.MonkeyPatch) -> Iterator[Counter[str]]:
+    """Count new `graphs`, the layers' `calls` in training, and those that run `compiled`."""
+    counted = Counter[str]()
+    dispatch = layer_modes._dispatch
+
+    def count(name: str, function: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+        counted[name] += 1
+        return function(*arguments, **named)
+
+    def make_graph(graph: Any, _: object) -> Callable[..., Any]:
+        counted["graphs"] += 1
+        return lambda *inputs: count("compiled", graph, *inputs)
+
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=make_graph))
+    monkeypatch.setattr(layer_modes, "_dispatch", partial(count, "calls", dispatch))
+    layer_modes._compile.cache_clear()
+    yield counted
+    layer_modes._compile.cache_clear()
+    torch.compiler.reset()
+
+
+def write_model(folder: Path, family: str) -> Path:
+    chat_model.write_chat_model(folder)  # for its tokenizer
+    pretrained_models.make_pretrained_model(family, vocab_size=320).save_pretrained(folder)
+    return folder
+
+
+def make_chat_run(folder: Path) -> Run:
+    """Most samples hold several chats, and some a long one."""
+    chance = random.Random(1)
+    question = chat_model.turn("user", "Who?")
+    replies = (f"{n} " + "The fox. " * int(chance.lognormvariate(1.8, 0.8)) for n in range(300))
+    rows = ({"messages": question + chat_model.turn("assistant", reply)} for reply in replies)
+    data = chat_model.write_rows(folder / "rows.jsonl", rows)
+    model = write_model(folder / "model", "gemma3_text")
+    out = folder / "run"
+    run = psyche_p2p.create_run(out, model=model, data=data, lora_rank=4, sequence_length=128)
+    return run.created.config, {"base": str(model), "data_dir": out / "tokens"}
+
+
+def make_grpo_run(folder: Path) -> Run:
+    """Prompts differ in length, and so do the rounds' samples."""
+    prompts = ("Who jumps? " * (1 + n % 5) + str(n) for n in range(60))
+    rows = [{"prompt": chat_model.turn("user", prompt)} for prompt in prompts]
+    return create_grpo_run(folder, write_model(folder / "model", "qwen3"), rows)
+
+
+@pytest.mark.parametrize("make_run", [make_chat_run, make_grpo_run])
+def test_ten_rounds_make_no_graph_and_stay_compiled(
+    stage: Stage, counts: Counter[str], make_run: Callable[[Path], Run]
+) -> None:
+    run = make_run(stage.folder)
+    peer = Peer(stage, run, device="cpu", compile=True, micro_batch=4)
+    peer.trainer.warm_up()
+    assert counts["graphs"] <= 5, "each delays the start"
+    counts.clear()
+    with ThreadPoolExecutor(1) as thread:  # as in a trainer's process, not that of the warm-up
+        for index, samples in enumerate((8, 8, 5, 6, 5, 3, 5, 5, 4, 5)):
+            command = order_training(run[0], index, samples=samples)
+            peer.ask(Apply(close(command, [thread.submit(peer.train, command).result()])))
+            peer.ask(Evaluate(1))
+    assert (counts["graphs"], peer.warnings) == (0, [])
+    assert counts["compiled"] >= 0.8 * counts["calls"] > 0, counts
+
+
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch hides it, unless it is an error
+def test_unforeseen_shape_runs_eagerly_and_other_code_still_compiles(
+    stage: Stage, counts: Counter[str]
+) -> None:
+    run = built_in("adamw")(stage)
+    peer = Peer(stage, run, device="cpu", compile=True, micro_batch=1)
+    peer.trainer.warm_up()
+    counts.clear()
+    peer.trainer.gradients.micro_batch = 2
+    command = order_training(run[0], 0)
+    assert peer.train(command) == Peer(stage, run, device="cpu").train(command)
+    assert (counts["graphs"], peer.warnings) == (0, [])
+    torch.compile(lambda x: x + 1)(torch.ones(1))
+    assert counts["graphs"] == 1
 
 
 def _scale_layers(factor: float) -> Callable[[], Callable[..., Any]]:
