@@ -36,6 +36,7 @@ from psyche_p2p.training.batches import RoundBatch, open_batch_maker
 from psyche_p2p.training.devices.health import require_sound_device
 from psyche_p2p.training.devices.memory import (
     available_bytes,
+    cap_gpu_memory,
     return_freed_memory,
     translate_out_of_memory,
 )
@@ -143,6 +144,7 @@ class Trainer(Replicator):
         state.working.release()
         try:
             with translate_out_of_memory(state.config, state.tier):
+                cap_gpu_memory(state.device)  # each time, since other programs come and go
                 yield
         except LossDiverged:
             state.working.release()

@@ -215,13 +215,25 @@ def estimate_sample_bytes(
         if any(".linear_attn." in name for name in shapes):
             in_float32 += attention
         layer = (layer + in_float32) // 2
-    if device.type == "mps":  # torch materializes the attention matrix there
-        layer += model.num_attention_heads * length
-    kept = layer * model.num_layers
+    # A layer keeps one attention matrix, and its backward pass needs two more for a moment.
+    matrix = model.num_attention_heads * length if _materializes_attention(model, device) else 0
+    kept = (layer + matrix) * model.num_layers + 2 * matrix
     if recomputes:
-        kept = min(kept, model.hidden_size * model.num_layers + 2 * layer)
+        kept = min(kept, hidden * model.num_layers + layer + matrix + max(layer, 2 * matrix))
     slack = _LORA_HEAP_SLACK if model.lora.rank else _HEAP_SLACK
     return round(length * kept * FLOAT_BYTES * (slack if device.type == "cpu" else 1))
+
+
+def _materializes_attention(model: ModelConfig, device: Device) -> bool:
+    """Return whether torch has no fused kernel for this attention, and computes its whole matrix.
+
+    CUDA has none for grouped heads in fp32. transformers passes those on for a sample that is not
+    packed, whereas our own decoder repeats them.
+    """
+    if device.type != "cuda":
+        return device.type == "mps"
+    is_grouped = model.num_key_value_heads < model.num_attention_heads
+    return is_grouped and model.architecture == "transformers" and not device.is_bfloat16
 
 
 def _adjust_for_family(values: Values, length: int, attention: int, ffn: int) -> tuple[int, int]:

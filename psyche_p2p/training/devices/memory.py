@@ -152,6 +152,20 @@ def available_bytes(device: torch.device) -> int:
     return _available_host_memory()
 
 
+def cap_gpu_memory(device: torch.device) -> None:
+    """Let torch take no more of a CUDA GPU than it has, and what is free now.
+
+    Under WSL2 a full card raises no error: the driver spills into RAM, which is many times slower
+    than a smaller micro-batch. The cap holds for the whole process, so only ours may set it, and
+    never a user's script or notebook.
+    """
+    if device.type == "cuda":
+        free_bytes, total_bytes = torch.cuda.mem_get_info(device)
+        fraction = (torch.cuda.memory_reserved(device) + free_bytes) / total_bytes
+        # By index: this function refuses a device without one, but takes None for the current.
+        torch.cuda.set_per_process_memory_fraction(min(1.0, fraction), device.index)
+
+
 def plan_for(config: RunConfig, tier: Tier, device: torch.device) -> Device:
     """Describe a device for the memory estimates: its type, and whether it computes in bf16."""
     count = count_parameters(without_adapter(config.model), tier)

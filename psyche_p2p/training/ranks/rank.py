@@ -33,6 +33,7 @@ from psyche_p2p.objectives.gradients import accumulate_gradients, share_of
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.training.devices.memory import (
+    cap_gpu_memory,
     choose_recomputation,
     largest_micro_batch,
     require_memory,
@@ -134,6 +135,7 @@ class Rank:
     ) -> dict[str, float]:
         """Fill `gradients`, and return this rank's share of the objective's terms."""
         self.gradients = {}  # frees the last ones before the passes
+        cap_gpu_memory(self.group.device)
         self.model.suffix_gate = gate
         with run_layers(self.model, compiles=self._compiles, is_warm_up=is_warm_up):
             terms = accumulate_gradients(

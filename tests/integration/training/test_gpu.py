@@ -7,7 +7,7 @@ import pytest
 from tests.support.training.gpu import expect_pass, needs_simulated_gpu
 from tests.support.training.gpu.checks import BUGS, FAULTS
 
-PLAYED = (*FAULTS, *BUGS, "idle-bus", "quantizing", "offloading", "script")
+PLAYED = (*FAULTS, *BUGS, "idle-bus", "quantizing", "offloading", "attention-memory", "script")
 
 
 @needs_simulated_gpu

@@ -104,7 +104,8 @@ def test_mps_memory_estimate_includes_attention_matrix(config: RunConfig) -> Non
         return two - single
 
     assert estimate_sample("cuda", 2048) == 2 * estimate_sample("cuda", 1024)
-    kept = 4 * 1024**2 * config.model.num_attention_heads * config.model.num_layers
+    matrices = config.model.num_layers + 2  # the backward pass has two of its own
+    kept = 4 * 1024**2 * config.model.num_attention_heads * matrices
     assert estimate_sample("mps", 1024) == estimate_sample("cuda", 1024) + kept
 
 

@@ -70,10 +70,10 @@ def _attend(
     is_causal: bool = False,
     **named: Any,
 ) -> Any:
-    """Compute attention in one kernel on CUDA, and with the whole matrix on Metal."""
+    """Compute attention in one kernel where CUDA has one, and otherwise with the whole matrix."""
     if attn_mask is not None and attn_mask.dtype == torch.bool:
         attn_mask = query.new_zeros(attn_mask.shape).masked_fill(~attn_mask, -torch.inf)
-    if query.device.type == "mps":
+    if query.device.type == "mps" or (named.get("enable_gqa") and query.dtype == torch.float32):
         unfused = aten._scaled_dot_product_attention_math
         return unfused(query, key, value, attn_mask, dropout_p, is_causal, **named)[0]
     scale = named.get("scale")
@@ -114,6 +114,11 @@ def _patch_core(meter: Meter) -> None:
 
 
 def _patch_cuda(meter: Meter) -> None:
+    total_bytes = meter.capacity_bytes  # less capacity, later, is another program's doing
+
+    def set_fraction(fraction: float, _index: int | None) -> None:
+        meter.cap_bytes = fraction * total_bytes
+
     _replace(
         torch.cuda,
         is_available=lambda: True,
@@ -127,7 +132,9 @@ def _patch_cuda(meter: Meter) -> None:
             including_emulation or meter.has_bfloat16
         ),
         is_current_stream_capturing=lambda: False,
-        mem_get_info=lambda *_: (meter.capacity_bytes - meter.held_bytes, meter.capacity_bytes),
+        mem_get_info=lambda *_: (meter.capacity_bytes - meter.held_bytes, total_bytes),
+        memory_reserved=lambda *_: meter.held_bytes,
+        set_per_process_memory_fraction=set_fraction,
         max_memory_allocated=lambda *_: meter.peak_bytes,
         reset_peak_memory_stats=lambda *_: meter.reset_peak(),
         synchronize=lambda *_: meter.wait(),

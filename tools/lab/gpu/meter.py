@@ -30,6 +30,10 @@ class Meter:
     """The count of kernels at which another program takes all free memory."""
     spoiled: range = range(0)
     """The kernels, by their count, that return NaN."""
+    spills: bool = False
+    """True if, as under WSL2, a full card goes on in host memory, up to `cap_bytes`."""
+    cap_bytes: float = math.inf
+    """The limit that the process has given torch's allocator."""
     held_bytes: int = 0
     peak_bytes: int = 0
     counts: Counter[str] = field(default_factory=Counter)
@@ -46,7 +50,8 @@ class Meter:
             return True
         if self.counts["kernels"] >= self.shrinks_at:
             self.capacity_bytes, self.shrinks_at = self.held_bytes, math.inf
-        if self.held_bytes + (size := storage.nbytes()) > self.capacity_bytes:
+        limit_bytes = self.cap_bytes if self.spills else self.capacity_bytes
+        if self.held_bytes + (size := storage.nbytes()) > limit_bytes:
             return False
         self._storages.add(id(storage))
         self.held_bytes += size

@@ -24,12 +24,14 @@ from psyche_p2p.annotators.targets import TeacherTargets
 from psyche_p2p.api import doctor_gpu
 from psyche_p2p.common.errors import PsycheError, ResourceError
 from psyche_p2p.common.ids import Helper, Tier
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn import loss
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
 from psyche_p2p.model.nn.precision import Precision, is_bfloat16_fast
+from psyche_p2p.model.nn.transformer import recompute_activations
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
-from psyche_p2p.model.spec.memory import estimate_table_step_bytes
+from psyche_p2p.model.spec.memory import Device, estimate_sample_bytes, estimate_table_step_bytes
 from psyche_p2p.model.spec.placement import Placement
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.muon import muon_step_
@@ -140,6 +142,12 @@ def retry_smaller(stage: Stage) -> None:
     assert [warning.split()[-1] for warning in peer.warnings] == ["2", "1", "checkpointing"]
     meter.capacity_bytes = capacity
     assert measure_difference(peer.trainer, peer.ask(train), usual) < _SAME
+
+
+def shrink_instead_of_spilling(stage: Stage) -> None:
+    """Under WSL2, only the trainer's own cap makes a full card an error."""
+    with patch.object(stage.meter, "spills", stage.kind == "cuda"):
+        retry_smaller(stage)
 
 
 def sample_in_less_memory(stage: Stage) -> None:
@@ -296,6 +304,22 @@ def orthogonalize_tables_in_the_planned_memory(stage: Stage) -> None:
         assert temporary <= estimate_table_step_bytes(config) <= 2 * temporary
 
 
+def attend_in_the_planned_memory(stage: Stage) -> None:
+    """In fp32, the attention matrices of grouped heads are most of a long sample's memory."""
+    config, options = pretrained("qwen3", "none")(stage)
+    config = with_changes(config, {"data.sequence_length": 500})
+    peer = Peer(stage, (config, options))
+    peer.trainer.gradients.precision = Precision.FLOAT32
+    sample = peer.state.read_batch(order_training(config, 0, samples=1).batch)
+    for recomputes in (False, True):
+        if recomputes:
+            recompute_activations(peer.state.model)
+        peak = _measure_peak(stage, partial(peer.trainer.gradients.compute, 0, sample))
+        temporary = peak - stage.meter.held_bytes
+        planned = estimate_sample_bytes(config, Tier(0), Device(stage.kind), recomputes=recomputes)
+        assert temporary <= planned <= 1.2 * temporary, (recomputes, temporary, planned)
+
+
 def audit_in_the_memory_of_training(stage: Stage) -> None:
     """A second model goes on the GPU only if there is room beside the peer's own rounds."""
     for optimizer in ("adamw", "muloco"):
@@ -410,6 +434,7 @@ FAULTS: dict[str, Callable[[Stage], None]] = {
     "shrinking-memory": survive_shrinking_memory,
     "shortage-in-a-pause": survive_shortage_in_a_pause,
     "retry-smaller": retry_smaller,
+    "spilling": shrink_instead_of_spilling,
     "smaller-cache": sample_in_less_memory,
     "nan": publish_no_nan,
     "full-device": refuse_a_full_device,
@@ -421,6 +446,7 @@ USES: dict[str, Callable[[Stage], None]] = {
     "quantizing": quantize_as_the_host_does,
     "helper-memory": fit_helpers_between_tiers,
     "table-memory": orthogonalize_tables_in_the_planned_memory,
+    "attention-memory": attend_in_the_planned_memory,
     "audit-memory": audit_in_the_memory_of_training,
     "offloading": offload_the_base,
     "inference": generate_from_a_checkpoint,
