@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NoReturn
 
 ROOT = Path(__file__).resolve().parent.parent
 BIN = Path(sys.executable).parent
@@ -61,6 +62,8 @@ NIGHTLY = Tier({}, (), alone=("tests/nightly",))
 
 def main() -> int:
     options, arguments = _parse_arguments()
+    if options.gpu is not None:
+        _test_gpu([*options.gpu, *arguments])
     tier = options.tier or (replace(INTEGRATION, checks=UNIT.checks) if arguments else UNIT)
     # chosen tests run after the checks, which keeps the terminal free for options such as --pdb
     parallel, alone = ((), tier.parallel + tier.alone) if arguments else (tier.parallel, tier.alone)
@@ -93,7 +96,20 @@ def _parse_arguments() -> tuple[argparse.Namespace, list[str]]:
         ("--nightly", NIGHTLY, "only the tests that need an external program or a real model"),
     ):
         tiers.add_argument(option, dest="tier", action="store_const", const=tier, help=meaning)
+    tiers.add_argument(
+        "--gpu",
+        nargs="*",
+        metavar="SCENE",
+        help="only training on this machine's GPU, by default all scenes, with a report to paste",
+    )
     return parser.parse_known_args()
+
+
+def _test_gpu(scenes: list[str]) -> NoReturn:
+    """Become the program that plays the scenes, which still prints its report after Ctrl-C."""
+    os.chdir(ROOT)
+    os.environ["PSYCHE_UPNP"] = "false"  # no test may reconfigure a real router
+    os.execv(sys.executable, [sys.executable, "-m", "tests.support.training.gpu.report", *scenes])
 
 
 def _spread(tier: Tier) -> list[str]:

@@ -12,13 +12,12 @@ from lab.gpu.meter import Meter
 from lab.localnet.peer import Peer as RealPeer
 
 from psyche_p2p.common.events import Audited
-from psyche_p2p.model.nn.transformer import recompute_activations
-from psyche_p2p.training.ipc.messages import Apply, Work
 from tests.support.paths import ROOT
 from tests.support.real_peers import expect_progress, found_network, wait_until
 from tests.support.training.gpu import expect_pass, needs_simulated_gpu
 from tests.support.training.gpu.checks import FAULTS, USES
-from tests.support.training.gpu.scenes import SCENES, Peer, Stage, close, order_training, pretrained
+from tests.support.training.gpu.real import audit_compiled
+from tests.support.training.gpu.scenes import SCENES, Stage
 
 
 @needs_simulated_gpu
@@ -63,15 +62,4 @@ def test_real_gpu_and_cpu_peers_keep_one_root_and_pass_each_others_audits(tmp_pa
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's own
 def test_run_compiled_by_inductor_passes_an_eager_audit(tmp_path: Path) -> None:
-    stage = Stage("cpu", Meter(0), tmp_path)
-    run = pretrained("llama", "nf4")(stage)
-    compiled, eager = (Peer(stage, run, device="cpu", compile=on) for on in (True, False))
-    recompute_activations(compiled.state.model)
-    initial, closed = eager.snapshot(), []
-    for index in range(3):
-        command = order_training(run[0], index)
-        closed.append(close(command, [compiled.train(command)]))
-        compiled.ask(Apply(closed[-1]))
-    work = Work(command.epoch, closed[-1], closed[-1].accepted[0], initial, tuple(closed[:-1]))
-    assert (compiled.warnings, compiled.trainer.gradients.compiles) == ([], True)
-    assert eager.audit(work).distance < 0.01
+    assert audit_compiled("lora-nf4", Stage("cpu", Meter(0), tmp_path)) < 0.01

@@ -7,34 +7,50 @@ import json
 import sys
 import time
 import traceback
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 import pytest
+from lab.gpu.meter import Meter
 from lab.gpu.plug import plug_in
 
 _HANGS_AFTER_S = 300
+_REAL_HANGS_AFTER_S = 1200  # it compiles
 _YEARS = range(1980, 2020)
 
 
 def main(kind: str, *names: str) -> int:
-    meter = plug_in(kind)
+    is_real = kind == "real"
+    meter = Meter(0) if is_real else plug_in(kind)
     from lab.text import read_speeches
 
     from psyche_p2p.data import samples
     from psyche_p2p.data.manifest import make_manifest
     from psyche_p2p.model.nn import precision
+    from psyche_p2p.training.devices.select import find_gpu
     from tests.support.training.gpu.checks import BUGS, CHECKS
+    from tests.support.training.gpu.real import list_scenes
     from tests.support.training.gpu.scenes import SCENES, Stage
 
     # The built-in text differs between Pythons, and with it the tokens that lie between two
     # experts, where rounding decides whether the precision self-test keeps bf16.
     text = read_speeches(_YEARS)
     corpus = make_manifest("bytes", [("speeches", text)]), text
-    plays, failures = {name: scene.play for name, scene in SCENES.items()} | CHECKS, {}
+    plays: Mapping[str, Callable[[Stage], object]]
+    if is_real:
+        gpu = find_gpu()
+        assert gpu is not None, "torch sees no GPU"
+        kind = gpu.type
+        plays = list_scenes(kind)
+    else:
+        plays = {name: scene.play for name, scene in SCENES.items()} | CHECKS
+    failures = {}
     for name in names or [name for name in plays if kind == "cuda" or name not in BUGS]:
-        faulthandler.dump_traceback_later(_HANGS_AFTER_S, exit=True)
+        faulthandler.dump_traceback_later(
+            _REAL_HANGS_AFTER_S if is_real else _HANGS_AFTER_S, exit=True
+        )
         began_s, failures[name] = time.process_time(), ""
         with (
             TemporaryDirectory() as folder,

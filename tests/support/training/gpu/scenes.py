@@ -11,6 +11,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+import torch
 from lab.gpu.meter import Meter
 from lab.trainer.audited_run import make_config, make_setup
 from lab.trainer.commands import make_train
@@ -24,7 +25,7 @@ from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
-from psyche_p2p.model.nn.precision import Precision
+from psyche_p2p.model.nn.precision import Precision, is_bfloat16_fast
 from psyche_p2p.training import sampling
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.dispatcher import execute_command
@@ -46,11 +47,17 @@ RATE_BITS = learning_rate_to_bits(1e-3)
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """The simulated GPU, and an empty directory."""
+    """A kind of device, the meter of a simulated one, and an empty directory."""
 
     kind: str
     meter: Meter
     folder: Path
+
+    @property
+    def precision(self) -> Precision:
+        """What a trainer should choose. Only a real GPU, whose meter is empty, may lack bf16."""
+        is_fast = self.meter.capacity_bytes or is_bfloat16_fast(torch.device(self.kind, 0))
+        return Precision.BFLOAT16 if is_fast else Precision.FLOAT32
 
 
 class Peer:
@@ -132,7 +139,7 @@ class Scene:
         _play_round([gpu, cpu], 3)
         for peer in (each for each in peers if each is not cpu):
             found = peer.state.device.type, peer.trainer.gradients.precision, peer.warnings
-            assert found == (stage.kind, Precision.BFLOAT16, []), found
+            assert found == (stage.kind, stage.precision, []), found
 
 
 def _has_tier_teacher(peer: Peer) -> bool:

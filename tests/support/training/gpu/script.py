@@ -1,4 +1,4 @@
-"""A user's Trainer on the simulated GPU, with its step divided or with local steps."""
+"""A user's Trainer on a GPU, with its step divided or with local steps."""
 
 from __future__ import annotations
 
@@ -43,6 +43,12 @@ def _make_trainer(folder: Path, precision: str, **settings: Any) -> Any:
     return PeekingTrainer(get_peft_model(llama, LoraConfig(r=2)), arguments, train_dataset=_ROWS)
 
 
+def _list_precisions(stage: Stage) -> tuple[str, ...]:
+    if stage.kind != "cuda":
+        return ("bf16",)
+    return ("bf16", "fp16") if stage.precision.dtype == torch.bfloat16 else ("fp16",)
+
+
 def train_a_script(stage: Stage) -> None:
     # accelerate would find the private backend, which the simulation needs for its device guard.
     with patch.object(
@@ -52,7 +58,7 @@ def train_a_script(stage: Stage) -> None:
 
 
 def _train(stage: Stage) -> None:
-    for precision in ("bf16", "fp16") if stage.kind == "cuda" else ("bf16",):
+    for precision in _list_precisions(stage):
         folder = stage.folder / precision
         trainer = _make_trainer(folder, precision)
         assert trainer.model.device.type == stage.kind
@@ -83,7 +89,7 @@ def exchange_weights(stage: Stage) -> None:
 
     device = torch.device(stage.kind)
     with patch.object(torch.accelerator, "current_accelerator", return_value=device):
-        for precision in ("bf16", "fp16") if stage.kind == "cuda" else ("bf16",):
+        for precision in _list_precisions(stage):
             folder = stage.folder / precision
             alone, *pair = (make(folder, precision) for _ in range(3))
             before = measure_loss(alone)
