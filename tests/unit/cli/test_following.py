@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -58,7 +59,8 @@ def test_service_needs_consent_first(home: Path, capsys: pytest.CaptureFixture[s
 def test_service_repeats_the_command(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     follow(home)
     words = ("--follow", "--limits", "hours=2", "--home", str(home))
-    monkeypatch.setattr(sys, "platform", "linux")
+    system = SimpleNamespace(platform="linux", executable=sys.executable)
+    monkeypatch.setattr("psyche_p2p.cli.service.sys", system)
     assert shell.run("join", "--service", *words) == ExitCode.OK
     unit = home.parent / ".config" / "systemd" / "user" / "psyche-peer.service"
     assert '"join" "--follow" "--limits" "hours=2" "--home"' in unit.read_text()
@@ -69,7 +71,7 @@ def test_service_repeats_the_command(home: Path, monkeypatch: pytest.MonkeyPatch
     if checker := shutil.which("systemd-analyze"):
         checked = subprocess.run([checker, "verify", unit], capture_output=True, check=True)
         assert unit.name.encode() not in checked.stderr
-    monkeypatch.setattr(sys, "platform", "darwin")
+    system.platform = "darwin"
     assert shell.run("join", *words, "--service") == ExitCode.OK
     (agent,) = home.parent.glob("Library/LaunchAgents/*")
     assert plistlib.loads(agent.read_bytes())["ProgramArguments"][1:] == ["join", *words]

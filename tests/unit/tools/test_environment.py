@@ -160,6 +160,7 @@ def test_a_missing_compiler_is_named_with_the_command_that_installs_it(
 def test_missing_headers_are_named_with_the_command_that_installs_them(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("platform.system", lambda: "Linux")
     monkeypatch.setattr(_environment, "_OBSERVER_NEEDS", "#include <no/such/header.h>\n")
     assert "libgmp-dev python3-dev" in _environment._missing_for_observer()
 

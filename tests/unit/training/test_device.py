@@ -64,7 +64,8 @@ def test_default_thread_count_follows_the_environment(monkeypatch: pytest.Monkey
     assert counts == [5, 3]
 
 
-def test_comma_separated_devices_are_parsed() -> None:
+def test_comma_separated_devices_are_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("platform.system", lambda: "Linux")
     devices = choose_devices("cpu,cpu,cpu")
     assert devices == (torch.device("cpu"),) * 3
     assert describe_devices(devices) == "cpu,cpu,cpu"
@@ -74,7 +75,10 @@ def test_comma_separated_devices_are_parsed() -> None:
 
 
 @pytest.mark.parametrize("wanted", ["cpu,abacus", "cpu,", ",", "auto,auto", "cpu,auto"])
-def test_list_with_an_invalid_device_is_refused(wanted: str) -> None:
+def test_list_with_an_invalid_device_is_refused(
+    monkeypatch: pytest.MonkeyPatch, wanted: str
+) -> None:
+    monkeypatch.setattr("platform.system", lambda: "Linux")
     with pytest.raises(ResourceError, match=r"there is no device|auto is one device"):
         choose_devices(wanted)
 

@@ -123,6 +123,7 @@ def test_nothing_is_left_when_the_switch_is_killed() -> None:
 
 
 def test_missing_root_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("platform.system", lambda: "Linux")
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(ResourceError, match=r"need root; try: tools/bench wan proxy"):
         Wan([PathProfile()]).__enter__()
