@@ -21,7 +21,7 @@ from psyche_p2p.crypto.identity import Identity
 from tests.support import strategies as our
 
 ALICE, BOB = Identity.from_seed(b"a" * 32), Identity.from_seed(b"b" * 32)
-FROM_S, UNTIL_S = 1_767_225_600, 1_798_761_600
+FROM_S, UNTIL_S = 1_767_225_600, 4_102_444_800  # 2026 to 2100: a handshake reads the real clock
 
 
 @pytest.fixture(scope="module")
