@@ -37,10 +37,10 @@ that the peers serving it may leave. Of a larger one, only the chunks that are r
 """
 _HELDOUT_SAMPLES = 32
 """The number of held-out samples to aim for. A small dataset holds out a larger fraction than the
-default to reach it, up to `_MAX_HELDOUT_FRACTION`.
+default to reach it, up to `MAX_HELDOUT_FRACTION`.
 """
-_MAX_HELDOUT_FRACTION = 0.1
-_COMPARE = "compare with another peer's: psyche-peer inspect data --diff FILE"
+MAX_HELDOUT_FRACTION = 0.1
+_COMPARE = "compare with another peer's: psyche-peer inspect data --compare FILE"
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +100,7 @@ def describe_tokens(
 def _choose_heldout(samples: int) -> float:
     """Choose a held-out fraction that can reveal overfitting even on a small dataset."""
     usual: float = DataConfig.model_fields["heldout_fraction"].default
-    return round(min(_MAX_HELDOUT_FRACTION, max(usual, _HELDOUT_SAMPLES / max(1, samples))), 3)
+    return round(min(MAX_HELDOUT_FRACTION, max(usual, _HELDOUT_SAMPLES / max(1, samples))), 3)
 
 
 def pin_data(config: RunConfig, samples: SampleSource) -> RunConfig:

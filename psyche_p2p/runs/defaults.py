@@ -1,13 +1,12 @@
-"""Default hyperparameters of a new run: optimizer, learning rate, sample length and checkpoints."""
+"""Default hyperparameters of a new run: optimizer, learning rate and checkpoints."""
 
 from __future__ import annotations
 
 from psyche_p2p.config import CheckpointConfig, ModelConfig, RunConfig
 from psyche_p2p.config.optimizers import OptimizerName
-from psyche_p2p.data.tokens import DatasetInfo
 from psyche_p2p.model.spec.memory import FLOAT_BYTES
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.runs.plan import BASE_BATCH, CHECKPOINTS
+from psyche_p2p.runs.plan import CHECKPOINTS
 from psyche_p2p.runs.request import RATE_KEY, Choices
 
 LORA_OPTIMIZER: OptimizerName = "adamw"
@@ -21,38 +20,10 @@ _SCRATCH_RATE_TIMES_WIDTH = {"adamw": 0.4, "muloco": 1.3}
 """Learning rate times hidden size when training from random weights."""
 _ALIGNMENT_DIVISOR = 10
 """The factor by which DPO and GRPO fine-tune at a lower learning rate than cross-entropy."""
-_MAX_LENGTH = 1024
-_MIN_TEXT_LENGTH = 32
-_MIN_CHAT_LENGTH = 256
-_MIN_SAMPLES = 64
-"""A small dataset gets a shorter sequence length, so that it has at least this many samples."""
-_BYTES_PER_TOKEN = 4
-"""The assumed bytes of text per token, for sizing a dataset that is not tokenized yet."""
 _CHECKPOINT_BYTES = 20e9
 """The disk space, in bytes, within which all planned checkpoints are kept. Keeping all is preferred
 because the last one may not be the best.
 """
-
-
-def choose_longest_length(model: ModelConfig) -> int:
-    """Return the longest default sequence length, which a large dataset gets."""
-    return min(_MAX_LENGTH, model.max_seq_len)
-
-
-def choose_chat_length(model: ModelConfig, size_bytes: int) -> int:
-    """Choose the sequence length for a chat dataset: longer than most conversations."""
-    length = choose_longest_length(model)
-    while length > _MIN_CHAT_LENGTH and size_bytes < _BYTES_PER_TOKEN * length * BASE_BATCH:
-        length //= 2
-    return length
-
-
-def choose_text_length(model: ModelConfig, dataset: DatasetInfo) -> int:
-    """Choose the sequence length for plain text."""
-    length = choose_longest_length(model)
-    while length > _MIN_TEXT_LENGTH and dataset.tokens < length * _MIN_SAMPLES:
-        length //= 2
-    return length
 
 
 def choose_kept_checkpoints(model: ModelConfig) -> int:

@@ -53,17 +53,12 @@ from psyche_p2p.runs.chat_template import (
     require_answer_end,
 )
 from psyche_p2p.runs.datasets import is_large, limit_to_budget, plan_dataset, tokenize_dataset
-from psyche_p2p.runs.defaults import (
-    FULL_OPTIMIZER,
-    choose_chat_length,
-    choose_kept_checkpoints,
-    choose_longest_length,
-    choose_text_length,
-)
-from psyche_p2p.runs.plan import Planner
+from psyche_p2p.runs.defaults import FULL_OPTIMIZER, choose_kept_checkpoints
+from psyche_p2p.runs.plan import ENOUGH_STEPS, FEW_STEPS, Planner
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.request import LENGTH_KEY, OBJECTIVE_KEY, Dataset, Request, RunFile
 from psyche_p2p.runs.rewards import find_stop_tokens, measure_prompts
+from psyche_p2p.runs.sample_length import choose_chat_length, choose_longest_length, choose_text_length
 
 _MAX_DESCRIPTION_LENGTH = 500
 _TRIAL_TOKENS = 100_000
@@ -223,7 +218,7 @@ class _FromDataset:
         if self.request.lora_rank:
             model["lora"]["chat_template"] = self.chat_template or ""
             model["lora"]["eos_tokens"] = self._list_eos_tokens()
-        data = {"sequence_length": self._choose_length(), "title": self._name_data() or ""}
+        data = {"sequence_length": self._find_max_length(), "title": self._name_data() or ""}
         return {
             "run": {
                 "name": _to_run_name(self.request.out.name),
@@ -249,7 +244,7 @@ class _FromDataset:
             return planner
         budget_tokens = self.plan(planner).run.total_tokens
         # Undo what followed from the first rows: later prompts, for one, may be longer.
-        bound = {LENGTH_KEY: self._choose_length()}
+        bound = {LENGTH_KEY: self._find_max_length()}
         config = self.request.choices.fill(unpin_data(planner.config), bound)
         folder = self.request.out / TOKENS_FOLDER
         config, samples = self._tokenize(config, budget_tokens, folder, progress)
@@ -270,11 +265,13 @@ class _FromDataset:
         if plan.content is Content.PROMPT:
             length, row_bytes = measure_prompts(plan, config, config.data.sequence_length)
             config = choices.fill(config, {LENGTH_KEY: length, "data.row_bytes": row_bytes})
+        elif plan.content is not Content.TEXT and not choices.is_given(LENGTH_KEY):
+            config = choices.fill(config, {LENGTH_KEY: choose_chat_length(config, choices, plan)})
         length = config.data.sequence_length
         dataset = tokenize_dataset(plan, folder, length, config.data.row_bytes, progress)
         bos_token_id = 0  # a chat's template adds its own
         if plan.content is Content.TEXT:
-            length = choose_text_length(self.base.config, dataset)
+            length = choose_text_length(config, choices, dataset.tokens)
             config = choices.fill(config, {LENGTH_KEY: length})
             bos_token_id = find_bos_token(tokenizer)
         is_served = not self.dataset.is_private
@@ -290,7 +287,13 @@ class _FromDataset:
         return config, samples
 
     def plan(self, planner: Planner) -> RunConfig:
-        config = planner.plan_fine_tuning()
+        is_shortened = (
+            self.preparation.content is not Content.PROMPT
+            and not self.request.choices.is_given(LENGTH_KEY)
+            and planner.config.data.sequence_length < self._find_max_length()
+        )
+        # A larger batch must not take back the steps for which the samples were shortened.
+        config = planner.plan_fine_tuning(ENOUGH_STEPS if is_shortened else FEW_STEPS)
         # By the run's model, not by the base: a LoRA run's checkpoints hold only the adapter.
         kept = choose_kept_checkpoints(config.model)
         return self.request.choices.fill(config, {"checkpoint.keep": kept})
@@ -303,19 +306,11 @@ class _FromDataset:
     def _list_eos_tokens(self) -> tuple[int, ...]:
         return () if self.answer_end is None else (self.answer_end,)
 
-    def _choose_length(self) -> int:
-        """Choose the sequence length for chats and pairs, or its upper bound for text and prompts.
-
-        Chats are padded to this length as they are tokenized. For text and prompts, `load_data`
-        fits the length to the data, after the configuration has been validated with this bound.
-        """
-        match self.preparation.content:
-            case Content.TEXT:
-                return choose_longest_length(self.base.config)
-            case Content.PROMPT:
-                return self.base.config.max_seq_len
-            case Content.CHAT | Content.PAIR:
-                return choose_chat_length(self.base.config, self.preparation.size_bytes)
+    def _find_max_length(self) -> int:
+        """Return the sequence length with which the run is validated, before `load_data` fits it."""
+        if self.preparation.content is Content.PROMPT:
+            return self.base.config.max_seq_len
+        return choose_longest_length(self.base.config)
 
     def _name_data(self) -> str | None:
         """Return the dataset's name as other peers see it, without any local path or credentials.

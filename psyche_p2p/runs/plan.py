@@ -20,17 +20,21 @@ BASE_BATCH = 16
 """The batch size, in samples, from which planning starts."""
 CHECKPOINTS = 10
 """The number of checkpoints in a planned run. Each of them is evaluated."""
-_MIN_BATCH, _MAX_BATCH = 4, 256
-_MIN_ROUNDS, _TARGET_ROUNDS = 30, 1000
-"""The range of round counts to aim for. The planned batch size is doubled while the budget has more
-than `_TARGET_ROUNDS`, and halved while it has fewer than `_MIN_ROUNDS`.
+ENOUGH_STEPS = 40
+"""The steps that a small dataset is to get. Of 200 chats, 20 taught SmolLM2-135M a name in 45
+steps, and did not in 11 steps over the same tokens.
 """
+FEW_STEPS = 30
+"""A budget with fewer steps gets a smaller batch, and then a warning."""
+_MIN_BATCH, _MAX_BATCH = 4, 256
+_TARGET_ROUNDS = 1000
+"""The planned batch size is doubled while the budget has more rounds than this."""
 _MAX_ROUNDS = 1 << 32
 _MAX_GROWTH = 16
 """The `rounds.max_batch_growth` of a run whose batch size is planned here. The coordinator's
 planner (`coordinator/planner.py`) keeps enough steps when it grows the batch.
 """
-_PASSES = 3
+DEFAULT_PASSES = 3
 """The default budget, in passes over the training data."""
 _LONGEST_DEFAULT_S = 7 * 86400.0
 """The longest duration of the default budget, in seconds. It is limited to a week so that the
@@ -48,6 +52,20 @@ def count_rounds(config: RunConfig) -> int:
     return math.ceil(config.run.total_tokens / config.round_tokens)
 
 
+def find_least_batch(config: RunConfig, choices: Choices) -> int:
+    """Return the given batch size, or the least that would be planned."""
+    if choices.is_given(BATCH_KEY):
+        return config.rounds.global_batch_size
+    return _even_out(config, choices, _MIN_BATCH)
+
+
+def _even_out(config: RunConfig, choices: Choices, batch: int) -> int:
+    """Round a batch size so that it divides evenly among trainers and their local steps."""
+    trainers = len(choices.speeds) or config.members.init_min_members
+    unit = trainers * config.optimizer.steps_per_round
+    return unit * max(1, round(batch / unit))
+
+
 @dataclass(frozen=True, slots=True)
 class Planner:
     """The planner of one run. It never overrides a key of `choices.changes`.
@@ -61,17 +79,20 @@ class Planner:
     measured: Measurement
     choices: Choices
 
-    def plan_fine_tuning(self) -> RunConfig:
+    def plan_fine_tuning(self, min_rounds: int = FEW_STEPS) -> RunConfig:
         """Choose batch size, rounds, warm-up, checkpoints and timeouts for the budget.
+
+        Args:
+            min_rounds: The batch size is halved while the budget has fewer rounds.
 
         Raises:
             ConfigError: The budget is too small for one round.
         """
         is_given = self.choices.is_given(BATCH_KEY)
-        batch = self.config.rounds.global_batch_size if is_given else self._choose_batch()
+        batch = self.config.rounds.global_batch_size if is_given else self._choose_batch(min_rounds)
         rounds = self._count_rounds(batch, is_tuned=True)
         if not self.choices.has_budget:
-            rounds = max(_MIN_ROUNDS, rounds)
+            rounds = max(FEW_STEPS, rounds)
         config = self._finish(batch, rounds, is_tuned=True)
         if is_given or config.optimizer.traits.has_local_steps:
             return config
@@ -118,24 +139,18 @@ class Planner:
         saving_s = (checkpoints + 1) * (evaluate_s + measured.save_s)
         return start_s + pauses_s + saving_s
 
-    def _choose_batch(self) -> int:
+    def _choose_batch(self, min_rounds: int) -> int:
         """Choose a batch size that leaves neither too many nor too few rounds in the budget."""
 
         def fit_rounds(batch: int) -> int:
-            return self._count_rounds(self._even_out(batch), is_tuned=True)
+            return self._count_rounds(_even_out(self.config, self.choices, batch), is_tuned=True)
 
         batch = BASE_BATCH
         while batch < _MAX_BATCH and fit_rounds(batch) > _TARGET_ROUNDS:
             batch *= 2
-        while batch > _MIN_BATCH and fit_rounds(batch) < _MIN_ROUNDS:
+        while batch > _MIN_BATCH and fit_rounds(batch) < min_rounds:
             batch //= 2
-        return self._even_out(batch)
-
-    def _even_out(self, batch: int) -> int:
-        """Round a batch size so that it divides evenly among trainers and their local steps."""
-        trainers = len(self.choices.speeds) or self.config.members.init_min_members
-        unit = trainers * self.config.optimizer.steps_per_round
-        return unit * max(1, round(batch / unit))
+        return _even_out(self.config, self.choices, batch)
 
     def _estimate_round_s(self, config: RunConfig, batch: int) -> float:
         speeds = (1.0,) * config.members.init_min_members
@@ -156,9 +171,9 @@ class Planner:
         if choices.tokens:
             return choices.tokens // (batch * self.config.data.sequence_length)
         if not isinstance(self.samples, SlotSamples):
-            raise ConfigError("a data mixture has no epochs", "give --minutes or --tokens")
-        rounds = int((choices.epochs or _PASSES) * self.samples.train_count / batch)
-        return rounds if choices.epochs else count_within(_LONGEST_DEFAULT_S, rounds)
+            raise ConfigError("a data mixture has no passes", "give --minutes or --tokens")
+        rounds = int((choices.passes or DEFAULT_PASSES) * self.samples.train_count / batch)
+        return rounds if choices.passes else count_within(_LONGEST_DEFAULT_S, rounds)
 
     def _build(self, batch: int, rounds: int, *, is_tuned: bool) -> RunConfig:
         """Return the run of `rounds` rounds of `batch` samples, with a schedule that fits in it."""

@@ -435,6 +435,29 @@ def _write_tokens(
     progress.highest_token = max(progress.highest_token, int(to_ids(tokens).max(initial=0)))
 
 
+def read_chats(plan: Preparation, most_tokens: int) -> tuple[list[Ids], int] | None:
+    """Encode a small dataset in memory, and return its chats or pairs and the number of its rows.
+
+    Returns None as soon as it has more than `most_tokens`. A template may make several chats of
+    one row.
+    """
+    chats: list[Ids] = []
+    rows = 0
+    for batch in _make_batches(plan, Cursor(0, 0)):
+        chats += batch.tokens
+        rows += len(batch.pieces)
+        if sum(map(len, chats)) > most_tokens:
+            return None
+    return chats, rows
+
+
+def count_packed_samples(chats: Sequence[Ids], length: int) -> int:
+    """Count the samples of this length into which `prepare` would pack the chats."""
+    open_samples: list[Ids] = []
+    closed = _fit_first(_cut(chats, length), open_samples, length)
+    return len(closed) + len(open_samples)
+
+
 def _fit_first(parts: Sequence[Ids], open_samples: list[Ids], length: int) -> list[Ids]:
     """Put each part into the first open sample with room; return the samples that this closes.
 
@@ -536,7 +559,7 @@ def _fit_chats(
     for piece, parts in zip(pieces, encoder.encode_chats(pieces), strict=True):
         chats = [ids for ids in parts if _has_target(ids)]
         is_long = any(len(ids) > length for ids in chats)
-        cut = [ids[:length] for ids in chats if _has_target(ids[:length])]
+        cut = _cut(chats, length)
         # A pair is never cut: that would shorten or remove only its rejected reply.
         if not cut or (is_long and piece.content is Content.PAIR):
             losses.append((TOO_LONG if is_long else _NO_ANSWER, piece.place))
@@ -546,6 +569,11 @@ def _fit_chats(
         if is_long:
             losses.append((CUT, piece.place))
     return EncodingBatch(kept, tokens, after, losses)
+
+
+def _cut(chats: Sequence[Ids], length: int) -> list[Ids]:
+    """Cut chats to a length, and drop those of which no answer is left."""
+    return [ids[:length] for ids in chats if _has_target(ids[:length])]
 
 
 def _has_target(ids: Ids) -> bool:
