@@ -56,7 +56,7 @@ tests. `attach`, `Sampler` and `Optimizer` are for [your own script](../how-to/o
 import psyche_p2p
 
 model = "HuggingFaceTB/SmolLM2-135M-Instruct"
-run = psyche_p2p.create_run("my-run", model=model, data="chats.jsonl", lora_rank=8)
+run = psyche_p2p.create_run("my-run", model=model, data="chats.jsonl")
 result = psyche_p2p.train(run)  # prints a code for psyche_p2p.join on another machine
 tuned, tokenizer = psyche_p2p.load_model(result.model)
 ```"""

@@ -61,6 +61,7 @@ def create_run(
     reward_weights: Sequence[float] = (),
     num_generations: int | None = None,
     max_completion_length: int | None = None,
+    full: bool = False,
     lora_rank: int | None = None,
     lora_alpha: float | None = None,
     quantization: str | None = None,
@@ -99,7 +100,8 @@ def create_run(
         reward_weights: The weight of each reward. Default: 1.
         num_generations: The rollouts of each prompt.
         max_completion_length: The most tokens of a rollout.
-        lora_rank: Train LoRA adapters of this rank, and freeze the model.
+        full: Train all weights. With `data`, the default is LoRA wherever it can learn the data.
+        lora_rank: Train LoRA adapters of this rank, and freeze the model. Default with `data`: 8.
         lora_alpha: As in peft. Default: twice the rank.
         quantization: Of LoRA's frozen model: `none`, or `nf4` as in QLoRA. Default: `nf4` if the
             model would otherwise not stay resident on a card of 12 GB.
@@ -170,7 +172,8 @@ def create_run(
         source=source,
         pretrained=None if model is None else str(model),
         lora_rank=lora_rank,
-        trainers=machines,
+        full=full,
+        trainers=trainers,
         is_open=is_open,
         with_checkpoint=with_checkpoint,
         choices=Choices(minutes, epochs, tokens, changes, tuple(speeds), link_mbit),

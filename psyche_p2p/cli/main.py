@@ -76,7 +76,7 @@ _COMMANDS = {
     cls=LazyGroup,
     lazy=_COMMANDS,
     epilog="Example: psyche-peer run create --from HuggingFaceTB/SmolLM2-135M-Instruct "
-    "--data my-data/ --lora-rank 8 --out my-run",
+    "--data my-data/ --out my-run",
 )
 @click.version_option(
     f"{__version__} (protocol version {PROTOCOL_VERSION})", prog_name="psyche-peer"

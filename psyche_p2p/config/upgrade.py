@@ -58,14 +58,16 @@ class EarlierRun:
         """
         name = self._get("run", "name")
         words = ["psyche-peer", "run", "create"]
-        if self._get("model", "pretrained", "config"):
+        is_fine_tuning = bool(self._get("model", "pretrained", "config"))
+        if is_fine_tuning:
             words += ["--from", str(model), "--data", "YOUR_DATA"]
         else:
             is_preset = isinstance(name, str) and name in presets
             words += [name if is_preset else "YOUR_RUN_FILE", "--from", str(model)]
-        # Without this option all weights would be trained, which few LoRA users have memory for.
         if rank := self._get("model", "lora", "rank"):
             words += ["--lora-rank", str(rank)]
+        elif is_fine_tuning:  # with --data, the default is LoRA
+            words.append("--full")
         return shlex.join([*words, "--out", "new-run"])
 
     def _get(self, *keys: str) -> Any:

@@ -91,8 +91,8 @@ def describe_frozen_tokens(model: Path, source: str | None) -> str | None:
     names = show_some((make_printable(added[token].content) for token in doubtful), _SHOWN_TOKENS)
     return (
         f"warning: a base model has often never been trained on {names}, and LoRA leaves their "
-        "embeddings frozen. If replies do not end, omit --lora-rank, or give a --chat-template "
-        f"that marks turns with plain text and ends them with {_name_eos(template)}"
+        "embeddings frozen. If replies do not end, train all weights (--full), or give a "
+        f"--chat-template that marks turns with plain text and ends them with {_name_eos(template)}"
     )
 
 

@@ -67,7 +67,7 @@ from psyche_p2p.node.storage.capacity import estimate_update_bytes
 from psyche_p2p.runs.defaults import LORA_OPTIMIZER, with_default_rate
 from psyche_p2p.runs.infer import find_checkpoint
 from psyche_p2p.runs.lora_defaults import (
-    DEFAULT_RANK,
+    LORA_OPTIONS,
     choose_quantization,
     describe_lora,
     estimate_min_lora_bytes,
@@ -146,6 +146,10 @@ def make_run(request: Request, progress: Progress = SILENT) -> CreatedRun:
     make_origin = open_source(request, progress)
     base = _open_pretrained(request, progress)
     origin = make_origin(base)
+    # From here on, a rank of None means that all weights of `base` are trained.
+    request = replace(request, lora_rank=origin.method.lora_rank)
+    if base is not None and request.lora_rank is None:
+        _require_memory(base)
     config = _settle(request, origin, base, progress)
     with ExitStack() as stack:
         # The directory is made only when it is needed, since a killed process would leave it.
@@ -192,8 +196,6 @@ def _open_pretrained(request: Request, progress: Progress) -> Checkpoint | None:
         folder = found.merge_into(request.out.with_name(f"{request.out.name}-base"), progress)
         progress.on_message(f"the adapter is merged into its base model as {folder}")
     base = open_checkpoint(folder)
-    if request.lora_rank is None:
-        _require_memory(base)
     name = "" if Path(source).expanduser().is_dir() else source
     revision = find_revision(folder) if name else ""
     pretrained = base.config.pretrained.model_copy(update={"name": name, "revision": revision})
@@ -212,9 +214,9 @@ def _require_memory(base: Checkpoint) -> None:
     cure = "choose a smaller model, or create the run on another machine and copy its directory"
     if supports_lora(base):
         least_gb = round_off(estimate_min_lora_bytes(base.config) / 1e9)
-        cure = f"use LoRA: with --lora-rank {DEFAULT_RANK} a trainer needs {least_gb} GB; or {cure}"
+        cure = f"use LoRA: with {LORA_OPTIONS} a trainer needs {least_gb} GB; or {cure}"
     raise ResourceError(
-        f"this model takes {round_off(need / 1e9)} GB of memory here, "
+        f"training all weights takes {round_off(need / 1e9)} GB of memory here, "
         f"{round_off(available / 1e9)} are free",
         cure,
     )
@@ -240,6 +242,8 @@ def _settle(
     config = check_run_config(apply_changes(values, request.choices.changes), origin.label)
 
     model = config.model
+    if request.full and model.lora.rank:
+        raise ConfigError(f"--full: {origin.label} trains LoRA", "name its model with --from")
     is_fine_tuning = bool(model.pretrained.config and config.resume.param_root)
     if is_fine_tuning and base is None and request.with_checkpoint and not model.lora.rank:
         cause = f"{origin.label} fine-tunes a model, whose weights would become random"

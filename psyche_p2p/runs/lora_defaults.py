@@ -1,8 +1,8 @@
-"""The adapters and memory estimates of LoRA runs (`run create --lora-rank`)."""
+"""Whether a new run trains LoRA, and its adapters and memory estimates if it does."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import (
@@ -20,15 +20,70 @@ from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.hf_config import read_values
 from psyche_p2p.model.spec.hf_names import has_other_names
+from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.memory import CPU
 from psyche_p2p.model.spec.placement import estimate_least_bytes
 from psyche_p2p.runs.defaults import LORA_OPTIMIZER
 from psyche_p2p.runs.fit import fit_card
+from psyche_p2p.runs.request import RANK_KEY, Request
+from psyche_p2p.training.ipc.formats import require_possible_size
 
 DEFAULT_RANK = 8
+LORA_OPTIONS = f"--lora-rank {DEFAULT_RANK} and no --full"
+"""What turns a run of all weights into a LoRA run, whether or not it has asked for them."""
 _TYPICAL_SEQUENCE_LENGTH = 1024
 _COMMON_CARD_GB = 12
 """The memory of the card on which a run's base model stays resident by default, if it can."""
+
+
+class Method(NamedTuple):
+    """Which weights a run trains."""
+
+    lora_rank: int | None
+    """None for all weights."""
+    reason: str | None = None
+    """For the plan: why all weights are trained, if the creator has not asked for that."""
+
+
+def choose_method(
+    request: Request, base: Checkpoint, *, has_pairs: bool, has_new_tokens: bool
+) -> Method:
+    """Choose between LoRA and all weights for a dataset.
+
+    LoRA is the default because the host handles every trained parameter in every step. With all
+    weights, that takes longer than a GPU's passes.
+
+    Args:
+        has_pairs: The objective is DPO, whose reference is the frozen model.
+        has_new_tokens: The chat template has tokens that the model may never have been trained on.
+    """
+    changes = request.choices.changes
+    model = base.config
+    lora = Method(request.lora_rank or changes.get(RANK_KEY, DEFAULT_RANK))
+    if request.full:
+        return Method(None)
+    if request.asks_for_lora or has_pairs:
+        return lora
+    if changes.get("model.max_tier", model.max_tier):
+        return Method(None, "LoRA has no tiers")
+    if request.choices.touches("distillation"):
+        return Method(None, "that is the default for distillation")
+    if not model.pretrained.config:
+        return Method(None, "that is the default for a preset's model")
+    if not supports_lora(base):
+        return Method(None, "LoRA is not supported for this family")
+    if has_new_tokens and can_train_all_weights(model):
+        return Method(None, "LoRA would freeze the embeddings of the chat template's tokens")
+    return lora
+
+
+def can_train_all_weights(model: ModelConfig) -> bool:
+    """Return whether a model's family and size allow `--full`."""
+    try:
+        require_possible_size(without_adapter(model))
+    except ModelError:
+        return False
+    return True
 
 
 def supports_lora(base: Checkpoint) -> bool:
@@ -43,7 +98,7 @@ def describe_lora(base: Checkpoint, rank: int) -> dict[str, Any]:
         raise ModelError(
             f"LoRA is not supported for {name!r}: its layer names differ from Llama's, so peft "
             "could not load the result",
-            "omit --lora-rank for full fine-tuning, or choose a Llama-style model",
+            "choose a Llama-style model; or, except for DPO, give --full and no option of LoRA",
         )
     return {
         "rank": rank,

@@ -54,6 +54,7 @@ from psyche_p2p.runs.chat_template import (
 )
 from psyche_p2p.runs.datasets import is_large, limit_to_budget, plan_dataset, tokenize_dataset
 from psyche_p2p.runs.defaults import FULL_OPTIMIZER, choose_kept_checkpoints
+from psyche_p2p.runs.lora_defaults import Method, choose_method
 from psyche_p2p.runs.plan import ENOUGH_STEPS, FEW_STEPS, Planner
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.request import LENGTH_KEY, OBJECTIVE_KEY, Dataset, Request, RunFile
@@ -75,6 +76,10 @@ class Origin(Protocol):
     @property
     def tuned_optimizer(self) -> str | None:
         """The optimizer that `describe`'s learning rate was chosen for; None without a rate."""
+
+    @property
+    def method(self) -> Method:
+        """Which weights of the pretrained model are trained."""
 
     def describe(self) -> dict[str, Any]:
         """Return the configuration's plain values, before any option applies."""
@@ -101,11 +106,11 @@ def open_source(request: Request, progress: Progress) -> Callable[[Checkpoint | 
     source = request.source
     if isinstance(source, RunFile):
         values = read_run_values(source.path, without_model=request.pretrained is not None)
-        return partial(_FromFile, source, values)
+        return partial(_FromFile, source, values, Method(request.lora_rank))
     progress.on_step(f"opening {redact_url(source.place)}")
     objective = request.choices.changes.get(OBJECTIVE_KEY)
     # The ByteEncoder is a placeholder, which `add_model` replaces with the model's tokenizer.
-    plan = plan_dataset(source, ByteEncoder(), objective, has_lora=bool(request.lora_rank))
+    plan = plan_dataset(source, ByteEncoder(), objective, has_lora=not request.full)
     template = None
     if source.chat_template is not None:
         if plan.content is Content.TEXT:
@@ -116,25 +121,30 @@ def open_source(request: Request, progress: Progress) -> Callable[[Checkpoint | 
         assert base is not None, "a request with a dataset has a model"
         encoder = load_encoder(base.folder / TOKENIZER, separator=None, chat_template=template)
         answer_end = None
-        if plan.content is not Content.TEXT:
-            answer_end = _check_template(request, base.folder, template, progress)
+        frozen_warning = None
+        if template is not None:
+            require_answer_end(base.folder, template)
+        # Prompts and completions of plain text need no template.
+        if plan.content is not Content.TEXT and (template or _has_template(base)):
+            answer_end = find_answer_end(base.folder / TOKENIZER, template)
+            if not request.full:
+                frozen_warning = describe_frozen_tokens(base.folder, template)
+        method = choose_method(
+            request,
+            base,
+            has_pairs=plan.content is Content.PAIR,
+            has_new_tokens=frozen_warning is not None,
+        )
+        if method.lora_rank is not None and frozen_warning is not None:
+            progress.on_message(frozen_warning)
         preparation = replace(plan, encoder=encoder)
-        return _FromDataset(request, source, preparation, base, template, answer_end)
+        return _FromDataset(request, source, preparation, method, base, template, answer_end)
 
     return add_model
 
 
-def _check_template(
-    request: Request, model: Path, template: str | None, progress: Progress
-) -> int | None:
-    """Check the given template or the model's; return the token with which it ends a reply."""
-    if template is not None:
-        require_answer_end(model, template)
-    elif not has_chat_template(read_tokenizer_files(model)):
-        return None  # prompts and completions of plain text need none
-    if request.lora_rank and (warning := describe_frozen_tokens(model, template)):
-        progress.on_message(warning)
-    return find_answer_end(model / TOKENIZER, template)
+def _has_template(base: Checkpoint) -> bool:
+    return has_chat_template(read_tokenizer_files(base.folder))
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +153,7 @@ class _FromFile:
 
     file: RunFile
     values: dict[str, Any]
+    method: Method
     base: Checkpoint | None
 
     @property
@@ -194,6 +205,7 @@ class _FromDataset:
     request: Request
     dataset: Dataset
     preparation: Preparation
+    method: Method
     base: Checkpoint
     chat_template: str | None
     """The template that replaces the model's own."""
@@ -215,7 +227,7 @@ class _FromDataset:
         model = self.base.config.model_dump()
         # A LoRA run's tokenizer files are the base model's, which each peer gets in its own way. So
         # what `find_tokenizer` changes in them must travel in the configuration.
-        if self.request.lora_rank:
+        if self.method.lora_rank:
             model["lora"]["chat_template"] = self.chat_template or ""
             model["lora"]["eos_tokens"] = self._list_eos_tokens()
         data = {"sequence_length": self._find_max_length(), "title": self._name_data() or ""}

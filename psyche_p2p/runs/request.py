@@ -19,6 +19,7 @@ BATCH_KEY = "rounds.global_batch_size"
 OBJECTIVE_KEY = "objective.name"
 OWNER_DECIDES_KEY = "committee.owner_decides"
 QUANTIZATION_KEY = "model.lora.quantization"
+RANK_KEY = "model.lora.rank"
 RATE_KEY = "schedule.learning_rate"
 OWNER_DECIDES_PRICE = (
     "the owner decides: the founding machine never waits for a vote. In return, friends wait while "
@@ -55,6 +56,10 @@ class Choices:
     @property
     def has_budget(self) -> bool:
         return bool(self.minutes or self.epochs or self.tokens)
+
+    def touches(self, section: str) -> bool:
+        """Return whether the creator has set a section such as `model.lora`, or any key in it."""
+        return any(f"{key}.".startswith(f"{section}.") for key in self.changes)
 
     def is_given(self, key: str) -> bool:
         """Return whether the creator has set `SECTION.KEY`, by itself or with its whole section."""
@@ -112,7 +117,11 @@ class Request:
     pretrained: str | None = None
     """A model's directory or Hugging Face hub name. It replaces a run file's `[model]`."""
     lora_rank: int | None = None
-    """Train LoRA adapters of this rank on `pretrained`."""
+    """Train LoRA adapters of this rank on `pretrained`. With None, a run file trains what it says,
+    and `lora_defaults.choose_method` decides for a dataset.
+    """
+    full: bool = False
+    """Train all weights."""
     trainers: int | None = None
     """The number of trainers that the first round waits for."""
     is_open: bool = False
@@ -124,9 +133,21 @@ class Request:
     """The creator's own reward file for GRPO, if the run has one."""
 
     def __post_init__(self) -> None:
+        if self.full and self.asks_for_lora:
+            raise ConfigError(
+                "--full trains all weights, so it takes no option of LoRA",
+                "omit it, or omit --lora-rank, --lora-alpha, --quantization and --set model.lora",
+            )
+        if 0 in (self.lora_rank, self.choices.changes.get(RANK_KEY)):
+            raise ConfigError("LoRA's rank must be at least 1", "--full trains all weights")
         if self.pretrained is None and self.lora_rank is not None:
             raise ConfigError("LoRA needs a base model", "pass `model`")
         if self.pretrained is None and isinstance(self.source, Dataset):
             raise ConfigError("a dataset needs a model to fine-tune", "pass `model`")
         if self.pretrained is not None and not self.with_checkpoint:
             raise ConfigError("peers cannot compute pretrained weights", "omit `with_checkpoint`")
+
+    @property
+    def asks_for_lora(self) -> bool:
+        """Whether any option of LoRA is given."""
+        return self.lora_rank is not None or self.choices.touches("model.lora")

@@ -106,7 +106,7 @@ class _CreateCommand(Command):
 @click.option(
     "--objective",
     type=click.Choice(get_args(ObjectiveConfig.model_fields["name"].annotation)),
-    help="The loss; dpo needs --lora-rank.  [default: by --reward and the data's columns]",
+    help="The loss; dpo needs LoRA.  [default: by --reward and the data's columns]",
 )
 @click.option(
     "--reward",
@@ -144,7 +144,7 @@ class _CreateCommand(Command):
     "--learning-rate",
     type=_POSITIVE,
     help="The peak learning rate. A higher one learns more of the data, and forgets more of the "
-    "rest.  [default: 0.04 / hidden size, at most 1e-4; 1e-3 with --lora-rank; "
+    "rest.  [default: 1e-3 for LoRA; 0.04 / hidden size, at most 1e-4, for all weights; "
     "a tenth of these for DPO and GRPO]",
 )
 @click.option(
@@ -185,15 +185,21 @@ class _CreateCommand(Command):
     "--private-data",
     is_flag=True,
     help="With --data: do not serve the data to joining peers. Each trainer then needs its own "
-    "copy of OUT/tokens and, with --lora-rank, of MODEL.",
+    "copy of OUT/tokens and, with LoRA, of MODEL.",
 )
 @click.option("--data-dir", type=PATH, help="The local directory of the data that FILE names.")
 @allow_host_option
 @click.option(
+    "--full",
+    is_flag=True,
+    help="Train all weights, in place of LoRA. This is the default for FILE, tiers, distillation, "
+    "a family without LoRA, and a chat template with tokens that MODEL has yet to learn.",
+)
+@click.option(
     "--lora-rank",
     type=click.IntRange(1, 1024),
-    help="Freeze MODEL and train LoRA adapters of this rank; 8 is typical. Every trainer needs "
-    "the base model.",
+    help="Freeze MODEL and train LoRA adapters of this rank. Every trainer needs "
+    "the base model.  [default: 8 with --data]",
 )
 @click.option(
     "--lora-alpha",
@@ -203,7 +209,7 @@ class _CreateCommand(Command):
 @click.option(
     "--quantization",
     type=QUANTIZATIONS,
-    help="With --lora-rank: every peer computes with MODEL's own values, or with MODEL in 4 bits, "
+    help="With LoRA: every peer computes with MODEL's own values, or with MODEL in 4 bits, "
     "as in QLoRA.  [default: nf4 if MODEL would otherwise not stay resident on a card of 12 GB]",
 )
 @click.option("--no-checkpoint", is_flag=True, help="Do not write the initial weights to disk.")
@@ -223,9 +229,9 @@ def create(as_json: bool, **options: Any) -> None:
       run.toml      the values that differ from the defaults, with the data pinned by hash
       manifest.txt  the data manifest
       speed.json    this machine's speed, which its peer starts with
-      checkpoint/   the initial weights (not with --lora-rank)
+      checkpoint/   the initial weights (not with LoRA)
       tokens/       the tokenized dataset (with --data)
-      base          a link to MODEL (with --lora-rank)
+      base          a link to MODEL (with LoRA)
 
     Every peer can compute randomly initialized weights itself. If the run has pretrained weights or
     a tokenizer, its first peer needs checkpoint/, and the others download it. Peers need an
@@ -255,9 +261,10 @@ def _require_consistent(options: dict[str, Any]) -> None:
     has_model = options["model"] is not None
     if options["lora_rank"] is not None and not has_model:
         raise click.UsageError("--lora-rank needs a base model: give --from")
-    if options["lora_alpha"] is not None and options["lora_rank"] is None:
+    lacks_lora = has_file and options["lora_rank"] is None
+    if options["lora_alpha"] is not None and lacks_lora:
         raise click.UsageError("--lora-alpha scales adapters: give --lora-rank")
-    if options["quantization"] is not None and options["lora_rank"] is None:
+    if options["quantization"] is not None and lacks_lora:
         raise click.UsageError("--quantization is for a frozen model: give --lora-rank")
     if has_file == has_data or (has_data and not has_model):
         raise click.UsageError("give either FILE, or --from MODEL and --data SOURCE")

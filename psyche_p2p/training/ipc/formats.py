@@ -34,13 +34,13 @@ def require_possible_size(model: ModelConfig) -> None:
         family = resolve_pretrained(model.pretrained.config)["model_type"]
         if FAMILIES[family].needs_lora:
             cause = f"full fine-tuning of {family.removesuffix('_text')} models is not supported"
-            raise ModelError(cause, "train adapters: run create --lora-rank 8")
+            raise ModelError(cause, "train adapters: run create --lora-rank 8, without --full")
     count = count_parameters(model)
     if count > MAX_PARAMETERS:
         raise ModelError(
             f"this model has {count / 1e9:.2f} billion parameters, a run can train "
             f"{MAX_PARAMETERS / 1e9:.2f} billion at most",
-            "choose a smaller model, or train adapters of this one (run create --lora-rank)",
+            "choose a smaller model, or train adapters (run create --lora-rank 8, without --full)",
         )
     tensors = list_tensors(parameter_shapes(model))
     if estimate_header_bytes(tensors) > max_encoded_bytes(BlobHeader):
