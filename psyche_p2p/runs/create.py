@@ -74,7 +74,7 @@ from psyche_p2p.runs.lora_defaults import (
     supports_lora,
     with_quantization,
 )
-from psyche_p2p.runs.measure import Measurement, measure_loss, measure_model
+from psyche_p2p.runs.measure import Measurement, measure_model
 from psyche_p2p.runs.origins import Origin, open_source
 from psyche_p2p.runs.plan import Planner
 from psyche_p2p.runs.progress import SILENT, Progress
@@ -273,8 +273,8 @@ def _plan(
     planner = origin.complete_data(Planner(config, samples, measured, request.choices), progress)
     # A planned value can contradict a given one: the budget may be shorter than the warm-up.
     planned = check_run_config(origin.plan(planner).model_dump(), origin.label)
-    before = measure_loss(planned, planner.samples, base, measured, progress)
-    return planned, planner.samples, summarize(planned, planner, before)
+    summary = summarize(planned, planner, rows=origin.count_rows(), why_full=origin.method.reason)
+    return planned, planner.samples, summary
 
 
 def _check_first_layers(base: Checkpoint, samples: SampleSource, progress: Progress) -> None:

@@ -51,7 +51,9 @@ def plan_dataset(
         cause = f"the objective is {objective}, and the data has {found}"
         raise DataError(cause, f"choose another --objective{or_column}")
     if has_pairs and not has_lora:
-        raise DataError("preference pairs need a frozen reference model", "create a run without --full")
+        raise DataError(
+            "preference pairs need a frozen reference model", "create a run without --full"
+        )
     return plan
 
 

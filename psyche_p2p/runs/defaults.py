@@ -33,7 +33,12 @@ def choose_kept_checkpoints(model: ModelConfig) -> int:
 
 
 def with_default_rate(config: RunConfig, choices: Choices, *, is_pretrained: bool) -> RunConfig:
-    """Set the learning rate that suits model, objective and optimizer, unless one is given."""
+    """Set the default learning rate, unless one is given."""
+    return choices.fill(config, {RATE_KEY: choose_rate(config, is_pretrained=is_pretrained)})
+
+
+def choose_rate(config: RunConfig, *, is_pretrained: bool) -> float:
+    """Choose the learning rate that suits model, objective and optimizer."""
     model, name = config.model, config.optimizer.name
     divisor = 1 if config.objective.name == "cross_entropy" else _ALIGNMENT_DIVISOR
     if model.lora.rank:
@@ -42,4 +47,4 @@ def with_default_rate(config: RunConfig, choices: Choices, *, is_pretrained: boo
         rate = _FULL_RATE_TIMES_WIDTH[name] / max(_NARROWEST_FULL, model.hidden_size) / divisor
     else:
         rate = _SCRATCH_RATE_TIMES_WIDTH[name] / model.hidden_size
-    return choices.fill(config, {RATE_KEY: float(f"{rate:.1g}")})  # one significant digit
+    return float(f"{rate:.1g}")  # one significant digit

@@ -31,17 +31,12 @@ from psyche_p2p.model.checkpoint.pretrained import take_first_layers, with_first
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.hf_decoder import import_transformers
 from psyche_p2p.model.nn.lora import adapted_model
-from psyche_p2p.model.nn.precision import best_precision
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
 from psyche_p2p.model.spec.lora import BaseForm, without_adapter
-from psyche_p2p.model.spec.memory import limit_cpu_micro_batch
 from psyche_p2p.model.spec.placement import Placement
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
-from psyche_p2p.node.jobs.checkpoints import count_eval_samples
-from psyche_p2p.objectives.evaluation import evaluate
-from psyche_p2p.objectives.objective import make_objective
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.runs.fit import count_multiplied
 from psyche_p2p.runs.progress import Progress
@@ -66,7 +61,6 @@ _MAX_PARAMETERS = 200_000_000
 """The size, in weights as `count_multiplied` counts them, above which a model is measured only
 on its first layers. The times are then scaled up.
 """
-_LONGEST_EVALUATION_S = 30.0
 _MAX_ROUNDS = 3
 _ENOUGH_S = 3.0
 """The seconds of timed rounds after which no further one is begun. Short rounds are repeated, up to
@@ -100,8 +94,8 @@ class Measurement:
     evaluate_s: float
     """One held-out sample, at every tier."""
     save_s: float
-    is_whole: bool = True
-    """False if only the first layers were measured."""
+    measuring_s: float = 0.0
+    """Taking this measurement, which a plain script does not."""
 
     def scale(self, computed: float, trained: float) -> Measurement:
         """Extrapolate to another model.
@@ -124,14 +118,6 @@ class Measurement:
             receive_s=self.receive_s * trained,
             save_s=self.save_s * trained,
         )
-
-
-@dataclass(frozen=True, slots=True)
-class InitialLoss:
-    """The held-out loss before training."""
-
-    loss: float
-    samples: int
 
 
 class _RoundTimes(NamedTuple):
@@ -164,6 +150,7 @@ def measure_model(
     device = choose_device("auto")
     if problem := find_device_problem("auto", device):
         progress.on_message(f"warning: {problem}")
+    began_s = time.perf_counter()
     part = _shorten(config, _count_measured_layers(config, device))
     placement = _place_base(config, part, device)
     with _default_threads(), TemporaryDirectory(prefix="psyche-measure-") as scratch:
@@ -183,6 +170,7 @@ def measure_model(
         if scorer is not None and part == config:
             sampling_s = _try_rewards(state, progress)
         measured = _measure(state, config.model, load_s, Path(scratch))
+    measured = replace(measured, measuring_s=time.perf_counter() - began_s)
     if scorer is None:
         return measured
     if sampling_s is None:
@@ -225,35 +213,6 @@ def _describe_rewards(state: TrainingState, groups: Sequence[RolloutGroup]) -> I
         yield f"warning: {found}, so there is nothing to learn; check the reward and the task"
 
 
-def measure_loss(
-    config: RunConfig,
-    samples: SampleSource,
-    base: Checkpoint | None,
-    measured: Measurement,
-    progress: Progress,
-) -> InitialLoss | None:
-    """Measure the initial loss on the held-out samples that the run's peers will evaluate.
-
-    Fewer samples are used if all would take more than half a minute. Returns None if the model was
-    too large to be measured whole, if there is no held-out data, and for GRPO, whose samples have
-    no loss.
-    """
-    count = min(count_eval_samples(config), samples.heldout_count)
-    if not (count and measured.is_whole) or config.objective.rewards:
-        return None
-    count = min(count, math.ceil(_LONGEST_EVALUATION_S / measured.evaluate_s))
-    progress.on_step("measuring the loss before training")
-    device = choose_device("auto")
-    untiered = config.model.model_copy(update={"max_tier": 0})
-    with _default_threads():
-        placement = _place_base(config, config, device)
-        model = _load_model(config.model_copy(update={"model": untiered}), base, device, placement)
-        tokens_bt = torch.as_tensor(samples.heldout_samples(0, count)).to(device)
-        batches = torch.split(tokens_bt, limit_cpu_micro_batch(config, UNIVERSAL, count))
-        losses = evaluate(model, batches, best_precision(model), (), make_objective(config))
-        return InitialLoss(losses[0].loss, count)
-
-
 @contextmanager
 def _default_threads() -> Iterator[None]:
     """Use the threads that a peer would, and then give the caller its own setting back."""
@@ -285,7 +244,6 @@ def _measure(state: TrainingState, whole: ModelConfig, load_s: float, scratch: P
         receive_s=_DECODINGS * best.decode_s,
         evaluate_s=best.evaluate_s,
         save_s=save_s,
-        is_whole=part == whole,
     )
     computed = count_multiplied(whole) / count_multiplied(part)
     return measured.scale(computed, count_parameters(whole) / count_parameters(part))

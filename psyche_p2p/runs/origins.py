@@ -59,7 +59,11 @@ from psyche_p2p.runs.plan import ENOUGH_STEPS, FEW_STEPS, Planner
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.request import LENGTH_KEY, OBJECTIVE_KEY, Dataset, Request, RunFile
 from psyche_p2p.runs.rewards import find_stop_tokens, measure_prompts
-from psyche_p2p.runs.sample_length import choose_chat_length, choose_longest_length, choose_text_length
+from psyche_p2p.runs.sample_length import (
+    choose_chat_length,
+    choose_longest_length,
+    choose_text_length,
+)
 
 _MAX_DESCRIPTION_LENGTH = 500
 _TRIAL_TOKENS = 100_000
@@ -89,6 +93,9 @@ class Origin(Protocol):
 
     def complete_data(self, planner: Planner, progress: Progress, /) -> Planner:
         """Return the planner with all the run's data, if its amount depends on the speed."""
+
+    def count_rows(self) -> int | None:
+        """Count the chats or pairs of the completed data; None for other data."""
 
     def plan(self, planner: Planner) -> RunConfig:
         """Return the run with its budget, and whatever else is planned for this origin."""
@@ -180,6 +187,9 @@ class _FromFile:
 
     def complete_data(self, planner: Planner, _progress: Progress) -> Planner:
         return planner
+
+    def count_rows(self) -> int | None:
+        return None
 
     def plan(self, planner: Planner) -> RunConfig:
         return planner.plan_budget()
@@ -297,6 +307,11 @@ class _FromDataset:
             first_t = samples.train_samples(BatchInterval(0, 1))[0]
             progress.on_message(render_sample(tokenizer, first_t))
         return config, samples
+
+    def count_rows(self) -> int | None:
+        if self.preparation.content not in (Content.CHAT, Content.PAIR):
+            return None
+        return read_dataset_info(self.request.out / TOKENS_FOLDER).documents
 
     def plan(self, planner: Planner) -> RunConfig:
         is_shortened = (

@@ -14,7 +14,7 @@ from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.node.jobs.checkpoints import count_eval_samples, count_shortest_interval
 from psyche_p2p.runs.measure import Measurement
 from psyche_p2p.runs.request import BATCH_KEY, TOKENS_KEY, Choices
-from psyche_p2p.runs.speedup import Prediction, estimate_round, predict_speedup
+from psyche_p2p.runs.speedup import Overheads, Prediction, estimate_round, predict_speedup
 
 BASE_BATCH = 16
 """The batch size, in samples, from which planning starts."""
@@ -45,11 +45,18 @@ _MIN_EPOCH_S = 600.0
 _MIN_TIMEOUT_S = 300.0
 _LAUNCH_S = 15.0
 """The seconds allowed for starting a peer's processes and network, and writing its result."""
+_IMPORT_S = 10.0
+"""The seconds allowed for importing torch and transformers: in `run create`, or a plain script."""
 
 
 def count_rounds(config: RunConfig) -> int:
     """Count a run's rounds at its configured batch size."""
     return math.ceil(config.run.total_tokens / config.round_tokens)
+
+
+def name_round(config: RunConfig) -> str:
+    """Return the user's word for a round: a step, unless it has several local ones."""
+    return "round" if config.optimizer.traits.has_local_steps else "step"
 
 
 def find_least_batch(config: RunConfig, choices: Choices) -> int:
@@ -114,10 +121,23 @@ class Planner:
         return training_s + self._estimate_overhead_s(config, training_s)
 
     def predict(self, config: RunConfig) -> Prediction:
-        """Predict the speedup of the chosen machines."""
+        """Predict the speedup of the chosen machines over a plain script, from command to exit."""
         speeds = self.choices.speeds or (1.0,) * max(2, config.members.init_min_members)
-        overhead_s = self._estimate_overhead_s(config, self._estimate_training_s(config))
-        return predict_speedup(config, self.measured, speeds, self.choices.link_mbit, overhead_s)
+        measured = self.measured
+        batch = config.rounds.global_batch_size
+        # Downloading the model and tokenizing the data are left out on both sides.
+        create_s = _IMPORT_S + measured.measuring_s
+        peer_s = self._estimate_overhead_s(config, self._estimate_training_s(config))
+        last_audit_s = 0.0
+        if config.committee.audit_fraction:  # each machine replays a round of another
+            last_audit_s = estimate_round(config, measured, speeds, batch).busy_s
+        overheads = Overheads(
+            script_s=_IMPORT_S + measured.load_s + measured.save_s,
+            run_s=create_s + peer_s + last_audit_s,
+            # The others start once the first peer is up, and enter when a round ends.
+            joining_s=_LAUNCH_S + self._estimate_round_s(config, batch),
+        )
+        return predict_speedup(config, measured, speeds, self.choices.link_mbit, overheads)
 
     def _estimate_training_s(self, config: RunConfig) -> float:
         batch = config.rounds.global_batch_size
@@ -202,8 +222,9 @@ class Planner:
         if rounds:
             return self._build(batch, rounds, is_tuned=is_tuned)
         length = self.config.data.sequence_length
+        unit = name_round(self.config)
         least = f"--tokens {batch * length}"
-        cause = f"the budget is too small for one round of {batch} samples of {length} tokens"
+        cause = f"the budget is too small for one {unit} of {batch} samples of {length} tokens"
         if self.choices.minutes:
             seconds = self.estimate_duration_s(self._build(batch, 1, is_tuned=is_tuned))
             cause += f", which takes {show_duration(seconds)} with start-up"

@@ -1,4 +1,4 @@
-"""Predict how much sooner several machines finish a run than the fastest of them alone (pure).
+"""Predict how much sooner several machines finish a run than a plain script on the fastest (pure).
 
 Each machine's share of a round's samples follows its speed. A round has the size at which
 `coordinator/planner.py` settles: it lowers the bits of an update, and then adds samples, until
@@ -51,8 +51,8 @@ class Prediction:
     speeds: tuple[float, ...]
     link_mbit: float
     speedup: float
-    """The fastest machine's time alone, divided by the time of all machines together. For `muloco`,
-    both are times to reach the same loss.
+    """The time of a plain script on the fastest machine, divided by that of all machines together,
+    each from command to exit. For `muloco`, both are times to reach the same loss.
     """
     bits: int
     """The bits per parameter in an update."""
@@ -70,6 +70,17 @@ class RoundEstimate(NamedTuple):
     busy_s: float
     """Those in which a trainer does not wait."""
     round_s: float
+
+
+class Overheads(NamedTuple):
+    """The seconds between command and exit that more machines do not shorten."""
+
+    script_s: float = 0.0
+    """What a plain script spends outside of its steps."""
+    run_s: float = 0.0
+    """What `run create` and the first peer spend outside of rounds."""
+    joining_s: float = 0.0
+    """For so long the run's first trainers are without the other machines."""
 
 
 def parse_machines(text: str) -> tuple[float, ...]:
@@ -125,6 +136,12 @@ def estimate_round(
     return RoundEstimate(busy_s, max(busy_s, whole_host_s, transfer_s, turnaround_s / 2))
 
 
+def estimate_script_s(config: RunConfig, measured: Measurement) -> float:
+    """Estimate all steps of a plain script on the measured machine. It has no updates to handle."""
+    rounds = config.run.total_tokens / config.round_tokens
+    return rounds * _estimate_device_s(config, measured, (1,), config.rounds.global_batch_size)
+
+
 def _estimate_device_s(
     config: RunConfig,
     measured: Measurement,
@@ -160,13 +177,12 @@ def predict_speedup(
     measured: Measurement,
     speeds: tuple[float, ...],
     link_mbit: float,
-    overhead_s: float,
+    overheads: Overheads,
 ) -> Prediction:
     """Predict a run on machines of these relative speeds, the measured one first.
 
     Args:
         link_mbit: Each machine's bandwidth, in either direction.
-        overhead_s: The time outside of rounds, which more machines do not shorten.
     """
     rules = rules_of(config)
     batch = config.rounds.global_batch_size
@@ -197,8 +213,12 @@ def predict_speedup(
     if rules.has_local_steps:
         machines = sum(speeds) / max(speeds)
         together_s *= machines / float(np.interp(machines, _MULOCO_MACHINES, _MULOCO_SPEEDUPS))
-    # One machine needs no peer: a plain training loop has no updates to handle.
-    alone_s = _estimate_device_s(config, measured, (1,), batch) * speeds[0] / max(speeds)
-    speedup = (overhead_s + rounds * alone_s) / (overhead_s + together_s)
+    first_speeds = speeds[: config.members.init_min_members]
+    if first_speeds != speeds:
+        unaided_s = rounds * estimate_round(config, measured, first_speeds, batch).round_s
+        unaided_share = min(1.0, overheads.joining_s / unaided_s)
+        together_s = unaided_share * unaided_s + (1 - unaided_share) * together_s
+    script_s = estimate_script_s(config, measured) * speeds[0] / max(speeds)
+    speedup = (overheads.script_s + script_s) / (overheads.run_s + together_s)
     round_bytes = estimate_round_bytes(config, len(speeds), bits)
     return Prediction(speeds, link_mbit, speedup, bits, growth, round_bytes, round_s)

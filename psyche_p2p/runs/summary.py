@@ -20,15 +20,26 @@ from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.footprint import estimate_peer_bytes
 from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_written_bytes
-from psyche_p2p.runs.defaults import LORA_OPTIMIZER
+from psyche_p2p.runs.defaults import LORA_OPTIMIZER, choose_rate
 from psyche_p2p.runs.fit import BaseFit, fit_base
-from psyche_p2p.runs.lora_defaults import DEFAULT_RANK, choose_quantization, with_quantization
-from psyche_p2p.runs.measure import InitialLoss, Measurement
-from psyche_p2p.runs.plan import Planner, count_rounds
-from psyche_p2p.runs.speedup import Prediction
+from psyche_p2p.runs.lora_defaults import (
+    DEFAULT_RANK,
+    LORA_OPTIONS,
+    can_train_all_weights,
+    choose_quantization,
+    with_quantization,
+)
+from psyche_p2p.runs.measure import Measurement
+from psyche_p2p.runs.plan import ENOUGH_STEPS, FEW_STEPS, Planner, count_rounds, name_round
+from psyche_p2p.runs.request import TOKENS_KEY
+from psyche_p2p.runs.speedup import Prediction, estimate_round, estimate_script_s
 
 _HELPFUL = 1.15
 """The smallest speedup that counts as a gain. Less is within the error of the prediction."""
+_MUCH_SLOWER = 1.5
+"""The factor by which a lone peer's steps must be slower than a plain script's for a warning."""
+_NOTICED_S = 60.0
+"""The seconds that they must also lose in all. No remedy is worth the trouble for less."""
 _SHARP_STEPS = 32
 """The largest number of local steps per round at which audits have convicted a cheater. At 128
 steps and the default learning rate, a cheat went unnoticed.
@@ -53,7 +64,6 @@ _WORTHWHILE = 0.9
 class RunEstimates:
     """The estimates for a new run, on machines like this one."""
 
-    initial_loss: float | None
     duration_s: float
     memory_bytes: int
     """The peak of all of a peer's processes, with the default options on a CPU."""
@@ -67,13 +77,22 @@ class RunEstimates:
     """The estimates as lines of text for the user."""
 
 
-def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -> RunEstimates:
-    """Describe a run that `planner` has planned."""
+def summarize(
+    config: RunConfig, planner: Planner, *, rows: int | None = None, why_full: str | None = None
+) -> RunEstimates:
+    """Describe a run that `planner` has planned.
+
+    Args:
+        rows: The number of chats or pairs that the samples pack.
+        why_full: Why all weights are trained, if the creator has not asked for that.
+    """
     duration_s = planner.estimate_duration_s(config)
     predicted = planner.predict(config)
     bases = _fit_bases(config)
-    rows = [
-        *_describe_plan(config, planner.samples, before),
+    labelled = [
+        *_describe_data(config, planner.samples, rows),
+        ("plan", _describe_plan(config, planner.samples, rows)),
+        *_describe_method(config, why_full),
         ("time", _describe_time(config, planner.measured, duration_s)),
         *_describe_speedup(config, planner, predicted),
         *_describe_audits(config),
@@ -81,10 +100,13 @@ def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -
         ("disk", _describe_disk(config)),
         *_describe_wear(config, predicted),
         *_describe_bases(config, bases),
+        # Warnings come last, next to the command that starts the run.
+        *_warn_of_few_steps(config, planner),
+        *_warn_of_low_rate(config),
+        *_warn_of_slow_host(config, planner.measured),
     ]
-    lines = tuple(_format_row(label, text) for label, text in rows)
+    lines = tuple(_format_line(label, text) for label, text in labelled)
     return RunEstimates(
-        None if before is None else before.loss,
         duration_s,
         _round_up(estimate_peer_bytes(config, UNIVERSAL)),
         predicted,
@@ -94,34 +116,100 @@ def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -
     )
 
 
-def _format_row(label: str, text: str) -> str:
+def _format_line(label: str, text: str) -> str:
     """Align a line; one without a label continues the topic above."""
     head = f"{label}:" if label else ""
     return f"{head:<9}{text}"
 
 
-def _describe_plan(
-    config: RunConfig, samples: SampleSource, before: InitialLoss | None
+def _describe_data(
+    config: RunConfig, samples: SampleSource, rows: int | None
 ) -> Iterator[tuple[str, str]]:
-    length = config.data.sequence_length
+    if not isinstance(samples, SlotSamples):
+        return
+    count = samples.train_count + samples.heldout_count
+    what = f"{count:,} samples of {config.data.sequence_length:,} tokens"
+    if config.objective.name == "grpo":
+        what = f"{count:,} prompts"
+    elif rows is not None:
+        what = f"{rows:,} rows, packed into {what}"
+    yield "data", f"{what}, {samples.heldout_count:,} of them held out"
+
+
+def _describe_plan(config: RunConfig, samples: SampleSource, rows: int | None) -> str:
     batch = config.rounds.global_batch_size
-    rounds = count_rounds(config)
-    has_prompts = config.objective.name == "grpo"
-    budget = f"{rounds:,} rounds of {batch} samples"
-    if has_prompts:
-        budget = f"{rounds * batch:,} prompts in {rounds:,} rounds of {batch}"
+    size = _count(f"{batch:,}", "prompt" if config.objective.name == "grpo" else "sample")
+    steps = _count(f"{count_rounds(config):,}", name_round(config))
+    budget = f"{steps} of {size}"
     if isinstance(samples, SlotSamples):
-        budget += f" ({round_off(config.run.total_tokens / length / samples.train_count)} passes)"
-        kind = "prompts" if has_prompts else f"samples of {length:,} tokens"
-        yield "data", f"{samples.train_count:,} {kind}, and {samples.heldout_count:,} held out"
-    if before is not None:
-        yield "before", f"loss {before.loss:.3f} on {before.samples * length:,} held-out tokens"
-    lora = config.model.lora
-    what = f"LoRA of rank {lora.rank}" if lora.rank else "all weights"
-    if lora.quantization is Quantization.NF4:
-        what += " on an NF4 base"
+        epochs = config.run.total_tokens / config.data.sequence_length / samples.train_count
+        budget = f"{_count(round_off(epochs), 'epoch')} in {budget}"
+        if rows is not None:
+            batch_rows = batch * rows / (samples.train_count + samples.heldout_count)
+            budget += f" (about {_count(str(max(1, round(batch_rows))), 'row')})"
     rate = config.schedule.learning_rate
-    yield "plan", f"{what}, {budget}, {config.optimizer.name} at a learning rate of {rate:g}"
+    return f"{budget}, {config.optimizer.name} at a learning rate of {rate:g}"
+
+
+def _count(number: str, noun: str) -> str:
+    return f"1 {noun}" if number == "1" else f"{number} {noun}s"
+
+
+def _describe_method(config: RunConfig, why_full: str | None) -> Iterator[tuple[str, str]]:
+    lora = config.model.lora
+    if not lora.rank:
+        yield "trains", "all weights" if why_full is None else f"all weights, since {why_full}"
+        return
+    method = f"LoRA of rank {lora.rank}"
+    if config.objective.name != "dpo" and can_train_all_weights(config.model):
+        method += " (--full trains all weights)"
+    yield "trains", method
+    if lora.quantization is Quantization.NF4:
+        yield "", "on an NF4 base, as in QLoRA (--quantization none keeps the model's own values)"
+
+
+def _warn_of_few_steps(config: RunConfig, planner: Planner) -> Iterator[tuple[str, str]]:
+    """Warn of a budget that is too small to learn from, and name a better one in its own unit."""
+    steps = count_rounds(config) * config.optimizer.steps_per_round
+    if steps >= FEW_STEPS:
+        return
+    tokens = math.ceil(ENOUGH_STEPS / config.optimizer.steps_per_round) * config.round_tokens
+    budget = f"--tokens {tokens}"
+    if planner.choices.passes and isinstance(planner.samples, SlotSamples):
+        epochs = tokens / config.data.sequence_length / planner.samples.train_count
+        budget = f"--epochs {round_off(epochs)}"
+    elif planner.choices.minutes:
+        longer = planner.choices.fill(config, {TOKENS_KEY: tokens})
+        budget = f"--minutes {math.ceil(planner.estimate_duration_s(longer) / 60)}"
+    cause = f"a model learns little in {_count(str(steps), 'step')}, even if its loss falls"
+    yield "warning", f"{cause}; for {ENOUGH_STEPS} or so, give {budget}"
+
+
+def _warn_of_low_rate(config: RunConfig) -> Iterator[tuple[str, str]]:
+    """Warn of a rate that is far too low, as one from a recipe for all weights is for LoRA."""
+    if not config.model.pretrained.config:
+        return
+    rate = config.schedule.learning_rate
+    usual = choose_rate(config, is_pretrained=True)
+    if rate < usual / 10 and not math.isclose(rate, usual / 10):
+        method = "LoRA" if config.model.lora.rank else "all weights"
+        cause = f"a learning rate of {rate:g} is under a tenth of the default for {method}"
+        yield "warning", f"{cause}, and may learn little; try --learning-rate {usual:g}"
+
+
+def _warn_of_slow_host(config: RunConfig, measured: Measurement) -> Iterator[tuple[str, str]]:
+    """Warn if handling its updates makes even a lone peer much slower than a plain script."""
+    script_s = estimate_script_s(config, measured)
+    round_s = estimate_round(config, measured, (1,), config.rounds.global_batch_size).round_s
+    peer_s = count_rounds(config) * round_s
+    if peer_s < max(_MUCH_SLOWER * script_s, script_s + _NOTICED_S):
+        return
+    slower = (
+        f"even alone, this trains {round_off(peer_s / script_s)} times as long as a plain script"
+    )
+    yield "warning", f"{slower}: the CPU handles every trained weight in every {name_round(config)}"
+    remedy = LORA_OPTIONS if _could_use_lora(config.model) else "a larger --batch-size"
+    yield "", f"give {remedy}, or run a script with psyche-peer launch --exchange weights"
 
 
 def _describe_time(config: RunConfig, measured: Measurement, duration_s: float) -> str:
@@ -139,10 +227,13 @@ def _describe_speedup(
     listed = ":".join(f"{speed:g}" for speed in speeds)
     ratios = f" of speeds {listed}" if len(set(speeds)) > 1 else ""
     setting = f"{len(speeds)} machines{ratios} at {predicted.link_mbit:g} Mbit/s"
-    gain = f"about {predicted.speedup:.1f} times the fastest machine alone"
-    yield "speedup", f"{gain}, with {setting} (--predict-for, --link-mbit)"
-    size = f"{round_off(predicted.round_bytes / 1e6)} MB a round ({predicted.bits}-bit updates)"
-    growth = f"; rounds grow {predicted.growth} times" if predicted.growth > 1 else ""
+    where = " on the fastest machine" if ratios else ""
+    gain = f"about {predicted.speedup:.1f} times as fast as a plain script{where}"
+    yield "speedup", f"{gain}, from command to exit,"
+    yield "", f"with {setting} (--machines, --link-mbit)"
+    unit = name_round(config)
+    size = f"{round_off(predicted.round_bytes / 1e6)} MB a {unit} ({predicted.bits}-bit updates)"
+    growth = f"; {unit}s grow {predicted.growth} times" if predicted.growth > 1 else ""
     yield "", f"each sends and receives {size}{growth}"
     if predicted.speedup < _HELPFUL:
         yield "", f"{'a second machine' if len(speeds) == 2 else 'more machines'} will not help"
@@ -175,7 +266,8 @@ def _list_remedies(config: RunConfig, planner: Planner) -> Iterator[tuple[str, P
         share = count_parameters(adapted.model) / count_parameters(config.model)
         sample_cost = 1 if config.model.lora.rank else _LORA_SAMPLE_COST
         lighter = replace(planner, measured=planner.measured.scale(sample_cost, share))
-        yield f"--lora-rank {rank}", lighter.predict(adapted)
+        options = f"--lora-rank {rank}" if config.model.lora.rank else LORA_OPTIONS
+        yield options, lighter.predict(adapted)
 
 
 def _describe_audits(config: RunConfig) -> Iterator[tuple[str, str]]:
@@ -203,7 +295,7 @@ def _describe_memory(config: RunConfig) -> Iterator[tuple[str, str]]:
         adapted = _with_rank(config, DEFAULT_RANK)
         adapted = with_quantization(adapted, choose_quantization(adapted))
         need = estimate_peer_bytes(adapted, UNIVERSAL)
-        yield "", f"{_show_gb(need)} GB with run create --lora-rank {DEFAULT_RANK}"
+        yield "", f"{_show_gb(need)} GB with run create {LORA_OPTIONS}"
 
 
 def _could_use_lora(model: ModelConfig) -> bool:

@@ -320,9 +320,9 @@ def _describe_run(run: CreatedRun) -> dict[str, object]:
         "duration_s": round(run.summary.duration_s, 1),
         "prediction": asdict(run.summary.prediction),
         "memory_bytes": run.summary.memory_bytes,
+        "lora_rank": config.model.lora.rank or None,
         "quantization": config.model.lora.quantization.value,
         "bases": [asdict(base) for base in run.summary.bases],
-        "initial_loss": run.summary.initial_loss,
     }
 
 

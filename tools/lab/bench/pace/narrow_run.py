@@ -22,7 +22,7 @@ from psyche_p2p.node.storage.capacity import estimate_written_bytes
 from psyche_p2p.runs.create import make_run
 from psyche_p2p.runs.measure import Measurement
 from psyche_p2p.runs.request import BATCH_KEY, LENGTH_KEY, Choices, Dataset, Request
-from psyche_p2p.runs.speedup import predict_speedup
+from psyche_p2p.runs.speedup import Overheads, predict_speedup
 
 RANK = 16
 _HIDDEN_SIZE = 16
@@ -54,7 +54,9 @@ class NarrowRun:
         """Return the plan's prediction for the rounds of two machines with the workload's pace."""
         config = load_run_config(self.folder / RUN_FILE)
         paced = replace(self.measured, sample_s=workload.sample_s, is_on_cpu=False)
-        predicted = predict_speedup(config, paced, (1.0, 1.0), link_mbit or _LOOPBACK_MBIT, 0.0)
+        predicted = predict_speedup(
+            config, paced, (1.0, 1.0), link_mbit or _LOOPBACK_MBIT, Overheads()
+        )
         return Plan(predicted.speedup, estimate_written_bytes(config, 2, predicted.bits))
 
 
