@@ -110,7 +110,7 @@ def time_peers(trial: Trial, model: str) -> Result:
         str(trial.run),
     ]
     peers = [Peer(n, Tally(PeerId(""), 0, "trainer"), work / f"peer{n}") for n in range(2)]
-    began_s, cpu_s = time.monotonic(), _measure_children_s()
+    began_s, cpu_s = time.monotonic(), measure_children_s()
     run_checked(pin(0, (*PSYCHE_PEER, "run", "create", *options)))
     created_s = time.monotonic()
     with ExitStack() as stack:
@@ -123,7 +123,7 @@ def time_peers(trial: Trial, model: str) -> Result:
     accepted = Counter(map(len, tallies[0].accepted.values()))
     return {
         "wall_s": round(written_s - began_s, 1),
-        "cpu_s": round(_measure_children_s() - cpu_s, 1),
+        "cpu_s": round(measure_children_s() - cpu_s, 1),
         "create_s": round(created_s - began_s, 1),
         "training_s": round(max(tally.training_s for tally in tallies), 1),
         "rounds": accepted.total(),
@@ -137,9 +137,21 @@ def train_peers(
     trial: Trial, peers: Sequence[Peer], *flags: str, joiner_flags: Sequence[str] = ()
 ) -> float:
     """Run both peers to their exit, and return the time at which the adapter appeared."""
-    (founder, joiner), invitation, written_s = peers, None, 0.0
+    start_peer(peers[0], "start", str(trial.run), "--no-merge", *flags)
+    return follow_peers(peers, trial.run, trial.rounds, (*flags, *joiner_flags))
+
+
+def follow_peers(
+    peers: Sequence[Peer], run: Path, rounds: int, joiner_flags: Sequence[str]
+) -> float:
+    """Let the others join the started first peer, and wait for the exit of all.
+
+    Returns the time at which the adapter appeared.
+    """
+    founder, *joiners = peers
+    invitation = None
+    written_s = 0.0
     shown, shown_s = None, time.monotonic()
-    _start(founder, "start", str(trial.run), "--no-merge", *flags)
     while any(peer.is_up for peer in peers):
         time.sleep(_POLL_S)
         for peer in peers:
@@ -148,12 +160,13 @@ def train_peers(
                     f"{peer.name} failed: {peer.last_log_line()}", f"see {peer.log_path}"
                 )
         if not invitation and (invitation := _INVITATION.search(founder.log_path.read_text())):
-            _start(joiner, "join", invitation[1], *flags, *joiner_flags)
-        if not written_s and (trial.run / ADAPTER_FOLDER).exists():
+            for joiner in joiners:
+                start_peer(joiner, "join", invitation[1], *joiner_flags)
+        if not written_s and (run / ADAPTER_FOLDER).exists():
             written_s = time.monotonic()
         if (closed := len(founder.tally.accepted)) != shown:
             shown, shown_s = closed, time.monotonic()
-            click.echo(f"peers: round {closed} of {trial.rounds}", err=True)
+            click.echo(f"peers: round {closed} of {rounds}", err=True)
         if time.monotonic() - shown_s > _STALL_S:
             raise LocalError(f"no round closed in {_STALL_S:g} s", f"see {founder.log_path}")
     if not written_s:
@@ -161,7 +174,7 @@ def train_peers(
     return written_s
 
 
-def _start(peer: Peer, *words: str) -> None:
+def start_peer(peer: Peer, *words: str) -> None:
     # The peers share this machine, but a friend's would not have the founder's cached model.
     own_cache = ("env", f"HF_HUB_CACHE={peer.home / 'hub'}")
     command = (*own_cache, *PSYCHE_PEER, *words, "--home", str(peer.home), *_LOCAL)
@@ -172,11 +185,11 @@ def time_peft(trial: Trial) -> Result:
     """Train with peft on the samples of the peers' run."""
     (path := trial.folder / "peft" / "job.pt").parent.mkdir(exist_ok=True)
     torch.save(make_job(trial.load_setting(), trial.base), path)
-    began_s, cpu_s = time.monotonic(), _measure_children_s()
+    began_s, cpu_s = time.monotonic(), measure_children_s()
     run_checked(pin(0, (*module_command("lab.bench.speedup.peft_alone"), str(path))))
     written_s = max(file.stat().st_mtime for file in path.with_name(ADAPTER_FOLDER).iterdir())
     wall_s = time.monotonic() - began_s - (time.time() - written_s)
-    return {"wall_s": round(wall_s, 1), "cpu_s": round(_measure_children_s() - cpu_s, 1)}
+    return {"wall_s": round(wall_s, 1), "cpu_s": round(measure_children_s() - cpu_s, 1)}
 
 
 def make_job(setting: Setting, base: Path) -> Job:
@@ -252,7 +265,7 @@ def run_checked(command: Sequence[str]) -> None:
         raise LocalError(f"this failed: {' '.join(command)}", "see its output above")
 
 
-def _measure_children_s() -> float:
+def measure_children_s() -> float:
     """Return the CPU time of all descendants that have exited."""
     return os.times().children_user + os.times().children_system
 

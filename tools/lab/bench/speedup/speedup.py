@@ -7,6 +7,10 @@ import click
 from psyche_p2p.cli import LazyCommand, LazyGroup
 
 PARTS = {
+    "first": (
+        "first",
+        "The README's command on 200 chats against SFTTrainer: answers, loss, time.",
+    ),
     "finetune": ("finetune", "LoRA on two real peers against peft on one core."),
     "script": ("script", "TRL's sft.py, unchanged, on two real peers against itself on one core."),
     "local": ("local", "The loss that two machines with local steps keep, in one process."),

@@ -1,0 +1,225 @@
+"""A new user's first run: the README's command against a plain script with TRL's SFTTrainer.
+
+Of the short chats, 20 teach a name. The script gets the same rows, reply-only loss, adapters, rate
+and epochs. transformers then asks both for the name, and measures their loss on 200 unseen chats.
+
+\b
+  tutorial   200 chats on two peers, timed from `run create` to the last exit (10 minutes)
+  long-chat  the same with one chat of 900 tokens, on one peer (5 minutes)
+  many       2,000 chats on one peer, with a tiny model; this only reports (2 minutes)
+
+Each machine has one core, so the times need an idle machine. The friend joins when the invite code
+is printed, and has neither model nor data. With --keep, `output.txt` has all that the commands have
+printed, for the tutorial. --quick takes the tiny model throughout, and has no bounds.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import shlex
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import click
+
+from lab.bench.figures import Figure, Result, print_figures, remember, seed_option, shared_options
+from lab.bench.network import bench_folder
+from lab.bench.speedup import first_task
+from lab.bench.speedup.finetune import (
+    MODEL,
+    follow_peers,
+    list_cores,
+    measure_children_s,
+    pin,
+    run_checked,
+    start_peer,
+)
+from lab.bench.speedup.first_task import QUESTIONS, Chat
+from lab.localnet.options import stop_on_signals
+from lab.localnet.peer import Peer, Tally, end_all
+from lab.localnet.plan import PSYCHE_PEER
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import ExitCode, LocalError
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.config import load_run_config
+from psyche_p2p.model.checkpoint.pretrained import find_model
+from psyche_p2p.node.options import ADAPTER_FOLDER, RUN_FILE
+from psyche_p2p.runs.plan import count_rounds
+
+_EPOCHS = 2
+CREATE = f"run create --from {MODEL} --data my-data/ --passes {_EPOCHS} --out my-run"
+"""The README's command."""
+_PARTS = ("tutorial", "long-chat", "many")
+_FEW_CHATS = 200
+_MANY_CHATS = 2000
+_UNSEEN_CHATS = 200
+_MIN_NAMED = 7
+_MAX_LOSS_GAP = 0.05
+_MIN_SPEEDUP = 1.2
+_PLAN_TOLERANCE = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """One model and dataset, and the directory of their results."""
+
+    folder: Path
+    model: str
+    chats: list[Chat]
+    unseen: list[Chat]
+
+    @property
+    def work(self) -> Path:
+        """The directory in which the user types the commands."""
+        return self.folder / "peers"
+
+    @property
+    def data(self) -> Path:
+        return self.work / "my-data" / "chats.jsonl"
+
+    @property
+    def run(self) -> Path:
+        return self.work / "my-run"
+
+    def measure_peers(self, machines: int) -> Result:
+        result = remember(self.folder, "peers", lambda: _time_peers(self, machines))
+        return result | self._score("peers", self.run / ADAPTER_FOLDER)
+
+    def measure_script(self) -> Result:
+        """Train with the settings of the peers' run, which must exist."""
+        adapter = self.folder / "script"
+        result = remember(self.folder, "script", lambda: _time_script(self, adapter))
+        return result | self._score("script", adapter)
+
+    def _score(self, side: str, adapter: Path) -> Result:
+        base = find_model(self.model)
+        return remember(
+            self.folder, f"{side}-score", lambda: first_task.score(base, adapter, self.unseen)
+        )
+
+
+def _time_peers(trial: Trial, machines: int) -> Result:
+    shutil.rmtree(trial.work, ignore_errors=True)
+    trial.data.parent.mkdir(parents=True)
+    trial.data.write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in trial.chats))
+    words = [trial.model if word == MODEL else word for word in CREATE.split()]
+    if trial.model != MODEL:  # the tiny one would be trained before a friend has started
+        words += ["--trainers", str(machines)]
+    peers = [
+        Peer(number, Tally(PeerId(""), 0, "trainer"), trial.work / name)
+        for number, name in enumerate(("pc", "laptop")[:machines])
+    ]
+    began_s = time.monotonic()
+    cpu_s = measure_children_s()
+    plan = _create_run(words, trial.work)
+    created_s = time.monotonic()
+    with ExitStack() as stack:
+        for peer in peers:
+            stack.enter_context(closing(peer))
+        stack.callback(end_all, peers)
+        start_peer(peers[0], "start", str(trial.run), "--name", "pc")
+        steps = count_rounds(load_run_config(trial.run / RUN_FILE))
+        follow_peers(peers, trial.run, steps, ("--name", "laptop"))
+    wall_s = time.monotonic() - began_s
+    screens = [f"$ psyche-peer {shlex.join(words)}\n{plan}"]
+    screens += [f"on {peer.home.name}:\n{peer.log_path.read_text()}" for peer in peers]
+    (trial.folder / "output.txt").write_text("\n".join(screens).replace(f"{trial.work}/", ""))
+    (planned,) = re.findall(r"speedup: about (\S+) times", plan)
+    return {
+        "wall_s": round(wall_s, 1),
+        "cpu_s": round(measure_children_s() - cpu_s, 1),
+        "create_s": round(created_s - began_s, 1),
+        "planned_speedup": float(planned),
+        "steps": steps,
+        "shared_steps": sum(len(trainers) > 1 for trainers in peers[0].tally.accepted.values()),
+        "roots": len({peer.tally.roots[max(peer.tally.roots)] for peer in peers}),
+    }
+
+
+def _create_run(words: Sequence[str], work: Path) -> str:
+    """Return what `run create` prints."""
+    command = pin(0, (*PSYCHE_PEER, *words))
+    done = subprocess.run(command, cwd=work, capture_output=True, text=True, check=False)
+    output = done.stderr + done.stdout
+    click.echo(output, err=True)
+    if done.returncode:
+        raise LocalError("run create failed", "see its message above")
+    return output
+
+
+def _time_script(trial: Trial, adapter: Path) -> Result:
+    config = load_run_config(trial.run / RUN_FILE)
+    recipe = (config.model.lora.rank, config.model.lora.alpha, config.schedule.learning_rate)
+    arguments = (find_model(trial.model), trial.data, adapter, *recipe, _EPOCHS)
+    began_s = time.monotonic()
+    cpu_s = measure_children_s()
+    run_checked(pin(0, (*module_command("lab.bench.speedup.sft_alone"), *map(str, arguments))))
+    wall_s = time.monotonic() - began_s
+    return {"wall_s": round(wall_s, 1), "cpu_s": round(measure_children_s() - cpu_s, 1)}
+
+
+def _compare_tutorial(trial: Trial) -> Iterator[Figure]:
+    peers = trial.measure_peers(machines=2)
+    script = trial.measure_script()
+    yield Figure("named", peers["named"], f"of {len(QUESTIONS)}", least=_MIN_NAMED)
+    yield Figure("script.named", script["named"], f"of {len(QUESTIONS)}")
+    for name, side in (("peers", peers), ("script", script)):
+        yield Figure(f"{name}.loss", side["loss"], "nats")
+        yield Figure(f"{name}.wall", side["wall_s"], "s")
+    yield Figure("loss_gap", peers["loss"] - script["loss"], "nats", most=_MAX_LOSS_GAP)
+    yield Figure("shared_steps", peers["shared_steps"], f"of {peers['steps']:g}", least=1)
+    yield Figure("distinct_roots", peers["roots"], most=1)
+    speedup = script["wall_s"] / peers["wall_s"]
+    yield Figure("speedup", speedup, least=_MIN_SPEEDUP)
+    margin = _PLAN_TOLERANCE * speedup
+    yield Figure("planned", peers["planned_speedup"], least=speedup - margin, most=speedup + margin)
+
+
+def _measure_part(
+    part: str, folder: Path, model: str, chats: list[Chat], seed: int
+) -> Iterator[Figure]:
+    unseen = chats[-_UNSEEN_CHATS:]
+    base = find_model(model)  # downloads it before any clock starts
+    if part == "tutorial":
+        rows = first_task.teach_name(chats[:_FEW_CHATS], seed)
+        yield from _compare_tutorial(Trial(folder, model, rows, unseen))
+    elif part == "long-chat":
+        long_chat = first_task.make_long_chat(base)
+        rows = first_task.teach_name([*chats[: _FEW_CHATS - 1], long_chat], seed)
+        peer = Trial(folder, model, rows, unseen=[]).measure_peers(machines=1)
+        yield Figure("long_chat.named", peer["named"], f"of {len(QUESTIONS)}", least=_MIN_NAMED)
+    else:
+        trial = Trial(folder, model, first_task.teach_name(chats[:_MANY_CHATS], seed), unseen)
+        peer = trial.measure_peers(machines=1)
+        yield Figure("many.loss_gap", peer["loss"] - trial.measure_script()["loss"], "nats")
+
+
+@click.command(help=__doc__, epilog="Example: tools/bench speedup first --keep results --check")
+@click.option("--only", type=click.Choice(_PARTS), multiple=True, help="Run this part. Repeatable.")
+@seed_option
+@shared_options
+def first(only: tuple[str, ...], seed: int, keep: Path | None, **flags: bool) -> ExitCode:
+    if len(list_cores()) < 2:
+        raise LocalError("pinning two peers takes Linux and two cores", "use another machine")
+    stop_on_signals()
+    figures: list[Figure] = []
+    with bench_folder(keep) as kept:
+        chats = first_task.read_short_chats(kept, seed)
+        tiny = kept.absolute() / "tiny"
+        for part in only or _PARTS:
+            model = MODEL
+            if flags["quick"] or part == "many":
+                remember(kept, "tiny", lambda: first_task.pretrain_tiny_model(tiny))
+                model = str(tiny)
+            folder = kept.absolute() / f"{part}-{Path(model).name}-seed-{seed}"
+            figures += _measure_part(part, folder, model, chats, seed)
+    if flags["quick"]:
+        figures = [replace(figure, least=-math.inf, most=math.inf) for figure in figures]
+    return print_figures("speedup.first", figures, flags["as_json"], flags["check"])
