@@ -240,7 +240,8 @@ def describe_skipped(skipped: Skipped, length_remedy: str | None = None) -> Iter
     for reason, (count, first) in skipped.items():
         what = f"skipped {count} rows {reason}"
         if reason == CUT:
-            what = f"cut the ends of {count} rows that are longer than a sample"
+            ends = "end of 1 row that is" if count == 1 else f"ends of {count} rows that are"
+            what = f"cut the {ends} longer than a sample"
         remedy = f"; {length_remedy}" if length_remedy and reason in (CUT, TOO_LONG) else ""
         yield f"{what}, the first is {first}{remedy}"
 

@@ -64,7 +64,7 @@ def choose_method(
         return Method(None)
     if request.asks_for_lora or has_pairs:
         return lora
-    if changes.get("model.max_tier", model.max_tier):
+    if changes.get("model.max_tier") or model.learned_gate_tier:
         return Method(None, "LoRA has no tiers")
     if request.choices.touches("distillation"):
         return Method(None, "that is the default for distillation")

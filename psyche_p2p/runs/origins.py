@@ -334,7 +334,7 @@ class _FromDataset:
         return () if self.answer_end is None else (self.answer_end,)
 
     def _find_max_length(self) -> int:
-        """Return the sequence length with which the run is validated, before `load_data` fits it."""
+        """Return the sequence length that is validated, before `load_data` fits it."""
         if self.preparation.content is Content.PROMPT:
             return self.base.config.max_seq_len
         return choose_longest_length(self.base.config)

@@ -45,7 +45,9 @@ class Progress:
 
     def report_lost_rows(self, skipped: Skipped) -> None:
         """Count the rows that were skipped or cut."""
-        for line in describe_skipped(skipped, length_remedy="--sequence-length keeps more"):
+        # The command is named, since `run continue` keeps its predecessor's length.
+        remedy = "run create --sequence-length keeps more"
+        for line in describe_skipped(skipped, length_remedy=remedy):
             self.on_message(line)
 
 
