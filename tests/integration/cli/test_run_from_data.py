@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from click.testing import CliRunner, Result
 from lab.trainer.audited_run import make_setup
 from lab.virtual.world import open_world
@@ -68,7 +69,7 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     (tmp_path / "books").mkdir()
     (tmp_path / "books" / "a.txt").write_text(TEXT * 400)
     out = tmp_path / "My Run"
-    result = create(model, tmp_path / "books", out, "--machines", "3")
+    result = create(model, tmp_path / "books", out, "--full", "--trainers", "3")
     assert result.exit_code == 0, result.output + repr(result.exception)
     config = load_run_config(out / "run.toml")
     assert (config.run.name, config.members.init_min_members) == ("my-run", 3)
@@ -146,7 +147,7 @@ def test_pretrained_model_has_tiers_and_sorted_neurons_only_on_request(
     tmp_path: Path, model: Path, is_asked: bool
 ) -> None:
     (tmp_path / "a.txt").write_text(TEXT * 400)
-    words = ["--set", "model.max_tier=1"] if is_asked else []
+    words = ["--set", "model.max_tier=1"] if is_asked else ["--full"]
     out = tmp_path / "run"
     result = create(model, tmp_path / "a.txt", out, *words)
     assert result.exit_code == 0, result.output + repr(result.exception)
@@ -198,17 +199,16 @@ def test_options_decide_the_plan_and_one_trainer_begins(tmp_path: Path, model: P
     assert (config.optimizer.adam_beta1, config.checkpoint.every_rounds) == (0.5, 3)
     assert (config.members.init_min_members, config.model.lora.alpha) == (1, 5)
     assert config.model.lora.quantization is Quantization.NF4
-    assert "rounds of 2 samples (2 passes)" in result.stdout
-    assert "before:  loss " in result.stdout
+    assert re.search(r"2 epochs in \d+ steps of 2 samples \(about \d rows\)", result.stdout)
     assert f"psyche-peer start {tmp_path / 'run'}\n" in result.stdout
 
 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("--tokens 10", r"too small for one round of 4 samples of \d+ tokens; give --tokens \d+"),
-        ("--minutes 0.01", r"too small for one round .* with start-up; give --minutes \d+"),
-        ("--minutes 5 --epochs 1", "a run has one budget"),
+        ("--tokens 10", r"too small for one step of 4 samples of \d+ tokens; give --tokens \d+"),
+        ("--minutes 0.01", r"too small for one step .* with start-up; give --minutes \d+"),
+        ("--minutes 5 --passes 1", "a run has one budget"),
         ("--set schedule.learning_rat=1", r"did you mean schedule\.learning_rate"),
         ("--set data.sequence_length=long", "must be a whole number"),
         ("--sequence-length 9999", "max_seq_len"),
@@ -275,7 +275,7 @@ def test_directory_with_other_files_is_not_reused(tmp_path: Path, model: Path) -
 def test_run_created_from_a_run_file_keeps_its_model(tmp_path: Path, model: Path) -> None:
     (tmp_path / "a.txt").write_text(TEXT * 400)
     first, second = tmp_path / "first", tmp_path / "second"
-    assert create(model, tmp_path / "a.txt", first).exit_code == 0
+    assert create(model, tmp_path / "a.txt", first, "--full").exit_code == 0
     arguments = ["create", str(first / "run.toml"), "--data-dir", str(first / "tokens")]
     refused = CliRunner().invoke(run, [*arguments, "--out", str(second)])
     assert "would become random" in str(refused.exception)
@@ -287,7 +287,7 @@ def test_run_created_from_a_run_file_keeps_its_model(tmp_path: Path, model: Path
 
 def test_chat_data_gets_a_completion_only_loss_mask(tmp_path: Path, model: Path) -> None:
     chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 40)
-    result = create(model, chats, tmp_path / "run", "--private-data", "--json")
+    result = create(model, chats, tmp_path / "run", "--full", "--private-data", "--json")
     assert result.exit_code == 0, result.output + repr(result.exception)
     config = load_run_config(tmp_path / "run" / "run.toml")
     assert config.resume.param_root == json.loads(result.stdout)["param_root"]
@@ -338,7 +338,7 @@ def test_model_too_large_for_host_memory_leaves_no_directory(
 ) -> None:
     monkeypatch.setattr(run_create, "available_bytes", lambda _: 1000)
     (tmp_path / "a.txt").write_text(TEXT)
-    result = create(model, tmp_path, tmp_path / "run")
+    result = create(model, tmp_path, tmp_path / "run", "--full")
     assert isinstance(result.exception, ResourceError)
     assert not (tmp_path / "run").exists()
 
@@ -358,14 +358,13 @@ def test_lora_run_of_a_large_model_reads_only_its_first_layers(
     monkeypatch.setattr(checkpoint, "read_tensor", read_noted)
     monkeypatch.setattr(run_create, "available_bytes", lambda _: 500_000)
     monkeypatch.setattr(measure, "_MAX_PARAMETERS", 0)
-    whole = create(deep, tmp_path / "a.txt", tmp_path / "whole")
-    assert "use LoRA: with --lora-rank 8 a trainer needs 0.5" in str(whole.exception)
+    whole = create(deep, tmp_path / "a.txt", tmp_path / "whole", "--full")
+    assert "use LoRA: with --lora-rank 8 and no --full a trainer needs 0.5" in str(whole.exception)
     assert not read
-    result = create(deep, tmp_path / "a.txt", tmp_path / "run", "--lora-rank", "8")
+    result = create(deep, tmp_path / "a.txt", tmp_path / "run")
     assert result.exit_code == 0, result.output + repr(result.exception)
     assert {name.split(".")[2] for name in read if ".layers." in name} == {"0", "1"}
     assert load_run_config(tmp_path / "run" / "run.toml").model.num_layers == 12
-    assert "before:" not in result.stdout, "the loss of two layers says nothing"
 
 
 def test_run_pins_the_revision_of_a_hub_model(
@@ -449,7 +448,7 @@ def test_invalid_value_is_refused_before_the_model_is_downloaded(
     [
         ("--sequence-length 9999", "max_seq_len"),
         ("--lora-rank 4 --set model.max_tier=1", "must be 0 in a LoRA run"),
-        ("--set model.lora.quantization=nf4", "must be none without LoRA"),
+        ("--set model.lora.rank=0", "--full trains all weights"),
     ],
 )
 def test_contradiction_is_refused_before_the_data_is_tokenized(
@@ -470,12 +469,12 @@ def test_full_disk_leaves_only_the_tokens_which_the_same_command_reuses(
     chats, out = write_chats(tmp_path / "chats.jsonl", [CHAT] * 40), tmp_path / "run"
     with monkeypatch.context() as patch:
         patch.setattr(run_create, "write_run_file", fail)
-        assert isinstance(create(model, chats, out).exception, DiskFull)
+        assert isinstance(create(model, chats, out, "--full").exception, DiskFull)
         assert [path.name for path in out.iterdir()] == ["tokens"]
         words = ["create", "nano", "--sequence-length", "8", "--out", str(tmp_path / "nano")]
         assert isinstance(CliRunner().invoke(run, words).exception, DiskFull)
         assert not (tmp_path / "nano").exists()
-    assert create(model, chats, out).exit_code == 0
+    assert create(model, chats, out, "--full").exit_code == 0
 
 
 def test_successor_changes_the_quantization_and_keeps_the_adapter(
@@ -504,7 +503,7 @@ def test_successor_changes_the_quantization_and_keeps_the_adapter(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rank", [(), ("--lora-rank", "2")], ids=["full", "lora"])
+@pytest.mark.parametrize("rank", [("--full",), ("--lora-rank", "2")], ids=["full", "lora"])
 def test_every_part_of_a_result_begins_another_run(
     tmp_path: Path, model: Path, rank: tuple[str, ...]
 ) -> None:
@@ -520,11 +519,14 @@ def test_every_part_of_a_result_begins_another_run(
         words = ("--home", founder.options.home, "--data", chats, "--no-start")
         assert shell.run("run", "continue", first, *words) == 0
     assert (tmp_path / "first-2" / "tokens").is_dir()
-    losses = []
+    successor = load_run_config(tmp_path / "first-2" / "run.toml")
+    assert successor.model.lora.rank == (0 if "--full" in rank else 2)
+    bases = []
     for source in (first, *(part for part in parts if part.name in ("model", "adapter"))):
         out = tmp_path / f"from-{source.name}"
         result = create(source, chats, out, "--lora-rank", "2", "--json")
         assert result.exit_code == 0, result.output + repr(result.exception)
-        losses.append(json.loads(result.stdout)["initial_loss"])
-    assert len(losses) == 2 + bool(rank)
-    assert losses == pytest.approx([losses[0]] * len(losses), abs=1e-4)
+        bases.append(open_checkpoint(out / "base").read_state())
+    assert len(bases) == (2 if "--full" in rank else 3)
+    for base in bases[1:]:
+        torch.testing.assert_close(base, bases[0])

@@ -84,7 +84,7 @@ def test_loss_and_gradient_are_trls(tmp_path: Path, model: Path, form: str) -> N
 @pytest.mark.parametrize(
     ("rows", "options", "message"),
     [
-        (PAIRS, {"lora_rank": None}, "need a frozen reference model; add --lora-rank 8"),
+        (PAIRS, {"lora_rank": None, "full": True}, "frozen reference model; .* without --full"),
         (PAIRS, {"objective": "cross_entropy"}, "the data has preference pairs"),
         (as_chats(PAIRS), {"objective": "dpo"}, "has no columns `chosen` and `rejected`"),
         (PAIRS + as_chats(PAIRS), {}, "only some of the rows are preference pairs"),

@@ -210,7 +210,12 @@ def test_witnesses_refuse_malformed_rollouts(run: AuditedRun, flaw: str) -> None
 def test_groups_without_signal_give_a_zero_update_that_passes(tmp_path: Path, model: Path) -> None:
     messages: list[str] = []
     config, places = create_grpo_run(
-        tmp_path, model, reward="json", lora_rank=None, progress=Progress(messages.append)
+        tmp_path,
+        model,
+        reward="json",
+        lora_rank=None,
+        full=True,
+        progress=Progress(messages.append),
     )
     assert "warning: no rollout earns a reward" in messages[-1]
     assert "the first reward alone" not in messages[-1]
@@ -240,8 +245,8 @@ def test_unused_column_changes_neither_memory_nor_budget(tmp_path: Path, model: 
     plain, wide = create("plain", ROWS), create("wide", [ROWS[0] | {"how": solution}, *ROWS[1:]])
     assert wide.summary.memory_bytes == pytest.approx(plain.summary.memory_bytes, rel=0.05)
     assert wide.config.run.total_tokens == plain.config.run.total_tokens
-    assert "54 prompts, and 6 held out" in wide.summary.lines[0]
-    assert "108 prompts in 27 rounds of 4 (2 passes)" in wide.summary.lines[1]
+    assert "60 prompts, 6 of them held out" in wide.summary.lines[0]
+    assert "2 epochs in 27 steps of 4 prompts" in wide.summary.lines[1]
     pass_tokens = 54 * wide.config.data.sequence_length
     assert count_epoch_tokens(wide.config, 1) == pytest.approx(pass_tokens, abs=1)
     samples = load_samples(wide.config, tmp_path / "wide" / "tokens")

@@ -25,7 +25,6 @@ def test_created_run_can_be_evaluated_and_sampled(
     run = make_run(request, Progress(on_step=messages.append))
     assert load_run_config(run.run_file) == run.config
     assert "initializing weights" in messages
-    assert run.summary.initial_loss == pytest.approx(math.log(256), abs=0.3)
 
     model = load_checkpoint(tmp_path / "run" / "checkpoint")
     losses = evaluate(model, run.run_file, max_samples=2, all_tiers=True)

@@ -244,6 +244,7 @@ def test_a_damaged_version_in_a_log_is_left_for_the_peer_to_mend() -> None:
         ),
         ('name = "mine"', "model", "create YOUR_RUN_FILE --from model --out new-run"),
         ('name = "nano"', "checkpoint", "its initial model: .* --from checkpoint"),
+        ('[model.pretrained]\nconfig = "{}"', "model", "--data YOUR_DATA --full --out new-run"),
         ("", "", "it holds no model"),
         ('[model]\narchitecture = "custom"', "model", "move it away, and the script starts"),
     ],

@@ -80,3 +80,11 @@ def test_missed_bound_is_named_and_fails_a_check(capsys: pytest.CaptureFixture[s
     assert check_bounds({"loss": True, "time": False}, is_enforced=True) is ExitCode.INVALID
     assert capsys.readouterr().err == "out of bounds: time\n"
     assert check_bounds({"time": False}, is_enforced=False) is ExitCode.OK
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", ["README.md", "docs/tutorials/fine-tune.md"])
+def test_first_run_is_measured_with_the_command_that_users_read(page: str) -> None:
+    from lab.bench.speedup.first import CREATE
+
+    assert f"    psyche-peer {CREATE}\n" in (ROOT / page).read_text()

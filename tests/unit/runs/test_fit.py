@@ -57,7 +57,7 @@ def list_table() -> Iterator[str]:
 
 
 def describe_gpus(config: RunConfig) -> str:
-    lines = "\n".join(summarize(config, make_planner(), None).lines)
+    lines = "\n".join(summarize(config, make_planner()).lines)
     return lines[lines.index("GPUs:") :]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -110,7 +111,7 @@ def describe(**model: Any) -> str:
     planner = make_planner()
     config = planner.plan_fine_tuning()
     config = config.model_copy(update={"model": config.model.model_copy(update=model)})
-    return "\n".join(summarize(config, planner, None).lines)
+    return "\n".join(summarize(config, planner).lines)
 
 
 def test_summary_states_the_time_and_how_to_lower_it() -> None:
@@ -136,6 +137,38 @@ def test_summary_says_where_audits_are_blind(steps: int, most: int, rate: float,
     planner = make_planner()
     local = {"optimizer.local_steps": steps, "optimizer.max_local_steps": most}
     run = {"optimizer.name": "muloco", "schedule.learning_rate": rate, "run.total_tokens": 10**9}
-    text = "\n".join(summarize(with_changes(planner.config, local | run), planner, None).lines)
+    text = "\n".join(summarize(with_changes(planner.config, local | run), planner).lines)
     assert line in text
     assert ("blind" in text) == bool(line)
+
+
+def list_warnings(planner: Planner) -> list[str]:
+    config = planner.plan_fine_tuning()
+    model = config.model.model_copy(
+        update={"pretrained": make_run("SmolLM2-135M").model.pretrained}
+    )
+    text = "\n".join(summarize(config.model_copy(update={"model": model}), planner).lines)
+    return text.split("warning: ")[1:]
+
+
+@pytest.mark.parametrize(("unit", "amount"), [("tokens", 29 * 4 * 1024), ("minutes", 10)])
+@pytest.mark.slow
+def test_too_few_steps_get_a_warning_with_a_budget_that_has_enough(unit: str, amount: Any) -> None:
+    (warning,) = list_warnings(make_planner(**{unit: amount}))
+    advised = make_planner(**{unit: int(warning.partition(f"give --{unit} ")[2])})
+    assert count_rounds(advised.plan_fine_tuning())[0] in (40, 41)
+    assert not list_warnings(make_planner(tokens=30 * 4 * 1024))
+
+
+def test_rate_under_a_tenth_of_the_default_gets_a_warning() -> None:
+    (warning,) = list_warnings(make_planner(changes={"schedule.learning_rate": 6e-6}))
+    assert "try --learning-rate 7e-05" in warning
+    assert not list_warnings(make_planner(changes={"schedule.learning_rate": 7e-6}))
+
+
+def test_host_that_holds_up_a_lone_gpu_gets_a_warning_unless_it_costs_only_seconds() -> None:
+    gpu = replace(MEASURED, is_on_cpu=False, sample_s=0.02)
+    (warning,) = list_warnings(replace(make_planner(), measured=gpu))
+    assert "even alone, this trains 19 times as long as a plain script" in warning
+    assert "give --lora-rank 8 and no --full" in warning
+    assert not list_warnings(replace(make_planner(), measured=gpu.scale(0.1, 0.1)))

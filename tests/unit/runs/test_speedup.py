@@ -10,7 +10,7 @@ import pytest
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.runs.measure import Measurement
-from psyche_p2p.runs.speedup import Prediction, parse_machines, predict_speedup
+from psyche_p2p.runs.speedup import Overheads, Prediction, parse_machines, predict_speedup
 from psyche_p2p.runs.summary import summarize
 from tests.unit.config.test_families import make_run
 from tests.unit.runs.test_plan import make_planner
@@ -42,7 +42,7 @@ def predict(
     machines: str, link_mbit: float = 1e6, measured: Measurement = IDEAL, **changes: Any
 ) -> Prediction:
     config = with_changes(make_planner().config, RUN | changes)
-    return predict_speedup(config, measured, parse_machines(machines), link_mbit, 0)
+    return predict_speedup(config, measured, parse_machines(machines), link_mbit, Overheads())
 
 
 @pytest.mark.parametrize(
@@ -53,6 +53,25 @@ def test_gradients_scale_with_the_speeds_as_far_as_the_batch_divides(
 ) -> None:
     tolerance = 0.05 if ":" in machines else 1e-6
     assert predict(machines).speedup == pytest.approx(speedup, rel=tolerance)
+
+
+@pytest.mark.parametrize(("joining_s", "training_s"), [(0, 240), (96, 288), (1000, 480)])
+def test_each_side_pays_its_own_overhead_and_a_late_machine_helps_less(
+    joining_s: float, training_s: float
+) -> None:
+    ten_rounds = {"run.total_tokens": 480 * 1024, "schedule.warmup_tokens": 0}
+    alone = {"members.init_min_members": 1}
+    config = with_changes(make_planner().config, RUN | ten_rounds | alone)
+    overheads = Overheads(script_s=10, run_s=60, joining_s=joining_s)
+    predicted = predict_speedup(config, IDEAL, (1, 1), 1e6, overheads)
+    assert predicted.speedup == pytest.approx((10 + 480) / (60 + training_s))
+
+
+def test_creating_a_run_and_evaluating_it_are_not_charged_to_the_script() -> None:
+    planner = make_planner(link_mbit=1e6)
+    config = planner.plan_fine_tuning()
+    for measured in (replace(IDEAL, measuring_s=2000), replace(IDEAL, evaluate_s=100)):
+        assert replace(planner, measured=measured).predict(config).speedup < 0.5
 
 
 def test_audits_and_every_received_update_cost_time() -> None:
@@ -113,7 +132,7 @@ def advise(**choices: Any) -> str:
     model = config.model.model_copy(
         update={"pretrained": make_run("SmolLM2-135M").model.pretrained}
     )
-    return "\n".join(summarize(config.model_copy(update={"model": model}), planner, None).lines)
+    return "\n".join(summarize(config.model_copy(update={"model": model}), planner).lines)
 
 
 def test_summary_says_when_a_second_machine_will_not_help_and_what_would() -> None:
@@ -135,7 +154,7 @@ def test_summary_states_the_writes_of_a_day_only_above_100_gb() -> None:
     def describe_disk(sample_s: float) -> str:
         planner = make_planner(changes=RUN_OF_48, link_mbit=1e6, tokens=100 * 48 * 1024)
         planner = replace(planner, measured=replace(IDEAL, sample_s=sample_s))
-        return summarize(planner.plan_fine_tuning(), planner, None).lines[-1]
+        return summarize(planner.plan_fine_tuning(), planner).lines[-1]
 
     # A round writes two updates of 70 MB, a 16th of a snapshot of 1.6 GB, and a tenth of 540 MB.
     assert "each of 2 machines writes up to 110 GB a day (29 GB in all)" in describe_disk(9.6)

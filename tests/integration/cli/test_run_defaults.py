@@ -1,0 +1,198 @@
+"""What `run create --from MODEL --data SOURCE` chooses unasked: LoRA, and enough steps."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tokenizers import Tokenizer
+
+import psyche_p2p
+from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.config import load_run_config
+from psyche_p2p.data.prepare import preparation
+from psyche_p2p.data.tokens import read_dataset_info
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.runs import create as run_create
+from psyche_p2p.runs.lora_defaults import choose_method
+from psyche_p2p.runs.plan import count_rounds
+from psyche_p2p.runs.request import Choices, Dataset, Request
+from tests.integration.cli.test_run_from_data import create
+from tests.support.data.tokenizers_here import TEXT
+from tests.support.model.chat_model import (
+    END,
+    TEMPLATE,
+    make_pairs,
+    turn,
+    write_chat_model,
+    write_rows,
+)
+from tests.support.model.pretrained_models import store_pretrained_model
+from tests.unit.runs.test_plan import MEASURED
+
+LONGEST = 256
+"""The model's context."""
+LONG_REPLY = turn("assistant", "7" * 170)
+SHORT = {"messages": turn("user", "Who?") + turn("assistant", "The fox.")}
+LONG = {"messages": turn("user", "Who?") + LONG_REPLY}
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return write_chat_model(tmp_path_factory.mktemp("model"))
+
+
+@pytest.fixture(autouse=True)
+def _known_speed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run_create, "measure_model", lambda *_: MEASURED)
+
+
+class Plan:
+    """The run that the command creates for some rows."""
+
+    def __init__(self, folder: Path, model: Path, rows: list[Any], options: str = "") -> None:
+        data = write_rows(folder / "rows.jsonl", rows)
+        result = create(model, data, folder / "run", *options.split())
+        assert result.exit_code == 0, result.output + repr(result.exception)
+        self.output = result.output
+        self.config = load_run_config(folder / "run" / "run.toml")
+        self.steps = count_rounds(self.config)
+        self.length = self.config.data.sequence_length
+        self.lost_rows = read_dataset_info(folder / "run" / "tokens").skipped
+
+
+@pytest.mark.parametrize(
+    ("rows", "options"),
+    [
+        ([SHORT] * 200, "--passes 2"),
+        ([SHORT] * 200, ""),
+        ([SHORT] * 140, "--passes 2"),  # twice the batch would leave over 30 steps, but not 40
+        ([SHORT] * 200, "--passes 2 --batch-size 8"),
+        ([SHORT] * 200, "--tokens 12000"),
+        ([{"text": TEXT}] * 400, "--passes 1"),
+    ],
+)
+def test_small_dataset_gets_forty_steps(
+    tmp_path: Path, model: Path, rows: list[Any], options: str
+) -> None:
+    plan = Plan(tmp_path, model, rows, options)
+    assert 40 <= plan.steps < 80
+    assert plan.length < LONGEST
+    assert not plan.lost_rows
+    assert "warning" not in plan.output
+
+
+def test_large_dataset_keeps_long_samples_also_with_a_small_budget(
+    tmp_path: Path, model: Path
+) -> None:
+    plan = Plan(tmp_path, model, [SHORT] * 2000, "--passes 0.1")
+    assert plan.length == LONGEST
+    assert "learns little" in plan.output
+
+
+def test_one_chat_in_a_hundred_is_cut_and_reported(tmp_path: Path, model: Path) -> None:
+    plan = Plan(tmp_path, model, [SHORT] * 198 + [LONG] * 2, "--passes 2")
+    assert plan.steps >= 40
+    assert re.search("cut the ends of 2 rows .*--sequence-length", plan.output)
+    assert "200 rows, packed into" in plan.output
+
+
+def test_more_long_chats_stay_whole_and_the_advised_budget_has_the_steps(
+    tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(preparation, "_BATCH_BYTES", 1000)  # the long ones are in the last batch
+    rows = [SHORT] * 197 + [LONG] * 3
+    plan = Plan(tmp_path, model, rows, "--passes 2")
+    assert not plan.lost_rows
+    (budget,) = re.findall("warning: a model learns little .* give (.*)", plan.output)
+    assert 39 <= Plan(tmp_path / "again", model, rows, budget).steps <= 41
+
+
+def test_no_pair_is_lost_for_more_steps(tmp_path: Path, model: Path) -> None:
+    pairs = list(make_pairs(200, "a", "b", "c"))
+    pairs[-1]["rejected"] = LONG_REPLY
+    plan = Plan(tmp_path, model, pairs, "--passes 1")
+    assert not plan.lost_rows
+    assert (plan.config.objective.name, plan.config.model.lora.rank) == ("dpo", 8)
+    assert "--full" not in plan.output
+
+
+@pytest.mark.parametrize(
+    ("options", "rank", "line"),
+    [
+        ("", 8, "LoRA of rank 8 (--full trains all weights)"),
+        ("--lora-alpha 4 --quantization nf4", 8, "on an NF4 base"),
+        ("--learning-rate 2e-5", 8, "under a tenth of the default for LoRA"),
+        ("--full", 0, "trains:  all weights\n"),
+        ("--set model.max_tier=1", 0, "all weights, since LoRA has no tiers"),
+    ],
+)
+def test_plan_names_what_is_trained(
+    tmp_path: Path, model: Path, options: str, rank: int, line: str
+) -> None:
+    plan = Plan(tmp_path, model, [SHORT] * 40, options)
+    assert plan.config.model.lora.rank == rank
+    assert line in plan.output
+
+
+def test_python_has_the_same_default_and_a_preset_gets_no_lora(tmp_path: Path, model: Path) -> None:
+    def find_rank(name: str, **arguments: Any) -> int:
+        return psyche_p2p.create_run(tmp_path / name, **arguments).created.config.model.lora.rank
+
+    data = write_rows(tmp_path / "rows.jsonl", [{"text": TEXT}] * 100)
+    assert find_rank("default", model=model, data=data) == 8
+    assert find_rank("full", model=model, data=data, full=True) == 0
+    assert find_rank("file", model=model, run_file="nano") == 0
+    assert find_rank("preset", run_file="nano") == 0
+    pretrained = tmp_path / "preset" / "checkpoint"
+    request = Request(out=tmp_path, source=Dataset("data"), pretrained=str(pretrained))
+    base = open_checkpoint(pretrained)
+    assert choose_method(request, base, has_pairs=False, has_new_tokens=False).lora_rank is None
+    with pytest.raises(ConfigError, match=r"--full: .* trains LoRA"):
+        find_rank("again", run_file=tmp_path / "default" / "run.toml", full=True)
+
+
+def test_template_with_new_tokens_gets_all_weights_unless_lora_is_asked_for(
+    tmp_path: Path, model: Path
+) -> None:
+    base = Path(shutil.copytree(model, tmp_path / "base"))
+    tokenizer = Tokenizer.from_file(str(base / "tokenizer.json"))
+    tokenizer.add_special_tokens(["<|end|>"])
+    tokenizer.save(str(base / "tokenizer.json"))
+    (base / "chat_template.jinja").write_text(TEMPLATE.replace(END, "<|end|>"))
+    assert "all weights, since LoRA would freeze" in Plan(tmp_path, base, [SHORT] * 40).output
+    asked = Plan(tmp_path / "asked", base, [SHORT] * 40, "--quantization none")
+    assert asked.config.model.lora.rank == 8
+    assert "never been trained on <|end|>" in asked.output
+
+
+@pytest.mark.parametrize(
+    ("family", "changes", "has_new_tokens", "rank"),
+    [
+        ("gpt2", {}, False, None),
+        ("llama", {"distillation.enabled": True}, False, None),
+        ("llama", {"model.lora.rank": 4}, True, 4),
+        ("mixtral", {}, True, 8),  # it has only LoRA
+    ],
+)
+def test_default_suits_the_family_and_the_settings(
+    tmp_path: Path, family: str, changes: dict[str, Any], has_new_tokens: bool, rank: int | None
+) -> None:
+    store_pretrained_model(tmp_path, family)
+    choices = Choices(changes=changes)
+    request = Request(out=tmp_path, source=Dataset("data"), pretrained="model", choices=choices)
+    base = open_checkpoint(tmp_path)
+    method = choose_method(request, base, has_pairs=False, has_new_tokens=has_new_tokens)
+    assert method.lora_rank == rank
+
+
+@pytest.mark.parametrize(
+    "option", ["--lora-rank 8", "--lora-alpha 4", "--quantization nf4", "--set model.lora.alpha=4"]
+)
+def test_full_with_an_option_of_lora_is_refused_at_once(tmp_path: Path, option: str) -> None:
+    result = create("no/model", "no-data", tmp_path / "run", "--full", *option.split())
+    assert isinstance(result.exception, ConfigError)
+    assert "takes no option of LoRA" in str(result.exception)
