@@ -173,7 +173,7 @@ def create_run(
         pretrained=None if model is None else str(model),
         lora_rank=lora_rank,
         full=full,
-        trainers=trainers,
+        trainers=machines,
         is_open=is_open,
         with_checkpoint=with_checkpoint,
         choices=Choices(minutes, epochs, tokens, changes, tuple(speeds), link_mbit),

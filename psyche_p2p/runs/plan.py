@@ -34,7 +34,7 @@ _MAX_GROWTH = 16
 """The `rounds.max_batch_growth` of a run whose batch size is planned here. The coordinator's
 planner (`coordinator/planner.py`) keeps enough steps when it grows the batch.
 """
-DEFAULT_PASSES = 3
+DEFAULT_EPOCHS = 3
 """The default budget, in passes over the training data."""
 _LONGEST_DEFAULT_S = 7 * 86400.0
 """The longest duration of the default budget, in seconds. It is limited to a week so that the
@@ -191,9 +191,9 @@ class Planner:
         if choices.tokens:
             return choices.tokens // (batch * self.config.data.sequence_length)
         if not isinstance(self.samples, SlotSamples):
-            raise ConfigError("a data mixture has no passes", "give --minutes or --tokens")
-        rounds = int((choices.passes or DEFAULT_PASSES) * self.samples.train_count / batch)
-        return rounds if choices.passes else count_within(_LONGEST_DEFAULT_S, rounds)
+            raise ConfigError("a data mixture has no epochs", "give --minutes or --tokens")
+        rounds = int((choices.epochs or DEFAULT_EPOCHS) * self.samples.train_count / batch)
+        return rounds if choices.epochs else count_within(_LONGEST_DEFAULT_S, rounds)
 
     def _build(self, batch: int, rounds: int, *, is_tuned: bool) -> RunConfig:
         """Return the run of `rounds` rounds of `batch` samples, with a schedule that fits in it."""

@@ -16,7 +16,7 @@ from psyche_p2p.data.load import MAX_HELDOUT_FRACTION
 from psyche_p2p.data.prepare.preparation import Preparation, count_packed_samples, read_chats
 from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.runs.datasets import is_large
-from psyche_p2p.runs.plan import DEFAULT_PASSES, ENOUGH_STEPS, find_least_batch
+from psyche_p2p.runs.plan import DEFAULT_EPOCHS, ENOUGH_STEPS, find_least_batch
 from psyche_p2p.runs.request import Choices
 
 _MAX_LENGTH = 1024
@@ -76,7 +76,7 @@ def _shorten(
             return choices.tokens // length >= wanted_samples
         # A budget in minutes counts as the default, since the speed is measured on these samples.
         trained = samples - int(samples * MAX_HELDOUT_FRACTION)
-        return (choices.passes or DEFAULT_PASSES) * trained >= wanted_samples
+        return (choices.epochs or DEFAULT_EPOCHS) * trained >= wanted_samples
 
     longest = choose_longest_length(config.model)
     shorter = [length for length in range(0, longest, _LENGTH_UNIT) if length >= shortest]

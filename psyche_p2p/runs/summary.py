@@ -175,7 +175,7 @@ def _warn_of_few_steps(config: RunConfig, planner: Planner) -> Iterator[tuple[st
         return
     tokens = math.ceil(ENOUGH_STEPS / config.optimizer.steps_per_round) * config.round_tokens
     budget = f"--tokens {tokens}"
-    if planner.choices.passes and isinstance(planner.samples, SlotSamples):
+    if planner.choices.epochs and isinstance(planner.samples, SlotSamples):
         epochs = tokens / config.data.sequence_length / planner.samples.train_count
         budget = f"--epochs {round_off(epochs)}"
     elif planner.choices.minutes:
@@ -230,7 +230,7 @@ def _describe_speedup(
     where = " on the fastest machine" if ratios else ""
     gain = f"about {predicted.speedup:.1f} times as fast as a plain script{where}"
     yield "speedup", f"{gain}, from command to exit,"
-    yield "", f"with {setting} (--machines, --link-mbit)"
+    yield "", f"with {setting} (--predict-for, --link-mbit)"
     unit = name_round(config)
     size = f"{round_off(predicted.round_bytes / 1e6)} MB a {unit} ({predicted.bits}-bit updates)"
     growth = f"; {unit}s grow {predicted.growth} times" if predicted.growth > 1 else ""

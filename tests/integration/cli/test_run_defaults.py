@@ -67,12 +67,12 @@ class Plan:
 @pytest.mark.parametrize(
     ("rows", "options"),
     [
-        ([SHORT] * 200, "--passes 2"),
+        ([SHORT] * 200, "--epochs 2"),
         ([SHORT] * 200, ""),
-        ([SHORT] * 140, "--passes 2"),  # twice the batch would leave over 30 steps, but not 40
-        ([SHORT] * 200, "--passes 2 --batch-size 8"),
+        ([SHORT] * 140, "--epochs 2"),  # twice the batch would leave over 30 steps, but not 40
+        ([SHORT] * 200, "--epochs 2 --batch-size 8"),
         ([SHORT] * 200, "--tokens 12000"),
-        ([{"text": TEXT}] * 400, "--passes 1"),
+        ([{"text": TEXT}] * 400, "--epochs 1"),
     ],
 )
 def test_small_dataset_gets_forty_steps(
@@ -88,13 +88,13 @@ def test_small_dataset_gets_forty_steps(
 def test_large_dataset_keeps_long_samples_also_with_a_small_budget(
     tmp_path: Path, model: Path
 ) -> None:
-    plan = Plan(tmp_path, model, [SHORT] * 2000, "--passes 0.1")
+    plan = Plan(tmp_path, model, [SHORT] * 2000, "--epochs 0.1")
     assert plan.length == LONGEST
     assert "learns little" in plan.output
 
 
 def test_one_chat_in_a_hundred_is_cut_and_reported(tmp_path: Path, model: Path) -> None:
-    plan = Plan(tmp_path, model, [SHORT] * 198 + [LONG] * 2, "--passes 2")
+    plan = Plan(tmp_path, model, [SHORT] * 198 + [LONG] * 2, "--epochs 2")
     assert plan.steps >= 40
     assert re.search("cut the ends of 2 rows .*--sequence-length", plan.output)
     assert "200 rows, packed into" in plan.output
@@ -105,7 +105,7 @@ def test_more_long_chats_stay_whole_and_the_advised_budget_has_the_steps(
 ) -> None:
     monkeypatch.setattr(preparation, "_BATCH_BYTES", 1000)  # the long ones are in the last batch
     rows = [SHORT] * 197 + [LONG] * 3
-    plan = Plan(tmp_path, model, rows, "--passes 2")
+    plan = Plan(tmp_path, model, rows, "--epochs 2")
     assert not plan.lost_rows
     (budget,) = re.findall("warning: a model learns little .* give (.*)", plan.output)
     assert 39 <= Plan(tmp_path / "again", model, rows, budget).steps <= 41
@@ -114,7 +114,7 @@ def test_more_long_chats_stay_whole_and_the_advised_budget_has_the_steps(
 def test_no_pair_is_lost_for_more_steps(tmp_path: Path, model: Path) -> None:
     pairs = list(make_pairs(200, "a", "b", "c"))
     pairs[-1]["rejected"] = LONG_REPLY
-    plan = Plan(tmp_path, model, pairs, "--passes 1")
+    plan = Plan(tmp_path, model, pairs, "--epochs 1")
     assert not plan.lost_rows
     assert (plan.config.objective.name, plan.config.model.lora.rank) == ("dpo", 8)
     assert "--full" not in plan.output

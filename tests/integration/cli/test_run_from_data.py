@@ -69,7 +69,7 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     (tmp_path / "books").mkdir()
     (tmp_path / "books" / "a.txt").write_text(TEXT * 400)
     out = tmp_path / "My Run"
-    result = create(model, tmp_path / "books", out, "--full", "--trainers", "3")
+    result = create(model, tmp_path / "books", out, "--full", "--machines", "3")
     assert result.exit_code == 0, result.output + repr(result.exception)
     config = load_run_config(out / "run.toml")
     assert (config.run.name, config.members.init_min_members) == ("my-run", 3)
@@ -208,7 +208,7 @@ def test_options_decide_the_plan_and_one_trainer_begins(tmp_path: Path, model: P
     [
         ("--tokens 10", r"too small for one step of 4 samples of \d+ tokens; give --tokens \d+"),
         ("--minutes 0.01", r"too small for one step .* with start-up; give --minutes \d+"),
-        ("--minutes 5 --passes 1", "a run has one budget"),
+        ("--minutes 5 --epochs 1", "a run has one budget"),
         ("--set schedule.learning_rat=1", r"did you mean schedule\.learning_rate"),
         ("--set data.sequence_length=long", "must be a whole number"),
         ("--sequence-length 9999", "max_seq_len"),

@@ -58,7 +58,7 @@ def list_table() -> Iterator[str]:
 
 def describe_gpus(config: RunConfig) -> str:
     lines = "\n".join(summarize(config, make_planner()).lines)
-    return lines[lines.index("GPUs:") :]
+    return lines[lines.index("GPUs:") :].partition("\nwarning")[0]
 
 
 def test_docs_have_the_computed_table_and_plan() -> None:

@@ -54,7 +54,7 @@ from psyche_p2p.node.options import ADAPTER_FOLDER, RUN_FILE
 from psyche_p2p.runs.plan import count_rounds
 
 _EPOCHS = 2
-CREATE = f"run create --from {MODEL} --data my-data/ --passes {_EPOCHS} --out my-run"
+CREATE = f"run create --from {MODEL} --data my-data/ --epochs {_EPOCHS} --out my-run"
 """The README's command."""
 _PARTS = ("tutorial", "long-chat", "many")
 _FEW_CHATS = 200
@@ -111,7 +111,7 @@ def _time_peers(trial: Trial, machines: int) -> Result:
     trial.data.write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in trial.chats))
     words = [trial.model if word == MODEL else word for word in CREATE.split()]
     if trial.model != MODEL:  # the tiny one would be trained before a friend has started
-        words += ["--trainers", str(machines)]
+        words += ["--machines", str(machines)]
     peers = [
         Peer(number, Tally(PeerId(""), 0, "trainer"), trial.work / name)
         for number, name in enumerate(("pc", "laptop")[:machines])
