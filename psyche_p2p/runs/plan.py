@@ -11,6 +11,9 @@ from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.common.text import show_duration
 from psyche_p2p.config import RunConfig
 from psyche_p2p.data.samples import SampleSource, SlotSamples
+from psyche_p2p.model.spec.lora import without_adapter
+from psyche_p2p.model.spec.memory import BF16_BYTES, FLOAT_BYTES
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.jobs.checkpoints import count_eval_samples, count_shortest_interval
 from psyche_p2p.runs.measure import Measurement
 from psyche_p2p.runs.request import BATCH_KEY, TOKENS_KEY, Choices
@@ -73,6 +76,14 @@ def _even_out(config: RunConfig, choices: Choices, batch: int) -> int:
     return unit * max(1, round(batch / unit))
 
 
+def _estimate_download_bytes(config: RunConfig) -> int:
+    """Estimate the pretrained weights that a new machine downloads. It computes random ones."""
+    model = config.model
+    if model.lora.rank:
+        return BF16_BYTES * count_parameters(without_adapter(model))
+    return FLOAT_BYTES * count_parameters(model) if model.pretrained.config else 0
+
+
 @dataclass(frozen=True, slots=True)
 class Planner:
     """The planner of one run. It never overrides a key of `choices.changes`.
@@ -125,17 +136,21 @@ class Planner:
         speeds = self.choices.speeds or (1.0,) * max(2, config.members.init_min_members)
         measured = self.measured
         batch = config.rounds.global_batch_size
-        # Downloading the model and tokenizing the data are left out on both sides.
+        # This machine's download of the model, and tokenizing, are left out on both sides.
         create_s = _IMPORT_S + measured.measuring_s
         peer_s = self._estimate_overhead_s(config, self._estimate_training_s(config))
         last_audit_s = 0.0
         if config.committee.audit_fraction:  # each machine replays a round of another
             last_audit_s = estimate_round(config, measured, speeds, batch).busy_s
+        # The others start once the first peer is up, and must first get the model.
+        joining_s = _LAUNCH_S + 8 * _estimate_download_bytes(config) / (
+            1e6 * self.choices.link_mbit
+        )
+        waiting_s = joining_s if config.members.init_min_members > 1 else 0.0
         overheads = Overheads(
             script_s=_IMPORT_S + measured.load_s + measured.save_s,
-            run_s=create_s + peer_s + last_audit_s,
-            # The others start once the first peer is up, and enter when a round ends.
-            joining_s=_LAUNCH_S + self._estimate_round_s(config, batch),
+            run_s=create_s + peer_s + waiting_s + last_audit_s,
+            joining_s=joining_s - waiting_s,
         )
         return predict_speedup(config, measured, speeds, self.choices.link_mbit, overheads)
 
