@@ -69,7 +69,7 @@ _YEARS = range(1988, 2021)
 """A little more text than one pass of the full size needs."""
 _HELDOUT_SAMPLES, _OTHER_SAMPLES = 32, 16
 _INVITATION = re.compile(r"join (psyche:\S+)\s")
-_LOCAL = ("--yes", "--listen", "127.0.0.1", "--no-lan", "--no-upnp", "--threads", "1")
+_LOCAL = ("--yes", "--listen", "127.0.0.1", "--no-lan", "--no-upnp")
 _POLL_S, _STALL_S = 0.25, 600.0
 
 
@@ -175,8 +175,9 @@ def follow_peers(
 
 
 def start_peer(peer: Peer, *words: str) -> None:
-    # The peers share this machine, but a friend's would not have the founder's cached model.
-    own_cache = ("env", f"HF_HUB_CACHE={peer.home / 'hub'}")
+    # The peers share this machine, but a friend's would not have the founder's cached model. It
+    # gets that from the founder, so that the way to the hub is not part of the result.
+    own_cache = ("env", f"HF_HUB_CACHE={peer.home / 'hub'}", "HF_HUB_OFFLINE=1")
     command = (*own_cache, *PSYCHE_PEER, *words, "--home", str(peer.home), *_LOCAL)
     peer.start(pin(peer.number, command))
 
