@@ -53,7 +53,7 @@ from psyche_p2p.runs.chat_template import (
     require_answer_end,
 )
 from psyche_p2p.runs.datasets import is_large, limit_to_budget, plan_dataset, tokenize_dataset
-from psyche_p2p.runs.defaults import FULL_OPTIMIZER, choose_kept_checkpoints
+from psyche_p2p.runs.defaults import FULL_OPTIMIZER, choose_kept_checkpoints, with_late_decay
 from psyche_p2p.runs.lora_defaults import Method, choose_method
 from psyche_p2p.runs.plan import ENOUGH_STEPS, FEW_STEPS, Planner
 from psyche_p2p.runs.progress import SILENT, Progress
@@ -321,6 +321,8 @@ class _FromDataset:
         )
         # A larger batch must not take back the steps for which the samples were shortened.
         config = planner.plan_fine_tuning(ENOUGH_STEPS if is_shortened else FEW_STEPS)
+        if is_shortened and config.objective.name == "cross_entropy":
+            config = with_late_decay(config, self.request.choices)
         # By the run's model, not by the base: a LoRA run's checkpoints hold only the adapter.
         kept = choose_kept_checkpoints(config.model)
         return self.request.choices.fill(config, {"checkpoint.keep": kept})

@@ -81,6 +81,7 @@ def test_small_dataset_gets_forty_steps(
     plan = Plan(tmp_path, model, rows, options)
     assert 40 <= plan.steps < 80
     assert plan.length < LONGEST
+    assert plan.config.schedule.kind == "warmup_stable_decay"
     assert not plan.lost_rows
     assert "warning" not in plan.output
 
@@ -89,8 +90,13 @@ def test_large_dataset_keeps_long_samples_also_with_a_small_budget(
     tmp_path: Path, model: Path
 ) -> None:
     plan = Plan(tmp_path, model, [SHORT] * 2000, "--epochs 0.1")
-    assert plan.length == LONGEST
+    assert (plan.length, plan.config.schedule.kind) == (LONGEST, "cosine")
     assert "learns little" in plan.output
+
+
+def test_given_schedule_stays(tmp_path: Path, model: Path) -> None:
+    schedule = Plan(tmp_path, model, [SHORT] * 40, "--set schedule.kind=linear").config.schedule
+    assert (schedule.kind, schedule.decay_tokens) == ("linear", 0)
 
 
 def test_one_chat_in_a_hundred_is_cut_and_reported(tmp_path: Path, model: Path) -> None:
