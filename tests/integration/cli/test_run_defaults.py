@@ -151,7 +151,8 @@ def test_python_has_the_same_default_and_a_preset_gets_no_lora(tmp_path: Path, m
     data = write_rows(tmp_path / "rows.jsonl", [{"text": TEXT}] * 100)
     assert find_rank("default", model=model, data=data) == 8
     assert find_rank("full", model=model, data=data, full=True) == 0
-    assert find_rank("file", model=model, run_file="nano") == 0
+    file = {"run_file": tmp_path / "full" / "run.toml", "data_dir": tmp_path / "full" / "tokens"}
+    assert find_rank("file", model=model, **file) == 0
     assert find_rank("preset", run_file="nano") == 0
     pretrained = tmp_path / "preset" / "checkpoint"
     request = Request(out=tmp_path, source=Dataset("data"), pretrained=str(pretrained))
