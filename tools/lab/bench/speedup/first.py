@@ -4,8 +4,8 @@ Of the short chats, 20 teach a name. The script gets the same rows, reply-only l
 and epochs. transformers then asks both for the name, and measures their loss on 200 unseen chats.
 
 \b
-  tutorial   200 chats on two peers, timed from `run create` to the last exit (10 minutes)
-  long-chat  the same with one chat of 900 tokens, on one peer (5 minutes)
+  tutorial   200 chats on two peers, timed from `run create` to the last exit (12 minutes)
+  long-chat  the same with one chat of 900 tokens, on one peer (6 minutes)
   many       2,000 chats on one peer, with a tiny model; this only reports (2 minutes)
 
 Each machine has one core, so the times need an idle machine. The friend joins when the invite code
