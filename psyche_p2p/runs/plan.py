@@ -143,9 +143,8 @@ class Planner:
         if config.committee.audit_fraction:  # each machine replays a round of another
             last_audit_s = estimate_round(config, measured, speeds, batch).busy_s
         # The others start once the first peer is up, and must first get the model.
-        joining_s = _LAUNCH_S + 8 * _estimate_download_bytes(config) / (
-            1e6 * self.choices.link_mbit
-        )
+        download_s = 8 * _estimate_download_bytes(config) / (1e6 * self.choices.link_mbit)
+        joining_s = _LAUNCH_S + download_s
         waiting_s = joining_s if config.members.init_min_members > 1 else 0.0
         overheads = Overheads(
             script_s=_IMPORT_S + measured.load_s + measured.save_s,
