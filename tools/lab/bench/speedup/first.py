@@ -1,10 +1,11 @@
-"""A new user's first run: the README's command against a plain script with TRL's SFTTrainer.
+"""A new user's first run: the README's command against TRL's SFTTrainer and a plain script.
 
-Of the short chats, 20 teach a name. The script gets the same rows, reply-only loss, adapters, rate
+Of the short chats, 20 teach a name. SFTTrainer gets the same rows, reply-only loss, adapters, rate
 and epochs. transformers then asks both for the name, and measures their loss on 200 unseen chats.
+The speedup is against a faster rival: a plain peft loop over the run's own packed samples.
 
 \b
-  tutorial   200 chats on two peers, timed from `run create` to the last exit (12 minutes)
+  tutorial   200 chats on two peers, timed from `run create` to the last exit (20 minutes)
   long-chat  the same with one chat of 900 tokens, on one peer (6 minutes)
   many       2,000 chats on one peer, with a tiny model; this only reports (2 minutes)
 
@@ -28,6 +29,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import click
+import torch
 
 from lab.bench.figures import Figure, Result, print_figures, remember, seed_option, shared_options
 from lab.bench.network import bench_folder
@@ -36,6 +38,7 @@ from lab.bench.speedup.finetune import (
     MODEL,
     follow_peers,
     list_cores,
+    make_job,
     measure_children_s,
     pin,
     run_checked,
@@ -45,12 +48,15 @@ from lab.bench.speedup.first_task import QUESTIONS, Chat
 from lab.localnet.options import stop_on_signals
 from lab.localnet.peer import Peer, Tally, end_all
 from lab.localnet.plan import PSYCHE_PEER
+from lab.simulate_training import Setting
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import ExitCode, LocalError
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import load_run_config
+from psyche_p2p.data.load import load_samples
 from psyche_p2p.model.checkpoint.pretrained import find_model
-from psyche_p2p.node.options import ADAPTER_FOLDER, RUN_FILE
+from psyche_p2p.model.spec.packing import to_ids
+from psyche_p2p.node.options import ADAPTER_FOLDER, RUN_FILE, TOKENS_FOLDER
 from psyche_p2p.runs.plan import count_rounds
 
 _EPOCHS = 2
@@ -157,26 +163,44 @@ def _create_run(words: Sequence[str], work: Path) -> str:
 def _time_script(trial: Trial, adapter: Path) -> Result:
     config = load_run_config(trial.run / RUN_FILE)
     recipe = (config.model.lora.rank, config.model.lora.alpha, config.schedule.learning_rate)
-    arguments = (find_model(trial.model), trial.data, adapter, *recipe, _EPOCHS)
+    return _time_module("sft_alone", find_model(trial.model), trial.data, adapter, *recipe, _EPOCHS)
+
+
+def _time_loop(trial: Trial) -> Result:
+    config = load_run_config(trial.run / RUN_FILE)
+    samples = load_samples(config, trial.run / TOKENS_FOLDER)
+    setting = Setting(config, samples, (config.rounds.global_batch_size,))
+    job = trial.folder / "loop" / "job.pt"
+    job.parent.mkdir(exist_ok=True)
+    work = make_job(setting, find_model(trial.model))
+    # Without their marks, packed chats attend to each other. Only the loop's time is used.
+    work["rounds"] = [(rate, to_ids(inputs), targets) for rate, inputs, targets in work["rounds"]]
+    torch.save(work, job)
+    return _time_module("peft_alone", job)
+
+
+def _time_module(name: str, *arguments: object) -> Result:
     began_s = time.monotonic()
     cpu_s = measure_children_s()
-    run_checked(pin(0, (*module_command("lab.bench.speedup.sft_alone"), *map(str, arguments))))
+    run_checked(pin(0, (*module_command(f"lab.bench.speedup.{name}"), *map(str, arguments))))
     wall_s = time.monotonic() - began_s
     return {"wall_s": round(wall_s, 1), "cpu_s": round(measure_children_s() - cpu_s, 1)}
 
 
 def _compare_tutorial(trial: Trial) -> Iterator[Figure]:
     peers = trial.measure_peers(machines=2)
+    loop = remember(trial.folder, "loop", lambda: _time_loop(trial))
     script = trial.measure_script()
     yield Figure("named", peers["named"], f"of {len(QUESTIONS)}", least=_MIN_NAMED)
     yield Figure("script.named", script["named"], f"of {len(QUESTIONS)}")
-    for name, side in (("peers", peers), ("script", script)):
-        yield Figure(f"{name}.loss", side["loss"], "nats")
-        yield Figure(f"{name}.wall", side["wall_s"], "s")
+    yield Figure("peers.loss", peers["loss"], "nats")
+    yield Figure("script.loss", script["loss"], "nats")
     yield Figure("loss_gap", peers["loss"] - script["loss"], "nats", most=_MAX_LOSS_GAP)
     yield Figure("shared_steps", peers["shared_steps"], f"of {peers['steps']:g}", least=1)
     yield Figure("distinct_roots", peers["roots"], most=1)
-    speedup = script["wall_s"] / peers["wall_s"]
+    yield Figure("peers.wall", peers["wall_s"], "s")
+    yield Figure("loop.wall", loop["wall_s"], "s")
+    speedup = loop["wall_s"] / peers["wall_s"]
     yield Figure("speedup", speedup, least=_MIN_SPEEDUP)
     margin = _PLAN_TOLERANCE * speedup
     yield Figure("planned", peers["planned_speedup"], least=speedup - margin, most=speedup + margin)
