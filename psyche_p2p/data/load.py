@@ -40,7 +40,7 @@ _HELDOUT_SAMPLES = 32
 default to reach it, up to `MAX_HELDOUT_FRACTION`.
 """
 MAX_HELDOUT_FRACTION = 0.1
-_COMPARE = "compare with another peer's: psyche-peer inspect data --compare FILE"
+_COMPARE = "compare with another peer's: psyche-peer inspect data --diff FILE"
 
 
 @dataclass(frozen=True, slots=True)
