@@ -240,7 +240,7 @@ def test_dashboard_shows_all_peers_and_an_interrupt_leaves_none_behind(
     with endless_network(tmp_path, ENDLESS) as (process, descriptors, page):
         with urlopen(f"{page}status.json", timeout=WAIT_S) as answer:
             shown = json.load(answer)
-        assert shown["progress"].startswith("3 rounds")
+        assert shown["progress"].startswith("step 3,")
         assert [peer["state"][0] for peer in shown["peers"]] == ["running"] * 3
         assert len({peer["peer"][0] for peer in shown["peers"]}) == 3
         process.send_signal(number)
