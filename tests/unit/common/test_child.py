@@ -37,4 +37,10 @@ def test_package_starts_no_interpreter_that_searches_the_working_directory() -> 
     """Only `launch -m` does, for the module that its user names. A shell is no interpreter."""
     sources = (ROOT / "psyche_p2p").rglob("*.py")
     found = [path for path in sources if re.search(r'(?<!"sh", )"-[cm]"', path.read_text())]
-    assert [path.name for path in found] == ["launch.py", "launch.py"]
+    assert {str(path.relative_to(ROOT / "psyche_p2p")) for path in found} == {
+        "cli/launch.py",
+        "script/launch.py",
+        "cli/guests.py",  # passes the user's -m on
+        "remote/agent.py",  # starts it in /
+        "remote/installation.py",  # only prints a command
+    }

@@ -172,6 +172,6 @@ def test_start_and_end_of_probation_are_reported(
         assert world.step()
         events = report_step(before, world.state, world.blocks[-1])
         changes += (event for event in events if isinstance(event, MemberChanged))
-    for event, (what, words) in zip(changes, [("admitted", "epoch"), *expected], strict=True):
+    for event, (what, words) in zip(changes, [("admitted", "period"), *expected], strict=True):
         assert (event.peer, event.what) == (NEWCOMER, what)
         assert words in event.reason
