@@ -26,7 +26,7 @@ from psyche_p2p.common.errors import ConfigError, DataError, ModelError, Resourc
 from psyche_p2p.common.files import write_atomically
 from psyche_p2p.common.ids import BatchInterval, ParamRoot
 from psyche_p2p.common.text import round_off
-from psyche_p2p.config import LoRAConfig, MembersConfig, RunConfig
+from psyche_p2p.config import LoRAConfig, MembersConfig, ModelConfig, RunConfig
 from psyche_p2p.config.load import apply_changes, check_run_config
 from psyche_p2p.data.load import pin_data
 from psyche_p2p.data.manifest import encode_manifest
@@ -35,6 +35,8 @@ from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.model.checkpoint.offload import load_on_base
 from psyche_p2p.model.checkpoint.peft import is_adapter
 from psyche_p2p.model.checkpoint.pretrained import (
+    check_hub_config,
+    find_files,
     find_revision,
     require_same_loss,
     sort_ffn_by_importance,
@@ -42,6 +44,7 @@ from psyche_p2p.model.checkpoint.pretrained import (
 )
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.nn.hf_config import CONFIG_FILE
 from psyche_p2p.model.nn.transformer import initial_state, model_from_state
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
@@ -149,7 +152,7 @@ def make_run(request: Request, progress: Progress = SILENT) -> CreatedRun:
     # From here on, a rank of None means that all weights of `base` are trained.
     request = replace(request, lora_rank=origin.method.lora_rank)
     if base is not None and request.lora_rank is None:
-        _require_memory(base)
+        _require_memory(base.config, base.folder)
     config = _settle(request, origin, base, progress)
     with ExitStack() as stack:
         # The directory is made only when it is needed, since a killed process would leave it.
@@ -190,13 +193,18 @@ def _open_pretrained(request: Request, progress: Progress) -> Checkpoint | None:
     if source is None:
         return None
     progress.on_step(f"opening {source}")
+    name = "" if Path(source).expanduser().is_dir() else source
+    if name and request.full:  # the models that this refuses are the longest downloads
+        snapshot = find_files(name, [CONFIG_FILE])
+        model = check_hub_config(name, snapshot)
+        require_possible_size(model)
+        _require_memory(model, snapshot)
     found = find_checkpoint(source)
     folder = found.folder
     if is_adapter(folder):
         folder = found.merge_into(request.out.with_name(f"{request.out.name}-base"), progress)
         progress.on_message(f"the adapter is merged into its base model as {folder}")
     base = open_checkpoint(folder)
-    name = "" if Path(source).expanduser().is_dir() else source
     revision = find_revision(folder) if name else ""
     pretrained = base.config.pretrained.model_copy(update={"name": name, "revision": revision})
     # A peer that trains a sub-model adds nothing to a pretrained model. So the model has tiers only
@@ -205,15 +213,15 @@ def _open_pretrained(request: Request, progress: Progress) -> Checkpoint | None:
     return replace(base, config=base.config.model_copy(update=changes))
 
 
-def _require_memory(base: Checkpoint) -> None:
+def _require_memory(model: ModelConfig, folder: Path) -> None:
     """Raise ResourceError if the host cannot hold a model of which all weights are trained."""
     available = available_bytes(_CPU)
-    need = _MODEL_COPIES * FLOAT_BYTES * count_parameters(base.config)
+    need = _MODEL_COPIES * FLOAT_BYTES * count_parameters(model)
     if need <= available:
         return
     cure = "choose a smaller model, or create the run on another machine and copy its directory"
-    if supports_lora(base):
-        least_gb = round_off(estimate_min_lora_bytes(base.config) / 1e9)
+    if supports_lora(folder):
+        least_gb = round_off(estimate_min_lora_bytes(model) / 1e9)
         cure = f"use LoRA: with {LORA_OPTIONS} a trainer needs {least_gb} GB; or {cure}"
     raise ResourceError(
         f"training all weights takes {round_off(need / 1e9)} GB of memory here, "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from psyche_p2p.common.errors import ModelError
@@ -70,7 +71,7 @@ def choose_method(
         return Method(None, "that is the default for distillation")
     if not model.pretrained.config:
         return Method(None, "that is the default for a preset's model")
-    if not supports_lora(base):
+    if not supports_lora(base.folder):
         return Method(None, "LoRA is not supported for this family")
     if has_new_tokens and can_train_all_weights(model):
         return Method(None, "LoRA would freeze the embeddings of the chat template's tokens")
@@ -86,14 +87,14 @@ def can_train_all_weights(model: ModelConfig) -> bool:
     return True
 
 
-def supports_lora(base: Checkpoint) -> bool:
+def supports_lora(folder: Path) -> bool:
     """Return whether peft could load LoRA adapters trained here for this base model."""
-    return not has_other_names(read_values(base.folder))
+    return not has_other_names(read_values(folder))
 
 
 def describe_lora(base: Checkpoint, rank: int) -> dict[str, Any]:
     """Return the section `[model.lora]` for adapters of this rank. It hashes the base's files."""
-    if not supports_lora(base):
+    if not supports_lora(base.folder):
         name = base.config.pretrained.name or base.folder.name
         raise ModelError(
             f"LoRA is not supported for {name!r}: its layer names differ from Llama's, so peft "

@@ -67,14 +67,15 @@ def find_model(source: str, revision: str | None = None) -> Path:
     if (folder := Path(source).expanduser()).is_dir():
         return folder
     snapshot = find_files(source, [CONFIG_FILE], revision)
-    _check_hub_config(source, snapshot)
+    check_hub_config(source, snapshot)
     folder = find_files(source, _MODEL_FILES, find_revision(snapshot) or revision)
     if not any(folder.glob(_WEIGHTS)):
         raise _explain_other_format(source, "weights in safetensors format")
     return folder
 
 
-def _check_hub_config(source: str, snapshot: Path) -> ModelConfig:
+def check_hub_config(source: str, snapshot: Path) -> ModelConfig:
+    """Return the model that a hub snapshot's config.json describes, or raise ModelError."""
     if not (snapshot / CONFIG_FILE).exists():
         raise _explain_other_format(source, CONFIG_FILE)
     try:

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from safetensors.torch import load_file, save_file
 
 from psyche_p2p.cli.main import cli
-from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.errors import ModelError, ResourceError
 from psyche_p2p.config import load_run_config
 from psyche_p2p.model.checkpoint.base_model import find_base_of
 from psyche_p2p.model.checkpoint.peft import ADAPTER_CONFIG
@@ -89,6 +89,16 @@ def test_model_is_refused_before_its_weights_are_downloaded(
         run(CREATE)
     assert weights not in hub.requested
     assert not Path("run").exists()
+
+
+def test_all_weights_of_a_large_model_are_refused_before_the_download(
+    hub: ModelHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("psyche_p2p.runs.create.available_bytes", lambda _: 8 * 10**9)
+    publish(hub, SUPPORTED)
+    with pytest.raises(ResourceError, match="no --full"):
+        run(f"{CREATE} --full")
+    assert WEIGHTS not in hub.requested
 
 
 @pytest.mark.parametrize("card", ["", "---\n[: x\n---\n", '---\nbase_model: "a/\\e[2J"\n---\n'])
