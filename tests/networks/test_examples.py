@@ -110,7 +110,7 @@ def test_trainers_learn_each_others_private_files(tmp_path: Path, machines: Mach
     guest = machines.run("guest", script, base, files["guest"], "out")
     for machine in (host, guest):
         machine.finish()
-        machine.read("gradients can reveal data. This run is not audited")
+        machine.read("updates can reveal data. This run is not audited")
     guest.read("every member of this run can recover a row's tokens")
     host.read("has joined with --own-data")
     assert read_weights(host) == read_weights(guest)
