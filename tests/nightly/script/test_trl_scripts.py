@@ -183,7 +183,7 @@ def test_host_without_rows_goes_on_after_its_guests_power_cut(
     cut_power(guest)
     cut_s = time.monotonic()
     host.wait_for_steps(1)
-    print(f"the host has trained after {time.monotonic() - cut_s:.0f} s")  # noqa: T201
+    assert time.monotonic() - cut_s <= 20
     host.finish()
     accepted = count_accepted_rows(host, host) + count_accepted_rows(host, guest)
     assert list(accepted.values()) == [1] * 24
