@@ -29,7 +29,8 @@ steps, and did not in 11 steps over the same tokens.
 """
 FEW_STEPS = 30
 """A budget with fewer steps gets a smaller batch, and then a warning."""
-_MIN_BATCH, _MAX_BATCH = 4, 256
+_MIN_BATCH = 4
+_MAX_BATCH = 256
 _TARGET_ROUNDS = 1000
 """The planned batch size is doubled while the budget has more rounds than this."""
 _MAX_ROUNDS = 1 << 32
