@@ -145,8 +145,9 @@ def test_a_machine_trains_on_prompts_with_a_reward(tmp_path: Path) -> None:
         write_model_and_data(machine.home)
         rows = (json.dumps({"prompt": f"{n} + 1 = ", "answer": n + 1}) for n in range(60))
         (machine.home / "prompts.jsonl").write_text("\n".join(rows))
-        machine.do(f"{read_command('run create .* --reward')} --max-completion-length 4")
-        output = machine.do(read_command("start my-rl"))
+        tutorial = "docs/tutorials/grpo.md"
+        machine.do(f"{read_command('run create', tutorial)} --epochs 1")  # of far fewer prompts
+        output = machine.do(read_command("start", tutorial))
         assert "Held-out reward" in output
         assert "tier" not in output, "LoRA has none"
         assert (machine.home / "my-rl" / "adapter" / "adapter_model.safetensors").exists()

@@ -23,10 +23,10 @@ INVITED = r"this code admits .*: (psyche-peer join psyche:\S+)"
 needs_namespaces = pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable())
 
 
-def read_command(name: str) -> str:
-    """Return the first line of the README's code blocks that begins like this pattern."""
-    text = (ROOT / "README.md").read_text()
-    found = re.search(rf"^    ((psyche-peer )?{name}\b.*)$", text, re.MULTILINE)
+def read_command(name: str, page: str = "README.md") -> str:
+    """Return the first line of a page's code blocks that begins like this pattern."""
+    text = (ROOT / page).read_text().replace("\\\n", "")
+    found = re.search(rf"^    ((psyche-peer )?{name}\b.*?)( +#.*)?$", text, re.MULTILINE)
     assert found, name
     return found[1]
 
