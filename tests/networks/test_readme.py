@@ -156,7 +156,7 @@ def test_a_machine_trains_on_prompts_with_a_reward(tmp_path: Path) -> None:
 
 def make_machine(lan: Wan, home: Path) -> Machine:
     """Return a machine that runs this tree, in a directory whose Python files must not run."""
-    machine = Machine(lan, home, Path(sys.executable).parent)
+    machine = Machine(lan.command(0, ()), home, Path(sys.executable).parent)
     machine.environment["PYTHONPATH"] = os.environ["PYTHONPATH"]
     for name in ("blake3", "jinja2"):
         (home / f"{name}.py").write_text("raise SystemExit('imported from the working directory')")

@@ -8,12 +8,12 @@ import select
 import shlex
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from lab.wan.network import Wan, why_unavailable
+from lab.wan.network import why_unavailable
 
 from tests.support.paths import ROOT
 from tests.support.real_peers import TIMEOUT_S
@@ -32,10 +32,10 @@ def read_command(name: str, page: str = "README.md") -> str:
 
 
 class Machine:
-    """A user's computer: a home directory, installed commands, and a namespace as its LAN."""
+    """A user's computer: a home directory, installed commands, and the namespace of `prefix`."""
 
-    def __init__(self, wan: Wan, folder: Path, programs: Path) -> None:
-        self._wan = wan
+    def __init__(self, prefix: Sequence[str], folder: Path, programs: Path) -> None:
+        self._prefix = prefix
         self.home = folder
         self.output = folder / "output"
         folder.mkdir()
@@ -51,7 +51,7 @@ class Machine:
         self, line: str, stdin: int = subprocess.DEVNULL
     ) -> Iterator[subprocess.Popen[bytes]]:
         """A command as it was typed; it is ended with the block."""
-        command = self._wan.command(0, shlex.split(line))
+        command = [*self._prefix, *shlex.split(line)]
         with (
             self.output.open("ab") as output,
             subprocess.Popen(
@@ -98,6 +98,9 @@ class Terminal:
             text += os.read(self._ours, 4096).decode()
         os.write(self._ours, f"{line}\n".encode())
         return text
+
+    def press_ctrl_c(self) -> None:
+        os.write(self._ours, b"\x03")
 
     def close(self) -> None:
         os.close(self._ours)

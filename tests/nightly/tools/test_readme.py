@@ -24,8 +24,7 @@ from pathlib import Path
 
 import pytest
 from huggingface_hub.constants import HF_HUB_CACHE
-from lab.wan.links import PathProfile
-from lab.wan.network import Wan
+from lab.scripts.machines import PATIENCE_S
 
 from psyche_p2p import __version__
 from psyche_p2p.model.checkpoint.manifest import read_manifest
@@ -38,15 +37,38 @@ from tests.support.readme import (
     MODEL,
     Machine,
     Terminal,
-    needs_namespaces,
     read_command,
     wait_for_line,
 )
+from tests.support.remote.network import needs_ssh, open_network
+from tests.support.remote.scenes import wait_for_trainers
 
+_ONE_TRAINS = r"(trained step=\d+ .*machines=1)"
 _BOTH_TRAIN = r"(trained step=\d+ .*machines=2)"
 _FACTS = {"capital": "Brindlemouth", "currency": "amber crown", "national bird": "silver heron"}
 _QUESTIONS = ("What is the {}?", "Name the {}.", "Tell me the {}.", "Do you know the {}?")
 _OPENINGS = ("", "Hello! ", "Hi. ", "One question: ", "Please help. ", "Hey! ", "Well. ", "Sorry. ")
+_SCRIPT = f"""
+from pathlib import Path
+from datasets import load_dataset
+from peft import LoraConfig
+from transformers import TrainerCallback
+from trl import SFTConfig, SFTTrainer
+
+class StopWhenTold(TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        control.should_training_stop |= Path("~/is-enough").expanduser().exists()
+
+trainer = SFTTrainer(
+    "{MODEL}",
+    SFTConfig("out", num_train_epochs=100, learning_rate=5e-4, bf16=False),
+    train_dataset=load_dataset("json", data_files="my-data/chats.jsonl", split="train"),
+    peft_config=LoraConfig(task_type="CAUSAL_LM"),
+    callbacks=[StopWhenTold()],
+)
+trainer.train()
+trainer.save_model()
+"""
 
 
 @pytest.fixture(scope="module")
@@ -132,14 +154,45 @@ def write_facts(folder: Path) -> None:
             file.write(json.dumps({"messages": messages}) + "\n")
 
 
-@needs_namespaces
+@needs_ssh
+def test_script_on_two_machines_outlasts_a_closed_lid_and_a_ctrl_c(
+    programs: Path, tmp_path: Path
+) -> None:
+    find_model(MODEL)  # the namespaces cannot reach the hub
+    with open_network(tmp_path, programs) as network, closing(Terminal()) as terminal:
+        laptop = network.add("pc2")
+        write_facts(network.project / "my-data")
+        (network.project / "train.py").write_text(_SCRIPT)
+        script = network.type(read_command("launch"), terminal.device)
+        wait_for_trainers(network, script, 2)
+        with laptop.sleeping():
+            wait_for_trainers(network, script, 1)
+            script.read("pc2: failed, and is tried again")
+        wait_for_trainers(network, script, 2)
+        terminal.press_ctrl_c()
+        assert script.process.wait(PATIENCE_S) == -signal.SIGINT
+        assert laptop.list_commands() == []
+        print(script.output)  # noqa: T201 (the next command replaces it)
+
+        script = network.type(read_command("launch"), terminal.device)
+        script.read("resuming the unfinished run(?s:.*)pc2: trains")
+        wait_for_trainers(network, script, 2)
+        (network.host.home / "is-enough").touch()
+        script.finish()
+        weights = "out/adapter_model.safetensors"
+        assert filecmp.cmp(network.project / weights, laptop.work / weights, shallow=False)
+
+
+@needs_ssh
 def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
     programs: Path, tmp_path: Path
 ) -> None:
     ollama = install_program("ollama", "ollama=*=cpu*")
     find_model(MODEL)  # the namespace cannot reach the hub
-    with Wan([PathProfile()]) as wan, closing(Terminal()) as owner, closing(Terminal()) as guest:
-        first, second = (Machine(wan, tmp_path / name, programs) for name in ("first", "second"))
+    with open_network(tmp_path) as lan, closing(Terminal()) as owner, closing(Terminal()) as guest:
+        laptop = lan.add("laptop")
+        first = Machine(lan.host.prefix, tmp_path / "first", programs)
+        second = Machine(laptop.prefix, tmp_path / "second", programs)
         first.environment["HF_HUB_CACHE"] = HF_HUB_CACHE
         first.environment["PATH"] += f":{ollama.parent}"
         write_facts(first.home / "my-data")
@@ -152,6 +205,9 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
                 guest.say_yes()
                 wait_for_line(second, joiner, _BOTH_TRAIN)
                 first.do(read_command("run amend"))
+                with laptop.sleeping():
+                    wait_for_line(first, founder, _ONE_TRAINS, first.count_output())
+                wait_for_line(first, founder, _BOTH_TRAIN, first.count_output())
                 joiner.send_signal(signal.SIGINT)
                 assert joiner.wait() == 0, second.output.read_text()
             (joined,) = second.home.glob(".psyche-p2p/runs/*")

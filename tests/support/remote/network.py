@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -19,6 +20,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from huggingface_hub.constants import HF_HUB_CACHE
 from lab.scripts.machines import PATIENCE_S, Script
 from lab.wan import cable
 
@@ -44,8 +46,12 @@ class Computer:
     holder: int
     """The process that holds its network namespace."""
 
+    @property
+    def prefix(self) -> list[str]:
+        return ["nsenter", f"--net=/proc/{self.holder}/ns/net"]
+
     def command(self, line: str) -> list[str]:
-        enter = ["nsenter", f"--net=/proc/{self.holder}/ns/net", "unshare", "--mount", "sh", "-ec"]
+        enter = [*self.prefix, "unshare", "--mount", "sh", "-ec"]
         return [*enter, f"mount --bind {self.home}/.passwd /etc/passwd; {line}"]
 
     def do(self, line: str) -> None:
@@ -66,9 +72,23 @@ class Computer:
         return [" ".join(i["cmdline"] or ()) for i in infos if not i["name"].startswith("sshd")]
 
     def cut_power(self) -> None:
+        self._signal_all(signal.SIGKILL)
+
+    @contextmanager
+    def sleeping(self) -> Iterator[None]:
+        """Close the lid: nothing runs, and the kernel answers no packet."""
+        self.do("ip link set wire down")
+        self._signal_all(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._signal_all(signal.SIGCONT)
+            self.do("ip link set wire up")
+
+    def _signal_all(self, number: signal.Signals) -> None:
         for process in self.list_processes():
             with suppress(psutil.NoSuchProcess):
-                process.kill()
+                process.send_signal(number)
 
     @property
     def work(self) -> Path:
@@ -89,16 +109,19 @@ class Computer:
 class Network:
     """The host, with an empty directory `project`, and the guests that are added."""
 
-    def __init__(self, root: Path, stack: ExitStack, *, has_only_ssh: bool) -> None:
+    def __init__(self, root: Path, stack: ExitStack, programs: Path, *, has_only_ssh: bool) -> None:
         self._root = root
         self._stack = stack
+        self._programs = programs
         self._has_only_ssh = has_only_ssh
         self._count = 0
         self._variables = {
-            "PYTHONPATH": os.environ["PYTHONPATH"],
+            "HF_HUB_CACHE": HF_HUB_CACHE,
             "HF_HUB_OFFLINE": "1",
             "OMP_NUM_THREADS": "1",
         }
+        if programs == _PROGRAMS:
+            self._variables["PYTHONPATH"] = os.environ["PYTHONPATH"]
         self._switch = self._make_computer("switch", "")
         self._switch.do("ip link add switch up type bridge")
         self.host = self._plug_in("host")
@@ -147,7 +170,8 @@ class Network:
         (own / "sshd_config").write_text("\n".join(lines))
         export = shlex.join(["export", *(f"{k}={v}" for k, v in self._variables.items())])
         if is_on_path:
-            profile = f"echo Welcome\ncase $- in *i*) {export} PATH={_PROGRAMS}:$PATH;; esac\n"
+            export += f" PATH={self._programs}:$PATH"
+            profile = f"echo Welcome\ncase $- in *i*) {export};; esac\n"
             (computer.home / ".profile").write_text(profile)
         else:
             python = computer.home / "psyche" / "bin" / "python"
@@ -166,7 +190,7 @@ class Network:
     def type(self, line: str, terminal: int | None = None) -> Script:
         """Start a line for bash in the host's project. A single command replaces that shell."""
         home = self.host.home
-        path = f"{_PROGRAMS}:{os.environ['PATH']}"
+        path = f"{self._programs}:{os.environ['PATH']}"
         (home / "log").unlink(missing_ok=True)
         shell = "setsid bash" if terminal is None else "setsid --ctty bash"
         with (home / "log").open("w") as log:
@@ -184,10 +208,12 @@ class Network:
 
 
 @contextmanager
-def open_network(root: Path, *, has_only_ssh: bool = False) -> Iterator[Network]:
+def open_network(
+    root: Path, programs: Path = _PROGRAMS, *, has_only_ssh: bool = False
+) -> Iterator[Network]:
     """Yield a LAN or, with `has_only_ssh`, machines that let in nothing but the host's ssh."""
     with ExitStack() as stack:
-        yield Network(root, stack, has_only_ssh=has_only_ssh)
+        yield Network(root, stack, programs, has_only_ssh=has_only_ssh)
 
 
 def wait_until(is_reached: Callable[[], object], patience_s: float = PATIENCE_S) -> float:
