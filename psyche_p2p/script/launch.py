@@ -18,6 +18,7 @@ from functools import wraps
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from pathlib import Path
+from traceback import print_exception
 from types import ModuleType, TracebackType
 from typing import Any
 
@@ -143,6 +144,13 @@ def _skip_launcher(traceback: TracebackType | None) -> TracebackType | None:
     return traceback
 
 
+def _show_interrupt(
+    kind: type[BaseException], error: BaseException, traceback: TracebackType | None
+) -> None:
+    """Show only the script's line: a model's frames would push "how to resume" off the screen."""
+    print_exception(kind, error, _skip_launcher(traceback), limit=1, chain=False)
+
+
 def _main() -> int:
     if not getattr(sys.flags, "safe_path", False):
         del sys.path[0]  # this directory, whose modules must not shadow the script's
@@ -161,6 +169,10 @@ def _main() -> int:
     except SystemExit:
         _warn_if_alone()
         raise
+    except KeyboardInterrupt:
+        if became_peer.is_set():
+            sys.excepthook = _show_interrupt
+        raise  # so that the process dies of SIGINT, which also ends a shell's loop
     except Exception as error:  # noqa: BLE001 - shown as the interpreter would show it
         from psyche_p2p.common.errors import PsycheError
 

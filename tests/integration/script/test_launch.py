@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -107,6 +108,18 @@ def test_traceback_is_the_scripts_own(machines: Machines, tmp_path: Path) -> Non
     direct = machines.run("direct", tmp_path / "train.py")
     assert direct.process.wait(PATIENCE_S) == 1
     assert script.output.splitlines()[1:] == direct.output.splitlines()  # after the seed
+
+
+def test_ctrl_c_of_a_peer_shows_only_the_scripts_line(machines: Machines, tmp_path: Path) -> None:
+    text = (
+        "from psyche_p2p.script.environment import became_peer\n"
+        "def forward():\n    raise KeyboardInterrupt\n"
+        "became_peer.set()\nforward()"
+    )
+    script = launch(machines, tmp_path, text)
+    assert script.process.wait(PATIENCE_S) == -signal.SIGINT
+    (frame,) = (line for line in script.output.splitlines() if "File" in line)
+    assert 'train.py", line 5' in frame
 
 
 @pytest.mark.parametrize("words", [("missing.py",), ("--join", "psyche:x", __file__)])
