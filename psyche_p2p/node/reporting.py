@@ -322,8 +322,7 @@ def _membership(before: State, after: State) -> Iterator[events.MemberChanged]:
         entered = {member.peer for member in after.members}
         for peer, was in known.items():
             if was is MemberStatus.ACTIVE and peer not in entered:
-                reason = f"was not ready when membership period {after.epoch} began"
-                yield events.MemberChanged(peer, "dropped", reason)
+                yield events.MemberChanged(peer, "dropped", "was not ready in time")
     # A key can be banned without being a member.
     waiting = {entry.peer for entry in (*after.applicants, *after.entrants)}
     for peer in (account.peer for account in after.accounts if account.is_banned):
@@ -358,7 +357,8 @@ def _probation_terms(state: State, member: Member) -> str:
 def log_event(event: events.Event, history: RunHistory) -> None:
     """Log an event if it matters to the operator."""
     match event:
-        case events.Amended():
+        # Early stopping cuts the budget below the last step, and so would name a wrong one.
+        case events.Amended() if event.total_tokens > history.tokens:
             budget = history.units.show_budget(event.total_tokens)
             _log.info("the owner amended the run", budget=budget, learning_rate=event.learning_rate)
         case events.MemberChanged():
@@ -395,6 +395,8 @@ def _log_member(event: events.MemberChanged, name: str) -> None:
         _log.info("machine joined", name=name)
     elif event.what == "withdrew":
         _log.info("machine left", name=name)
+    elif event.what == "dropped":
+        _log.info("machine dropped until it returns", name=name, reason=event.reason)
     else:
         _log.info(f"member {event.what}", peer=name, reason=event.reason)
 

@@ -177,7 +177,7 @@ class _Agent:
 
     def _take_folder(self) -> None:
         if not self._folder.try_lock():
-            self._link.send(Status("waits for its earlier guest to end"))
+            self._link.send(Status("waits for our earlier command there to end"))
             while not self._folder.try_lock():
                 self._link.poll()
         self._clean_up()  # after an agent that was killed

@@ -172,13 +172,14 @@ def test_script_on_two_machines_outlasts_a_closed_lid_and_a_ctrl_c(
         terminal.press_ctrl_c()
         assert script.process.wait(PATIENCE_S) == -signal.SIGINT
         assert laptop.list_commands() == []
-        print(script.output)  # noqa: T201 (the next command replaces it)
+        assert "to resume it" in "".join(script.output.splitlines()[-24:]), "it is on the screen"
 
         script = network.type(read_command("launch"), terminal.device)
         script.read("resuming the unfinished run(?s:.*)pc2: trains")
         wait_for_trainers(network, script, 2)
         (network.host.home / "is-enough").touch()
         script.finish()
+        assert "amended" not in script.output
         weights = "out/adapter_model.safetensors"
         assert filecmp.cmp(network.project / weights, laptop.work / weights, shallow=False)
 
