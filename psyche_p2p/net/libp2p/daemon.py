@@ -361,6 +361,10 @@ def _command(
         "id": str(folder / _KEY_FILE),
         "hostAddrs": _joined((*listen, *(address.as_quic for address in listen))),
         "announceAddrs": _joined(announced),
+        # Peers choose Noise for TCP, so TLS would only expose an old Go's bugs to strangers
+        # (SECURITY.md). QUIC has a TLS handshake of its own, which this flag leaves on.
+        "noise": "1",
+        "tls": "0",
         "pubsub": "0",
         "dhtServer": "0" if config.is_private else "1",
         "dhtClient": "1" if config.is_private else "0",

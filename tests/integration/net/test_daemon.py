@@ -64,6 +64,24 @@ async def test_daemon_offers_strangers_no_relay() -> None:
             await StreamHost(eve).open(alice.peer_id, "/libp2p/circuit/relay/0.2.0/hop")
 
 
+@pytest.mark.parametrize(
+    ("proposal", "answer"),
+    [("/noise", "/noise"), ("/tls/1.0.0", "na"), ("/plaintext/2.0.0", "na")],
+)
+async def test_tcp_is_secured_by_noise_alone(proposal: str, answer: str) -> None:
+    def frame(line: str) -> bytes:  # of multistream-select
+        return bytes([len(line) + 1]) + f"{line}\n".encode()
+
+    header = frame("/multistream/1.0.0")
+    async with daemon_of("alice") as daemon:
+        (address,) = daemon.listen
+        reader, writer = await asyncio.open_connection(address.host, address.port)
+        with closing(writer):
+            writer.write(header + frame(proposal))
+            assert await reader.readline() == header
+            assert await reader.readline() == frame(answer)
+
+
 async def test_shutdown_needs_no_sigkill_and_leaves_no_process_or_file(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
