@@ -19,7 +19,7 @@ _RELEASES = {9: "0.1", 10: "0.2"}
 """The release that spoke each earlier protocol version."""
 
 # The layout of their run directories, which stays what it was if today's changes.
-EARLIER_RUN_FILE = "run.toml"
+EARLIER_RUN_FILES = ("run.toml", "finished.toml")  # a script's finished run has only the latter
 RESULT_FOLDERS = ("model", "adapter")  # a LoRA run has `model` only if its adapter was merged
 _INITIAL_FOLDERS = ("checkpoint", "base")
 
@@ -32,10 +32,16 @@ class EarlierRun:
     values: Mapping[str, Any]
     """The sections of its configuration, not validated."""
 
-    @property
-    def label(self) -> str:
-        """The release's number, or else the protocol version, for use in a file name."""
-        return _RELEASES.get(self.version, f"protocol-{self.version}")
+    def choose_backup_path(self, folder: Path) -> Path:
+        """Return an unused path beside `folder`, named after this run's release."""
+        folder = folder.absolute()
+        label = _RELEASES.get(self.version, f"protocol-{self.version}")
+        backup = folder.with_name(f"{folder.name}-{label}")
+        copies = 1
+        while backup.exists():  # `mv` would put the directory inside that one
+            copies += 1
+            backup = folder.with_name(f"{folder.name}-{label}-{copies}")
+        return backup
 
     def describe(self, place: Path, kind: str) -> str:
         """Say that `place` is a home or a run directory of an earlier release."""
@@ -80,7 +86,8 @@ class EarlierRun:
 def advise_run_directory(run: EarlierRun, folder: Path, presets: Collection[str]) -> str:
     """Say how to go on from an earlier release's run directory."""
     if run.is_of_script:
-        return "move it away, and the script starts a new run"
+        move = shlex.join(["mv", str(folder.absolute()), str(run.choose_backup_path(folder))])
+        return f"move it aside, and the script starts a new run: {move}"
     if (result := find_folder(folder, RESULT_FOLDERS)) is not None:
         return f"start a new run from its model: {run.format_create_command(result, presets)}"
     if (initial := find_folder(folder, _INITIAL_FOLDERS)) is not None:

@@ -21,7 +21,7 @@ from psyche_p2p.remote.messages import Listing
 from psyche_p2p.script.environment import RUN_FOLDER
 
 IGNORE_FILE = ".psycheignore"
-_KEYS = ("*.key", "*.p12", "*.pfx", "*.ppk", ".ssh", ".gnupg", ".psyche-p2p*", RUN_FOLDER)
+_KEYS = ("*.key", "*.p12", "*.pfx", "*.ppk", ".ssh", ".gnupg", ".psyche-p2p*", f"{RUN_FOLDER}*")
 _SECRETS = (
     *("*.env", "*.pem", "*.token", "*.kdbx", "kaggle.json", "rclone.conf", "stored_tokens"),
     *("token", "token.txt", "token.json", "*[-_]token", "*[-_]token.txt", "*api*key*"),

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 from psyche_p2p.common.errors import ConfigError, StorageError
 from psyche_p2p.common.files import make_folder, storage_error, sync_folder
 from psyche_p2p.config import RunConfig, load_run_config, run_id
-from psyche_p2p.config.load import with_changes
+from psyche_p2p.config.load import refuse_earlier_run_directory, with_changes
 from psyche_p2p.node.options import RUN_FILE, SNAPSHOT_FILE
 from psyche_p2p.node.run_directory import write_run_file
 from psyche_p2p.node.storage.home import OWNER_KEY, Home
@@ -75,6 +75,7 @@ def require_script_record(earlier: Predecessor) -> ScriptRecord:
     if record is None:
         cure = "start the script as before, and repeat this while it waits"
         raise ConfigError("this home does not know the script of its run", cure)
+    refuse_earlier_run_directory(record.folder)  # this guest may once have been a host
     run_file = record.folder / RUN_FILE
     if run_file.exists() and not _is_replaceable(load_run_config(run_file), earlier):
         cause = f"{str(record.folder)!r} holds another unfinished run, or that of another peer"

@@ -13,6 +13,7 @@ from typing import Any, get_args
 from psyche_p2p.common.errors import ConfigError, LocalError
 from psyche_p2p.common.files import write_atomically
 from psyche_p2p.config import RunConfig, load_run_config, run_id
+from psyche_p2p.config.load import refuse_earlier_run_directory
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.node.options import CHECKPOINT_FOLDER, RUN_FILE
@@ -102,7 +103,7 @@ def find_placement(
     if options is None:
         options = shlex.split(os.environ.get(OPTIONS_VARIABLE, ""))
     open_home(parse_home(options))  # before the run directory is written
-    return Placement(
+    placement = Placement(
         code=join or os.environ.get(JOIN_VARIABLE) or None,
         machines=machines or int(os.environ.get(MACHINES_VARIABLE) or 1),
         folder=Path(folder, RUN_FOLDER).absolute(),
@@ -112,6 +113,9 @@ def find_placement(
         host_command=None if join else os.environ.get(HOST_COMMAND_VARIABLE) or None,
         exchange=chosen,
     )
+    if placement.is_host:  # whose new run would replace a finished one
+        refuse_earlier_run_directory(placement.folder)
+    return placement
 
 
 def choose_exchange(placement: Placement) -> ExchangeName:

@@ -49,8 +49,9 @@ def open_home(path: Path) -> Home:
 def _advise(run: EarlierRun, folder: RunFolder) -> str:
     """Say how to free the home's name, which is as a rule the default, and how to train on."""
     home = folder.home.absolute()
-    aside = home.with_name(f"{home.name}-{run.label}")
-    cure = f"move it aside: {shlex.join(['mv', str(home), str(aside)])}"
+    aside = run.choose_backup_path(home)
+    move = shlex.join(["mv", str(home), str(aside)])
+    cure = f"move it aside, which gives this machine new keys: {move}"
     model = _find_newest_model(folder)
     if model is None or run.is_of_script:
         return cure

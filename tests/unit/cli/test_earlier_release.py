@@ -1,8 +1,11 @@
-"""A run directory or a home of 0.1 is refused in one line with advice, and stays as it is.
+"""A run directory or a home of 0.1 or 0.2 is refused in one line with advice, and stays as it is.
 
-The archive holds what psyche-p2p 0.1.0 left after `run create --lora-rank 4` and `start`, on the
+One archive holds what psyche-p2p 0.1.0 left after `run create --lora-rank 4` and `start`, on the
 model of `write_chat_model`. Its paths were moved to /home/ada. Keys, invitations, later events and
 the larger files (tokens, blobs, the WAL, the merged model) are left out.
+
+That of 0.2.0 has the same run, and of each home little but the logs. It adds a run of all
+weights (full-run, full-home), and two of examples/plain_loop.py (finished, paused, script-home).
 """
 
 from __future__ import annotations
@@ -36,6 +39,8 @@ from tests.support.paths import ROOT
 HOME = Path(".psyche-p2p")
 RUN = HOME / "runs" / "f0318aeefc764362"
 OF_0_1 = f"of psyche-p2p 0.1 (protocol version 9, this software speaks {PROTOCOL_VERSION})"
+OF_0_2 = f"of psyche-p2p 0.2 (protocol version 10, this software speaks {PROTOCOL_VERSION})"
+MOVE = "move it aside, which gives this machine new keys: mv"
 CREATE = "psyche-peer run create --from {} --data YOUR_DATA --lora-rank 4 --out new-run"
 PEER = identity(1).peer_id
 WITH_HOME = (
@@ -45,13 +50,15 @@ WITH_HOME = (
     "join --follow --service",
     "witness",
     "launch train.py",
+    "launch --on pc2 train.py",
+    "start my-run --on pc2",
     "run status",
     "run invite",
     "run invite --list",
     "run invite --revoke 12345678",
     "run amend --tokens 9000",
     "run continue",
-    f"run continue {RUN} --home other",
+    "run continue RUN --home other",
     f"run ban {PEER}",
     "run rewind 1",
     "run payout --amount 1",
@@ -59,12 +66,13 @@ WITH_HOME = (
     f"generate {HOME} --prompt hello",
     f"eval {HOME}",
     "inspect log",
-    f"inspect log {RUN}",
+    "inspect log RUN",
     "inspect audit",
     "inspect blob 0123456789abcdef",
 )
 WITH_RUN_DIRECTORY = (
     "start my-run --home other",
+    "start my-run --on pc2 --home other",
     "start --run-file my-run/run.toml --home other",
     "witness --run-file my-run/run.toml --home other",
     "run create my-run/run.toml --out new-run",
@@ -80,12 +88,18 @@ WITH_RUN_DIRECTORY = (
 
 
 @pytest.fixture
-def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def release() -> str:
+    """The release of `user`, unless a test has a parameter of this name."""
+    return "0.1"
+
+
+@pytest.fixture
+def user(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The user's own directory and the working directory, with my-run and the default home."""
-    archive = ROOT / "tests" / "support" / "cli" / "release-0.1.tar.xz"
+    archive = ROOT / "tests" / "support" / "cli" / f"release-{release}.tar.xz"
     subprocess.run(["tar", "-xf", archive, "-C", tmp_path], check=True)
-    options = tmp_path / RUN / "options.json"
-    options.write_text(options.read_text().replace("/home/ada", str(tmp_path)))
+    for options in tmp_path.rglob("options.json"):
+        options.write_text(options.read_text().replace("/home/ada", str(tmp_path)))
     (tmp_path / "train.py").touch()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -128,7 +142,7 @@ def list_commands(group: click.Group, prefix: str = "") -> Iterator[tuple[str, c
 def test_the_line_has_the_commands_to_type(user: Path, capsys: pytest.CaptureFixture[str]) -> None:
     home = user / HOME
     assert read_refusal("start my-run", capsys) == (
-        f"error: '{home}' is a home {OF_0_1}; move it aside: mv {home} {home}-0.1; "
+        f"error: '{home}' is a home {OF_0_1}; {MOVE} {home} {home}-0.1; "
         f"then start a new run from its model: {CREATE.format(user / 'my-run' / 'adapter')}"
     )
     assert read_refusal("start my-run --home other", capsys) == (
@@ -139,10 +153,14 @@ def test_the_line_has_the_commands_to_type(user: Path, capsys: pytest.CaptureFix
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", [*WITH_HOME, *WITH_RUN_DIRECTORY])
+@pytest.mark.parametrize(
+    ("release", "origin"), [("0.1", OF_0_1), ("0.2", OF_0_2)], ids=["0.1", "0.2"]
+)
 @pytest.mark.usefixtures("user")
-def test_every_command_refuses(line: str, capsys: pytest.CaptureFixture[str]) -> None:
-    error = read_refusal(line, capsys)
-    assert f"is a {'home' if line in WITH_HOME else 'run directory'} {OF_0_1}" in error
+def test_every_command_refuses(line: str, origin: str, capsys: pytest.CaptureFixture[str]) -> None:
+    (run,) = (HOME / "runs").iterdir()
+    error = read_refusal(line.replace("RUN", str(run)), capsys)
+    assert f"is a {'home' if line in WITH_HOME else 'run directory'} {origin}" in error
     assert error.endswith(CREATE.partition("{}")[2])
 
 
@@ -178,18 +196,19 @@ def test_python_api_refuses(call: Callable[[], object], user: Path) -> None:
 def test_doctor_reports_the_home(user: Path) -> None:
     (found,) = (finding for finding in examine_machine(user / HOME) if finding.subject == "home")
     assert OF_0_1 in found.detail
-    assert (found.remedy or "").startswith("move it aside: mv ")
+    assert (found.remedy or "").startswith(MOVE)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("release", ["0.1", "0.2"])
 def test_advice_makes_a_run_from_the_old_adapter(
-    user: Path, capsys: pytest.CaptureFixture[str]
+    release: str, user: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (user / "my-run" / "base").symlink_to(write_chat_model(user / "chat"))
     write_rows(user / "YOUR_DATA" / "chats.jsonl", as_chats(make_pairs(200, "sum", "yes", "no")))
     _, move, create = read_refusal("start my-run", capsys).split("; ")
     subprocess.run(shlex.split(move.partition(": ")[2]), check=True)
-    old = (user / "my-run", user / f"{HOME}-0.1")
+    old = (user / "my-run", user / f"{HOME}-{release}")
     before = read_tree(*old)
     assert shell.run(*shlex.split(create.partition(": psyche-peer ")[2])) == ExitCode.OK
     assert load_run_config(Path("new-run/run.toml")).model.lora.rank == 4
@@ -204,10 +223,37 @@ def test_old_home_does_not_keep_a_model_from_being_used(user: Path) -> None:
     assert find_checkpoint("chat", home=user / HOME).folder == Path("chat")
 
 
+@pytest.mark.parametrize("release", ["0.2"])
+def test_advice_fits_the_homes_last_run(user: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    error = read_refusal("join --home full-home", capsys)
+    assert error.endswith(f"--from {user}/full-run/model --data YOUR_DATA --full --out new-run")
+    error = read_refusal("launch --home script-home train.py", capsys)
+    assert error.endswith(f"{OF_0_2}; {MOVE} {user}/script-home {user}/script-home-0.2")
+
+
+@pytest.mark.parametrize("release", ["0.2"])
+@pytest.mark.parametrize("output", ["paused", "finished"])
+def test_a_script_hosts_once_its_old_run_is_moved_aside(output: str, user: Path) -> None:
+    options = ["--home", "other"]
+    before = read_tree(user)
+    find_placement("a code", None, output, options)  # a guest does not use the directory
+    with pytest.raises(VersionError, match=re.escape(OF_0_2)) as raised:
+        find_placement(None, None, output, options)
+    assert read_tree(user) == before
+    subprocess.run(shlex.split(raised.value.cure.partition(": ")[2]), check=True)
+    assert not find_placement(None, None, output, options).folder.exists()
+    assert Path(output, "_psyche-run-0.2").is_dir()
+
+
 def advise_home() -> str:
     with pytest.raises(VersionError) as raised:
         open_home(HOME)
     return raised.value.cure
+
+
+def test_a_home_is_not_moved_into_an_earlier_backup(user: Path) -> None:
+    Path(f"{HOME}-0.1").mkdir()
+    assert advise_home().startswith(f"{MOVE} {user / HOME} {user / HOME}-0.1-2; ")
 
 
 def test_a_model_in_the_home_is_named_where_it_will_be_after_the_move(user: Path) -> None:
@@ -224,7 +270,7 @@ def test_a_model_in_the_home_is_named_where_it_will_be_after_the_move(user: Path
     # A witness has no model.
     shutil.rmtree(RUN / "adapter")
     shutil.rmtree(RUN / "checkpoints")
-    assert advise_home() == f"move it aside: mv {user / HOME} {user / HOME}-0.1"
+    assert advise_home() == f"{MOVE} {user / HOME} {user / HOME}-0.1"
 
 
 @pytest.mark.usefixtures("user")
@@ -246,7 +292,7 @@ def test_a_damaged_version_in_a_log_is_left_for_the_peer_to_mend() -> None:
         ('name = "nano"', "checkpoint", "its initial model: .* --from checkpoint"),
         ('[model.pretrained]\nconfig = "{}"', "model", "--data YOUR_DATA --full --out new-run"),
         ("", "", "it holds no model"),
-        ('[model]\narchitecture = "custom"', "model", "move it away, and the script starts"),
+        ('[model]\narchitecture = "custom"', "model", "move it aside, and the script starts"),
     ],
 )
 def test_advice_fits_the_kind_of_run(

@@ -44,6 +44,7 @@ def test_environments_outputs_and_secrets_stay(root: Path) -> None:
     write(root, ".git/config .env prod.env hf_token.txt data/credentials.json secrets.yaml")
     write(root, "e/pyvenv.cfg c/conda-meta/x __pycache__/x wandb/x a/training_args.bin mine/x")
     write(root, "b/_psyche-run/run.toml b/x _psyche-run/x h/peer.key h/x new-home/x owner.key")
+    write(root, "_psyche-run-0.2/x")  # as an upgrade has moved it aside
     assert list_copied(root, ". --report_to wandb --output_dir mine") == set(needed.split())
 
 
