@@ -1,3 +1,4 @@
+# This workflow has never run. actionlint accepts it (tests/nightly/tools/test_workflow.py).
 name: test
 
 on:
@@ -14,13 +15,17 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest]
+        python: ["3.11"]
+        include: # the oldest and the newest that setup.cfg admits
+          - { os: ubuntu-latest, python: "3.10" }
+          - { os: ubuntu-latest, python: "3.14" }
     runs-on: ${{ matrix.os }}
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
       - run: tools/test
