@@ -12,7 +12,7 @@ import click
 from psyche_p2p.cli.network import home_option
 
 
-@click.command(epilog="Example: psyche-peer doctor psyche:2:...")
+@click.command(epilog="Example: psyche-peer doctor psyche:...")
 @click.argument("code", required=False)
 @home_option("The directory whose disk is checked.")
 @click.option(
