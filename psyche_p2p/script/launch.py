@@ -13,6 +13,7 @@ import os
 import random
 import runpy
 import sys
+import time
 from collections.abc import Callable, Sequence
 from functools import wraps
 from importlib.machinery import ModuleSpec
@@ -62,6 +63,7 @@ def _attach_first_trainer(module: ModuleType) -> None:
     @wraps(train_alone)
     def train(trainer: Any, resume_from_checkpoint: object = None, *more: Any, **named: Any) -> Any:
         nonlocal has_trained
+        began_s = time.monotonic()  # these imports take seconds, which the script alone is spared
         from psyche_p2p.script.placement import find_placement
         from psyche_p2p.script.trainer import attached, is_attached
 
@@ -73,7 +75,7 @@ def _attach_first_trainer(module: ModuleType) -> None:
             _warn("an invite code is for one training, so each machine does this further one alone")
             return train_alone(trainer, resume_from_checkpoint, *more, **named)
         placement = find_placement(None, None, trainer.args.output_dir, None)
-        with attached(trainer, placement, resume_from_checkpoint):
+        with attached(trainer, placement, resume_from_checkpoint, began_s):
             return train_alone(trainer, None, *more, **named)
 
     module.Trainer.train = train

@@ -89,7 +89,7 @@ def attach(
 
     @wraps(train_alone)
     def train(resume_from_checkpoint: object = None, *arguments: Any, **named: Any) -> Any:
-        with attached(trainer, placement, resume_from_checkpoint):
+        with attached(trainer, placement, resume_from_checkpoint, time.monotonic()):
             return train_alone(trainer, None, *arguments, **named)
 
     trainer.train = train
@@ -101,9 +101,10 @@ def is_attached(trainer: Any) -> bool:
 
 
 @contextmanager
-def attached(trainer: Any, placement: Placement, resume_from_checkpoint: object) -> Iterator[None]:
+def attached(
+    trainer: Any, placement: Placement, resume_from_checkpoint: object, began_s: float
+) -> Iterator[None]:
     """Make a trainer a peer for one call of its `train`, which must not resume by itself."""
-    began_s = time.monotonic()
     if resume_from_checkpoint:
         if placement.is_host and not (placement.is_unfinished or placement.is_serving):
             cure = "leave it out, or load that checkpoint as the model"
