@@ -42,7 +42,6 @@ def test_owner_goes_on_without_a_friend_that_had_all_samples(
     assert list_dropped(world) == [fast]
 
 
-@pytest.mark.quick
 def test_host_takes_over_an_indivisible_step_until_its_guest_wakes(world: World) -> None:
     run = add_machines(world, "script", 1.5, parts=1)
     _, guest = gather(world, run)
@@ -53,6 +52,7 @@ def test_host_takes_over_an_indivisible_step_until_its_guest_wakes(world: World)
     world.expect_one_root()
 
 
+@pytest.mark.quick
 def test_guest_that_dies_as_it_enters_gets_no_allowance(world: World) -> None:
     run = add_machines(world, "script", 30)
     host, guest = world.machines

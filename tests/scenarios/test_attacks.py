@@ -27,7 +27,6 @@ from tests.support.cli.shell import run
 _AUDITED = "committee.audit_fraction=0.5"
 
 
-@pytest.mark.quick
 def test_peer_that_serves_corrupted_blobs_is_dropped(world: World) -> None:
     *_, attacker = start_with_attacker(world, (0, 0, 0))
     attacker.is_honest = False
@@ -86,6 +85,7 @@ def test_dropped_member_gets_back_in_through_a_crowd_of_sybils(world: World) -> 
     world.until_training(victim)
 
 
+@pytest.mark.quick
 def test_valid_but_old_gradient_fails_an_audit(world: World) -> None:
     fixed = "optimizer.bits=4"  # at another width, an old update would be invalid
     founder, attacker = start_with_attacker(world, (0, 0), *ADAMW, _AUDITED, fixed)

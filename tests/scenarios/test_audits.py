@@ -65,6 +65,7 @@ def test_of_two_machines_the_owners_bans_the_other_and_finishes_alone(world: Wor
     )
 
 
+@pytest.mark.quick
 def test_of_two_machines_the_other_leaves_a_cheating_owner(world: World) -> None:
     founder, joiner = world.add(), world.add()
     founder.turn_byzantine()
@@ -257,7 +258,6 @@ def test_a_friends_gross_attack_is_beyond_the_tolerance(world: World, attack: At
     assert until_rewound(world, founder).to_round == 0
 
 
-@pytest.mark.quick
 def test_strict_audits_eject_a_friend_that_differs(world: World) -> None:
     founder, friend = world.add(), world.add()
     friend.device.gradient_error = FAULT

@@ -111,7 +111,6 @@ def test_friend_that_cannot_catch_up_says_so_and_frees_the_uplink(world: World) 
     world.until_training(friend)
 
 
-@pytest.mark.quick
 def test_friend_fetches_no_new_update_before_the_old_ones(world: World) -> None:
     _, friend = join_late(world, HOME_MBIT, age=6)
     world.until(lambda: friend.seen(events.CatchingUp))
@@ -119,6 +118,7 @@ def test_friend_fetches_no_new_update_before_the_old_ones(world: World) -> None:
     assert not friend.seen(events.Received)
 
 
+@pytest.mark.quick
 def test_small_weights_arrive_over_a_slow_link(world: World) -> None:
     """They are one chunk, which takes 16 s: longer than a first call waits."""
     host = world.add()

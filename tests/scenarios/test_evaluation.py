@@ -34,7 +34,6 @@ def test_every_peer_has_the_curve_and_each_sample_is_computed_once(world: World)
     assert not any(machine.seen(events.Sampled) for machine in world.machines)
 
 
-@pytest.mark.quick
 def test_last_loss_is_complete_when_a_trainer_dies_with_its_share(world: World) -> None:
     founder, other = start_run(world, (0, 0), lasting(4), _EVERY, *_ADAMW)
     world.until(lambda: founder.seen(events.PhaseEntered, phase="FINISHED"))
@@ -58,6 +57,7 @@ def test_early_ctrl_c_gives_the_loss_before_and_after(world: World) -> None:
     assert friend.device.evaluated_samples - computed == all_shares
 
 
+@pytest.mark.quick
 def test_ctrl_c_after_a_periodic_evaluation_needs_none(world: World) -> None:
     (machine,) = start_run(world, (0,), _EVERY, *_ADAMW)
     world.until(lambda: 3 in curve(machine))

@@ -165,6 +165,7 @@ def test_standing_invitation_that_is_void_in_one_run_is_void_in_the_next(
     assert later not in list_runs(follower)
 
 
+@pytest.mark.quick
 def test_standing_invitation_holds_for_no_other_owner_and_expires(world: World) -> None:
     config, guest = world.create_run(tiny_run(), world.add()), world.add()
     voucher, rules = world.invite(is_standing=True).voucher, rules_of(config)
@@ -185,7 +186,6 @@ def test_unfollowing_ends_a_waiting_peer(world: World) -> None:
     assert world.until_exit(follower) is None
 
 
-@pytest.mark.quick
 def test_follower_says_once_that_a_run_needs_newer_software(world: World) -> None:
     start_run(world, [0], lasting(4))
     follower = follow(world)

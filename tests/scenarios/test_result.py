@@ -106,7 +106,6 @@ def test_follower_serves_the_result_while_it_waits(world: World, is_restarted: b
     expect_same_model(world.until_exit(owner), final)
 
 
-@pytest.mark.quick
 def test_machine_that_never_took_part_gets_no_result_and_does_not_wait(world: World) -> None:
     owner, friend = start_run(world, (0, 0), lasting(4), "members.open=true")
     world.until_exit(friend)
@@ -119,6 +118,7 @@ def test_machine_that_never_took_part_gets_no_result_and_does_not_wait(world: Wo
     assert stranger.has_logged("the run has finished without this machine")
 
 
+@pytest.mark.quick
 def test_disk_that_fills_at_the_very_end_does_not_cost_the_final_model(world: World) -> None:
     (owner,) = start_run(world, (0,), lasting(5))
     world.until(lambda: owner.seen(events.PhaseEntered, phase="FINISHED"))

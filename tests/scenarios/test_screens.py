@@ -57,6 +57,7 @@ def test_run_with_a_late_friend_shows_no_alarm_and_no_protocol(world: World, kin
         assert find_foreign(machine.log) == []
 
 
+@pytest.mark.quick
 def test_awaited_friend_and_slow_steps_are_explained_without_alarm(world: World) -> None:
     founder, friend = start_pair(world, "built-in", 2, 70, is_late=False)
     for machine in (founder, friend):
@@ -66,7 +67,6 @@ def test_awaited_friend_and_slow_steps_are_explained_without_alarm(world: World)
     assert founder.has_logged(founder.seen(events.Waiting)[0].cause)
 
 
-@pytest.mark.quick
 def test_status_leads_with_progress_loss_machines_and_the_true_time_left(world: World) -> None:
     founder, _ = start_pair(world, "built-in", 16, 4, is_late=False)
     world.until_round(5)

@@ -48,7 +48,7 @@ def join_late(world: World, updates_a_step: float) -> tuple[Machine, Machine]:
 
 
 @pytest.mark.parametrize(
-    ("updates_a_step", "most_steps"), [pytest.param(8, 20, marks=pytest.mark.quick), (2, 100)]
+    ("updates_a_step", "most_steps"), [(8, 20), (2, 100)]
 )
 def test_late_guest_catches_up_at_two_bits(
     world: World, updates_a_step: float, most_steps: int
@@ -99,6 +99,7 @@ def add_stepping_machines(world: World, count: int) -> RunConfig:
     return run
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("count", [1, 2])
 def test_rounds_of_local_steps_grow_until_they_hide_the_exchange(world: World, count: int) -> None:
     exchange_s = 1.0

@@ -23,7 +23,6 @@ def count_samples(machine: Machine, index: int) -> int:
     return sum(e.batch_end - e.batch_start for e in machine.seen(events.Trained, round=index))
 
 
-@pytest.mark.quick
 def test_shares_follow_speed_and_a_machine_that_is_too_slow_is_told_why(world: World) -> None:
     fast, slow, laptop = start_run(world, (0, 0, 0))
     fast.device.tokens_per_s, slow.device.tokens_per_s, laptop.device.tokens_per_s = 300, 100, 8
@@ -88,6 +87,7 @@ def test_rounds_adapt_to_a_saturated_link_and_its_peer_stays(world: World, optim
     assert not list_dropped(world)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("share", "rounds"), [(0, 6), (0.05, 32)])
 def test_rounds_take_the_time_of_the_cost_model_and_the_audits_since_transfers_overlap(
     world: World, share: float, rounds: int

@@ -96,6 +96,7 @@ def test_friend_of_a_deciding_owner_says_so_and_is_offered_no_successor(world: W
     world.until_training(owner, friend)
 
 
+@pytest.mark.quick
 def test_guest_of_a_host_without_a_step_is_sent_for_a_new_code(world: World) -> None:
     host = world.add()
     world.create_run(
@@ -122,7 +123,6 @@ def test_long_round_is_no_stall(world: World) -> None:
     )
 
 
-@pytest.mark.quick
 def test_machine_without_the_whole_model_names_one_that_has_it(world: World) -> None:
     *lost, whole, small = start_run(world, (0, 0, 0, 1))
     world.until_round(1)

@@ -194,6 +194,7 @@ def test_successor_can_begin_at_an_earlier_round(world: World) -> None:
     world.until_training(founder)
 
 
+@pytest.mark.quick
 def test_successor_honours_a_rewind_that_was_ordered(world: World) -> None:
     (founder,) = start_run(world, [0])
     world.until_round(3)
@@ -212,7 +213,6 @@ def test_machine_without_the_whole_model_names_one_that_has_it(world: World) -> 
         continue_on(world, small)
 
 
-@pytest.mark.quick
 def test_wrong_key_and_a_damaged_update_leave_no_successor(world: World) -> None:
     (founder,) = start_run(world, [0])
     world.until_round(3)
@@ -229,7 +229,6 @@ def test_wrong_key_and_a_damaged_update_leave_no_successor(world: World) -> None
     assert not list(founder.options.home.glob("continued/*"))
 
 
-@pytest.mark.quick
 def test_revoked_code_does_not_admit_to_the_successor(world: World) -> None:
     (founder,) = start_run(world, [0])
     leaked = world.invite(is_standing=True).voucher
@@ -244,7 +243,6 @@ def test_revoked_code_does_not_admit_to_the_successor(world: World) -> None:
         world.until_training(thief)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_successor_shares_local_data_only_if_it_was_shared(world: World, is_shared: bool) -> None:
     folder = world.folder / "corpus"

@@ -16,7 +16,6 @@ def until_told(world: World, machine: Machine) -> events.Waiting:
     return waiting
 
 
-@pytest.mark.quick
 def test_round_names_the_trainers_that_it_waits_for_once(world: World) -> None:
     """They still answer, so the run has its quorum."""
     founder, *friends = start_run(world, (0, 0, 0))
@@ -66,6 +65,7 @@ def test_trainer_that_cannot_apply_the_rounds_says_so(world: World) -> None:
     assert until_told(world, friend).reason == "catching up"
 
 
+@pytest.mark.quick
 def test_founder_is_not_behind_a_run_that_has_no_round_yet(world: World) -> None:
     founder = world.add()
     founder.device.weights_s = 100

@@ -49,6 +49,7 @@ def finish(world: World, trainers: list[Machine]) -> list[Any]:
     return results
 
 
+@pytest.mark.quick
 def test_each_sample_is_trained_once_by_a_teacher_or_its_student(
     world: World, optimizer: tuple[str, ...]
 ) -> None:
@@ -70,7 +71,6 @@ def test_run_finishes(world: World, shape: str) -> None:
     finish(world, start_run(world, tiers, lasting(_ROUNDS), *changes))
 
 
-@pytest.mark.quick
 def test_named_teacher_scores_its_students_rollouts(world: World) -> None:
     with open_world(world.seed) as earlier:
         (trained,) = finish(earlier, start_run(earlier, [0], lasting(_ROUNDS)))
