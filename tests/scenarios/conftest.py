@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shlex
 from collections.abc import Generator, Iterator
@@ -14,6 +15,9 @@ from lab.virtual.world import World, open_world
 
 @pytest.fixture(params=os.environ.get("PSYCHE_TEST_SEEDS", "0").split(), ids="seed{}".format)
 def world(request: pytest.FixtureRequest) -> Iterator[World]:
+    # Audits collect garbage. Spare them what earlier tests have imported, such as transformers.
+    gc.collect()
+    gc.freeze()
     with open_world(int(request.param)) as opened:
         yield opened
 
