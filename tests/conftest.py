@@ -1,4 +1,4 @@
-"""Shared test set-up: sample sizes, timeouts, expected skips and the order of test files."""
+"""Shared test set-up: sample sizes, timeouts, expected skips, tiers and the order of files."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import gc
 import inspect
 import logging
 import os
+import re
 import signal
 import sys
 from collections.abc import Generator, Iterator
@@ -119,6 +120,29 @@ def _fail_unexpected_skip(report: pytest.TestReport | pytest.CollectReport) -> N
         return
     if not any(reason in report.longreprtext for reason in _EXPECTED_SKIPS):
         report.outcome, report.longrepr = "failed", f"unexpected skip: {report.longreprtext}"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, object, object]:
+    # This hook sees all cases of one function, also if the command line names only one of them.
+    collected = yield
+    if isinstance(collected, list) and collected:
+        _mark_further_cases(collected)
+    return collected
+
+
+def _mark_further_cases(cases: list[pytest.Function]) -> None:
+    """Mark as `nightly` the cases of a test that its marker `ci_cases` does not name."""
+    marker = cases[0].get_closest_marker("ci_cases")
+    if marker is None:
+        return
+    # A scenario's id begins with the seed of its world, which the caller may choose.
+    ids = [re.sub(r"^seed\d+-", "", case.callspec.id) for case in cases]
+    if unknown := set(marker.args).difference(ids):  # or renaming a case would take it out of CI
+        pytest.fail(f"{cases[0].originalname}: ci_cases names {sorted(unknown)}; choose from {ids}")
+    for case, case_id in zip(cases, ids, strict=True):
+        if case_id not in marker.args:
+            case.add_marker(pytest.mark.nightly)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

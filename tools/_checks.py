@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NoReturn
@@ -21,7 +21,11 @@ STATIC_CHECKS = {
     "imports": ["lint-imports"],
     "types": ["mypy", "--no-error-summary"],
 }
+_CORES = os.cpu_count() or 1
 _MOST_WORKERS = 4
+_LOW_PRIORITY = ("nice", "-n", "10")
+"""For what only computes, so that it gives way to peers, which have deadlines."""
+_SLOWEST = "--durations=10"
 
 
 @dataclass(frozen=True)
@@ -30,13 +34,15 @@ class Tier:
 
     checks: Mapping[str, list[str]]
     parallel: tuple[str, ...]
-    """The directories whose tests share the machine with each other and with the static checks."""
+    """The directories whose tests share the machine with each other."""
     alone: tuple[str, ...] = ()
-    """The directories whose tests run afterwards, one at a time."""
+    """The directories whose tests run before those, one at a time."""
+    background: tuple[str, ...] = ()
+    """The directories whose tests, in virtual time, use the CPU that `alone` leaves idle."""
     samples: str = "default"
     """The sample sizes of property tests and simulations: a profile in tests/conftest.py."""
     markers: str = ""
-    """A pytest expression that selects among the parallel tests."""
+    """A pytest expression that selects among the tests."""
     workers_per_core: int = 1
     """Unit tests compute, whereas tests of processes and sockets spend much time waiting."""
     spared_cores: int = 0
@@ -47,34 +53,47 @@ UNIT = Tier(
     STATIC_CHECKS,
     ("tests/unit", "tests/scenarios"),
     samples="fast",
-    markers="not slow",
+    markers="not slow and not nightly",
     # Every worker imports and collects all tests, which takes a seventh of these tests' own time.
     spared_cores=1,
 )
 INTEGRATION = Tier(
     STATIC_CHECKS | {"unused": ["vulture"]},
-    (*UNIT.parallel, "tests/integration"),
+    ("tests/unit", "tests/integration"),
     alone=("tests/networks",),
+    background=("tests/scenarios",),
+    markers="not nightly",
     workers_per_core=2,
 )
-NIGHTLY = Tier({}, (), alone=("tests/nightly",))
+# Nothing runs in the background here, since some tests in tests/nightly measure time.
+NIGHTLY = Tier(
+    {},
+    INTEGRATION.parallel + INTEGRATION.background,
+    alone=(*INTEGRATION.alone, "tests/nightly"),
+    markers="nightly",
+    workers_per_core=2,
+)
+CHOSEN = replace(INTEGRATION, checks=STATIC_CHECKS, markers="")
+"""For arguments without a tier: whatever they name runs."""
 
 
 def main() -> int:
     options, arguments = _parse_arguments()
     if options.gpu is not None:
         _test_gpu([*options.gpu, *arguments])
-    tier = options.tier or (replace(INTEGRATION, checks=UNIT.checks) if arguments else UNIT)
-    # chosen tests run after the checks, which keeps the terminal free for options such as --pdb
-    parallel, alone = ((), tier.parallel + tier.alone) if arguments else (tier.parallel, tier.alone)
-    with ThreadPoolExecutor(1) as beside:  # a first type check takes most of a minute, on one core
-        checks = [beside.submit(_static_check, *check) for check in tier.checks.items()]
+    tier = options.tier or (CHOSEN if arguments else UNIT)
+    os.environ.setdefault("PSYCHE_TEST_SAMPLES", tier.samples)
+    os.environ.setdefault("OMP_NUM_THREADS", "1")  # threads that wait for each other, spinning
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # tests start hundreds of processes
+
+    commands = {name: [str(BIN / program), *rest] for name, (program, *rest) in tier.checks.items()}
+    if tier.background and not arguments:
+        commands["scenarios"] = _pytest(tier, tier.background, _spread(_CORES))
+    with ThreadPoolExecutor(1) as beside:
+        checks = [beside.submit(_check, *named) for named in commands.items()]
         try:
-            is_tested = _tests(
-                tier, parallel, ["-m", tier.markers, "--durations=10", *_spread(tier)]
-            )
+            is_tested = _test_tier(tier, arguments, checks)
             wait(checks)
-            is_tested &= _tests(tier, alone, arguments or ["--durations=10"])
         except KeyboardInterrupt:
             beside.shutdown(wait=False, cancel_futures=True)
             raise
@@ -83,17 +102,30 @@ def main() -> int:
     return 0 if is_tested and not failures else 1
 
 
+def _test_tier(tier: Tier, arguments: list[str], checks: list[Future[str | None]]) -> bool:
+    """Run the tests of the foreground, beside or after the checks; return True if all pass."""
+    if arguments:
+        wait(checks)  # which keeps the terminal free for options such as --pdb
+        return _tests(tier, tier.parallel + tier.background + tier.alone, arguments)
+    is_tested = _tests(tier, tier.alone, [_SLOWEST])
+    if tier.background:
+        print("waiting for the scenarios", flush=True)
+        wait(checks)  # the parallel tests would leave them no CPU
+    workers = tier.workers_per_core * (_CORES - tier.spared_cores)
+    return _tests(tier, tier.parallel, [_SLOWEST, *_spread(workers)]) and is_tested
+
+
 def _parse_arguments() -> tuple[argparse.Namespace, list[str]]:
     parser = argparse.ArgumentParser(
         prog="tools/test",
         description="Run the static checks, and quick unit tests and scenarios in virtual time.",
-        epilog="Other arguments go to pytest and imply --integration: tools/test tests/unit -x",
+        epilog="Other arguments go to pytest, and select from any tier: tools/test tests/unit -x",
         allow_abbrev=False,
     )
     tiers = parser.add_mutually_exclusive_group()
     for option, tier, meaning in (
-        ("--integration", INTEGRATION, "all of them, and real processes and networks, as in CI"),
-        ("--nightly", NIGHTLY, "only the tests that need an external program or a real model"),
+        ("--integration", INTEGRATION, "also slow ones, real processes and networks, as in CI"),
+        ("--nightly", NIGHTLY, "only what CI leaves out: further cases and real models"),
     ):
         tiers.add_argument(option, dest="tier", action="store_const", const=tier, help=meaning)
     tiers.add_argument(
@@ -112,22 +144,19 @@ def _test_gpu(scenes: list[str]) -> NoReturn:
     os.execv(sys.executable, [sys.executable, "-m", "tests.support.training.gpu.report", *scenes])
 
 
-def _spread(tier: Tier) -> list[str]:
+def _spread(workers: int) -> list[str]:
     """Return the options that spread the tests over workers; none if pytest itself is enough."""
-    cores = (os.cpu_count() or 1) - tier.spared_cores
-    workers = min(tier.workers_per_core * cores, _MOST_WORKERS)
     if workers <= 1:
         return []
     # whole files, in the order of collection: fixtures of a module are made once
-    return [f"-n{workers}", "--dist=loadfile", "--no-loadscope-reorder"]
+    return [f"-n{min(workers, _MOST_WORKERS)}", "--dist=loadfile", "--no-loadscope-reorder"]
 
 
-def _static_check(name: str, command: list[str]) -> str | None:
-    """Run a static check and print its verdict; return its output if it failed."""
-    program, *arguments = command
+def _check(name: str, command: list[str]) -> str | None:
+    """Run a command at a low priority and print its verdict; return its output if it failed."""
     began = time.monotonic()
     result = subprocess.run(
-        [str(BIN / program), *arguments], cwd=ROOT, text=True, capture_output=True, check=False
+        [*_LOW_PRIORITY, *command], cwd=ROOT, text=True, capture_output=True, check=False
     )
     ok = result.returncode == 0
     print(f"{'ok    ' if ok else 'FAILED'} {name} ({time.monotonic() - began:.1f} s)", flush=True)
@@ -135,14 +164,15 @@ def _static_check(name: str, command: list[str]) -> str | None:
 
 
 def _tests(tier: Tier, paths: tuple[str, ...], arguments: list[str]) -> bool:
-    """Run pytest on these directories, or on the paths that the arguments name."""
     if not paths:
         return True
-    command = [str(BIN / "python"), "-m", "pytest", "-q", "-o", f"testpaths={' '.join(paths)}"]
-    environment = {"PSYCHE_TEST_SAMPLES": tier.samples, **os.environ}
-    environment.setdefault("OMP_NUM_THREADS", "1")  # threads that wait for each other, spinning
-    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # tests start hundreds of processes
-    return subprocess.call([*command, *arguments], cwd=ROOT, env=environment) == 0
+    return subprocess.call(_pytest(tier, paths, arguments), cwd=ROOT) == 0
+
+
+def _pytest(tier: Tier, paths: tuple[str, ...], arguments: list[str]) -> list[str]:
+    """Return the command for a tier's tests in these directories, or in those of the arguments."""
+    selection = ["-o", f"testpaths={' '.join(paths)}", "-m", tier.markers]
+    return [str(BIN / "python"), "-m", "pytest", "-q", *selection, *arguments]
 
 
 if __name__ == "__main__":

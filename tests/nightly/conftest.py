@@ -1,4 +1,4 @@
-"""The nightly tier's time limit: what takes longer is a benchmark."""
+"""Every test here is `nightly`, and has a time limit: what takes longer is a benchmark."""
 
 from __future__ import annotations
 
@@ -8,6 +8,10 @@ from collections.abc import Iterator
 import pytest
 
 _LIMIT_S = 600
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    item.add_marker(pytest.mark.nightly)
 
 
 @pytest.fixture(autouse=True)
