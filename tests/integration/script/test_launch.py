@@ -5,12 +5,17 @@ from __future__ import annotations
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from random import Random
 
 import psutil
 import pytest
 from lab.scripts.machines import PATIENCE_S, Machines, Script, open_machines
 
 from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.ids import RunId
+from psyche_p2p.crypto.identity import Identity
+from psyche_p2p.net.libp2p.multiaddr import require_peer_address
+from psyche_p2p.node.joining.invite_code import format_invite_code, make_invite_code
 
 _LOOP = """
 import os, sys, time, torch
@@ -66,6 +71,22 @@ def test_only_a_host_serves(machines: Machines) -> None:
     machines.launch("guest", "--join", "CODE", "--serve", __file__).read("--serve is for the host")
 
 
+def test_guest_publishes_nothing(machines: Machines, tmp_path: Path) -> None:
+    """The hub is offline, so any push would fail. The script ends before it needs a host."""
+    (path := tmp_path / "train.py").write_text(
+        "from tests.support.habits.scripts import hub\nhub().log({'loss': 1.0})"
+    )
+    host = Identity.generate(Random(0)).peer_id
+    address = require_peer_address(f"/ip4/127.0.0.1/tcp/1/p2p/{host}")
+    code = make_invite_code(RunId(bytes(32)), (address,), None)
+    assert code is not None
+    guest = machines.launch("guest", "--join", format_invite_code(code), path)
+    guest.finish()
+    guest.read("only the host pushes to the hub")
+    assert not list(guest.folder.rglob("*tfevents*"))
+    assert (guest.folder / "copy" / "model.safetensors").exists()
+
+
 def test_command_for_a_successor_has_the_seed_and_no_invite_code(
     machines: Machines, tmp_path: Path
 ) -> None:
@@ -93,6 +114,7 @@ def test_script_without_seeds_draws_alike_everywhere(machines: Machines, tmp_pat
     scripts[2].read("from the seed 7")
 
 
+@pytest.mark.ci_cases("pass")
 @pytest.mark.parametrize(
     "text", ["pass", "raise SystemExit", "import os; os.execvp('true', ['true'])"]
 )
@@ -130,6 +152,7 @@ def test_bad_command_gives_one_line(machines: Machines, words: tuple[str, ...]) 
     assert script.output.count("\n") == 1
 
 
+@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_script_that_dies_in_training_leaves_no_process(
     machines: Machines, tmp_path: Path, is_killed: bool
