@@ -131,13 +131,17 @@ def _is_command(line: str) -> bool:
 def test_every_guarantee_of_the_threat_model_has_a_test_in_ci() -> None:
     lines = (DOCS / "concepts" / "threat-model.md").read_text().splitlines()
     rows = [re.findall(r"[\w/]*\btest_\w+\.py", line) for line in lines if line.startswith("|")]
-    places = [ROOT / "tests" / name for name in ("unit", "integration")]
-    nightly_only = [
-        names
-        for names in rows
-        if names
-        and not any(name.startswith(("networks/", "scenarios/")) for name in names)
-        and not any((place / name).exists() for place in places for name in names)
-    ]
+    nightly_only = [names for names in rows if names and not any(map(_has_test_in_ci, names))]
     assert sum(map(bool, rows)) > 50
     assert nightly_only == []
+
+
+def _has_test_in_ci(name: str) -> bool:
+    if name.startswith("nightly/"):
+        return False
+    paths = (ROOT / "tests" / place / name for place in ("", "unit", "integration"))
+    return any(
+        text.count("def test_") > text.count("@pytest.mark.nightly")
+        and not re.search("pytestmark = .*nightly", text)
+        for text in (path.read_text() for path in paths if path.exists())
+    )
