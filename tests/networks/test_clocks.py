@@ -26,6 +26,7 @@ def wait_until_all_log(peers: Sequence[Peer], text: str) -> None:
     wait_until(peers, text, lambda: all(text in peer.log_path.read_text() for peer in peers))
 
 
+@pytest.mark.nightly
 def test_clock_that_jumps_is_named_on_both_machines_and_both_train_again(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:

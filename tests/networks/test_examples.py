@@ -39,6 +39,7 @@ def edit(example: str, folder: Path, old: str, new: str) -> Path:
     return path
 
 
+@pytest.mark.nightly
 def test_loop_is_joined_late_left_and_resumed(tmp_path: Path, machines: Machines) -> None:
     step = "        optimizer.step()\n"
     gate = tmp_path / "gate"  # the run takes its time until everything has been tried
@@ -78,6 +79,7 @@ def measure_loss(model: Any, folder: Path, chats: list[Any]) -> float:
     return sum(model(ids, labels=ids).loss.item() for ids in rows) / len(chats)
 
 
+@pytest.mark.nightly
 def test_host_serves_the_result_to_a_machine_that_missed_the_end(
     tmp_path: Path, machines: Machines
 ) -> None:
@@ -130,6 +132,7 @@ def test_trainers_learn_each_others_private_files(tmp_path: Path, machines: Mach
         assert measure_loss(model, tmp_path, chats) < before - 1.5
 
 
+@pytest.mark.nightly
 def test_notebook_trains_under_a_real_kernel_and_survives_an_interrupt(tmp_path: Path) -> None:
     import nbformat
     from nbclient import NotebookClient

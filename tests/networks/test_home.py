@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
+import pytest
 from _environment import TOOLS
 from lab.localnet.peer import Peer, Tally
 
@@ -55,6 +56,7 @@ def read_words(name: str, value: str = "") -> list[str]:
     return shlex.split(re.sub(r"<\w+>", value, read_command(name)))[1:]
 
 
+@pytest.mark.nightly
 def test_machines_knock_and_go_on_without_their_founder(tmp_path: Path) -> None:
     changes = (f"--set={change}" for change in SMALL_MODEL)
     call("run", "create", "nano", "--tokens", 10**8, *changes, "--out", tmp_path / "my-run")

@@ -6,6 +6,7 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
 from lab.localnet.peer import Peer
 from lab.processes import children
 
@@ -33,6 +34,7 @@ def test_run_goes_on_after_a_trainer_a_daemon_and_a_node_are_killed(tmp_path: Pa
         expect_progress(peers)
 
 
+@pytest.mark.nightly
 def test_founder_goes_on_while_the_other_of_two_sleeps(tmp_path: Path) -> None:
     with found_network(tmp_path, (0, 0), ["members.init_min_members=2"]) as network:
         founder, laptop = peers = network.peers

@@ -26,6 +26,7 @@ def test_homes_behind_nat_reach_equal_roots(tmp_path: Path) -> None:
         expect_progress(homes.trainers)
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(bool(REASON), reason=REASON)
 def test_rented_machine_is_a_hub_through_one_remapped_tcp_port(tmp_path: Path) -> None:
     kinds = (Nat.POD, Nat.PRESERVING, Nat.SYMMETRIC)
@@ -37,6 +38,7 @@ def test_rented_machine_is_a_hub_through_one_remapped_tcp_port(tmp_path: Path) -
         expect_progress(homes.trainers)
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(bool(vpn.why_unavailable()), reason=vpn.why_unavailable())
 def test_printed_code_works_through_wireguard_beside_bridges(tmp_path: Path) -> None:
     """Neither home can be dialed. The public site only forwards WireGuard, and runs no peer."""

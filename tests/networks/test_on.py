@@ -27,6 +27,7 @@ pytestmark = [needs_ssh, pytest.mark.filterwarnings("ignore")]  # transformers' 
 _WORDS = ["two words", 'it\'s "so"', "$HOME `id` $(id)", "", "--", "*", "a\nb", "--x=ü;"]
 
 
+@pytest.mark.nightly
 def test_three_machines_that_share_only_ssh_end_with_equal_weights(tmp_path: Path) -> None:
     with open_network(tmp_path, has_only_ssh=True) as network:
         output = play_sft(network)
@@ -34,6 +35,7 @@ def test_three_machines_that_share_only_ssh_end_with_equal_weights(tmp_path: Pat
     assert "this one relays between them" in output
 
 
+@pytest.mark.nightly
 def test_built_in_run_goes_on_without_its_guests(tmp_path: Path) -> None:
     with open_network(tmp_path, has_only_ssh=True) as network:
         write_run(network.project)

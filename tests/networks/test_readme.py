@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
+import pytest
 from _environment import TOOLS
 from lab.localnet.peer import Peer, Tally
 from lab.wan.links import PathProfile
@@ -50,6 +51,7 @@ def run_localnet(folder: Path, *flags: str) -> None:
     assert json.loads((folder / "out.json").read_text())["roots_equal"]
 
 
+@pytest.mark.nightly
 def test_synergy_flags_alone_make_the_smaller_tier_distill(tmp_path: Path) -> None:
     run_localnet(tmp_path, "--synergy-phase-a-rounds=1", "--synergy-ramp-rounds=2")
     assert load_run_config(tmp_path / "network" / "run.toml").distillation.suffix_gate.enabled
@@ -92,6 +94,7 @@ def test_two_machines_on_a_lan_fine_tune_through_a_ctrl_c(tmp_path: Path) -> Non
         first.do(read_command("generate"), "Who jumps?\n")
 
 
+@pytest.mark.nightly
 @needs_namespaces
 def test_owner_leaves_and_gets_the_model_that_a_friend_has_finished(tmp_path: Path) -> None:
     with Wan([PathProfile()]) as lan, ExitStack() as stack:
@@ -138,6 +141,7 @@ def has_gone_on(peer: Peer, process: subprocess.Popen[bytes], last_round: int | 
     return process.poll() is not None or peer.tally.last_round != last_round
 
 
+@pytest.mark.nightly
 @needs_namespaces
 def test_a_machine_trains_on_prompts_with_a_reward(tmp_path: Path) -> None:
     with Wan([PathProfile()]) as lan:

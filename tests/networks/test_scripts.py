@@ -73,6 +73,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
         yield opened
 
 
+@pytest.mark.nightly
 def test_two_machines_take_the_steps_of_one(
     machines: Machines, recipes: Recipes, alone: Script
 ) -> None:
@@ -91,6 +92,7 @@ def test_two_machines_take_the_steps_of_one(
     assert not (host.folder / "out" / "_psyche-run" / "run.toml").exists()
 
 
+@pytest.mark.nightly
 def test_only_the_host_publishes(tmp_path: Path) -> None:
     play_habit("hub", tmp_path, is_timed=False)
 
@@ -109,6 +111,7 @@ def test_each_row_counts_once_though_a_late_joiner_is_killed(
     assert 20 <= host.steps_done <= 22
 
 
+@pytest.mark.nightly
 def test_hosts_early_stop_ends_all_with_equal_weights(
     machines: Machines, recipes: Recipes, tmp_path: Path
 ) -> None:
@@ -126,6 +129,7 @@ def test_hosts_early_stop_ends_all_with_equal_weights(
     assert not (host.folder / "out" / "_psyche-run" / "run.toml").exists()
 
 
+@pytest.mark.nightly
 def test_resume_is_announced_and_other_data_is_refused(
     machines: Machines, recipes: Recipes, alone: Script
 ) -> None:

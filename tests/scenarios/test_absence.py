@@ -26,6 +26,7 @@ from psyche_p2p.member.inputs import BlobHeld
 from psyche_p2p.member.rounds import Rounds
 
 
+@pytest.mark.ci_cases("built-in-two", "script-two")
 @pytest.mark.parametrize(
     ("speeds", "vanish"),
     [((30,), Machine.kill), ((20, 1), Machine.close_lid), ((30, 1, 1), Machine.kill)],
@@ -75,12 +76,14 @@ def test_first_round_needs_no_measured_pace(world: World) -> None:
     world.until(lambda: host.seen(events.Trained), within_s=MOST_LOST_S)
 
 
+@pytest.mark.ci_cases("owner decides-night", "local steps-nap")
 @pytest.mark.parametrize("scene", ["nap", "night"])
 def test_both_sleep_and_the_owner_wakes_first(world: World, kind: str, scene: str) -> None:
     assert play_absence(world, kind, scene, [1]) <= MOST_LOST_S
     assert list_dropped(world) == world.machines[1:]
 
 
+@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("pauses_uptime", [False, True])
 def test_nap_of_a_quorum_is_no_slow_round(world: World, pauses_uptime: bool) -> None:
     run = add_machines(world, "built-in", 1, 1)
@@ -93,6 +96,7 @@ def test_nap_of_a_quorum_is_no_slow_round(world: World, pauses_uptime: bool) -> 
     assert list_dropped(world) == [gone]
 
 
+@pytest.mark.ci_cases("offline-2-script")
 @pytest.mark.parametrize("kind", ["owner decides", "script"])
 @pytest.mark.parametrize(("scene", "friends"), [("two off", 3), ("offline", 2), ("ctrl-c", 2)])
 def test_deciding_owner_needs_no_quorum(world: World, kind: str, scene: str, friends: int) -> None:
@@ -100,6 +104,7 @@ def test_deciding_owner_needs_no_quorum(world: World, kind: str, scene: str, fri
     assert play_absence(world, kind, scene, [1] * friends) <= MOST_LOST_S
 
 
+@pytest.mark.nightly
 def test_single_authority_decides_as_an_owner_does(world: World) -> None:
     planned = add_machines(world, "built-in", 1, 1)
     run = with_changes(planned, {"committee.authorities": [world.machines[0].id]})
@@ -108,6 +113,7 @@ def test_single_authority_decides_as_an_owner_does(world: World) -> None:
     assert measure_lost_s(world, run) <= MOST_LOST_S
 
 
+@pytest.mark.ci_cases("built-in-ctrl-c", "script-lid")
 @pytest.mark.parametrize("stop", [Machine.interrupt, Machine.close_lid], ids=["ctrl-c", "lid"])
 def test_friends_go_on_without_the_owner_unless_it_decides(
     world: World, kind: str, stop: Callable[[Machine], None]
@@ -167,6 +173,7 @@ def test_partner_that_is_awake_holds_a_round_up_for_seconds_only(world: World) -
         world.until(lambda: world.rounds[world.last_round].missed, within_s=15)
 
 
+@pytest.mark.ci_cases("1.0")
 @pytest.mark.parametrize("round_s", [1.0, ROUND_S])
 def test_sleepers_attestation_of_its_own_update_vetoes_nothing(
     world: World, round_s: float
@@ -185,6 +192,7 @@ def test_sleepers_attestation_of_its_own_update_vetoes_nothing(
     assert not any(owner.id in closed.missed for i, closed in world.rounds.items() if i > first)
 
 
+@pytest.mark.ci_cases("busy")
 @pytest.mark.parametrize("trouble", ["busy", "congested", "busy after a sleep"])
 def test_guest_that_is_only_slow_is_awaited(world: World, trouble: str) -> None:
     _, guest = gather(world, add_machines(world, "script", 4, parts=1, width=768))

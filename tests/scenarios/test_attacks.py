@@ -72,6 +72,7 @@ def test_smaller_tiers_settle_a_dispute_over_the_full_model(world: World) -> Non
     assert any(machine.has_logged("recomputing its weights") for machine in honest)
 
 
+@pytest.mark.nightly
 def test_dropped_member_gets_back_in_through_a_crowd_of_sybils(world: World) -> None:
     founder, _, victim, attacker = start_with_attacker(
         world, (0, 0, 1, 0), *ADAMW, "members.open=true"
@@ -94,6 +95,7 @@ def test_valid_but_old_gradient_fails_an_audit(world: World) -> None:
     world.until(lambda: founder.seen(events.Audited, verdict="fail"))
 
 
+@pytest.mark.nightly
 def test_trainer_on_other_text_stays_if_audits_only_report_and_fails_the_audit_command(
     world: World, capsys: pytest.CaptureFixture[str]
 ) -> None:

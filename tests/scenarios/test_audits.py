@@ -42,6 +42,7 @@ def expect_ejection(world: World, convict: Machine) -> None:
         world.until_exit(convict)
 
 
+@pytest.mark.ci_cases("adamw")
 def test_honest_work_passes_across_epochs_and_tiers(
     world: World, optimizer: tuple[str, ...]
 ) -> None:
@@ -89,6 +90,7 @@ def test_a_peer_that_leaves_a_cheating_owner_keeps_the_weights_from_before(world
     assert (result.newest / "model.safetensors").exists()
 
 
+@pytest.mark.ci_cases("adamw")
 def test_two_of_three_convict_a_saboteur_whom_they_suspect(
     world: World, optimizer: tuple[str, ...]
 ) -> None:
@@ -102,6 +104,7 @@ def test_two_of_three_convict_a_saboteur_whom_they_suspect(
     world.expect_one_root()
 
 
+@pytest.mark.nightly
 def test_deciding_owner_still_ejects_a_saboteur(world: World) -> None:
     *honest, saboteur = start_with_attacker(world, (0, 0, 0, 0), OWNER_DECIDES)
     saboteur.attack(Attack.NEGATED)
@@ -128,6 +131,7 @@ def test_a_false_accuser_is_heard_once_and_changes_nothing(world: World) -> None
     assert not founder.seen(events.Rewound)
 
 
+@pytest.mark.nightly
 def test_a_cheater_is_convicted_by_the_audits_at_the_end_of_a_short_run(world: World) -> None:
     founder, second, cheater = (world.add() for _ in range(3))
     cheater.turn_byzantine()
@@ -140,6 +144,7 @@ def test_a_cheater_is_convicted_by_the_audits_at_the_end_of_a_short_run(world: W
     assert world.until_exit(founder).unaudited == ()
 
 
+@pytest.mark.nightly
 def test_with_reports_a_convict_stays_and_nothing_is_rewound(world: World) -> None:
     changes = OFTEN, 'committee.audit_action="report"'
     founder, _, cheater = start_with_attacker(world, (0, 0, 0), *changes)
@@ -177,6 +182,7 @@ def test_a_sleeping_judge_does_not_save_a_saboteur(world: World) -> None:
     assert time_ejection_without_judge(world) <= MOST_ROUNDS_WITHOUT_JUDGE
 
 
+@pytest.mark.ci_cases("and leaves")
 @pytest.mark.parametrize("leaves", [False, True], ids=["to the end", "and leaves"])
 def test_a_trainer_that_cheats_after_its_pass_is_convicted(world: World, leaves: bool) -> None:
     """The routine audit that runs meanwhile was drawn before the cheat."""
@@ -194,6 +200,7 @@ def test_a_trainer_that_cheats_after_its_pass_is_convicted(world: World, leaves:
     assert until_rewound(world, founder).round < 48
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("count", [2, 6])
 def test_last_audits_are_shared_and_leave_nobody_out(world: World, count: int) -> None:
     assert time_last_audits(world, count) <= MOST_CLOSING_ROUNDS
@@ -219,6 +226,7 @@ def start_as_in_the_readme(world: World, *changes: str) -> None:
     world.until_training(*friends)
 
 
+@pytest.mark.ci_cases("friend")
 @pytest.mark.parametrize(
     ("faulty", "changes"),
     # AdamW's planner may go down to 1 bit, where this fault shows only half and passes
@@ -248,6 +256,7 @@ def test_an_honest_difference_is_reported_once_without_ban_or_rewind(
     assert not founder.seen(events.Rewound)
 
 
+@pytest.mark.ci_cases("Attack.BACKDOOR")
 @pytest.mark.parametrize("attack", [Attack.CONSTANT_PUSH, Attack.NEGATED, Attack.BACKDOOR])
 def test_a_friends_gross_attack_is_beyond_the_tolerance(world: World, attack: Attack) -> None:
     founder, friend = world.add(), world.add()
@@ -269,6 +278,7 @@ def test_strict_audits_eject_a_friend_that_differs(world: World) -> None:
     assert not founder.seen(events.DifferenceReported)
 
 
+@pytest.mark.nightly
 def test_a_witness_that_joins_later_hears_of_a_difference(world: World) -> None:
     founder, friend = world.add(), world.add()
     friend.device.gradient_error = FAULT

@@ -49,6 +49,7 @@ def join_late(
     return founder, friend
 
 
+@pytest.mark.nightly
 def test_friend_trains_within_60_rounds_and_the_run_ends_sooner(world: World) -> None:
     founder, friend = join_late(world, HOME_MBIT, age=16)
     ready_round = world.last_round
@@ -62,6 +63,7 @@ def test_friend_trains_within_60_rounds_and_the_run_ends_sooner(world: World) ->
     assert not founder.seen(events.MemberChanged, what="dropped")
 
 
+@pytest.mark.nightly
 def test_friend_that_needs_a_snapshot_trains_within_60_rounds(world: World) -> None:
     """Chunks are not scaled down, so one takes longer here than a source may be silent at first."""
     _, friend = join_late(world, HOME_MBIT, age=34)
@@ -71,6 +73,7 @@ def test_friend_that_needs_a_snapshot_trains_within_60_rounds(world: World) -> N
     assert friend.seen(events.Resynced)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "changes",
     [
@@ -93,6 +96,7 @@ def test_run_that_cannot_grow_takes_one_bit_only_until_its_friend_is_in(
     assert friend.id in world.rounds[world.last_round].trainers
 
 
+@pytest.mark.nightly
 def test_friend_that_cannot_catch_up_says_so_and_frees_the_uplink(world: World) -> None:
     fixed_batch = with_changes(RUN, {"rounds.max_batch_growth": 1})
     founder, friend = join_late(world, HOME_MBIT / 2, age=2, run=fixed_batch, batch_s=BATCH_S / 1.5)

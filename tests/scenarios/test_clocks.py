@@ -42,6 +42,7 @@ def test_friend_rejoins_a_founder_whose_uptime_paused(world: World) -> None:
     assert not any(machine.has_logged("clock") for machine in world.machines)
 
 
+@pytest.mark.ci_cases("decider")
 @pytest.mark.parametrize(
     ("count", "index"), [(2, 0), (2, 1), (3, 1)], ids=["decider", "joiner", "one of three"]
 )
@@ -61,6 +62,7 @@ def test_clock_that_jumps_a_day_is_named_and_all_train_once_it_returns(
     world.expect_one_root()
 
 
+@pytest.mark.nightly
 def test_joiner_that_asks_with_a_false_date_is_admitted_once_it_is_right(world: World) -> None:
     founder, friend = start_one_by_one(world, 2)
     friend.interrupt()
@@ -72,6 +74,7 @@ def test_joiner_that_asks_with_a_false_date_is_admitted_once_it_is_right(world: 
     world.until_training(founder, friend)
 
 
+@pytest.mark.nightly
 def test_log_that_is_a_day_ahead_admits_after_a_long_pause_and_outlives_restarts(
     world: World,
 ) -> None:

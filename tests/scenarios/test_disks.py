@@ -65,6 +65,7 @@ def test_power_cuts_need_no_operator(world: World, count: int) -> None:
     world.expect_one_root()
 
 
+@pytest.mark.ci_cases("log wal commitments")
 @pytest.mark.parametrize("files", ["log", "wal", "log wal commitments"])
 def test_damaged_voter_returns_and_votes_if_the_others_have_a_quorum(
     world: World, files: str

@@ -88,6 +88,7 @@ def test_evaluation_after_ctrl_c_holds_nobody_up(world: World, obstacle: str) ->
     assert world.now_s - stopped_s < (30 if obstacle == "slower than known" else 10)
 
 
+@pytest.mark.nightly
 def test_end_of_an_epoch_costs_less_than_a_second_and_no_evaluation(world: World) -> None:
     waits = ("rounds.cooldown_s=0.1", "members.waiting_for_members_extra_s=0.1")
     founder, _ = start_run(world, (0, 0), *SHORT_EPOCHS, *waits, _EVERY, *_ADAMW)
@@ -99,6 +100,7 @@ def test_end_of_an_epoch_costs_less_than_a_second_and_no_evaluation(world: World
     assert all(applied % 3 == 0 for applied in curve(founder))
 
 
+@pytest.mark.ci_cases("high")
 @pytest.mark.parametrize(
     ("rate", "cause"),
     [(3.0, "held-out loss has risen"), (1e17, "is (nan|inf)")],

@@ -34,6 +34,7 @@ from tests.support.cli.shell import run
 PHASES = ("TRAIN", "COOLDOWN", "WAITING_FOR_MEMBERS", "WARMUP")
 
 
+@pytest.mark.nightly
 def test_laptop_sleeps_until_it_is_dropped_and_trains_again(world: World) -> None:
     *_, laptop = start_run(world, (0, 0, 1))
     world.until_round(2)
@@ -46,6 +47,7 @@ def test_laptop_sleeps_until_it_is_dropped_and_trains_again(world: World) -> Non
     assert list_dropped(world) == [laptop]
 
 
+@pytest.mark.nightly
 def test_joiner_waits_for_a_sleeping_machine_only_once(world: World) -> None:
     *_, laptop = start_run(world, (0, 0, 0))
     world.until_round(0)
@@ -55,6 +57,7 @@ def test_joiner_waits_for_a_sleeping_machine_only_once(world: World) -> None:
     world.until(lambda: joiner.seen(events.RoundClosed), 15)
 
 
+@pytest.mark.nightly
 def test_member_that_wakes_up_skips_the_rounds_of_its_backlog(world: World) -> None:
     *_, laptop = start_run(world, (0, 0, 0), *ADAMW, "members.max_missed_rounds=1000")
     world.until_round(2)
@@ -135,6 +138,7 @@ def test_voter_that_lost_its_wal_signs_nothing_that_it_may_have_signed(world: Wo
     assert founder.has_logged("has lost the record of its votes")
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("count", [2, 3])
 def test_peer_with_a_full_disk_withdraws_and_returns_once_there_is_room(
     world: World, count: int
@@ -185,6 +189,7 @@ def test_majority_goes_on_without_a_founder_that_is_cut_off(world: World) -> Non
     assert list_dropped(world) == [founder]
 
 
+@pytest.mark.ci_cases("1.0")
 @pytest.mark.parametrize("loss", [0.1, 1.0])
 def test_anti_entropy_makes_up_for_lost_gossip(world: World, loss: float) -> None:
     machines = start_run(world, (0, 0))
@@ -204,6 +209,7 @@ def test_flipped_bit_is_noticed_and_repaired(world: World) -> None:
     world.expect_one_root()
 
 
+@pytest.mark.nightly
 def test_peer_that_keeps_diverging_withdraws(world: World) -> None:
     founder, other, victim = start_run(world, (0, 0, 0), "members.max_missed_rounds=1000")
     world.until_round(1)
@@ -273,6 +279,7 @@ def _require_consecutive_rounds(machine: Machine) -> None:
                 last = rounds
 
 
+@pytest.mark.ci_cases("1-built-in", "1-local steps")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("home", range(3))
 def test_random_home_keeps_its_promises(world: World, kind: str, home: int) -> None:

@@ -116,6 +116,7 @@ def test_follower_leaves_a_run_for_the_owners_newer_one_and_never_returns(world:
     assert follower.seen(events.RunFound)[-1].run_id == list_runs(follower)[1]
 
 
+@pytest.mark.nightly
 def test_follower_comes_back_by_itself_to_the_owners_successor(world: World) -> None:
     founder, laptop = start_run(world, (0, 0))
     fourth, follower = world.join(world.add()), follow(world)
@@ -132,6 +133,7 @@ def test_follower_comes_back_by_itself_to_the_owners_successor(world: World) -> 
     world.expect_one_root()
 
 
+@pytest.mark.nightly
 def test_follower_leaves_when_its_hours_are_over(world: World) -> None:
     (founder,) = start_run(world, [0], lasting(8))
     follower = follow(world, limits=Limits(hours=60 / 3600))
@@ -177,6 +179,7 @@ def test_standing_invitation_holds_for_no_other_owner_and_expires(world: World) 
     assert Roster(others).find_denial(guest.id, ticket, 0) is Denial.OTHER_RUN
 
 
+@pytest.mark.nightly
 def test_unfollowing_ends_a_waiting_peer(world: World) -> None:
     start_run(world, [0], lasting(8))
     follower = follow(world)
@@ -186,6 +189,7 @@ def test_unfollowing_ends_a_waiting_peer(world: World) -> None:
     assert world.until_exit(follower) is None
 
 
+@pytest.mark.nightly
 def test_follower_says_once_that_a_run_needs_newer_software(world: World) -> None:
     start_run(world, [0], lasting(4))
     follower = follow(world)

@@ -40,6 +40,7 @@ def play(world: World, folder: Path, rounds: int) -> list[Machine]:
     return machines
 
 
+@pytest.mark.nightly
 def test_reward_rises_and_honest_peers_pass(world: World, tmp_path: Path) -> None:
     founder, *_ = play(world, tmp_path, 24)
     assert {made.reward is not None for made in founder.seen(events.Sampled)} == {True}

@@ -31,6 +31,7 @@ def play(seed: int) -> str:
         return "".join(f"{entry}\n" for entry in world.trace)
 
 
+@pytest.mark.nightly
 def test_seed_gives_the_same_trace_in_another_process() -> None:
     """That process also orders its sets differently."""
     program = f"from {__name__} import play; print(play(7), end='')"

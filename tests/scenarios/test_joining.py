@@ -37,6 +37,7 @@ def test_late_joiner_downloads_the_weights_and_trains(world: World) -> None:
     assert joiner.seen(events.Applied)[0].param_round == resynced.param_round + 1
 
 
+@pytest.mark.ci_cases("0-2-muloco", "1-33-adamw")
 @pytest.mark.parametrize("optimizer", ["adamw", "muloco"])
 @pytest.mark.parametrize(("tier", "age"), [(0, 2), (1, MAX_REPLAYED_ROUNDS + 1)])
 def test_joiner_trains_its_full_share_within_two_rounds_of_being_ready(
@@ -58,6 +59,7 @@ def test_joiner_trains_its_full_share_within_two_rounds_of_being_ready(
     assert set(world.rounds[first.round].trainers) == {founder.id, joiner.id}
 
 
+@pytest.mark.ci_cases("trainer")
 @pytest.mark.parametrize("tier", [0, None], ids=["trainer", "witness"])
 def test_two_late_joiners_outlive_their_founder(world: World, tier: int | None) -> None:
     (founder,) = start_run(world, [0], *ADAMW)

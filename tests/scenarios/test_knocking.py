@@ -76,6 +76,7 @@ def start_unattended(world: World) -> Machine:
     return founder
 
 
+@pytest.mark.nightly
 def test_prompt_stays_while_the_joiner_waits(world: World) -> None:
     founder = start_unattended(world)
     joiner = knock(world, founder)
@@ -127,6 +128,7 @@ def test_wrong_code_is_spent_and_three_end_the_joiner(world: World) -> None:
     assert [entry.note for entry in Issued(founder.open_home())] == ["printed by the peer"]
 
 
+@pytest.mark.ci_cases("False")
 @pytest.mark.parametrize("is_standing", [True, False])
 def test_follower_knocks_once_if_the_owner_types_all_of_its_code(
     world: World, is_standing: bool

@@ -68,6 +68,7 @@ def test_friend_that_missed_two_successors_returns_unasked(world: World) -> None
     expect_together(world, newest, founder, friend)
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("draw", range(3))
 def test_any_sequence_of_the_owners_successors_ends_in_one_run(world: World, draw: int) -> None:
     """Two machines have the key, and may each continue a run that the other has left long ago."""
@@ -98,6 +99,7 @@ def test_successor_outranks_one_that_was_founded_a_day_ahead(world: World) -> No
     assert is_successor(continue_as_owner(world, founder), ahead)
 
 
+@pytest.mark.nightly
 def test_friend_that_serves_a_result_moves_to_its_successor(world: World) -> None:
     founder, friend = start_group(world, 2, lasting(12))
     world.until_exit(friend)
@@ -158,6 +160,7 @@ def test_rounds_that_a_successor_leaves_behind_are_named_and_kept(world: World) 
     assert Path(line.partition("model=")[2], "model.safetensors").read_bytes() == weights
 
 
+@pytest.mark.nightly
 def test_members_own_successor_is_told_once_with_a_command_that_joins_it(world: World) -> None:
     founder, maker = start_group(world, 2)
     founder.close_lid()

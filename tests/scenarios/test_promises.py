@@ -35,6 +35,7 @@ def test_machine_that_is_left_out_is_found(world: World) -> None:
         world.until(Promises(world, config, {}).check, 40)
 
 
+@pytest.mark.nightly
 def test_owner_that_waits_for_a_sleeper_is_found(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -45,6 +46,7 @@ def test_owner_that_waits_for_a_sleeper_is_found(
         world.until(OwnerWatch(world, {guest: "sleep"}).check, 65)
 
 
+@pytest.mark.nightly
 def test_halt_without_a_remedy_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stalls, "explain_stall", lambda *_, **__: stalls.MOVING)
     owner, *_ = start_run(world, (0, 0, 0))

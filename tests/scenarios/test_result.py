@@ -55,6 +55,7 @@ def test_owner_rebuilds_the_whole_model_from_the_updates_of_a_smaller_tier(world
     assert owner.has_logged("no member held this tier")
 
 
+@pytest.mark.ci_cases("muloco-from a snapshot")
 @pytest.mark.parametrize("rounds", [12, 50], ids=["from updates", "from a snapshot"])
 def test_owner_that_missed_epochs_is_told_who_has_the_result_and_gets_it(
     world: World, optimizer: tuple[str, ...], rounds: int
@@ -72,6 +73,7 @@ def test_owner_that_missed_epochs_is_told_who_has_the_result_and_gets_it(
     expect_same_model(world.until_exit(owner), final)
 
 
+@pytest.mark.nightly
 def test_owner_that_has_only_the_log_names_the_holder(world: World) -> None:
     owner, friend = start_run(world, (0, 0), lasting(8))
     leave_early(world, owner)
@@ -90,6 +92,7 @@ def test_owner_that_has_only_the_log_names_the_holder(world: World) -> None:
     expect_same_model(world.until_exit(owner), final)
 
 
+@pytest.mark.ci_cases("False")
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_follower_serves_the_result_while_it_waits(world: World, is_restarted: bool) -> None:
     owner = world.add()

@@ -24,6 +24,7 @@ def delete_snapshot(machine: Machine, rounds: int) -> None:
     BlobStore.open(folder.store, 0).remove(offer.blob_hash)
 
 
+@pytest.mark.ci_cases("muloco")
 def test_a_rewind_restores_the_state_and_the_budget_also_for_peers_that_were_away(
     world: World, optimizer: tuple[str, ...]
 ) -> None:

@@ -14,6 +14,7 @@ def list_bits(world: World) -> set[int]:
     return {4, *(event.bits for event in world.machines[0].seen(events.RoundResized))}
 
 
+@pytest.mark.nightly
 def test_busy_cpu_costs_no_bits_and_the_run_says_once_that_it_is_slower(world: World) -> None:
     machines = start_run(world, (0, 0), *ADAMW)
     for machine in machines:
@@ -30,6 +31,7 @@ def test_busy_cpu_costs_no_bits_and_the_run_says_once_that_it_is_slower(world: W
     world.until(lambda: machines[0].seen(events.SlowdownEnded))
 
 
+@pytest.mark.nightly
 def test_start_up_audits_and_evaluations_raise_no_alarm(world: World) -> None:
     """The slow machine saves only a sixth of the time, and each of these pauses costs more."""
     fast, slow = start_run(world, (0, 0), *ADAMW, "checkpoint.every_rounds=8")

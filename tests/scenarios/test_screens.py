@@ -45,6 +45,7 @@ def start_pair(
     return founder, friend
 
 
+@pytest.mark.ci_cases("built-in", "script")
 def test_run_with_a_late_friend_shows_no_alarm_and_no_protocol(world: World, kind: str) -> None:
     machines = start_pair(world, kind, 24, 4, is_late=True)
     world.until_training(*machines)

@@ -33,6 +33,7 @@ def measure_lingering_s(world: World, *machines: Machine) -> float:
     return (world.timeline.time_ms() - began_ms) / 1000
 
 
+@pytest.mark.ci_cases("1", "2")
 @pytest.mark.parametrize("count", [1, pytest.param(2, marks=pytest.mark.quick), 3])
 def test_nodes_exit_once_all_have_the_final_weights(world: World, count: int) -> None:
     assert measure_lingering_s(world, *start_scripts(world, count)) < LINGER_S / 3

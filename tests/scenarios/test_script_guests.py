@@ -47,9 +47,8 @@ def join_late(world: World, updates_a_step: float) -> tuple[Machine, Machine]:
     return host, world.join(guest)
 
 
-@pytest.mark.parametrize(
-    ("updates_a_step", "most_steps"), [(8, 20), (2, 100)]
-)
+@pytest.mark.ci_cases("8-20")
+@pytest.mark.parametrize(("updates_a_step", "most_steps"), [(8, 20), (2, 100)])
 def test_late_guest_catches_up_at_two_bits(
     world: World, updates_a_step: float, most_steps: int
 ) -> None:
@@ -62,6 +61,7 @@ def test_late_guest_catches_up_at_two_bits(
     assert not host.has_logged("--machines 2")
 
 
+@pytest.mark.nightly
 def test_guest_that_cannot_catch_up_and_its_host_are_told_to_begin_together(world: World) -> None:
     host, guest = join_late(world, TOO_SLOW)
     began_s = world.now_s
@@ -76,6 +76,7 @@ def test_guest_that_cannot_catch_up_and_its_host_are_told_to_begin_together(worl
     assert world.now_s - began_s < 1.05 * alone_s, "the attempt has not held the host up"
 
 
+@pytest.mark.nightly
 def test_run_that_waits_for_that_guest_trains_with_it_and_says_that_it_is_slower(
     world: World,
 ) -> None:
@@ -99,6 +100,7 @@ def add_stepping_machines(world: World, count: int) -> RunConfig:
     return run
 
 
+@pytest.mark.ci_cases("1")
 @pytest.mark.quick
 @pytest.mark.parametrize("count", [1, 2])
 def test_rounds_of_local_steps_grow_until_they_hide_the_exchange(world: World, count: int) -> None:

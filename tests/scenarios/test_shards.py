@@ -50,6 +50,7 @@ def require_equal_sums(world: World) -> None:
     assert any(roots[i] != roots[i + 1] for i, _ in sizes if {i, i + 1} <= roots.keys())
 
 
+@pytest.mark.ci_cases("adamw")
 def test_trainer_killed_in_mid_scatter_catches_up_from_sums(
     world: World, optimizer: tuple[str, ...]
 ) -> None:
@@ -111,6 +112,7 @@ def test_piece_that_is_longer_than_its_index_says_never_counts(world: World) -> 
     assert not any(attacker.id in c.trainers for c in world.rounds.values() if c.round >= first)
 
 
+@pytest.mark.ci_cases("muloco")
 def test_void_shard_leaves_its_weights_and_moments_alone(
     world: World, optimizer: tuple[str, ...]
 ) -> None:
@@ -146,6 +148,7 @@ def test_void_shard_leaves_its_weights_and_moments_alone(
     world.expect_one_root()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("changes", "is_sharded"), [(ADAMW, False), ((), True)], ids=["whole-adamw", "sharded-muloco"]
 )
@@ -167,6 +170,7 @@ def test_helpers_pass_audits(world: World, changes: tuple[str, ...], is_sharded:
         require_equal_sums(world)
 
 
+@pytest.mark.nightly
 def test_ten_machines_train_under_a_deciding_owner(world: World) -> None:
     machines = start_run(world, [0] * 10, "committee.owner_decides=true")
     world.until_training(*machines)

@@ -32,6 +32,7 @@ def test_shares_follow_speed_and_a_machine_that_is_too_slow_is_told_why(world: W
     assert not list_dropped(world)
 
 
+@pytest.mark.ci_cases("adamw-speeds0")
 @pytest.mark.parametrize(
     ("optimizer", "speeds"), [("adamw", (100, 100, 100)), ("muloco", (800, 300, 100))]
 )
@@ -63,6 +64,7 @@ def test_trainer_is_told_a_round_ahead_which_samples_to_download(
                 assert earlier.upcoming.size <= 8 * earlier.batch.size
 
 
+@pytest.mark.nightly
 def test_trainer_that_slows_down_gets_fewer_samples_and_stays(world: World) -> None:
     _, throttled = start_run(world, (0, 0))
     world.until_round(2)
@@ -72,6 +74,7 @@ def test_trainer_that_slows_down_gets_fewer_samples_and_stays(world: World) -> N
     assert not list_dropped(world)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("optimizer", ["adamw", "muloco"])
 def test_rounds_adapt_to_a_saturated_link_and_its_peer_stays(world: World, optimizer: str) -> None:
     model = ("model.hidden_size=128", "model.intermediate_size=256")
@@ -87,6 +90,7 @@ def test_rounds_adapt_to_a_saturated_link_and_its_peer_stays(world: World, optim
     assert not list_dropped(world)
 
 
+@pytest.mark.ci_cases("0-6")
 @pytest.mark.quick
 @pytest.mark.parametrize(("share", "rounds"), [(0, 6), (0.05, 32)])
 def test_rounds_take_the_time_of_the_cost_model_and_the_audits_since_transfers_overlap(

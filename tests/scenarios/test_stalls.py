@@ -37,6 +37,7 @@ def read_screens(world: World, machine: Machine) -> dict[str, str]:
     }
 
 
+@pytest.mark.ci_cases("2-machine-0-short rounds", "2-machine-0-rounds of 100 s")
 @pytest.mark.parametrize("tokens_per_s", [128, 2], ids=["short rounds", "rounds of 100 s"])
 @pytest.mark.parametrize(("count", "names"), [(2, "machine-0"), (4, "machine-0, machine-1")])
 def test_every_screen_names_the_missing_machines_and_the_way_on(
@@ -110,6 +111,7 @@ def test_guest_of_a_host_without_a_step_is_sent_for_a_new_code(world: World) -> 
     assert not guest.has_logged(_COMMAND)
 
 
+@pytest.mark.nightly
 def test_long_round_is_no_stall(world: World) -> None:
     machines = start_run(world, (0, 0, 0))
     world.until_round(0)

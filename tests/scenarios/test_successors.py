@@ -36,6 +36,7 @@ def find_last_loss(machine: Machine) -> float:
     return machine.seen(events.Evaluated, tier=0)[-1].loss
 
 
+@pytest.mark.ci_cases("adamw-2")
 @pytest.mark.parametrize("count", [2, 4])
 def test_survivor_goes_on_and_ends_like_an_undisturbed_run(
     world: World, optimizer: tuple[str, ...], count: int
@@ -167,6 +168,7 @@ def test_last_machine_is_lost_after_the_founder_has_left(world: World) -> None:
     world.until_training(founder)
 
 
+@pytest.mark.nightly
 def test_finished_run_gets_as_much_again_from_a_machine_that_joined_late(world: World) -> None:
     (founder,) = start_run(world, [0], *ADAMW, lasting(44))
     world.until_round(33)

@@ -16,6 +16,7 @@ from psyche_p2p.wire.messages import OwnerAction
 Step = Callable[[Machine], None]
 
 
+@pytest.mark.ci_cases("lid-muloco", "kill-adamw")
 @pytest.mark.parametrize("optimizer", [(), ADAMW], ids=["muloco", "adamw"])
 @pytest.mark.parametrize(
     ("vanish", "come_back"),
@@ -58,6 +59,7 @@ def test_rewind_point_outlives_a_laptop_that_sleeps_through_it(world: World) -> 
     assert rewound.to_round == POINT_ROUNDS
 
 
+@pytest.mark.ci_cases("2-True")
 @pytest.mark.parametrize(("voters", "is_rewound"), [(2, False), (2, True), (3, False)])
 def test_epochs_end_waits_only_once_for_a_sleeper(
     world: World, voters: int, is_rewound: bool
@@ -112,6 +114,7 @@ def test_laptop_decides_nothing_alone_and_names_the_machine_it_waits_for(world: 
     world.expect_one_root()
 
 
+@pytest.mark.ci_cases("founder")
 @pytest.mark.parametrize("first", [0, 1], ids=["founder", "friend"])
 def test_three_voters_become_two_and_three_again(world: World, first: int) -> None:
     machines = start_run(world, (0, 0, 0), *SHORT_EPOCHS)

@@ -51,6 +51,7 @@ def until_refused(world: World, attacker: Machine, reason: str) -> int:
     return int(list_reasons(world.machines[0])[0].removeprefix("round ").partition(":")[0])
 
 
+@pytest.mark.ci_cases("malformed", "adamw")
 @pytest.mark.parametrize(
     ("changes", "reasons"),
     [((), _MALFORMED), ((), _OF_MULOCO), (ADAMW, _OF_ADAMW)],
@@ -77,6 +78,7 @@ def test_trainer_of_invalid_updates_is_dropped(world: World) -> None:
     assert world.until(lambda: list_dropped(world)) == [attacker]
 
 
+@pytest.mark.ci_cases("adamw")
 def test_zero_updates_count_and_are_no_copies(world: World, optimizer: tuple[str, ...]) -> None:
     """First two of three trainers have nothing to predict, and then all."""
     machines = [world.add() for _ in range(3)]

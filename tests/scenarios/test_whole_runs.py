@@ -49,6 +49,7 @@ def finish(world: World, trainers: list[Machine]) -> list[Any]:
     return results
 
 
+@pytest.mark.ci_cases("adamw")
 @pytest.mark.quick
 def test_each_sample_is_trained_once_by_a_teacher_or_its_student(
     world: World, optimizer: tuple[str, ...]
@@ -65,12 +66,14 @@ def test_each_sample_is_trained_once_by_a_teacher_or_its_student(
     assert samples == list(range(12 * _ROUNDS))
 
 
+@pytest.mark.ci_cases("local steps", "experts, adamw")
 @pytest.mark.parametrize("shape", _SHAPES)
 def test_run_finishes(world: World, shape: str) -> None:
     tiers, changes = _SHAPES[shape]
     finish(world, start_run(world, tiers, lasting(_ROUNDS), *changes))
 
 
+@pytest.mark.nightly
 def test_named_teacher_scores_its_students_rollouts(world: World) -> None:
     with open_world(world.seed) as earlier:
         (trained,) = finish(earlier, start_run(earlier, [0], lasting(_ROUNDS)))
@@ -115,6 +118,7 @@ def test_lora_on_a_quantized_base_that_one_peer_has_cached(
     assert opened.call_count == 1, "the base is opened once for all trainers"
 
 
+@pytest.mark.nightly
 def test_joiner_ends_with_a_pretrained_model_that_transformers_loads(world: World) -> None:
     from transformers import AutoModelForCausalLM
 

@@ -53,6 +53,7 @@ def kd(student: Tensor, targets: TeacherTargets) -> tuple[float, Tensor]:
     return float((both - ce).mean()), gradient - of_ce
 
 
+@pytest.mark.ci_cases("0.5")
 @pytest.mark.parametrize("agreement", [0.0, 0.5, 0.8])
 def test_compact_targets_are_smaller_and_give_the_same_loss(agreement: float) -> None:
     teacher, student = teacher_and_student(agreement)

@@ -40,6 +40,7 @@ def first_line(process: subprocess.Popen[str]) -> str:
     return process.stdout.readline().strip()
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_bootstrap_prints_its_address_and_exits_cleanly(
     tmp_path: Path, number: signal.Signals
@@ -54,6 +55,7 @@ def test_bootstrap_prints_its_address_and_exits_cleanly(
     assert list(tmp_path.glob("psyche-*")) == []
 
 
+@pytest.mark.nightly
 def test_second_bootstrap_peer_connects_to_the_first(tmp_path: Path) -> None:
     with bootstrap(tmp_path, "--json") as first:
         said = json.loads(first_line(first))

@@ -62,6 +62,7 @@ def require_template(model: Path) -> None:
     assert GenerationConfig.from_pretrained(model).eos_token_id == [2, END_OF_TURN_ID]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("rank", [(), ("--lora-rank", "2")], ids=["full", "lora"])
 def test_results_of_a_joiner_and_a_successor_have_the_template(
     tmp_path: Path, base: Path, rank: tuple[str, ...], monkeypatch: pytest.MonkeyPatch

@@ -58,6 +58,7 @@ def list_events(home: str, kind: type[Any]) -> list[Any]:
     return [record.event for record in records if isinstance(record.event, kind)]
 
 
+@pytest.mark.nightly
 def test_three_runs_leave_three_models(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     score = ["data", "score", "tokens", "--teacher", "small", "--share", "1", "--out", "scores"]
     assert _exit_code(cli, score) == ExitCode.OK
@@ -115,6 +116,7 @@ def test_last_stage_has_the_curriculum_an_anchor_and_overlap(folder: Path) -> No
     ]
 
 
+@pytest.mark.nightly
 def test_teacher_that_cannot_start_ends_the_stage(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

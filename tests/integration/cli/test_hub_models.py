@@ -113,6 +113,7 @@ def test_unsupported_model_lends_its_chat_template(hub: ModelHub) -> None:
     assert find_chat_template(NAME) == PLAIN
 
 
+@pytest.mark.nightly
 def test_lone_adapter_keeps_its_base_when_the_hub_has_newer_weights(hub: ModelHub) -> None:
     from peft import AutoPeftModelForCausalLM
 

@@ -179,6 +179,7 @@ def test_enter_declines(founder: Founder, tmp_path: Path) -> None:
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.nightly
 def test_ctrl_c_ends_the_prompt(founder: Founder, tmp_path: Path) -> None:
     with prompted(tmp_path, founder) as (process, _):
         process.send_signal(signal.SIGINT)
@@ -196,6 +197,7 @@ def test_yes_joins_and_is_recorded(founder: Founder, tmp_path: Path) -> None:
 # The founder's own commands
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("moment", ["starting the trainer", "bootstrap="])
 def test_ctrl_c_while_the_trainer_loads(moment: str, tmp_path: Path) -> None:
     with running(tmp_path, "start", "--run-file", str(NANO)) as process:
@@ -206,6 +208,7 @@ def test_ctrl_c_while_the_trainer_loads(moment: str, tmp_path: Path) -> None:
     assert "Traceback" not in stderr
 
 
+@pytest.mark.nightly
 def test_owner_invites_and_orders_while_the_trainer_loads(
     tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -230,6 +233,7 @@ def test_owner_invites_and_orders_while_the_trainer_loads(
             gate.touch()  # or the shell would outlive the test
 
 
+@pytest.mark.nightly
 def test_owner_invites_pauses_pays_amends_rewinds_and_resumes(
     tmp_path: Path, capsys: Capture
 ) -> None:

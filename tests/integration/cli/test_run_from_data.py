@@ -100,6 +100,7 @@ def write_large(path: Path, line: str) -> Path:
     return path
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("budget", ["--tokens 600000", "--minutes 0.5"])
 def test_large_data_is_tokenized_up_to_twice_the_budget_and_one_batch(
     tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch, budget: str
@@ -126,6 +127,7 @@ def test_large_data_is_tokenized_up_to_twice_the_budget_and_one_batch(
     assert load_samples(config, out / "tokens").heldout_count >= 30, "32, but for rounding"
 
 
+@pytest.mark.nightly
 def test_large_file_of_prompts_is_measured_and_tokenized_only_as_far_as_needed(
     tmp_path: Path, model: Path
 ) -> None:
@@ -142,6 +144,7 @@ def test_large_file_of_prompts_is_measured_and_tokenized_only_as_far_as_needed(
     assert needed <= read_dataset_info(out / "tokens").documents <= needed + batch
 
 
+@pytest.mark.ci_cases("False")
 @pytest.mark.parametrize("is_asked", [False, True])
 def test_pretrained_model_has_tiers_and_sorted_neurons_only_on_request(
     tmp_path: Path, model: Path, is_asked: bool
@@ -477,6 +480,7 @@ def test_full_disk_leaves_only_the_tokens_which_the_same_command_reuses(
     assert create(model, chats, out, "--full").exit_code == 0
 
 
+@pytest.mark.nightly
 def test_successor_changes_the_quantization_and_keeps_the_adapter(
     tmp_path: Path, model: Path
 ) -> None:
@@ -502,7 +506,7 @@ def test_successor_changes_the_quantization_and_keeps_the_adapter(
     assert state.first_roots != initial_roots(config.model, config.run.seed)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("rank", [("--full",), ("--lora-rank", "2")], ids=["full", "lora"])
 def test_every_part_of_a_result_begins_another_run(
     tmp_path: Path, model: Path, rank: tuple[str, ...]

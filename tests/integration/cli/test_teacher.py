@@ -15,6 +15,7 @@ from tests.support.annotators.teacher_server import serve
 from tests.support.data.synth_rows import write_synth
 
 
+@pytest.mark.nightly
 def test_a_server_scores_prepared_data(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rows, tokens = str(write_synth(tmp_path / "synth_001.parquet")), str(tmp_path / "tokens")
     assert _exit_code(cli, ["data", "prepare", rows, "--format", "synth", "--out", tokens]) == 0

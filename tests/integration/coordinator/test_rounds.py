@@ -152,6 +152,7 @@ def statuses(world: World) -> set[MemberStatus]:
     return {member.status for member in world.state.members}
 
 
+@pytest.mark.ci_cases("2.1", "3.0")
 @pytest.mark.parametrize("factor", [1.5, 2.1, 2.3, 3.0, 8.0])
 def test_no_member_is_dropped_when_all_slow_down(factor: float) -> None:
     """Training times differ by 28%, and all grow from one round to the next."""

@@ -51,6 +51,7 @@ def test_go_daemon_derives_same_peer_id(key: tuple[Identity, Path]) -> None:
     assert seen.split()[-1] == identity.peer_id
 
 
+@pytest.mark.ci_cases("0")
 def test_py_libp2p_derives_same_peer_id(key: tuple[Identity, Path]) -> None:
     if importlib.util.find_spec("libp2p") is None:
         pytest.skip("the observer extra is not installed")

@@ -118,6 +118,7 @@ def read_rows(place: Path, split: str, *, is_resumed: bool = False) -> list[str]
     return [row for piece in pieces for row in piece.data.decode().split()]
 
 
+@pytest.mark.ci_cases(".parquet")
 @pytest.mark.parametrize("suffix", [".parquet", ".jsonl", ".json", ".csv", ".txt"])
 def test_slice_selects_the_rows_that_datasets_does(tmp_path: Path, suffix: str) -> None:
     write_rows(tmp_path / "rows", suffix)

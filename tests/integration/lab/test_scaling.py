@@ -11,6 +11,7 @@ UPDATE_BITS = 2.15
 """Per parameter, of an update and of a sum."""
 
 
+@pytest.mark.nightly
 def test_all_to_all_rounds_take_as_long_as_the_uplink_needs() -> None:
     """Each of 8 peers uploads 7 updates of 269 MB at 20 Mbit/s; one seed varies by 3%."""
     runs = [
@@ -22,6 +23,7 @@ def test_all_to_all_rounds_take_as_long_as_the_uplink_needs() -> None:
     assert figures.blocks == 1
 
 
+@pytest.mark.nightly
 def test_sharding_halves_the_traffic_of_16_peers() -> None:
     """A peer sends its update to four reducers, and its share of the sums."""
     figures = scale.measure(scale.Scenario(peers=16, rounds=3))
@@ -30,6 +32,7 @@ def test_sharding_halves_the_traffic_of_16_peers() -> None:
     assert figures.busy > scale.MIN_BUSY
 
 
+@pytest.mark.nightly
 def test_trainers_wait_only_for_the_transfer_and_cause_little_gossip() -> None:
     """Without overlap, a round is a batch and the upload of its update to the five others."""
     figures = scale.measure(scenario := scale.Scenario(peers=6))

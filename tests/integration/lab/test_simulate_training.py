@@ -16,6 +16,7 @@ from lab.text import make_samples
 from tests.support.model.configs import tiny_config
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -32,6 +33,7 @@ def test_a_few_rounds_lower_the_loss(arguments: str) -> None:
     assert all(loss < 5.4 for loss in json.loads(result.stdout)["heldout"])  # ln 256 is 5.545
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("arguments", ["--tiers 0,x", "--batch-size 4 --batch-size 1"])
 def test_invalid_options_are_refused(arguments: str) -> None:
     result = CliRunner().invoke(simulate_training, arguments.split())
@@ -39,6 +41,7 @@ def test_invalid_options_are_refused(arguments: str) -> None:
     assert "Invalid value for" in result.output
 
 
+@pytest.mark.nightly
 def test_only_a_helper_trains_neurons_beyond_its_tier() -> None:
     setting = replace(make_setting("1+helper", "scratch", 0, 2), batches=(8,))
     name = "model.layers.0.mlp.up_proj.weight"
@@ -48,11 +51,13 @@ def test_only_a_helper_trains_neurons_beyond_its_tier() -> None:
         assert torch.allclose(model.get_parameter(name)[-64:], first) is (not percent)
 
 
+@pytest.mark.nightly
 def test_distillation_changes_what_students_learn() -> None:
     settings = (make_setting(arm, "scratch", 0, 4) for arm in ("0,1", "0,1+kd"))
     assert len({setting.measure(Simulation(setting).run(), 16)[1] for setting in settings}) > 1
 
 
+@pytest.mark.nightly
 def test_with_overlap_a_lone_trainer_looks_ahead_to_the_exact_weights() -> None:
     def train(*, overlap: bool) -> torch.Tensor:
         changes = {"optimizer.name": "adamw", "optimizer.overlap": overlap}

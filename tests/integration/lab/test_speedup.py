@@ -33,6 +33,7 @@ def test_every_part_has_the_shared_options(part: str) -> None:
     assert all(word in output for word in ("--check", "--seed", "--quick", "--json", "Example:"))
 
 
+@pytest.mark.nightly
 def test_three_unequal_peers_on_masked_samples_follow_peft(tmp_path: Path) -> None:
     vocab_size = store_pretrained_model(tmp_path, "llama").config.vocab_size
     places = np.arange(20_000)
@@ -45,6 +46,7 @@ def test_three_unequal_peers_on_masked_samples_follow_peft(tmp_path: Path) -> No
     assert abs(losses["peers"] - losses["peft"]) <= recipes.MAX_DISTANCE
 
 
+@pytest.mark.nightly
 def test_our_clock_counts_audits_uploads_and_consensus(entry: Entry) -> None:
     result = methods.train_psyche(entry)
     upload_s = 2 * result["bits"] * PARAMETERS / 8e6
@@ -54,6 +56,7 @@ def test_our_clock_counts_audits_uploads_and_consensus(entry: Entry) -> None:
     )
 
 
+@pytest.mark.nightly
 def test_rivals_wait_for_a_ring_all_reduce_and_a_lone_machine_for_nothing(entry: Entry) -> None:
     exchange_s = 4 / 3 * 2 * PARAMETERS / 1e6 + 4 * 0.025
     ddp, diloco = methods.train_ddp(entry), methods.train_diloco(entry)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 from lab.bench.sybils import play, train
 
 ROUNDS = 16
 
 
+@pytest.mark.nightly
 def test_keys_change_nothing_on_probation_and_count_after_it() -> None:
     alone = train(play(0, ROUNDS, keys=0), 0, torch.neg)
     flooded = play(0, ROUNDS, keys=10)

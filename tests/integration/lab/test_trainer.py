@@ -32,6 +32,7 @@ from tests.support.training.process import start_trainer
 from tests.unit.node.test_trainer_client import BITS, result_of, setup_in
 
 
+@pytest.mark.nightly
 def test_trainer_options_combine(tmp_path: Path) -> None:
     precision = Precision.BFLOAT16
     options = TrainerOptions(

@@ -25,6 +25,7 @@ write_checkpoint(Path(sys.argv[1]), tiny_config(), state, options=WriteOptions(r
 """
 
 
+@pytest.mark.ci_cases("exchange-1")
 @pytest.mark.parametrize(("step", "survivor"), [("exchange", 1), ("rmtree", 2)])
 def test_killed_checkpoint_writer_leaves_a_whole_checkpoint(
     tmp_path: Path, step: str, survivor: int

@@ -177,6 +177,7 @@ def test_tied_output_layer_that_is_stored_twice_is_read_once(tmp_path: Path) -> 
     assert abs(compute_loss(load(tmp_path / "c"), TOKENS).item() - loss_of(reference).item()) < 1e-5
 
 
+@pytest.mark.nightly
 def test_sorting_ffn_neurons_improves_the_half_width_tier() -> None:
     config = tiny_config(
         vocab_size=256,

@@ -82,6 +82,7 @@ def test_building_the_model_of_transformers_reserves_no_weights(stored: Stored) 
     assert not any(buffer.is_meta for buffer in built.buffers())
 
 
+@pytest.mark.ci_cases("gemma3", "qwen3_5_moe", "mixtral")
 def test_adapter_has_the_loss_and_gradients_of_peft_and_merges(
     stored: Stored, tmp_path: Path
 ) -> None:

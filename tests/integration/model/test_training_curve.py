@@ -40,16 +40,19 @@ def train_nano(rounds: int, seed: int = 0) -> list[float]:
     return list(islice(simulation.train_rounds(), rounds))
 
 
+@pytest.mark.nightly
 def test_first_rounds_follow_the_stored_curve() -> None:
     curve = load_curve()
     most = tolerance(curve, make_setting(CASES["nano"]), TOLERANCE)
     assert distance(train_nano(SHORT), curve) < most
 
 
+@pytest.mark.nightly
 def test_same_seed_gives_the_same_numbers_and_another_does_not() -> None:
     assert train_nano(2) == train_nano(2) != train_nano(2, seed=1)
 
 
+@pytest.mark.nightly
 def test_short_run_of_a_preset_does_not_blow_up() -> None:
     leap, loss = measure_case("short", CASES["short"], seed=0)
     assert leap.is_met

@@ -45,6 +45,7 @@ def slowest_s(number: int, seed: int, drop: float, statements: int) -> float:
     return max(world.complete_after.values())
 
 
+@pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize("seed", range(10))
 def test_converges_within_three_seconds_at_20_percent_loss(seed: int) -> None:
     assert slowest_s(16, seed, drop=0.2, statements=60) < 3.0

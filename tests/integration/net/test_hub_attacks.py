@@ -246,6 +246,7 @@ def tamper_at(monkeypatch: pytest.MonkeyPatch, hub: Node, tamper: Tamper) -> Non
     monkeypatch.setattr(hubs, "splice", tampering)
 
 
+@pytest.mark.ci_cases("alters")
 @pytest.mark.parametrize("how", TAMPERING)
 async def test_hub_that_tampers_is_named_and_replaced(
     how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -94,6 +94,7 @@ async def test_error_names_all_sources_if_all_are_byzantine(attack: str, tmp_pat
         assert short_id(host.person.peer) in str(caught.value)
 
 
+@pytest.mark.ci_cases("10")
 @pytest.mark.parametrize("height", [1, 10, 33])
 async def test_source_that_crashes_midway_is_replaced(height: int, tmp_path: Path) -> None:
     has_crashed = asyncio.Event()

@@ -45,6 +45,7 @@ async def trained_by(trainers: Sequence[TrainerProcess], round_index: int) -> li
     return [result for result in results if isinstance(result, Trained)]
 
 
+@pytest.mark.nightly
 def test_different_tiers_reach_the_same_roots(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with AsyncExitStack() as stack:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.peer import Peer
@@ -15,6 +17,7 @@ from tests.unit.node.test_uploads import hub
 __all__ = ["hub"]  # fixtures
 
 
+@pytest.mark.nightly
 async def test_finished_peer_stays_until_the_model_is_uploaded(
     tmp_path: Path, hub: StandInHub
 ) -> None:

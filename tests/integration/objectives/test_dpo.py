@@ -43,6 +43,7 @@ def open_run(folder: Path, model: Path, rows: list[Any], **options: Any) -> Trai
     return open_training_state(make_setup(folder, run.created.config, 0, **places))
 
 
+@pytest.mark.ci_cases("conversational")
 @pytest.mark.parametrize("form", FORMS)
 def test_loss_and_gradient_are_trls(tmp_path: Path, model: Path, form: str) -> None:
     from datasets import Dataset

@@ -58,6 +58,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return write_chat_model(tmp_path_factory.mktemp("model"))
 
 
+@pytest.mark.ci_cases("rows1-0.7")
 @pytest.mark.parametrize(("rows", "temperature"), [(ROWS[8:11], 1.0), (PLAIN, 0.7)])
 def test_loss_and_gradient_are_trls(
     tmp_path: Path, model: Path, rows: list[Any], temperature: float

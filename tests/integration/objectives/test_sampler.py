@@ -75,6 +75,7 @@ def open_model(kind: str, folder: Path) -> Transformer:
     ).model
 
 
+@pytest.mark.ci_cases("dense", "qwen3")
 @pytest.mark.parametrize("kind", ["dense", "moe", "qwen3", "gpt2", "qwen3_5_text", "gemma3_text"])
 def test_cached_rollouts_equal_those_of_plain_forward_passes(kind: str, tmp_path: Path) -> None:
     torch.manual_seed(0)
@@ -102,6 +103,7 @@ def test_cached_rollouts_equal_those_of_plain_forward_passes(kind: str, tmp_path
     assert len({*map(len, expected)}) > 1, "some have left the batch early"
 
 
+@pytest.mark.ci_cases("llama", "gemma3_text", "qwen3_5_text")
 @pytest.mark.parametrize("family", [*FAMILIES, *UNTIERED_FAMILIES, *LORA_FAMILIES, "gemma4"])
 def test_static_cache_gives_the_tokens_of_the_dynamic_one(family: str, tmp_path: Path) -> None:
     store_pretrained_model(tmp_path, family)

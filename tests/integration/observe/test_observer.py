@@ -131,6 +131,7 @@ async def test_observer_verifies_daemon_gossip() -> None:
         assert json.loads(errors.splitlines()[-1])["refused"] == {"malformed": 1}
 
 
+@pytest.mark.nightly
 async def test_observer_survives_garbage_frame() -> None:
     async with observed_alice() as alice:
         for garbage in (encode_frame(b"\xff" * 20), b"\xff" * 20):
@@ -140,6 +141,7 @@ async def test_observer_survives_garbage_frame() -> None:
         assert alice.process.returncode is None
 
 
+@pytest.mark.nightly
 async def test_observer_reconnects_to_restarted_peer() -> None:
     async with observed_alice() as alice:
         kill(alice.daemon)

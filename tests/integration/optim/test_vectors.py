@@ -6,9 +6,12 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.paths import ROOT
 
 
+@pytest.mark.nightly
 def test_vectors_hold_with_the_kernels_of_an_older_cpu() -> None:
     older = {
         "ATEN_CPU_CAPABILITY": "default",

@@ -68,6 +68,7 @@ def short_of_memory() -> Iterator[None]:
         yield
 
 
+@pytest.mark.ci_cases("adapter-nf4")
 @pytest.mark.parametrize(
     ("name", "precision"), [("base", "float32"), ("adapter", "float32"), ("adapter", "nf4")]
 )

@@ -77,6 +77,7 @@ def test_lone_host_is_exactly_the_script(tmp_path: Path, settings: dict[str, Any
     torch.testing.assert_close(torch.load(path)["state"], moments, atol=0, rtol=0)
 
 
+@pytest.mark.ci_cases("shares1-lost1")
 @pytest.mark.parametrize(("shares", "lost"), [((2, 2), ()), ((0, 3), ()), ((2, 2), {0, 4})])
 def test_callbacks_see_each_step_once_and_the_same_weights(
     tmp_path: Path, shares: tuple[int, int], lost: set[int]

@@ -77,6 +77,7 @@ def test_minimum_rate_ends_the_schedule(given: dict[str, float]) -> None:
     assert schedule.final_ratio == pytest.approx(0.2)
 
 
+@pytest.mark.nightly
 def test_any_adapter_name_and_eighty_layers_make_a_run() -> None:
     recipe, _, steps, _ = read_trainer(make_trainer(make_model(80, "my-lora ü")))
     config = decode_run_config(canonical_bytes(recipe.configure(steps)), "test")

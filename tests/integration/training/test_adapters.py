@@ -65,6 +65,7 @@ if os.environ.get("PSYCHE_TEST_SAMPLES") == "long":
     _FAMILIES |= {*MULTIMODAL, *LORA_FAMILIES}
 
 
+@pytest.mark.ci_cases("llama", "qwen3_moe")
 @pytest.mark.parametrize("family", sorted(_FAMILIES))
 def test_peers_get_the_same_adapters_which_depend_on_the_runs_quantization(
     tmp_path: Path, family: str

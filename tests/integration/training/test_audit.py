@@ -36,6 +36,7 @@ def check(run: AuditedRun, machines: Sequence[Participant], rounds: int = 3) -> 
     assert run.audit(last, run.train_on_other_samples(last, SAMPLES)).outcome == "fail"
 
 
+@pytest.mark.ci_cases("adamw")
 @each_optimizer
 def test_helpers(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(precisions, "FLOAT32_PARAMETERS", 0)
@@ -44,6 +45,7 @@ def test_helpers(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> 
     check(AuditedRun(tmp_path, make_config(name), machines), machines)
 
 
+@pytest.mark.ci_cases("adamw")
 @each_optimizer
 def test_sharded_rounds(tmp_path: Path, name: str) -> None:
     machines = FP32, Participant(tier=1), BF16
@@ -60,6 +62,7 @@ def test_student_is_reexecuted_with_its_teacher_targets(tmp_path: Path, name: st
         assert run.audit(1).distance < 0.01
 
 
+@pytest.mark.ci_cases("adamw")
 @each_optimizer
 def test_moe_whose_routing_flips_under_bf16(tmp_path: Path, name: str) -> None:
     """Where a route flips in the auditor's own replay of a cheat, it abstains.
@@ -84,6 +87,7 @@ def test_auditor_abstains_on_moe_work_that_flipped_routes_may_explain(tmp_path: 
     assert result.outcome == "abstain"
 
 
+@pytest.mark.ci_cases("adamw-nf4")
 @pytest.mark.parametrize(("name", "quantization"), [("adamw", "nf4"), ("muloco", "none")])
 def test_lora_in_fp32_and_bf16_is_reexecuted_on_the_auditors_own_model(
     tmp_path: Path, name: str, quantization: str

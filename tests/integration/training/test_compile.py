@@ -69,6 +69,7 @@ def graphs(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
     torch.compiler.reset()
 
 
+@pytest.mark.ci_cases("nf4-False")
 @pytest.mark.parametrize("recomputes", [False, True])
 @pytest.mark.parametrize("base", ["none", "nf4"])
 def test_all_layers_are_one_graph_that_keeps_no_weights(
@@ -142,6 +143,7 @@ def make_grpo_run(folder: Path) -> Run:
     return create_grpo_run(folder, write_model(folder / "model", "qwen3"), rows)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("make_run", [make_chat_run, make_grpo_run])
 def test_ten_rounds_make_no_graph_and_stay_compiled(
     stage: Stage, counts: Counter[str], make_run: Callable[[Path], Run]

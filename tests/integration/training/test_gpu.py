@@ -7,10 +7,13 @@ import pytest
 from tests.support.training.gpu import expect_pass, needs_simulated_gpu
 from tests.support.training.gpu.checks import BUGS, FAULTS
 
+IN_CI = ("retry-smaller", "nan", "full-device", "quantizing")
 PLAYED = (*FAULTS, *BUGS, "idle-bus", "quantizing", "offloading", "attention-memory", "script")
+NIGHTLY = tuple(name for name in PLAYED if name not in IN_CI)
 
 
+@pytest.mark.ci_cases(*IN_CI)
 @needs_simulated_gpu
 @pytest.mark.parametrize("name", PLAYED)
 def test_on_cuda(name: str) -> None:
-    expect_pass("cuda", name, PLAYED)
+    expect_pass("cuda", name, IN_CI if name in IN_CI else NIGHTLY)

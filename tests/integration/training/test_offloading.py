@@ -61,6 +61,7 @@ def make_run(
     return make_config("adamw").model_copy(update={"model": model}), {"base": str(folder)}
 
 
+@pytest.mark.ci_cases("llama", "gemma3_text", "qwen3_moe")
 @pytest.mark.parametrize("family", [*FAMILIES, "phi3", "starcoder2", *LORA_FAMILIES, *MULTIMODAL])
 def test_offloaded_and_resident_trainers_publish_the_same_blob_and_pass_each_others_audits(
     stage: Stage, family: str
@@ -89,6 +90,7 @@ def test_first_round_in_nf4_does_not_wait_for_bitsandbytes(stage: Stage) -> None
     assert quantized.choose_nf4_backend.cache_info().misses == chosen == 1
 
 
+@pytest.mark.ci_cases("nf4")
 @pytest.mark.parametrize("quantization", Quantization)
 def test_dpo_and_its_reference_pass_offload(stage: Stage, quantization: Quantization) -> None:
     config, options = SCENES["dpo"].make_run(stage)
@@ -179,6 +181,7 @@ def test_too_little_disk_is_said_before_quantizing(
         Peer(stage, run, device="cpu", quantized_dir=stage.folder / "quantized")
 
 
+@pytest.mark.nightly
 async def test_truncated_base_file_stops_the_peer_with_one_line_after_sigbus(stage: Stage) -> None:
     """A real trainer process, which offloads because of its --max-memory."""
     sizes = {"hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 6}

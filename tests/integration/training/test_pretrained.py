@@ -44,6 +44,7 @@ def make_trainer(
     return Trainer(open_training_state(setup), lambda _: None)
 
 
+@pytest.mark.ci_cases("llama")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_peers_of_two_tiers_train_and_agree(tmp_path: Path, family: str) -> None:
     config = make_pretrained_run(tmp_path, family)
@@ -118,6 +119,7 @@ def test_checkpoint_with_another_tokenizer_is_refused(tmp_path: Path) -> None:
         make_trainer(tmp_path, config, 0, folder)
 
 
+@pytest.mark.nightly
 def test_two_ranks_compute_the_same_loss(tmp_path: Path) -> None:
     """Weights are sent by rank 0; each rank builds the buffers of transformers' modules."""
     config, data = make_pretrained_run(tmp_path, "gemma3_text"), tmp_path / "tokens"

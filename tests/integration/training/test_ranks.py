@@ -35,6 +35,7 @@ sys.exit(__main__.main())
 """
 
 
+@pytest.mark.ci_cases("adamw")
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_two_ranks_produce_the_update_of_one_process(tmp_path: Path, optimizer: str) -> None:
     """With experts, local steps, uneven masks, ranks without samples, and then distillation."""

@@ -5,7 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
 
+
+@pytest.mark.nightly
 def test_making_a_model_does_not_load_the_compiler() -> None:
     code = (
         "import sys\n"

@@ -123,7 +123,7 @@ def test_witnesses_without_the_trainer_role_get_no_batch() -> None:
     assert assign_slots(EQUAL, crowd[1:], bytes(32), 10) == ()
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_no_trainer_is_favoured_over_many_seeds() -> None:
     """First batch, left-out places and teaching are uniform (chi-squared, p = 1e-6)."""
     crowd = [member(index, tier=index % 2) for index in range(1, 13)]

@@ -65,6 +65,7 @@ def test_stranger_changes_nothing() -> None:
     assert set(keep_joining(start_run(), 12, "stranger")) == {(4, 1)}
 
 
+@pytest.mark.ci_cases("invitee-64-32", "delegate-64-32")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("joiner", "batches", "most"),

@@ -49,6 +49,7 @@ def train(world: World, rounds: int) -> list[ClosedRound]:
     return closed
 
 
+@pytest.mark.ci_cases("1-1", "4-1")
 @pytest.mark.slow
 @pytest.mark.parametrize(("founders", "slots"), [(1, 1), (3, 1), (4, 1), (5, 2), (7, 3)])
 def test_a_hundred_keys_that_deliver_noise_get_no_update_no_points_and_no_vote(

@@ -99,6 +99,7 @@ def test_momentum_does_not_move_an_expert_without_tokens() -> None:
     }
 
 
+@pytest.mark.ci_cases("muloco-0.012-60-2")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "peak_rate", "rounds", "steps"),

@@ -79,6 +79,7 @@ def judge_forgery(
     return run.audit(0, sealed.blob_hash).outcome
 
 
+@pytest.mark.ci_cases("1-adamw", "2-muloco", "4-adamw", "8-muloco")
 @each_optimizer
 @pytest.mark.parametrize("bits", [1, 2, 4, 8])
 def test_honest_work_passes_and_other_samples_fail(tmp_path: Path, name: str, bits: int) -> None:

@@ -70,6 +70,7 @@ def options(words: list[str]) -> dict[str, str]:
     return dict(zip(words[1::2], words[2::2], strict=True))
 
 
+@pytest.mark.nightly
 def test_healthy_network_succeeds(tmp_path: Path) -> None:
     result, outcome = localnet(tmp_path, "--exit-after-steps", "20", "--witnesses", "1")
     assert result.returncode == 0, result.stdout + result.stderr
@@ -94,6 +95,7 @@ def test_healthy_network_succeeds(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["localnet-model", "out.json"]
 
 
+@pytest.mark.nightly
 def test_the_largest_model_is_kept_where_the_last_one_was(tmp_path: Path) -> None:
     place = tmp_path / "localnet-model"
     (place / "of another network").mkdir(parents=True)
@@ -132,6 +134,7 @@ def test_peer_command_lines(tmp_path: Path) -> None:
         assert "--run-file" not in each
 
 
+@pytest.mark.ci_cases("misfortune2-after round 3, level 0: peer ")
 @pytest.mark.parametrize(
     ("misfortune", "expected"),
     [
@@ -156,6 +159,7 @@ def test_failures_are_reported_and_logs_are_kept(
     assert (kept / "peer1.log").exists()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("number", "patience_s", "misfortune", "expected"),
     [
@@ -174,6 +178,7 @@ def test_stalled_network_times_out(
     assert expected in outcome["problems"][0]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", [0, 1])
 def test_a_killed_peer_is_started_again_with_its_home(tmp_path: Path, seed: int) -> None:
     victim = random.Random(seed).choice(range(3))
@@ -190,6 +195,7 @@ def test_a_killed_peer_is_started_again_with_its_home(tmp_path: Path, seed: int)
     assert not address.endswith(identity_of(seed, victim).peer_id)  # of another one, that lives
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("fate", ["restart_hangs", "restart_finds_no_peer"])
 def test_run_that_ends_while_a_killed_peer_restarts_succeeds(tmp_path: Path, fate: str) -> None:
     held = {str(number): {"hold_at": 8, "until_launches": 4, fate: True} for number in range(3)}
@@ -201,6 +207,7 @@ def test_run_that_ends_while_a_killed_peer_restarts_succeeds(tmp_path: Path, fat
     assert "still restarting when the others finished" in result.stdout
 
 
+@pytest.mark.nightly
 def test_time_limit_is_not_a_failure(tmp_path: Path) -> None:
     holding = {str(number): {"hold_at": 3} for number in range(3)}
     result, outcome = localnet(tmp_path, "--exit-after-s", "10", misfortunes=holding)
@@ -233,6 +240,7 @@ def endless_network(
             process.kill()
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_dashboard_shows_all_peers_and_an_interrupt_leaves_none_behind(
     tmp_path: Path, number: signal.Signals
@@ -250,6 +258,7 @@ def test_dashboard_shows_all_peers_and_an_interrupt_leaves_none_behind(
     assert (outcome["ok"], outcome["interrupted"], outcome["problems"]) == (False, True, [])
 
 
+@pytest.mark.nightly
 def test_a_peer_that_will_not_leave_is_killed_and_named(tmp_path: Path) -> None:
     deaf = {**ENDLESS, "1": {**ENDLESS["1"], "deaf": True}}
     with endless_network(tmp_path, deaf) as (process, descriptors, _):
@@ -270,6 +279,7 @@ def test_peers_do_not_outlive_a_killed_supervisor(tmp_path: Path) -> None:
                 signal.pidfd_send_signal(descriptor, signal.SIGKILL)
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(bool(REASON), reason=REASON)
 def test_behind_slow_links_peers_listen_where_others_see_them(tmp_path: Path) -> None:
     work = tmp_path / "work"

@@ -105,6 +105,7 @@ class Starver(Adaptive):
         )
 
 
+@pytest.mark.ci_cases("0.05-Late", "0.05-Locksmith", "0.05-Jumper", "0.05-Starver")
 @pytest.mark.parametrize("kind", [Late, Locksmith, Jumper, Starver])
 @pytest.mark.parametrize("loss", [0.0, 0.05])
 def test_adaptive_attackers_break_neither_safety_nor_liveness(

@@ -94,6 +94,7 @@ def equivocate_in_the_last_round(peers: int, seed: int) -> tuple[int, ...]:
     return tuple(world.index_of(account.peer) for account in state.accounts if account.is_banned)
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("peers", [2, 3, 4])
 def test_equivocating_in_the_last_round_changes_nothing_in_the_model(peers: int) -> None:
     """The log may end before the proof is in it, and a decider's partner signs no vote."""
@@ -101,6 +102,7 @@ def test_equivocating_in_the_last_round_changes_nothing_in_the_model(peers: int)
     assert banned - {()} == (set() if peers == 2 else {(peers - 1,)})
 
 
+@pytest.mark.ci_cases("5")
 @pytest.mark.parametrize("seed", range(10))
 def test_free_rider_that_claims_a_hundredfold_speed_is_paid_nothing(seed: int) -> None:
     """Its batches are so large that few routine audits end before the budget is spent."""
@@ -136,6 +138,7 @@ def test_founder_that_no_member_can_audit_finishes_is_named_and_is_paid(
     assert sum(account.points > 0 for account in state.accounts) == len(tiers)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("forgetful", "points"), [((1, 2), [64]), ((0, 1, 2), [64, 32, 0])])
 def test_rewind_goes_further_back_only_if_no_peer_has_the_snapshot(
     forgetful: tuple[int, ...], points: list[int]

@@ -73,6 +73,7 @@ def play(schedule: Schedule, mbit: int) -> Outcome:
     return finish(World(connect(schedule, mbit)))
 
 
+@pytest.mark.ci_cases("fixed batch")
 @pytest.mark.parametrize(
     ("schedule", "mbit"),
     [
@@ -92,6 +93,7 @@ def test_three_gpus_fine_tune_8b_two_and_a_half_times_as_fast_without_signs(
     assert min(bits for bits, _, _ in outcome.sizes) == 2
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "schedule", [LORA, GROWING, PRETRAINING], ids=["fixed batch", "growing batch", "muloco"]
 )
@@ -108,6 +110,7 @@ def test_fast_link_keeps_all_bits() -> None:
     assert {bits for bits, _, _ in play(LORA, 1000).sizes} == {4}
 
 
+@pytest.mark.nightly
 def test_rounds_return_to_their_size_when_the_link_recovers() -> None:
     slow = replace(connect(replace(PRETRAINING, rounds=256), 100), uplinks=())
     world = World(slow)
@@ -121,6 +124,7 @@ def test_rounds_return_to_their_size_when_the_link_recovers() -> None:
     assert sizes[-1][2] == 8
 
 
+@pytest.mark.ci_cases("adamw-10.6")
 @pytest.mark.parametrize(("optimizer", "step_s"), [("adamw", 10.6), ("muloco", 200.0)])
 def test_stragglers_and_false_reports_do_not_change_the_size(optimizer: str, step_s: float) -> None:
     """The straggler also exposes an exchange that overlap would hide."""

@@ -21,6 +21,7 @@ VICTIM = 2
 LAST_ROUND_MS = 4500
 
 
+@pytest.mark.ci_cases("tiers0-byzantine0-500", "tiers1-byzantine1-1500", "tiers2-byzantine2-3000")
 @pytest.mark.parametrize("at_ms", [500, 1500, 3000, LAST_ROUND_MS])
 @pytest.mark.parametrize(
     ("tiers", "byzantine"),

@@ -275,6 +275,7 @@ def _require_sound(check: Callable[[], None]) -> None:
     check()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("defect", DEFECTS, ids=lambda defect: defect.name)
 def test_a_defect_is_caught(defect: Defect, monkeypatch: pytest.MonkeyPatch) -> None:
     _require_sound(defect.check)

@@ -48,6 +48,7 @@ def test_all_students_contribute_in_every_round(tiers: tuple[int, ...]) -> None:
     assert all(len(settled.accepted) == len(tiers) for settled in closed.values())
 
 
+@pytest.mark.ci_cases("tiers0-byzantine0-slow", "tiers2-byzantine2-lossy")
 @pytest.mark.parametrize("links", [SLOW, LOSSY], ids=["slow", "lossy"])
 @pytest.mark.parametrize(
     ("tiers", "byzantine"),

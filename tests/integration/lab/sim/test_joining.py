@@ -47,6 +47,7 @@ def play(
     return world
 
 
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("keys", [3, 9])
 def test_silent_sybils_gain_no_voting_rights(keys: int) -> None:
     """The monitor sees to it that the honest stay a quorum."""
@@ -67,6 +68,7 @@ def test_joining_peer_that_no_voter_can_audit_stays_on_probation() -> None:
     assert world.peers[0].state.param_roots[:-1] == stub_param_roots(60)[:-1]
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("founders", [2, 4])
 def test_sybil_keys_that_fake_their_work_are_never_aggregated_and_never_vote(founders: int) -> None:
     """Two founders are too few to convict a key, and need not: probation fails closed."""
@@ -85,6 +87,7 @@ def test_straggling_keys_at_most_double_the_round_time() -> None:
     assert calm_ms < slowed_ms <= 2 * calm_ms
 
 
+@pytest.mark.nightly
 def test_joining_peers_train_in_the_current_epoch() -> None:
     world = play(4, 3, 100, epochs=1)  # probation takes turns of 16 rounds, at times two
     state = world.peers[0].state
@@ -93,6 +96,7 @@ def test_joining_peers_train_in_the_current_epoch() -> None:
     assert min(points[world.peer_id(index)] for index in range(4, 7)) > 0
 
 
+@pytest.mark.nightly
 def test_rejoining_silent_sybils_do_not_slow_rounds() -> None:
     """Except in the first rounds, before the silent keys have been identified."""
     calm, disturbed = (play(4, count, 80, Attack.SILENT_ONCE_WARM, epochs=1) for count in (0, 9))

@@ -66,6 +66,7 @@ def test_group_that_dies_whole_loses_at_most_its_own_shard() -> None:
     assert {closed.void_shards for state in states for closed in state.closed_rounds} <= {(), (0,)}
 
 
+@pytest.mark.ci_cases("0", "1")
 @pytest.mark.parametrize("seed", range(6))
 def test_invariants_hold_in_random_schedules(seed: int) -> None:
     assert World(sharded_schedule(seed, rounds=3)).run(600_000).is_finished

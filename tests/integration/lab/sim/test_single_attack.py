@@ -60,6 +60,7 @@ def test_one_attacker_of_four_cannot_stall_or_control_the_run(attack: Attack) ->
     assert is_fair(play(4, 20, attack))
 
 
+@pytest.mark.nightly
 def test_four_attackers_of_13_gain_nothing_from_their_turns_to_propose() -> None:
     assert is_fair(play(13, 12, Attack.FALSE_SIZE))
 
@@ -88,6 +89,7 @@ class Splitter(ByzantinePeer):
             self._send_half(self.keys.seal(other), (target,))
 
 
+@pytest.mark.ci_cases("5")
 @pytest.mark.parametrize("peers", [5, 7])
 def test_equivocating_to_every_witness_costs_honest_peers_no_round(
     peers: int, monkeypatch: pytest.MonkeyPatch
@@ -144,6 +146,7 @@ def test_late_or_backdating_proposer_gets_no_slow_trainer_dropped(
     play(4, 60, byzantine=[3])
 
 
+@pytest.mark.ci_cases("4")
 @pytest.mark.parametrize("peers", [4, 7])
 def test_free_rider_gets_no_honest_member_dropped(peers: int) -> None:
     world = play(peers, 40, Attack.LATE_FREE_RIDER, Attack.FALSE_PARAMETERS)

@@ -27,6 +27,7 @@ def measure_round_ms(tiers: tuple[int | None, ...], stragglers: int) -> float:
     return median(later - earlier for earlier, later in pairwise(last))
 
 
+@pytest.mark.ci_cases("0-4-1")
 @pytest.mark.parametrize(("witnesses", "trainers", "stragglers"), [(0, 4, 1), (1, 3, 1), (2, 5, 2)])
 def test_stragglers_at_most_double_the_round_time(
     witnesses: int, trainers: int, stragglers: int

@@ -59,6 +59,7 @@ def test_rounds_take_the_ideal_time_and_no_peer_is_dropped(
     assert statuses == {MemberStatus.ACTIVE}
 
 
+@pytest.mark.ci_cases("stranger-3-3000", "delegate-1-750")
 @pytest.mark.parametrize(("founders", "true_speed"), [(1, FAST // 4), (3, FAST), (4, FAST // 2)])
 @pytest.mark.parametrize("is_delegate", [False, True], ids=["stranger", "delegate"])
 def test_peer_that_claims_100_times_its_speed_slows_at_most_two_rounds(

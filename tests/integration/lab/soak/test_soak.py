@@ -9,6 +9,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.integration.lab.localnet.test_localnet import STAND_IN
 
 SOAK = [sys.executable, "-m", "lab.soak", "--headless", "--kill-every", "10"]
@@ -37,6 +39,7 @@ def soak(folder: Path, minutes: float, *arguments: str, **stub_faults: Any) -> d
 STAND_INS = ("--peers", "3", "--joins", "0", "--program", f"{sys.executable} {STAND_IN}")
 
 
+@pytest.mark.nightly
 def test_stalled_network_is_reported(tmp_path: Path) -> None:
     holds = {str(number): {"hold_at": 5} for number in range(3)}
     report = soak(tmp_path, 1, *STAND_INS, "--stall-s", "3", **holds)
@@ -44,6 +47,7 @@ def test_stalled_network_is_reported(tmp_path: Path) -> None:
     assert problem.startswith("no round closed for 3 s: peer 0 is in TRAIN, round 4")
 
 
+@pytest.mark.nightly
 def test_root_mismatch_in_one_round_is_reported(tmp_path: Path) -> None:
     wrong = {"2": {"wrong_root_at": 7}}
     report = soak(tmp_path, 0.05, *STAND_INS, "--stall-s", "20", **wrong)
@@ -52,6 +56,7 @@ def test_root_mismatch_in_one_round_is_reported(tmp_path: Path) -> None:
     assert not report["ok"]
 
 
+@pytest.mark.nightly
 def test_crashed_peer_is_reported(tmp_path: Path) -> None:
     report = soak(tmp_path, 1, *STAND_INS, "--stall-s", "20", **{"1": {"crash_at": 20}})
     (problem, *_) = report["problems"]

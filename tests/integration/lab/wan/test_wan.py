@@ -10,6 +10,7 @@ from lab.wan.probe import measure
 from tests.unit.lab.wan.test_wan import needs_namespaces
 
 
+@pytest.mark.nightly
 @needs_namespaces
 def test_delay_and_loss_are_what_was_asked() -> None:
     with Wan([PathProfile(delay_ms=50, loss=0.02)] * 2, seed=5) as wan:
@@ -18,6 +19,7 @@ def test_delay_and_loss_are_what_was_asked() -> None:
     assert measured.loss == pytest.approx(0.02, abs=0.009)  # 3 sigma
 
 
+@pytest.mark.nightly
 @needs_namespaces
 def test_the_rate_is_a_ceiling() -> None:
     with Wan([PathProfile(delay_ms=5, up_mbit=20, down_mbit=20)] * 2) as wan:

@@ -46,7 +46,7 @@ def test_exceeding_the_fault_bound_prints_a_warning() -> None:
     assert "3 peers tolerate 0 Byzantine" in result.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_timeline_shows_every_peer_and_fault(tmp_path: Path) -> None:
     page = tmp_path / "out.html"
     arguments = ["--random", "--seed", "30", "--timeline", str(page)]

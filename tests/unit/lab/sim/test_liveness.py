@@ -38,6 +38,7 @@ def bound_ms(peers: int, view: int, delay_ms: int) -> int:
     return timeouts.resend_ms + delay_ms + lasting
 
 
+@pytest.mark.ci_cases("1", "2", "4")
 @pytest.mark.slow
 @pytest.mark.parametrize("peers", [1, 2, 3, 4, 7, 13])
 def test_a_decision_takes_less_than_four_delays(peers: int) -> None:
@@ -47,6 +48,7 @@ def test_a_decision_takes_less_than_four_delays(peers: int) -> None:
     assert statistics.median(result.decide_latencies_ms) < 4 * LATENCY_MS
 
 
+@pytest.mark.ci_cases("0")
 @pytest.mark.slow
 @pytest.mark.parametrize("dead", range(4))
 def test_a_dead_member_costs_at_most_one_view_and_no_deadline(dead: int) -> None:
@@ -68,6 +70,7 @@ def test_a_dead_member_costs_at_most_one_view_and_no_deadline(dead: int) -> None
     assert max(pauses) < max_round_train_ms
 
 
+@pytest.mark.ci_cases("2-0", "3-0", "4-1")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("peers", "seed"), [(2, 0), (3, 0), (4, 0), (4, 1), (4, 2), (7, 0), (10, 0)]

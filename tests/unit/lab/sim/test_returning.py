@@ -13,6 +13,7 @@ from lab.sim.world import World
 PAUSES = (Fault(FaultKind.SLEEP, 20_000, 8000, (1,)), Fault(FaultKind.SLEEP, 40_000, 8000, (1,)))
 
 
+@pytest.mark.ci_cases("both uplinks")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "setting",

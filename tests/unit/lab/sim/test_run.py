@@ -196,7 +196,7 @@ def test_attacks_on_training_earn_no_extra_points_and_do_not_stall(attack: Attac
         assert points[world.peer_id(1)] <= max(honest)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_free_rider_earns_less_than_honest_trainers() -> None:
     """Averaged over positions, because a random draw picks one of two equal payloads."""
     copied, worked = 0, 0.0

@@ -33,6 +33,7 @@ def require_no_violation(
         )
 
 
+@pytest.mark.ci_cases("0", "1", "2")
 @pytest.mark.slow
 @pytest.mark.parametrize("batch", range(BATCHES))
 def test_invariants_hold_in_small_networks(batch: int) -> None:
@@ -52,6 +53,7 @@ def test_runs_keep_the_invariants_and_finish_through_rewinds(rounds: int, count:
     assert any(world.peers[0].state.rewinds for world in worlds)
 
 
+@pytest.mark.ci_cases("9037")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [9037, 9264])
 def test_equivocating_attacker_is_not_checked_as_an_honest_peer(seed: int) -> None:

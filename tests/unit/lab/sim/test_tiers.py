@@ -54,6 +54,7 @@ def states_of(world: World, index: int = 0) -> list[State]:
     return states
 
 
+@pytest.mark.ci_cases("(0,)", "(0, 1)", "(0, None)", "(0, 1, 2, None)")
 @pytest.mark.slow
 @pytest.mark.parametrize("tiers", MIXTURES, ids=str)
 def test_every_root_advances_in_every_round(tiers: tuple[int | None, ...]) -> None:

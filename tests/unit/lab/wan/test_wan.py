@@ -151,7 +151,7 @@ def test_the_tool_fills_in_addresses_and_passes_the_exit_code_on() -> None:
     assert json.loads(result.stderr.partition("packets: ")[2])["lost"] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
