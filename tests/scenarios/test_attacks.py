@@ -86,7 +86,6 @@ def test_dropped_member_gets_back_in_through_a_crowd_of_sybils(world: World) -> 
     world.until_training(victim)
 
 
-@pytest.mark.quick
 def test_valid_but_old_gradient_fails_an_audit(world: World) -> None:
     fixed = "optimizer.bits=4"  # at another width, an old update would be invalid
     founder, attacker = start_with_attacker(world, (0, 0), *ADAMW, _AUDITED, fixed)

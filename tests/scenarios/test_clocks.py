@@ -31,7 +31,6 @@ def jump_a_day_and_return(world: World, machine: Machine) -> None:
     machine.step_clock(-DAY_S)
 
 
-@pytest.mark.quick
 def test_friend_rejoins_a_founder_whose_uptime_paused(world: World) -> None:
     founder, friend = start_one_by_one(world, 2)
     founder.close_lid(pauses_uptime=True)

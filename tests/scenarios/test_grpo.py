@@ -47,7 +47,6 @@ def test_reward_rises_and_honest_peers_pass(world: World, tmp_path: Path) -> Non
     assert 0 < founder.seen(events.Evaluated)[0].loss < 1
 
 
-@pytest.mark.quick
 def test_follower_with_a_reward_file_trains_with_built_in_rewards(
     world: World, tmp_path: Path
 ) -> None:

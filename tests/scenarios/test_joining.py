@@ -76,7 +76,6 @@ def test_two_late_joiners_outlive_their_founder(world: World, tier: int | None) 
     world.expect_one_root()
 
 
-@pytest.mark.quick
 def test_late_joiner_goes_on_after_the_founders_ctrl_c(world: World) -> None:
     (founder,) = start_run(world, [0])
     world.until_round(1)

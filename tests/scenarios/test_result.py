@@ -121,7 +121,6 @@ def test_machine_that_never_took_part_gets_no_result_and_does_not_wait(world: Wo
     assert stranger.has_logged("the run has finished without this machine")
 
 
-@pytest.mark.quick
 def test_disk_that_fills_at_the_very_end_does_not_cost_the_final_model(world: World) -> None:
     (owner,) = start_run(world, (0,), lasting(5))
     world.until(lambda: owner.seen(events.PhaseEntered, phase="FINISHED"))

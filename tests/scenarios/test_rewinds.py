@@ -42,7 +42,6 @@ def test_a_rewind_restores_the_state_and_the_budget_also_for_peers_that_were_awa
     assert world.until_exit(founder).tokens == 48 * ROUND_TOKENS
 
 
-@pytest.mark.quick
 def test_a_peer_without_the_snapshot_gets_the_rewound_weights_from_the_other(world: World) -> None:
     founder, second = start_run(world, (0, 1))
     world.until_round(2)

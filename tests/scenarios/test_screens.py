@@ -58,7 +58,6 @@ def test_run_with_a_late_friend_shows_no_alarm_and_no_protocol(world: World, kin
         assert find_foreign(machine.log) == []
 
 
-@pytest.mark.quick
 def test_awaited_friend_and_slow_steps_are_explained_without_alarm(world: World) -> None:
     founder, friend = start_pair(world, "built-in", 2, 70, is_late=False)
     for machine in (founder, friend):

@@ -101,7 +101,6 @@ def add_stepping_machines(world: World, count: int) -> RunConfig:
 
 
 @pytest.mark.ci_cases("1")
-@pytest.mark.quick
 @pytest.mark.parametrize("count", [1, 2])
 def test_rounds_of_local_steps_grow_until_they_hide_the_exchange(world: World, count: int) -> None:
     exchange_s = 1.0

@@ -75,7 +75,6 @@ def test_trainer_killed_in_mid_scatter_catches_up_from_sums(
     require_equal_sums(world)
 
 
-@pytest.mark.quick
 def test_false_sums_are_never_settled_and_cost_the_seat(world: World) -> None:
     forged, settled = set[ShardSum](), set[ShardSum]()
 

@@ -91,7 +91,6 @@ def test_rounds_adapt_to_a_saturated_link_and_its_peer_stays(world: World, optim
 
 
 @pytest.mark.ci_cases("0-6")
-@pytest.mark.quick
 @pytest.mark.parametrize(("share", "rounds"), [(0, 6), (0.05, 32)])
 def test_rounds_take_the_time_of_the_cost_model_and_the_audits_since_transfers_overlap(
     world: World, share: float, rounds: int

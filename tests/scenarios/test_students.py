@@ -47,7 +47,6 @@ def test_student_stops_loudly_if_its_only_teacher_keeps_sending_invalid_targets(
     assert not list_dropped(world)
 
 
-@pytest.mark.quick
 def test_run_waits_while_its_named_teacher_is_away(world: World) -> None:
     with open_world(world.seed) as earlier:
         trained = earlier.until_exit(*start_run(earlier, [0], lasting(5)))

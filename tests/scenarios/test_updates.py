@@ -71,7 +71,6 @@ def test_invalid_update_is_refused_with_its_reason(
         assert set(world.rounds[index].trainers) == {machine.id for machine in honest}
 
 
-@pytest.mark.quick
 def test_trainer_of_invalid_updates_is_dropped(world: World) -> None:
     *_, attacker = start_with_attacker(world, (0, 0, 0))
     attacker.attack(Attack.BOMB)

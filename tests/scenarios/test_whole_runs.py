@@ -50,7 +50,6 @@ def finish(world: World, trainers: list[Machine]) -> list[Any]:
 
 
 @pytest.mark.ci_cases("adamw")
-@pytest.mark.quick
 def test_each_sample_is_trained_once_by_a_teacher_or_its_student(
     world: World, optimizer: tuple[str, ...]
 ) -> None:

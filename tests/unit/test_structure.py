@@ -151,9 +151,3 @@ class Child(Base):
         self.inherited, self.declared = 1, 2
 """
     assert list(find_late_attributes({"p": ast.parse(source)})) == ["p.Child.declared"]
-
-
-def test_every_file_of_scenarios_has_a_quick_one() -> None:
-    files = sorted((ROOT / "tests" / "scenarios").glob("test_*.py"))
-    assert files
-    assert [path.name for path in files if "pytest.mark.quick" not in path.read_text()] == []

@@ -51,6 +51,7 @@ def test_a_run_can_name_exactly_these() -> None:
     assert set(get_args(RewardName)) == {*BUILT_IN, OWN}
 
 
+@pytest.mark.slow
 def test_hostile_answers_touch_nothing(tmp_path: Path) -> None:
     code = f"__import__('pathlib').Path({str(tmp_path / 'ran')!r}).touch()"
     huge = ["9" * 100_000, "9**9**9**9", "[" * 100_000, f"[{'9' * 50_000}]", "1," * 50_000]
@@ -70,6 +71,7 @@ def uses_globals(completions: list[Any], level: list[int], **rest: Any) -> list[
     return [found[0] * level[0] + fmean(rest["completion_ids"][0]) + math.floor(0.5), None]
 
 
+@pytest.mark.slow
 def test_function_is_copied_with_its_globals_and_gets_trls_arguments() -> None:
     columns = {"prompt": [{"role": "user", "content": "Who?"}], "level": 10}
     assert OwnReward(read_source(uses_globals)).score(columns, ["a fox", ""], [[1, 2], []]) == [

@@ -85,6 +85,7 @@ def test_verify_proves_a_slice_against_the_full_model(
     assert "is not a part of" in shell.error
 
 
+@pytest.mark.slow
 def test_a_slice_of_a_slice_still_proves_its_root(shell: Shell, nano: Path, tmp_path: Path) -> None:
     shell("checkpoint", "export", "--slice", "--tier", 2, f"{nano}-t1", tmp_path / "t2")
     shown = shell.json("inspect", "model", "--verify", tmp_path / "t2")
@@ -122,6 +123,7 @@ def test_invalid_request_is_refused_and_writes_nothing(
     assert not out.exists()
 
 
+@pytest.mark.slow
 def test_an_existing_checkpoint_is_only_replaced_on_request(
     shell: Shell, nano: Path, tmp_path: Path
 ) -> None:
@@ -179,6 +181,7 @@ def test_eval_measures_the_loaded_tier_or_all(shell: Shell, nano: Path, tmp_path
     assert "FFN width:         256 / 256 (100%)" in shell.error
 
 
+@pytest.mark.slow
 def test_eval_refuses_too_little_text(shell: Shell, nano: Path, tmp_path: Path) -> None:
     (tmp_path / "text.txt").write_text("a")
     shell("eval", nano, "--data", tmp_path / "text.txt", code=8)
@@ -237,6 +240,7 @@ def test_generate_is_deterministic_per_seed(shell: Shell, nano: Path) -> None:
     assert shell(*greedy, 1) == shell(*greedy, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "code", "message"),
     [

@@ -111,6 +111,7 @@ def test_raised_budget_says_that_the_rest_of_the_data_stays_unused(
     assert "the rest stays unused" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_passes_and_minutes_become_tokens(
     stopped: StoppedRun, logged: list[Amendment], capsys: pytest.CaptureFixture[str]
 ) -> None:

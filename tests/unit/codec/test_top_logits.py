@@ -55,6 +55,7 @@ def test_round_trip(seed: int, size: tuple[int, int], spread: float) -> None:
     np.testing.assert_allclose(masses(found), masses(sent), rtol=LOGSUMEXP_STEP)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), sizes, st.data())
 def test_any_change_is_refused_or_means_other_targets(
     seed: int, size: tuple[int, int], data: st.DataObject

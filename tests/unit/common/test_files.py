@@ -52,6 +52,7 @@ def test_a_failure_leaves_the_old_file_and_nothing_else(
     assert [entry.name for entry in tmp_path.iterdir()] == ["file"]
 
 
+@pytest.mark.slow
 def test_a_real_refusal_of_the_disk(tmp_path: Path) -> None:
     """A process that may write no more than 10 bytes a file, by the kernel's word."""
     script = """

@@ -194,6 +194,7 @@ def test_the_next_height_holds_few_messages_of_one_sender() -> None:
     assert early.take_all() == []
 
 
+@pytest.mark.slow
 def test_quorum_is_void_once_a_byzantine_precommit_is_evicted() -> None:
     """The voter's later votes evicted its precommit before the block arrived."""
     peer = _peer()

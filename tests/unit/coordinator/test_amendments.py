@@ -72,6 +72,7 @@ def test_open_rounds_keep_the_old_rate_and_later_ones_get_the_new() -> None:
     assert 2 < opened < 6
 
 
+@pytest.mark.slow
 def test_reduced_budget_is_met_exactly_although_samples_were_returned() -> None:
     world = start(rounds=1)
     world.busy.add(identity(1).peer_id)
@@ -105,6 +106,7 @@ def test_bad_amendment_is_refused(values: dict[str, Any], message: str) -> None:
         amend(start(), **values)
 
 
+@pytest.mark.slow
 def test_amendment_cannot_be_replayed_altered_or_follow_the_end() -> None:
     world = start()
     command = sign_amendment(world, learning_rate=0.25)

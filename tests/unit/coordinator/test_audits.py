@@ -371,6 +371,7 @@ def test_points_wait_for_a_pass_only_if_a_voter_could_audit(
     assert account_of(world, CHEAT).points == account_of(world, CHEAT).earned_points > earned
 
 
+@pytest.mark.slow
 def test_all_points_vest_at_the_runs_end() -> None:
     world = start(run={"total_rounds": 6})
     world.run_until(Phase.FINISHED)

@@ -36,6 +36,7 @@ def test_quorums_of_small_committees(size: int, quorum: int) -> None:
     assert compute_quorum(size) == quorum
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", range(4, 257))
 def test_quorums_intersect_in_an_honest_member_and_survive_f_faults(size: int) -> None:
     faulty, quorum = max_faulty(size), compute_quorum(size)

@@ -90,6 +90,7 @@ def test_decider_ends_an_epoch_alone_after_a_while_unless_its_root_is_disputed()
     assert make_close_epoch(late, [own, other], []) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_authority", [False, True])
 def test_epoch_begins_without_a_voter_that_died_before_it(has_authority: bool) -> None:
     authorities = [identity(1).peer_id] if has_authority else []

@@ -104,6 +104,7 @@ def test_delegate_takes_over_slot_and_vote_and_earns_for_its_member() -> None:
     assert len(committee_at(world.state)) == FOUNDERS, "the member's return adds no vote"
 
 
+@pytest.mark.slow
 def test_member_and_delegate_both_train_and_the_member_speaks() -> None:
     world = start_invited()
     join_with(world, GUEST, make_code(world.run_id), tier=2)

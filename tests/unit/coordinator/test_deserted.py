@@ -45,6 +45,7 @@ def test_quorum_closes_it_with_what_has_arrived(world: World, held: int) -> None
     assert len(world.decide(command).closed_rounds[-1].accepted) == held
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("held", "given_up"),
     [((), 0), ((0, 0, 0), 0), ((0, 0, 0), 2), ((0, 1, 1), 3)],

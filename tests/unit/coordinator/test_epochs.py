@@ -120,6 +120,7 @@ def test_an_epoch_waits_for_enough_members_and_a_little_longer() -> None:
     assert newcomer.peer_id in {entrant.peer for entrant in world.state.entrants}
 
 
+@pytest.mark.slow
 def test_later_epochs_need_only_min_members() -> None:
     """Otherwise one founder could end the run for all the others by leaving."""
     world = World.start(make_config(members={"init_min_members": 4}), 4)

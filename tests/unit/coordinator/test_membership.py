@@ -115,6 +115,7 @@ def test_the_newest_join_wins_and_old_ones_are_not_replayed() -> None:
             world.decide(admit(NEWCOMER, make_join(nonce=nonce), world.run_id))
 
 
+@pytest.mark.slow
 def test_a_joiner_in_the_middle_that_is_not_ready_waits_for_the_next_epoch() -> None:
     world = World.start(make_config())
     world.run_until(Phase.TRAIN, rounds=2)

@@ -136,6 +136,7 @@ def test_byzantine_tier_1_holder_changes_no_root() -> None:
     assert (state.param_round, state.param_roots) == (1, param_roots(1))
 
 
+@pytest.mark.slow
 def test_without_a_quorum_of_the_full_models_holders_nothing_is_settled() -> None:
     """Two holders must agree; the six others have a quorum for the smaller tiers only."""
     world = training(0, 0, 1, 1, 1, 1, 1, 1, rounds=1)
@@ -330,6 +331,7 @@ def test_members_of_an_authoritys_run_settle_its_roots() -> None:
     assert world.state.param_roots == param_roots(3)
 
 
+@pytest.mark.slow
 def test_tier_without_holders_becomes_unheld_at_the_epochs_end() -> None:
     world = training(0, 1, 1, rounds=2)
     leave(world, peer(1))

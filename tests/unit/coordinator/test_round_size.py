@@ -98,6 +98,7 @@ def test_the_time_of_frequent_audits_is_not_taken_for_waiting(
     assert (run.list_changes(12) != [(4, 1)]) == is_resized
 
 
+@pytest.mark.slow
 def test_muloco_keeps_two_bits_and_trains_three_times_as_long_as_it_waits() -> None:
     run = start("muloco", bit_ms=TRAIN_MS * 3 // 4)
     assert run.play(8) == [(4, 1)] * 2 + [(2, 1)] * 3 + [(2, 5)] * 3
@@ -207,6 +208,7 @@ def test_slowdown_ends_when_no_machine_is_left_to_compare_with() -> None:
     assert judge_slowdown(replace(state, members=unmeasured), ()) is None
 
 
+@pytest.mark.slow
 def test_lone_trainer_keeps_the_configured_size() -> None:
     assert start("muloco", bit_ms=1000, peers=1).list_changes(8) == [(4, 1)]
 
@@ -241,6 +243,7 @@ def test_measurements_are_covered_by_the_witness_signature(field: str) -> None:
         world.decide(false)
 
 
+@pytest.mark.slow
 def test_round_in_which_no_trainer_finishes_halves_the_growth_at_once() -> None:
     run = start(fixed_ms=3000, rounds={"max_batch_growth": 8})
     assert run.play(16)[-1] == (4, 3)

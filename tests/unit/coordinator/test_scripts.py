@@ -82,6 +82,7 @@ def test_trainer_keeps_its_place_in_the_batch() -> None:
     assert len({batches[GUEST].start % BATCH for batches in finish(start())}) == 1
 
 
+@pytest.mark.slow
 def test_private_rows_come_on_top_of_the_hosts_batch() -> None:
     world = start(own_samples=3)
     assert decode_state(encode_state(world.state), CONFIG) == world.state
@@ -107,6 +108,7 @@ def test_identical_gradients_add_no_steps() -> None:
     assert [len(batches) for batches in rounds] == [2] * STEPS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("link_ms", "expected"), [(0, 4), (700, 2)])
 def test_bits_fall_for_a_slow_link_but_not_for_an_evaluation(link_ms: int, expected: int) -> None:
     """Apart from the link and the evaluation, trainers wait for a fifth of their time."""

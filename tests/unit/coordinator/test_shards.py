@@ -94,6 +94,7 @@ def test_a_shard_is_void_at_the_deadline_or_once_a_quorum_gives_it_up(is_given_u
     assert state.closed_rounds[0].void_shards == (1,)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accusers", [2, 3])
 def test_two_strikes_by_more_than_f_witnesses_give_the_seat_to_a_spare(accusers: int) -> None:
     world = start_sharded()

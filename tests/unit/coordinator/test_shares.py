@@ -214,6 +214,7 @@ def test_each_pass_of_a_proven_trainer_adds_a_quarter_to_its_share() -> None:
     assert seen == [11, 12 + 11, 18 + 11, 24]
 
 
+@pytest.mark.slow
 def test_owner_grants_a_delegate_its_full_share() -> None:
     world = with_fast_delegates(DELEGATE)
     order(world, OwnerAction.INVITE, DELEGATE.peer_id)
@@ -236,6 +237,7 @@ def test_overdue_trainer_is_cut_back_for_the_epoch_if_most_witnesses_say_so(
     assert samples_of(world, DELEGATE) == expected
 
 
+@pytest.mark.slow
 def test_one_disturbed_round_costs_an_honest_delegate_nothing() -> None:
     world = start_invited(rounds=by_speed(24))
     join_with(world, DELEGATE, make_code(world.run_id, MEMBER))

@@ -176,6 +176,7 @@ def test_allowlisted_peer_votes_from_its_first_epoch() -> None:
     assert begin_next_epoch(world) == set(allowlist)
 
 
+@pytest.mark.slow
 def test_returning_voter_votes_at_once() -> None:
     world = World.start(LONG, 4)
     before = begin_next_epoch(world)
@@ -243,6 +244,7 @@ def founded_without_the_full_model(*allowed: int) -> World:
     return World.start(config, {index: make_join(tier=1) for index in range(1, 5)})
 
 
+@pytest.mark.slow
 def test_invited_joiner_keeps_the_full_model_that_no_founder_holds() -> None:
     world = founded_without_the_full_model(5)
     join(world, [5])

@@ -276,6 +276,7 @@ def test_empty_input_is_refused(tmp_path: Path) -> None:
         prepare(bytes_plan(tmp_path / "a.jsonl"), tmp_path / "out")
 
 
+@pytest.mark.slow
 def test_limited_preparation_resumes_to_the_same_end_and_a_higher_limit_reads_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -94,6 +94,7 @@ def test_manifest_notices_every_change() -> None:
     assert make_manifest("bytes", files).digest != make_manifest("words", files).digest
 
 
+@pytest.mark.slow
 def test_standard_library_corpus_is_reproducible() -> None:
     manifest, text = load_stdlib()
     assert len(text) == manifest.size_bytes + len(manifest.entries)

@@ -81,6 +81,7 @@ def test_redaction_leaves_the_scheme_host_and_path() -> None:
         assert redact_url(place) == place
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["notes.jsonl", "notes.jsonl.gz"])
 def test_query_changes_neither_format_nor_fingerprint(host: str, name: str) -> None:
     url = f"http://{LOGIN}@{host}/{name}?{QUERY}"

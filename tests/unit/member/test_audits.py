@@ -237,6 +237,7 @@ def test_missing_weights_are_attested_only_in_a_rewind() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_recount_from_before_a_rewind_is_void_and_made_anew() -> None:
     peer = order_rewind()
     old = ParametersRecounted(peer.world.state.epoch, RoundIndex(5), param_roots(5))

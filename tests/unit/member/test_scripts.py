@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from psyche_p2p.common.ids import Height
 from psyche_p2p.member.effects import Effect
 from psyche_p2p.member.inputs import CallFailed, HeightReported, UpdateTrained
@@ -52,6 +54,7 @@ def test_machine_that_was_never_called_has_not_deserted() -> None:
     assert published(Attestation, member.wait(60_000))[-1].is_deserted
 
 
+@pytest.mark.slow
 def test_hanging_script_is_given_up_after_ten_minutes() -> None:
     pair = Pair()
     assert published(Attestation, pair.wait_with_answers(590)) == []

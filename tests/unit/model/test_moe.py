@@ -79,6 +79,7 @@ def test_load_balancing_gradient_is_independent_of_micro_batch_size() -> None:
     )
 
 
+@pytest.mark.slow
 def test_momentum_does_not_move_an_expert_without_tokens() -> None:
     model = make_model()
     state = dict(model.named_parameters())

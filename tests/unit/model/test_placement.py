@@ -51,6 +51,7 @@ def test_a_float32_checkpoint_is_not_rounded_to_fit() -> None:
     assert plan(make_run(Quantization.NONE, 32 * GB), GPU, 25).form.offloads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quantization", Quantization)
 def test_every_plan_leaves_room_for_an_audit_in_float32(quantization: Quantization) -> None:
     config = make_run(quantization)

@@ -107,6 +107,7 @@ def test_invalid_gate_is_refused(openness: float) -> None:
         SuffixGate(HALF, openness)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("openness", [0.0, 0.5])
 def test_checkpoint_keeps_the_gate_of_its_round(tmp_path: Path, openness: float) -> None:
     model = model_with(openness)

@@ -305,6 +305,7 @@ async def follow(config: RunConfig, options: PeerOptions) -> Following:
     return following
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "excess"),
     [

@@ -255,6 +255,7 @@ def test_old_invite_code_selects_the_log_after_pruning(tmp_path: Path) -> None:
         sync(log, true, trusted=mark(run.states[3]))
 
 
+@pytest.mark.slow
 def test_trusted_block_within_an_epoch_is_not_skipped(tmp_path: Path) -> None:
     run = play()
     log, trusted = run.write(tmp_path / "b", height=0), mark(run.states[12])

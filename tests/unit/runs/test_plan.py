@@ -102,6 +102,7 @@ def test_minutes_pay_for_start_up_steps_and_evaluations_too(minutes: int) -> Non
     assert rounds * (10 * batch + 1 + 2) + evaluations * 4 * 5 + 32 < 60 * minutes
 
 
+@pytest.mark.slow
 def test_default_budget_ends_within_a_week() -> None:
     planner = make_planner(slots=10**6)
     assert 6 < planner.estimate_duration_s(planner.plan_fine_tuning()) / 86400 <= 7
@@ -124,6 +125,7 @@ def test_summary_suggests_lora_only_where_it_is_supported() -> None:
     assert "--lora-rank" not in describe(pretrained=gpt2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("steps", "most", "rate", "line"),
     [
@@ -160,12 +162,14 @@ def test_too_few_steps_get_a_warning_with_a_budget_that_has_enough(unit: str, am
     assert not list_warnings(make_planner(tokens=30 * 4 * 1024))
 
 
+@pytest.mark.slow
 def test_rate_under_a_tenth_of_the_default_gets_a_warning() -> None:
     (warning,) = list_warnings(make_planner(changes={"schedule.learning_rate": 6e-6}))
     assert "try --learning-rate 7e-05" in warning
     assert not list_warnings(make_planner(changes={"schedule.learning_rate": 7e-6}))
 
 
+@pytest.mark.slow
 def test_host_that_holds_up_a_lone_gpu_gets_a_warning_unless_it_costs_only_seconds() -> None:
     gpu = replace(MEASURED, is_on_cpu=False, sample_s=0.02)
     (warning,) = list_warnings(replace(make_planner(), measured=gpu))

@@ -97,6 +97,7 @@ def test_gpu_waits_only_for_a_slower_host_and_for_the_work_between_gradients(
     assert predicted.bits == 4, "fewer would not shorten the round"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("link_mbit", "changes", "bits", "growth", "speedup"),
     [
@@ -135,6 +136,7 @@ def advise(**choices: Any) -> str:
     return "\n".join(summarize(config.model_copy(update={"model": model}), planner).lines)
 
 
+@pytest.mark.slow
 def test_summary_says_when_a_second_machine_will_not_help_and_what_would() -> None:
     slow = advise(link_mbit=10)
     assert "a second machine will not help" in slow
@@ -145,6 +147,7 @@ def test_summary_says_when_a_second_machine_will_not_help_and_what_would() -> No
     assert " times with " not in fast
 
 
+@pytest.mark.slow
 def test_summary_warns_of_too_few_rounds_for_local_steps() -> None:
     assert "muloco needs 64 rounds" in advise(epochs=2, changes=MULOCO)
     assert "warning" not in advise(epochs=3, changes=MULOCO) + advise(epochs=2)

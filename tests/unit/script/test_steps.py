@@ -69,6 +69,7 @@ def test_shares_weigh_by_their_rows_and_one_without_labels_not_at_all(loop: Loop
     dealer.expect_gradient_of(loop.model)
 
 
+@pytest.mark.slow
 def test_loss_scale_is_taken_out_and_an_overflow_is_skipped(loop: Loop) -> None:
     scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
     with loop.host(range(2), range(2, 6)) as dealer:
@@ -81,12 +82,14 @@ def test_loss_scale_is_taken_out_and_an_overflow_is_skipped(loop: Loop) -> None:
     dealer.expect_gradient_of(loop.model)
 
 
+@pytest.mark.slow
 def test_other_nan_is_not_published(loop: Loop) -> None:
     with loop.host(range(8)) as dealer, pytest.raises(LossDiverged, match="loss of step 1 is nan"):
         loop.train(factor=torch.nan)
     assert dealer.blobs == []
 
 
+@pytest.mark.slow
 def test_clipping_and_each_groups_weight_decay_are_as_alone(tmp_path: Path) -> None:
     """The run's own rule would decay the matrix, and not the bias."""
     peer, alone = Loop(tmp_path), Loop(tmp_path)
@@ -102,6 +105,7 @@ def test_clipping_and_each_groups_weight_decay_are_as_alone(tmp_path: Path) -> N
     torch.testing.assert_close(peer.head.state_dict(), alone.head.state_dict(), atol=0.003, rtol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_norm", [0.01, 100.0])
 def test_loop_whose_own_clipping_acts_is_warned(
     loop: Loop, max_norm: float, capsys: pytest.CaptureFixture[str]
@@ -114,6 +118,7 @@ def test_loop_whose_own_clipping_acts_is_warned(
     assert ("max_grad_norm=" in capsys.readouterr().err) == (max_norm == 0.01)
 
 
+@pytest.mark.slow
 def test_each_share_has_its_own_noise_and_the_script_keeps_its_own(tmp_path: Path) -> None:
     def draw() -> set[float]:
         return {random.random(), np.random.rand(), float(torch.rand(1))}
@@ -143,6 +148,7 @@ _EDITS: dict[str, Callable[[Loop], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", _EDITS)
 def test_edit_stops_the_loop_with_the_agreed_weights(loop: Loop, line: str) -> None:
     with loop.host(*THREE_STEPS, rate=0.1) as dealer, pytest.raises(ConfigError, match=line):
@@ -151,6 +157,7 @@ def test_edit_stops_the_loop_with_the_agreed_weights(loop: Loop, line: str) -> N
     assert torch.equal(loop.head.weight, dealer.replica.state.masters["custom.layers.1.weight"])
 
 
+@pytest.mark.slow
 def test_edit_that_is_taken_back_is_none(loop: Loop) -> None:
     with loop.host(*THREE_STEPS, rate=0.1) as dealer:
         loop.train(lambda: loop.head.weight.detach().neg_().neg_())
@@ -171,6 +178,7 @@ class _Renormed(nn.Embedding):
         return logits + super().forward(torch.tensor(0))
 
 
+@pytest.mark.slow
 def test_embedding_may_rescale_itself(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     loop = Loop(tmp_path, _Renormed(1, 3, max_norm=0.1))
     with loop.host(*THREE_STEPS, rate=0.1):

@@ -63,6 +63,7 @@ def test_every_single_bit_flip_of_a_vote_is_refused() -> None:
         code_of(bytes(flipped))
 
 
+@pytest.mark.slow
 @given(our.enveloped, st.data())
 def test_a_truncated_or_extended_envelope_is_refused(message: Any, data: st.DataObject) -> None:
     sealed = wire.seal(message, RUN, ALICE)
