@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import faulthandler
 import json
+import math
 import sys
 import time
 import traceback
@@ -57,6 +58,7 @@ def main(kind: str, *names: str) -> int:
             patch.object(precision, "FLOAT32_PARAMETERS", 0),  # tiny models compute like real ones
             patch.object(samples, "load_stdlib", lambda: corpus),
             patch.multiple(meter, capacity_bytes=meter.capacity_bytes, spoiled=range(0)),
+            patch.object(meter, "cap_bytes", math.inf),  # not the cap of an earlier scene's trainer
         ):
             try:
                 plays[name](Stage(kind, meter, Path(folder)))
