@@ -190,6 +190,8 @@ def describe_footprint(
     yield f"disk:     up to {_show_bytes(footprint.disk_bytes)} in {options.home}"
     if options.is_witness:
         yield "memory:   a witness does not train, and loads the model only to recheck a result"
+    elif config.is_script:
+        yield f"memory:   {_show_bytes(footprint.memory_bytes)}, and more for the script's passes"
     else:
         yield f"memory:   {_show_bytes(footprint.memory_bytes)}, and more for audits (--max-memory)"
     if patterns := footprint.local_patterns:
