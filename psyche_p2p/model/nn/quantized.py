@@ -22,6 +22,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from psyche_p2p.common.heap import HeapTrimmer
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.model.nn.hub import hub_offline
 from psyche_p2p.model.spec.lora import NF4_BLOCK, BasePrecision
@@ -39,6 +40,10 @@ _BINS = 64
 _BLOCKS_AT_ONCE = 1 << 14
 """The number of groups that are quantized at a time, so that the temporaries fit the CPU cache."""
 _Dequantize = Callable[[Tensor, Tensor, torch.dtype], Tensor]
+_trimmer = HeapTrimmer(interval_bytes=128 << 20)
+"""Without it, the slices of one pass over a 1B model leave 0.7 GB of holes, which no plan counts.
+Unmapping every slice would double the time of a short pass.
+"""
 _log = get_logger(__name__)
 
 
@@ -205,9 +210,11 @@ def dequantize_rows(matrix: Matrix, rows: range, like: Tensor) -> Tensor:
     if codes.dtype == torch.uint8:
         own = slice(rows.start * inputs // NF4_BLOCK, math.ceil(rows.stop * inputs / NF4_BLOCK))
     codes = codes[own].to(like.device)
+    # A CPU's matmul rounds differently by its operands' alignment, which a file does not keep.
+    is_unaligned = codes.is_cpu and codes.data_ptr() % ALIGNMENT != 0
+    if codes.is_cpu and (is_unaligned or codes.dtype != like.dtype):  # the result is a copy
+        _trimmer.on_temporary(len(rows) * inputs * like.dtype.itemsize)
     if matrix.scales is None:
-        # A CPU's matmul rounds differently by its operands' alignment, which a file does not keep.
-        is_unaligned = codes.is_cpu and codes.data_ptr() % ALIGNMENT != 0
         return codes.to(like.dtype, copy=is_unaligned)
     scales = matrix.scales[own].to(like.device)
     if codes.dtype == torch.int8:

@@ -21,6 +21,7 @@ import psutil
 import torch
 
 from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.heap import trim_heap
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig
 from psyche_p2p.model.nn.precision import is_bfloat16_fast, is_large
@@ -359,9 +360,7 @@ def return_freed_memory(device: torch.device = _CPU) -> None:
     """
     if device.type != "cpu":
         torch.get_device_module(device).empty_cache()
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # of glibc
-    if trim is not None:
-        trim(0)
+    trim_heap()
 
 
 def _available_host_memory() -> int:

@@ -18,8 +18,10 @@ from psyche_p2p.config import LoRAConfig, RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.nn.quantized import QuantizedLinear, choose_nf4_backend, quantize
 from psyche_p2p.model.nn.transformer import model_from_state
 from psyche_p2p.model.spec import memory as estimates
+from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.memory import (
     Device,
     estimate_bytes,
@@ -309,9 +311,21 @@ def test_ranks_on_the_same_device_need_room_too(
     assert largest_micro_batch(config, Tier(0), CPU, 32, processes=2) < alone
 
 
+def run_frozen_layers(precision: BasePrecision) -> None:
+    """Dequantize 128 MiB of weights, a thirtieth of a forward pass over a 1B model."""
+    layer = QuantizedLinear(quantize(torch.ones(256, 256), precision))
+    for _ in range(512):
+        layer(torch.ones(1, 256))
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_freed_heap_memory_is_returned_to_the_system() -> None:
+@pytest.mark.parametrize("base", [None, BasePrecision.BFLOAT16, BasePrecision.NF4])
+def test_holes_in_the_heap_are_returned_on_request_and_within_a_pass(
+    base: BasePrecision | None,
+) -> None:
+    choose_nf4_backend(CPU, torch.float32)  # its import takes memory
+
     def resident_bytes() -> int:
         return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
@@ -319,6 +333,9 @@ def test_freed_heap_memory_is_returned_to_the_system() -> None:
     kept = freed[::2]
     del freed
     before = resident_bytes()
-    return_freed_memory()
+    if base is None:
+        return_freed_memory()
+    else:
+        run_frozen_layers(base)
     assert before - resident_bytes() > 32 << 20
     assert len(kept) == 1024
