@@ -7,14 +7,20 @@ Shorter samples divide the same tokens into more steps.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+import numpy as np
+
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.data.load import MAX_HELDOUT_FRACTION
 from psyche_p2p.data.prepare.preparation import Preparation, count_packed_samples, read_chats
 from psyche_p2p.data.prepare.records import Content
+from psyche_p2p.data.samples import SlotSamples
+from psyche_p2p.model.spec.packing import find_begins
 from psyche_p2p.runs.datasets import is_large
 from psyche_p2p.runs.plan import DEFAULT_EPOCHS, ENOUGH_STEPS, find_least_batch
 from psyche_p2p.runs.request import Choices
@@ -26,6 +32,8 @@ _MIN_SAMPLES = 16
 """With fewer, the one sample that is held out would be a large part of the data."""
 _ROWS_PER_CUT = 100
 """One chat in so many may be cut. Otherwise one long chat would cost all others their steps."""
+_SURVEYED_SAMPLES = 256
+"""The samples from which the lengths of packed chats are estimated."""
 
 
 def choose_longest_length(model: ModelConfig) -> int:
@@ -54,6 +62,19 @@ def choose_text_length(config: RunConfig, choices: Choices, tokens: int) -> int:
     if tokens > _count_small_tokens(config, choices):
         return choose_longest_length(config.model)
     return _shorten(config, choices, _LENGTH_UNIT, lambda length: (tokens - 1) // length)
+
+
+def estimate_shortest_length(samples: SlotSamples) -> int:
+    """Estimate, from packed chats, the shortest sequence length that keeps 99% of them whole."""
+    surveyed = BatchInterval(0, min(_SURVEYED_SAMPLES, samples.train_count))
+    tokens_n = samples.train_samples(surveyed).ravel()
+    lengths = []
+    for chat_t in np.split(tokens_n, np.flatnonzero(find_begins(tokens_n))):
+        targets = np.flatnonzero(chat_t >= 0)
+        if len(targets):  # padding may follow the last one
+            lengths.append(int(targets[-1]) + 1)
+    whole = sorted(lengths, reverse=True)[len(lengths) // _ROWS_PER_CUT :]
+    return _LENGTH_UNIT * math.ceil(max(whole, default=1) / _LENGTH_UNIT)
 
 
 def _count_small_tokens(config: RunConfig, choices: Choices) -> int:

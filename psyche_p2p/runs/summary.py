@@ -30,8 +30,16 @@ from psyche_p2p.runs.lora_defaults import (
     with_quantization,
 )
 from psyche_p2p.runs.measure import Measurement
-from psyche_p2p.runs.plan import ENOUGH_STEPS, FEW_STEPS, Planner, count_rounds, name_round
-from psyche_p2p.runs.request import TOKENS_KEY
+from psyche_p2p.runs.plan import (
+    ENOUGH_STEPS,
+    FEW_STEPS,
+    Planner,
+    count_rounds,
+    find_least_batch,
+    name_round,
+)
+from psyche_p2p.runs.request import BATCH_KEY, TOKENS_KEY
+from psyche_p2p.runs.sample_length import estimate_shortest_length
 from psyche_p2p.runs.speedup import Prediction, estimate_round, estimate_script_s
 
 _HELPFUL = 1.15
@@ -40,6 +48,11 @@ _MUCH_SLOWER = 1.5
 """The factor by which a lone peer's steps must be slower than a plain script's for a warning."""
 _NOTICED_S = 60.0
 """The seconds that they must also lose in all. No remedy is worth the trouble for less."""
+_TRAINER_ROWS = 8
+"""The default batch of transformers' Trainer."""
+_MANY_ROWS = 4 * _TRAINER_ROWS
+_AMPLE_STEPS = 500
+"""From so many steps on, a large batch gets no warning: the planner doubles it down to this."""
 _SHARP_STEPS = 32
 """The largest number of local steps per round at which audits have convicted a cheater. At 128
 steps and the default learning rate, a cheat went unnoticed.
@@ -102,6 +115,7 @@ def summarize(
         *_describe_bases(config, bases),
         # Warnings come last, next to the command that starts the run.
         *_warn_of_few_steps(config, planner),
+        *_warn_of_large_steps(config, planner, rows),
         *_warn_of_low_rate(config),
         *_warn_of_slow_host(config, planner.measured),
     ]
@@ -145,10 +159,14 @@ def _describe_plan(config: RunConfig, samples: SampleSource, rows: int | None) -
         epochs = config.run.total_tokens / config.data.sequence_length / samples.train_count
         budget = f"{_count(round_off(epochs), 'epoch')} in {budget}"
         if rows is not None:
-            batch_rows = batch * rows / (samples.train_count + samples.heldout_count)
-            budget += f" (about {_count(str(max(1, round(batch_rows))), 'row')})"
+            budget += f" (about {_count(str(_count_batch_rows(config, samples, rows)), 'row')})"
     rate = config.schedule.learning_rate
     return f"{budget}, {config.optimizer.name} at a learning rate of {rate:g}"
+
+
+def _count_batch_rows(config: RunConfig, samples: SlotSamples, rows: int) -> int:
+    sample_rows = rows / (samples.train_count + samples.heldout_count)
+    return max(1, round(config.rounds.global_batch_size * sample_rows))
 
 
 def _count(number: str, noun: str) -> str:
@@ -183,6 +201,33 @@ def _warn_of_few_steps(config: RunConfig, planner: Planner) -> Iterator[tuple[st
         budget = f"--minutes {math.ceil(planner.estimate_duration_s(longer) / 60)}"
     cause = f"a model learns little in {_count(str(steps), 'step')}, even if its loss falls"
     yield "warning", f"{cause}; for {ENOUGH_STEPS} or so, give {budget}"
+
+
+def _warn_of_large_steps(
+    config: RunConfig, planner: Planner, rows: int | None
+) -> Iterator[tuple[str, str]]:
+    """Warn if packing leaves short chats far fewer steps than a Trainer would take.
+
+    Small steps are not the default, since on a GPU each takes less time than handling its update.
+    The advice names the batch too: a planned one would grow, and take the steps back.
+    """
+    samples = planner.samples
+    if rows is None or not isinstance(samples, SlotSamples) or planner.choices.is_given(BATCH_KEY):
+        return
+    if config.objective.name != "cross_entropy" or config.optimizer.traits.has_local_steps:
+        return
+    batch_rows = _count_batch_rows(config, samples, rows)
+    if batch_rows <= _MANY_ROWS or count_rounds(config) >= _AMPLE_STEPS:
+        return
+    length = min(estimate_shortest_length(samples), config.data.sequence_length)
+    batch = find_least_batch(config, planner.choices)
+    factor = config.round_tokens // (batch * length)
+    if factor < 2:  # long chats among the short ones allow nothing much smaller
+        return
+    cause = f"steps of {batch_rows} rows learn less in an epoch than a Trainer's of {_TRAINER_ROWS}"
+    yield "warning", f"{cause} (a tiny model lost 0.3 nats at 73)"
+    yield "", f"for steps {factor} times smaller, which gain less from a GPU or a second machine,"
+    yield "", f"give --sequence-length {length} --batch-size {batch}"
 
 
 def _warn_of_low_rate(config: RunConfig) -> Iterator[tuple[str, str]]:

@@ -94,6 +94,20 @@ def test_large_dataset_keeps_long_samples_also_with_a_small_budget(
     assert "learns little" in plan.output
 
 
+def test_steps_of_many_rows_get_a_warning_whose_options_give_more_steps(
+    tmp_path: Path, model: Path
+) -> None:
+    longer = {"messages": turn("user", "Who?") + turn("assistant", "7" * 50)}
+    rows = [SHORT] * 1900 + [longer] * 95 + [LONG] * 5
+    plan = Plan(tmp_path, model, rows, "--epochs 4")
+    ((factor, options),) = re.findall(r"(\d+) times smaller.*\s+give (.*)", plan.output)
+    advised = Plan(tmp_path / "again", model, rows, f"--epochs 4 {options}")
+    assert advised.steps == pytest.approx(int(factor) * plan.steps, rel=0.3)
+    assert advised.config.rounds.max_batch_growth == 1
+    assert "cut the ends of 5 rows" in advised.output
+    assert "times smaller" not in advised.output
+
+
 def test_given_schedule_stays(tmp_path: Path, model: Path) -> None:
     schedule = Plan(tmp_path, model, [SHORT] * 40, "--set schedule.kind=linear").config.schedule
     assert (schedule.kind, schedule.decay_tokens) == ("linear", 0)

@@ -7,7 +7,7 @@ The speedup is against a faster rival: a plain peft loop over the run's own pack
 \b
   tutorial   200 chats on two peers, timed from `run create` to the last exit (20 minutes)
   long-chat  the same with one chat of 900 tokens, on one peer (6 minutes)
-  many       2,000 chats on one peer, with a tiny model; this only reports (2 minutes)
+  many       2,000 chats on one peer, with a tiny model: as planned, and as advised (4 minutes)
 
 Each machine has one core, so the times need an idle machine. The friend joins when the invite code
 is printed, and has neither model nor data. With --keep, `output.txt` has all that the commands have
@@ -80,6 +80,8 @@ class Trial:
     model: str
     chats: list[Chat]
     unseen: list[Chat]
+    options: str = ""
+    """What is added to the README's command."""
 
     @property
     def work(self) -> Path:
@@ -116,6 +118,7 @@ def _time_peers(trial: Trial, machines: int) -> Result:
     trial.data.parent.mkdir(parents=True)
     trial.data.write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in trial.chats))
     words = [trial.model if word == MODEL else word for word in CREATE.split()]
+    words += trial.options.split()
     if trial.model != MODEL:  # the tiny one would be trained before a friend has started
         words += ["--machines", str(machines)]
     peers = [
@@ -206,6 +209,16 @@ def _compare_tutorial(trial: Trial) -> Iterator[Figure]:
     yield Figure("planned", peers["planned_speedup"], least=speedup - margin, most=speedup + margin)
 
 
+def _compare_many(trial: Trial) -> Iterator[Figure]:
+    peer = trial.measure_peers(machines=1)
+    script = trial.measure_script()
+    yield Figure("many.loss_gap", peer["loss"] - script["loss"], "nats")
+    (options,) = re.findall("give (--sequence-length.*)", (trial.folder / "output.txt").read_text())
+    advised = replace(trial, folder=trial.folder / "advised", options=options)
+    gap = advised.measure_peers(machines=1)["loss"] - script["loss"]
+    yield Figure("many.advised.loss_gap", gap, "nats", most=_MAX_LOSS_GAP)
+
+
 def _measure_part(
     part: str, folder: Path, model: str, chats: list[Chat], seed: int
 ) -> Iterator[Figure]:
@@ -221,8 +234,7 @@ def _measure_part(
         yield Figure("long_chat.named", peer["named"], f"of {len(QUESTIONS)}", least=_MIN_NAMED)
     else:
         trial = Trial(folder, model, first_task.teach_name(chats[:_MANY_CHATS], seed), unseen)
-        peer = trial.measure_peers(machines=1)
-        yield Figure("many.loss_gap", peer["loss"] - trial.measure_script()["loss"], "nats")
+        yield from _compare_many(trial)
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench speedup first --keep results --check")
