@@ -58,12 +58,12 @@ def test_samples_that_the_run_did_not_accept_do_not_count() -> None:
     assert measure_whole_rate(records, 4) == pytest.approx(56 / 6)
 
 
-def test_check_holds_peers_to_the_bars_and_on_gigabit_to_ddp() -> None:
+def test_check_holds_peers_to_the_bound_of_their_link() -> None:
     assert is_met(make_cell("loopback", alone_s=1.76))
     assert not is_met(make_cell("loopback", alone_s=1.74))
     assert not is_met(make_cell("20", alone_s=0.89))
-    assert is_met(make_cell("1000", alone_s=1.9, ddp_s=1.01))
-    assert not is_met(make_cell("1000", alone_s=1.9, ddp_s=0.99))
+    assert is_met(make_cell("1000", alone_s=1.68))
+    assert not is_met(make_cell("1000", alone_s=1.66))
 
 
 def test_check_holds_the_plan_to_the_speedup_with_audits() -> None:

@@ -69,7 +69,7 @@ _LLAMA_1B = Adapter("1b", layers=16, hidden_size=2048, intermediate_size=8192, k
 _LLAMA_8B = Adapter("8b", layers=32, hidden_size=4096, intermediate_size=14336, key_value_size=1024)
 WORKLOADS = {
     workload.name: workload
-    for workload in (  # the paces are those that `tools/bench gpu busy` computes
+    for workload in (  # the paces are those that `tools/bench gpu passes` computes
         Workload(_LLAMA_1B, 0.4, steady_rounds=32, links=("loopback", "1000")),
         Workload(_LLAMA_1B, 1.3, steady_rounds=16, links=tuple(LINKS)),
         Workload(_LLAMA_8B, 8.2, steady_rounds=8, links=("loopback", "1000")),
