@@ -65,7 +65,7 @@ from psyche_p2p.node.reporting import (
 )
 from psyche_p2p.node.services import RunServices
 from psyche_p2p.node.slowdown import explain_slowdown
-from psyche_p2p.node.stalls import list_whole_holders, name_peers, watch_stalls
+from psyche_p2p.node.stalls import advise_continuing, list_whole_holders, name_peers, watch_stalls
 from psyche_p2p.node.tasks import TaskTree, finish_unless, forward
 from psyche_p2p.wire import Phase, Withdraw
 
@@ -104,9 +104,10 @@ def restore_member(services: RunServices, synced: SyncedLog) -> MemberCore:
         wal.note_whole()
     # No block comes without a fixed decider, whose stall has its own remedy (`stalls.py`).
     if not wal.is_whole and state.rules.fixed_decider != services.local.peer_id:
+        command = advise_continuing(services.run.options.home)
         _log.warning(
             "this peer has lost the record of its votes: it votes again after two more blocks",
-            cure="if the run needs its vote, go on in a successor: psyche-peer run continue",
+            cure=f"if the run needs its vote, go on in a successor: {command}",
         )
     may_be_lost = state.find_account(services.local.peer_id) is not None
     commitments = synced.commitments.load(may_be_lost=may_be_lost)

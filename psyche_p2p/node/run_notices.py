@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
-
 from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.errors import VersionError
 from psyche_p2p.common.ids import PeerId, short_id
@@ -13,7 +11,7 @@ from psyche_p2p.net.download.run_description import Description
 from psyche_p2p.node.founding import Lineage, is_announced
 from psyche_p2p.node.joining.invite_code import format_invite_code, make_invite_code
 from psyche_p2p.node.services import RunServices
-from psyche_p2p.node.storage.home import DEFAULT_HOME
+from psyche_p2p.node.storage.home import format_command
 
 _VERSION_INTERVAL_S = 3600.0
 """The fewest seconds between two warnings about runs of another protocol version."""
@@ -88,16 +86,12 @@ class OwnSuccessorNotice:
         if code is None:
             return None
         options = self._services.run.options
-        needs_script = config.is_script and not options.is_witness
-        command = ["launch", "--join"] if needs_script else ["join"]
-        words = ["psyche-peer", *command, format_invite_code(code)]
+        text = format_invite_code(code)
         if options.is_witness:
-            words.append("--witness")
-        if options.home != DEFAULT_HOME.expanduser():
-            words += ["--home", str(options.home)]
-        if needs_script:
-            words += ["SCRIPT", "..."]
-        return shlex.join(words)
+            return format_command("join", text, "--witness", home=options.home)
+        if config.is_script:
+            return format_command("launch", "--join", text, home=options.home) + " SCRIPT ..."
+        return format_command("join", text, home=options.home)
 
 
 def _is_branch(other: RunConfig, ours: RunConfig) -> bool:

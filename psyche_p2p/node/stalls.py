@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
@@ -18,7 +17,7 @@ from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient
 from psyche_p2p.node.peer_directory import PeerDirectory
-from psyche_p2p.node.storage.home import DEFAULT_HOME
+from psyche_p2p.node.storage.home import DEFAULT_HOME, format_command
 from psyche_p2p.wire import Phase, Role
 
 MOVING = Stalled("", "")
@@ -140,12 +139,8 @@ def _advise_going_on(state: State, away: Collection[PeerId], me: PeerId | None, 
 
 def advise_continuing(home: Path, directory: Path | None = None) -> str:
     """Return the command that makes a successor of a directory's run, or of a home's last."""
-    words = ["psyche-peer", "run", "continue"]
-    if directory is not None:
-        words.append(str(directory))
-    if home.expanduser() != DEFAULT_HOME.expanduser():
-        words += ["--home", str(home)]
-    return shlex.join(words)
+    named = () if directory is None else (directory,)
+    return format_command("run", "continue", *named, home=home)
 
 
 def list_whole_holders(state: State) -> list[PeerId]:

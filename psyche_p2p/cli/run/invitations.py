@@ -33,7 +33,8 @@ from psyche_p2p.node.joining.invite_code import (
     parse_invite_code,
 )
 from psyche_p2p.node.joining.knock import FOLLOW, parse_knock_code
-from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.storage.block_log import read_log_head
+from psyche_p2p.node.storage.home import Home, format_command
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.node.storage.issued import SHORT_ID_DIGITS, Issued, IssuedInvitation
 from psyche_p2p.wire.messages import InviteCode, OwnerAction
@@ -108,7 +109,7 @@ def invite(
         _print_issued(home, now_ms, as_json=args["as_json"])
     elif whom is None:
         code = find_target(args).invite(uses=uses, days=days, standing=standing, delegate=delegate)
-        _print_code(code, is_delegate=delegate, as_json=args["as_json"])
+        _print_code(code, home, is_delegate=delegate, as_json=args["as_json"])
     elif (typed := parse_knock_code(whom, now_ms)) is not None:
         # A knock code with the suffix FOLLOW asks for a standing invitation, which also admits to
         # later runs. --standing adds the suffix.
@@ -122,7 +123,7 @@ def invite(
         print_order(find_target(args).order(OwnerAction.INVITE, parse_peer(whom)), args)
 
 
-def _print_code(text: str, *, is_delegate: bool, as_json: bool) -> None:
+def _print_code(text: str, home: Home, *, is_delegate: bool, as_json: bool) -> None:
     code = parse_invite_code(text)
     voucher = code.voucher
     assert voucher is not None, "it was just made"
@@ -133,8 +134,12 @@ def _print_code(text: str, *, is_delegate: bool, as_json: bool) -> None:
         return
     role = "your delegate" if is_delegate else "a full member"
     click.echo(f"this code {describe_voucher(voucher)}, each as {role}:", err=True)
-    follow = " --follow" if voucher.is_standing else ""
-    click.echo(f"psyche-peer join {text}{follow}")
+    log = home.locate_run(code.run_id).log
+    if log.exists() and read_log_head(log).config.is_script:
+        click.echo(f"psyche-peer launch --join {text} SCRIPT ...")
+    else:
+        follow = " --follow" if voucher.is_standing else ""
+        click.echo(f"psyche-peer join {text}{follow}")
 
 
 def _print_issued(home: Home, now_ms: int, *, as_json: bool) -> None:
@@ -172,7 +177,7 @@ def _revoke(text: str, args: Mapping[str, Any]) -> None:
     as_json = args["as_json"]
     here = open_home(args["home"])
     target = Run(home=args["home"], key_path=key_path)
-    code, entry = _find_invitation(text, Issued(here))
+    code, entry = _find_invitation(text, here)
     invitation = entry.signed.invitation
     # A member revokes its delegates' invitations with its own peer key. The owner can revoke any
     # invitation with the owner's key.
@@ -202,19 +207,19 @@ def _revoke(text: str, args: Mapping[str, Any]) -> None:
     click.echo(json.dumps(values) if as_json else line)
 
 
-def _find_invitation(text: str, issued: Issued) -> tuple[InviteCode | None, IssuedInvitation]:
+def _find_invitation(text: str, home: Home) -> tuple[InviteCode | None, IssuedInvitation]:
     """Return the invite code and the invitation that `text`, a code or an id, names.
 
     The code says where the run is. It is None if `text` is an id, and for a standing invitation,
     which belongs to no single run.
     """
+    issued = Issued(home)
     if not text.startswith(SCHEME):
         matching = [entry for entry in issued if entry.id.startswith(text)]
         if len(matching) != 1 or len(text) < SHORT_ID_DIGITS:
             cause = f"{text[:40]!r} is no invitation of this home"
-            raise ConfigError(
-                cause, "give an invite code, or an id from: psyche-peer run invite --list"
-            )
+            listing = format_command("run", "invite", "--list", home=home.path)
+            raise ConfigError(cause, f"give an invite code, or an id from: {listing}")
         return None, matching[0]
     code = parse_invite_code(text)
     if code.voucher is None:

@@ -17,7 +17,7 @@ from psyche_p2p.coordinator.state.rules import amend_rules
 from psyche_p2p.wire.messages import Amendment, Phase
 
 _MAX_AMENDMENTS = 256
-_CONTINUE = "train on in a new run: psyche-peer run continue --more-tokens N"
+_CONTINUE = "train on in a new run: psyche-peer run continue RUN --more-tokens N"
 
 
 def amend(state: State, amendment: Amendment) -> State:

@@ -45,7 +45,7 @@ def require_account(state: State, peer: PeerId) -> Account:
     if account.is_banned:
         raise Rejected(
             f"{short_id(peer)} has been ejected from this run",
-            "only its owner, if it has one, can take that back: psyche-peer run invite",
+            f"only its owner, if it has one, can take that back: psyche-peer run invite {peer}",
         )
     return account
 

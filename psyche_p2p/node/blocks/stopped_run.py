@@ -6,7 +6,6 @@ stay beside the log as confirmations, where `run payout` and `run continue` read
 
 from __future__ import annotations
 
-import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -24,7 +23,7 @@ from psyche_p2p.node.founding import copy_founding, records_founding
 from psyche_p2p.node.options import RUN_FILE
 from psyche_p2p.node.stalls import advise_continuing
 from psyche_p2p.node.storage.block_log import copied_log, read_log_head
-from psyche_p2p.node.storage.home import DEFAULT_HOME, Home, RunFolder
+from psyche_p2p.node.storage.home import Home, RunFolder, format_command
 from psyche_p2p.wire import Envelope, Phase, open_envelope
 from psyche_p2p.wire.messages import OwnerOrder, Payout
 
@@ -53,7 +52,7 @@ def apply_confirmations(folder: RunFolder, state: State) -> State:
         for path in paths:
             state = mark_paid(state, open_confirmation(path.read_bytes(), state))
     except (OSError, WireError, Rejected) as error:
-        cure = "delete it, and repeat: psyche-peer run payout --paid"
+        cure = "delete it, and repeat the `run payout --paid` of its statement"
         raise StorageError(f"the confirmation {str(path)!r} is damaged", cure) from error
     return state
 
@@ -124,7 +123,9 @@ def resolve_run_file(config: RunConfig, run_file: Path, home: Home) -> RunConfig
 def advise_lengthening(state: State, home: Home, total_tokens: int | None) -> str:
     """Return the remedy for a finished run that should have been longer."""
     more = max(0, (total_tokens or 0) - state.trained_tokens)
-    command = advise_continuing(home.path)
+    folder = home.locate_run(state.run_id)
+    is_default = folder == home.newest_run()
+    command = advise_continuing(home.path, None if is_default else folder.root)
     if more:
         command += f" --more-tokens {more}"
     return f"train on in its successor: {command}"
@@ -142,8 +143,6 @@ def _advise(state: State, edits: dict[str, Any], run_file: Path, home: Home) -> 
         named = show_some(fixed, _MAX_NAMED_CHANGES)
         return f"undo the change of {named}, which no amendment can make; {anew}"
     place = run_file.parent if run_file.name == RUN_FILE else run_file
-    options = " ".join(f"{_AMEND_OPTIONS[key]} {value}" for key, value in edits.items())
-    if (root := home.path) != DEFAULT_HOME.expanduser():
-        options += f" --home {shlex.quote(str(root))}"
-    amend = f"psyche-peer run amend {shlex.quote(str(place))} {options}"
+    options = [word for key, value in edits.items() for word in (_AMEND_OPTIONS[key], str(value))]
+    amend = format_command("run", "amend", place, *options, home=home.path)
     return f"{anew}; to go on, undo that, start the peer, and then run: {amend}"

@@ -33,7 +33,7 @@ from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.crypto.identity import Identity, verify
 from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.node.consent import Prompt
-from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.storage.home import Home, format_command
 from psyche_p2p.node.storage.records import read_record, write_record
 from psyche_p2p.node.tasks import finish_unless
 from psyche_p2p.wire.messages import Denial, SignedInvitation
@@ -241,7 +241,8 @@ class Doorman:
             who = f"{_name(peer, knock)} asks to join"
             if knock.is_follower:
                 who += f" (with a code that ends in {FOLLOW}, your later runs too)"
-            _log.info(f"{who}; admit it with the code that it shows: psyche-peer run invite CODE")
+            command = format_command("run", "invite", "CODE", home=self._home.path)
+            _log.info(f"{who}; admit it with the code that it shows: {command}")
             quiet_until_s = now_s() + pause_s
             if prompt is not None:
                 typed = await self._ask(prompt, f"{who}. Its code, or Enter: ", peer)

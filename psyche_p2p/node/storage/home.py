@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -46,6 +47,13 @@ _DAY_S = 86400
 _PID_BYTES = 32
 _RENEWED_AFTER_DAYS = 335
 _VALID_DAYS = _RENEWED_AFTER_DAYS + 365  # only renewed at start-up, and uptimes can be long
+
+
+def format_command(*words: str | Path, home: Path) -> str:
+    """Return the line for a shell that runs `psyche-peer` with these words, in this home."""
+    if home.expanduser() != DEFAULT_HOME.expanduser():
+        words = (*words, "--home", home)
+    return shlex.join(["psyche-peer", *map(str, words)])
 
 
 @dataclass(frozen=True, slots=True)
