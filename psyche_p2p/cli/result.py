@@ -19,7 +19,7 @@ from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
 from psyche_p2p.node.reporting import format_generate_command
 from psyche_p2p.node.stalls import advise_continuing
-from psyche_p2p.node.storage.home import DEFAULT_HOME
+from psyche_p2p.node.storage.home import format_command
 from psyche_p2p.observe.dashboard import write_report
 from psyche_p2p.observe.overfitting import find_warnings
 from psyche_p2p.observe.run_history import Curve, RunHistory
@@ -43,13 +43,18 @@ _log = get_logger(__name__)
 
 
 def conclude(
-    trained: TrainedModel, events: Path, run_folder: Path | None, *, merges: bool = True
+    trained: TrainedModel,
+    events: Path,
+    run_folder: Path | None,
+    *,
+    merges: bool = True,
+    restart: str | None = None,
 ) -> None:
     """Write the result into the run's directory, or else into the peer's home, and print it.
 
     An adapter is merged only if `merges` is true and this peer has the run's directory. Each path
     is printed as soon as it exists. Ctrl-C ends a merge, and the command that repeats it is
-    printed.
+    printed. `restart` is the command that starts this peer again, if the user's own would not.
 
     Raises:
         PsycheError: A part could not be written. The way to the weights is printed first.
@@ -79,7 +84,10 @@ def conclude(
         _log.warning("the result is incomplete", cause="interrupted")
         if written.keys().isdisjoint((MODEL_FOLDER, ADAPTER_FOLDER)):
             failure = click.Abort()
-    _print(_advise(trained, written, out, is_founder=is_founder))
+    if failure is not None and trained.is_finished:
+        # At a terminal, a finished run is otherwise served until Ctrl-C, and written only then.
+        _print([("Write it again", f"{restart or 'repeat the same command with'} --no-serve")])
+    _print(_advise(trained, written, out, restart, is_founder=is_founder))
     if is_json():
         paths = {name: str(path) for name, path in written.items()}
         counts = {"rounds": trained.rounds, "tokens": trained.tokens}
@@ -163,7 +171,12 @@ def _describe_audits(trained: TrainedModel) -> Iterator[tuple[str, str]]:
 
 
 def _advise(
-    trained: TrainedModel, written: dict[str, Path], out: Path, *, is_founder: bool
+    trained: TrainedModel,
+    written: dict[str, Path],
+    out: Path,
+    restart: str | None,
+    *,
+    is_founder: bool,
 ) -> Iterator[tuple[str, str]]:
     """Yield the commands that the user may want next, each with a label."""
     history = trained.history
@@ -182,7 +195,7 @@ def _advise(
     if trained.failure is not None:
         return
     if not trained.is_finished:
-        yield "Resume", "repeat the same command"
+        yield "Resume", restart or "repeat the same command"
     if not is_founder:
         return
     home = trained.home.parents[1]  # `trained.home` is HOME/runs/RUN
@@ -192,10 +205,9 @@ def _advise(
     budget = history.run.total_tokens if history.run else 0
     doubled = 2 * max(trained.tokens, budget)
     epochs = history.units.count_epochs(doubled)
-    more = f"--epochs {epochs:g}" if epochs else f"--tokens {doubled}"
-    if home != DEFAULT_HOME.expanduser():
-        more += f" --home {_quote(home)}"
-    yield "Train longer", f"once it runs again: psyche-peer run amend {_quote(out)} {more}"
+    more = ("--epochs", f"{epochs:g}") if epochs else ("--tokens", str(doubled))
+    amend = format_command("run", "amend", out, *more, home=home)
+    yield "Train longer", f"once it runs again: {amend}"
 
 
 def _describe_change(curve: Curve, units: Units) -> str:

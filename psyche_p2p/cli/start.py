@@ -319,6 +319,7 @@ def run_peer(
     dashboard_port: int | None = 0,
     tracker: str | None = None,
     fleet: Fleet | None = None,
+    restart: str | None = None,
 ) -> int:
     """Run a peer to completion in the terminal, and then write and describe its result."""
     # lock first, so as not to write to the event log of a peer that is running there
@@ -342,7 +343,9 @@ def run_peer(
         # Imported late, because it imports the network, as `Peer` does.
         from psyche_p2p.cli.result import conclude
 
-        conclude(trained, options.event_log, trained.result_dir, merges=options.merges)
+        conclude(
+            trained, options.event_log, trained.result_dir, merges=options.merges, restart=restart
+        )
     if trained.failure is not None:
         raise trained.failure
     return ExitCode.OK

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +19,8 @@ from psyche_p2p.cli.start import run_peer
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config.schema import MAX_INTEGER
 from psyche_p2p.data.prepare.splits import Selection
-from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.options import BASE_FOLDER, TOKENS_FOLDER, PeerOptions
+from psyche_p2p.node.storage.home import Home, format_command
 from psyche_p2p.node.succession.successor import Predecessor
 from psyche_p2p.runs import resume
 from psyche_p2p.runs.request import OWNER_DECIDES_PRICE
@@ -127,8 +127,24 @@ def continue_run(
         return ExitCode.OK
     if made.config.committee.owner_decides and not as_json:
         click.echo(OWNER_DECIDES_PRICE)
+    command = _format_start(made.options)
     if not no_start:
-        return run_peer(made.options)
+        # Repeating `run continue` would make yet another successor, and add its budget again.
+        return run_peer(made.options, restart=command)
     if not as_json:
-        click.echo(f"begin it with: psyche-peer start {shlex.quote(str(made.options.result_dir))}")
+        click.echo(f"begin it with: {command}")
     return ExitCode.OK
+
+
+def _format_start(options: PeerOptions) -> str:
+    """Return the command that starts a successor, with the inputs that its directory lacks."""
+    out = options.result_dir
+    assert out is not None, "a successor has a directory"
+    words: list[str | Path] = ["start", out]
+    if options.data_dir is not None and not (out / TOKENS_FOLDER).exists():
+        words += ["--data-dir", options.data_dir]
+    if options.base and not (out / BASE_FOLDER).exists():
+        words += ["--base", options.base]
+    if options.reward is not None:
+        words += ["--reward", options.reward]
+    return format_command(*words, home=options.home)
