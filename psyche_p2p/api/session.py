@@ -67,7 +67,7 @@ def with_directory(options: PeerOptions, directory: Path) -> PeerOptions:
     if not path.is_file():
         raise ConfigError(
             f"{str(directory)!r} is not a run directory: it has no {RUN_FILE}",
-            "make one with: psyche-peer run create, or join a run with: psyche-peer join",
+            "make one with `psyche-peer run create`, or join a run with: psyche-peer join",
         )
     result_dir = directory if directory.is_dir() else None
     return add_files_beside(replace(options, run_file=path, result_dir=result_dir), path)

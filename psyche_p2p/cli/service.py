@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import plistlib
+import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -40,7 +41,7 @@ def write_service(arguments: Sequence[str], home: Path) -> tuple[Path, str]:
     if sys.platform == "darwin":
         path = Path.home() / "Library" / "LaunchAgents" / f"{_NAME}.plist"
         text = _format_agent(command, variables, home)
-        start = f"launchctl load -w {path}"
+        start = f"launchctl load -w {shlex.quote(str(path))}"
     else:
         folder = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
         path = folder / "systemd" / "user" / f"{_NAME}.service"

@@ -14,6 +14,7 @@ of Data.
 from __future__ import annotations
 
 import os
+import shlex
 import stat
 from collections import OrderedDict
 from dataclasses import dataclass, field
@@ -78,6 +79,7 @@ _ED25519_PREFIX = bytes.fromhex("08011240")  # type 1, and 64 bytes
 _SHORT_FORM_PREFIX = bytes.fromhex("08011220")  # type 1, and 32 bytes
 _OTHER_KEY_TYPES = {0: "an RSA", 2: "a Secp256k1", 3: "an ECDSA"}
 _NEW_KEY = "make one with: psyche-peer inspect key --new FILE"
+_OTHER_KEY = f"move it away, and {_NEW_KEY}"  # which overwrites no file
 
 
 @dataclass(frozen=True)
@@ -174,18 +176,18 @@ def decode_key(data: bytes, source: str) -> Identity:
     """The identity in a key file's bytes; an IdentityError naming `source` for anything else."""
     if len(data) > 1 and data[0] == _TYPE_FIELD and data[1] in _OTHER_KEY_TYPES:
         kind = _OTHER_KEY_TYPES[data[1]]
-        raise IdentityError(f"{source} holds {kind} key, an Ed25519 key is needed", _NEW_KEY)
+        raise IdentityError(f"{source} holds {kind} key, an Ed25519 key is needed", _OTHER_KEY)
     if data.startswith(_SHORT_FORM_PREFIX):
-        raise IdentityError(f"{source} has py-libp2p's short form, not the whole key", _NEW_KEY)
+        raise IdentityError(f"{source} has py-libp2p's short form, not the whole key", _OTHER_KEY)
     if len(data) < KEY_FILE_BYTES and _ED25519_PREFIX.startswith(data[: len(_ED25519_PREFIX)]):
         cause = f"{source} is cut short: {len(data)} of {KEY_FILE_BYTES} bytes"
-        raise IdentityError(cause, f"restore it from a backup, or {_NEW_KEY}")
+        raise IdentityError(cause, f"restore it from a backup, or {_OTHER_KEY}")
     if len(data) != KEY_FILE_BYTES or not data.startswith(_ED25519_PREFIX):
-        raise IdentityError(f"{source} is not a libp2p Ed25519 key file", _NEW_KEY)
+        raise IdentityError(f"{source} is not a libp2p Ed25519 key file", _OTHER_KEY)
     identity = Identity.from_seed(data[len(_ED25519_PREFIX) :][:SEED_BYTES])
     if data != encode_key(identity):
         cause = f"{source} is damaged: its two halves belong to different keys"
-        raise IdentityError(cause, f"restore it from a backup, or {_NEW_KEY}")
+        raise IdentityError(cause, f"restore it from a backup, or {_OTHER_KEY}")
     return identity
 
 
@@ -228,10 +230,10 @@ def _signed_bytes(context: str, message: bytes) -> bytes:
 
 def _require_private(status: os.stat_result, path: Path, source: str) -> None:
     if not stat.S_ISREG(status.st_mode):
-        raise IdentityError(f"{source} is not a regular file", _NEW_KEY)
+        raise IdentityError(f"{source} is not a regular file", _OTHER_KEY)
     if status.st_uid not in (os.geteuid(), 0):  # root can read every key anyway
         raise IdentityError(f"{source} belongs to another user", "take it over with chown, or copy")
     mode = stat.S_IMODE(status.st_mode)
     if mode & (stat.S_IRWXG | stat.S_IRWXO):
         cause = f"{source} can be read by others (mode {mode:04o})"
-        raise IdentityError(cause, f"close it with: chmod 600 {path}")
+        raise IdentityError(cause, f"close it with: chmod 600 {shlex.quote(str(path))}")

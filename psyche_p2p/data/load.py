@@ -40,7 +40,10 @@ _HELDOUT_SAMPLES = 32
 default to reach it, up to `MAX_HELDOUT_FRACTION`.
 """
 MAX_HELDOUT_FRACTION = 0.1
-_COMPARE = "compare with another peer's: psyche-peer inspect data --diff FILE"
+_COMPARE = (
+    "with the founder's run directory, find the file that differs: "
+    "psyche-peer inspect data RUN/run.toml --diff RUN/manifest.txt --data-dir DIR"
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from psyche_p2p.crypto.hashing import DIGEST_BYTES, hash_bytes, hash_parts
 BLOCK_BYTES = 64 << 10
 BLOCKS_SUFFIX = ".blocks"
 """Suffix of the sidecar file that lists a file's chunk hashes."""
-_MANIFEST_CURE = "make it with: psyche-peer inspect data"
+_MANIFEST_CURE = "make it with: psyche-peer inspect data RUN_FILE --out FILE"
 
 
 @dataclass(frozen=True, slots=True, order=True)

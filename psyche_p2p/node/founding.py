@@ -33,7 +33,7 @@ from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home import OWNER_KEY, Home, RunFolder
 from psyche_p2p.node.storage.issued import Issued
 
-BEGIN_ANEW = "delete run.founder and run.nonce from the run file to begin another run"
+BEGIN_ANEW = "delete run.founder, run.nonce and run.owner from the run file to begin another run"
 _JOIN_INSTEAD = "to join a run that has begun, use: psyche-peer join"
 _FOUNDING_KEYS = ("revoked", "signature", "nonce", "founder", "owner")
 _NUMBER_BYTES = 6  # big-endian, so that nonces in hex sort as their numbers do

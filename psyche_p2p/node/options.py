@@ -187,7 +187,7 @@ def parse_trusted_block(text: str) -> TrustedBlock:
     if block is None or block.height < 0 or len(block.block_hash) != DIGEST_BYTES:
         raise ConfigError(
             f"--trusted-block {text!r} is not a block",
-            "copy it from a peer of the run, which prints it with --log-level debug",
+            "copy it from a peer of the run, started as `psyche-peer --log-level debug ...`",
         )
     return block
 

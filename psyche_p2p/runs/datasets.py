@@ -49,7 +49,9 @@ def plan_dataset(
         found = "preference pairs" if has_pairs else "no columns `chosen` and `rejected`"
         or_column = ", or a column with --field" if has_pairs else ""
         cause = f"the objective is {objective}, and the data has {found}"
-        raise DataError(cause, f"choose another --objective{or_column}")
+        raise DataError(
+            cause, f"choose other data{or_column}, or `run create --objective {plan.objective}`"
+        )
     if has_pairs and not has_lora:
         raise DataError(
             "preference pairs need a frozen reference model", "create a run without --full"

@@ -322,7 +322,10 @@ def _describe_audits(config: RunConfig) -> Iterator[tuple[str, str]]:
     if rules.audit_permille and most > _SHARP_STEPS:
         is_always = rules.local_steps > _SHARP_STEPS
         when = "" if is_always else " if a slow link makes rounds grow so far"
-        remedy = f"--set optimizer.max_local_steps={_SHARP_STEPS} keeps them sharp"
+        # The maximum limits only their growth.
+        keys = ("local_steps", "max_local_steps") if is_always else ("max_local_steps",)
+        options = " ".join(f"--set optimizer.{key}={_SHARP_STEPS}" for key in keys)
+        remedy = f"{options} keeps them sharp"
         yield "audits", f"blind beyond about {_SHARP_STEPS} local steps{when}; {remedy}"
 
 

@@ -37,7 +37,7 @@ _NEW_TOKENS = 64
 _NEW_BYTES = 200
 """The number of tokens to generate with a byte-level model, in place of `_NEW_TOKENS`."""
 _MAX_CHARACTERS = 2000
-_CURE = "try a checkpoint: psyche-peer generate"
+_CURE = "try a checkpoint: psyche-peer generate CHECKPOINT --prompt TEXT"
 _SAMPLING = Sampling(temperature=0.7)
 _UNCACHED_PARAMETERS = 20_000_000
 """The parameter count below which a model generates without a KV cache: importing transformers (5

@@ -42,7 +42,8 @@ def dashboard(place: Path, port: int, report: Path | None) -> None:
     paths = paths or sorted(place.glob(f"*/{EVENTS}"))
     if not paths:
         raise StorageError(
-            f"there is no {EVENTS} in {str(place)!r}", "name the --home of a peer that has run"
+            f"there is no {EVENTS} in {str(place)!r}",
+            "name the home of a peer that has run: psyche-peer dashboard HOME",
         )
     if report is not None:
         write_report(paths, report)

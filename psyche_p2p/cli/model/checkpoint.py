@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import math
+import shlex
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -33,6 +34,7 @@ from psyche_p2p.model.spec.param_root import ParamTree, extend_root
 from psyche_p2p.model.spec.schema import Schema, model_schema, schema_differences, schema_hash
 from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
+from psyche_p2p.node.run_directory import require_free_name
 
 _replace = click.option(
     "--replace", "replace_old", is_flag=True, help="Atomically replace an existing checkpoint."
@@ -139,6 +141,7 @@ def merge(sliced: Path, universal: str, out: Path, replace_old: bool) -> None:
 @click.argument("out", metavar="OUT", type=PATH)
 def upcycle_(experts: int, top_k: int, source: Path, out: Path) -> None:
     """Turn the dense Llama IN into a mixture of experts that computes the same, and write OUT."""
+    require_free_name(out)
     dense = _open(source)
     pretrained = PretrainedConfig(files=dense.config.pretrained.files)
     changes = {"num_experts": experts, "experts_per_token": top_k, "pretrained": pretrained}
@@ -160,9 +163,10 @@ def _require_slice(part: Checkpoint, full: Checkpoint) -> None:
     differences = schema_differences(part.schema, full.schema)
     if differences:
         field, left, right = differences[0]
+        both = shlex.join([str(part.folder), "--diff", str(full.folder)])
         raise ModelError(
             f"the checkpoints are not of one model: {field} is {left} and {right}",
-            "psyche-peer inspect model --diff shows every difference",
+            f"see every difference with: psyche-peer inspect model {both}",
         )
     if part.held_tier <= full.held_tier:
         raise ModelError(

@@ -136,7 +136,7 @@ def parse_peer(text: str) -> PeerId:
     try:
         public_key_from_peer_id(PeerId(text))  # called only to validate the id
     except ValueError as error:
-        where = "`psyche-peer run status` shows full PeerIds"
+        where = "`psyche-peer run status --verbose` shows full PeerIds"
         raise click.BadParameter(f"not a PeerId: {error}; {where}", param_hint="PEER") from None
     return PeerId(text)
 

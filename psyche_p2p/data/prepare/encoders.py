@@ -90,7 +90,8 @@ class ByteEncoder:
 
     def encode(self, pieces: Sequence[Piece]) -> Ids:
         if any(piece.content is not Content.TEXT for piece in pieces):
-            raise InputError("a chat needs a model's template", "give --tokenizer, not --bytes")
+            cure = "a model of bytes takes only text; for another, use `data prepare --tokenizer`"
+            raise InputError("a chat needs a model's template", cure)
         data = b"".join(part for piece in pieces for part in self._with_separator(piece))
         return np.frombuffer(data, dtype=np.uint8).astype(np.int64)
 
@@ -392,7 +393,11 @@ def _choose_separator(tokenizer: Any, folder: Path, wanted: str | None) -> str:
         known = [name for name in names if tokenizer.token_to_id(name) is not None]
         if not known:
             cause = "the tokenizer has none of the usual tokens for the end of a document"
-            raise DataError(cause, "name its own with --separator, or --separator '' for none")
+            raise DataError(
+                cause,
+                f"name its own as eos_token in {TOKENIZER_SETTINGS}, or with "
+                "`data prepare --separator`, which takes '' for none",
+            )
         return known[0]
     if wanted and tokenizer.token_to_id(wanted) is None:
         cause = f"the tokenizer has no token {wanted!r}"

@@ -83,7 +83,8 @@ every machine, because `Preparation.enough_tokens` ends the output after a whole
 """
 _READ_BYTES = 4 << 20
 _TOKEN_FILES = ("shard-*.bin", "shard-*.bin.part", "shard-*.bin.blocks")
-_START_OVER = "choose another --out, or start over with --again"
+_AGAIN = "start over: delete the --out of `run create`, or use `data prepare --again`"
+_START_OVER = f"choose another --out, or {_AGAIN}"
 _OBJECTIVES = {
     Content.TEXT: "cross_entropy",
     Content.CHAT: "cross_entropy",
@@ -352,7 +353,7 @@ class TokenFileWriter:
             left -= len(data)
         if left:
             cause = f"{self._part_path().name} has lost its last {left} bytes"
-            raise DataError(cause, "start over with --again")
+            raise DataError(cause, _AGAIN)
 
     def _whole_path(self) -> Path:
         return self._folder / f"shard-{len(self.entries):05}.bin"
@@ -681,7 +682,7 @@ def _read_checkpoint(folder: Path, fingerprint: str) -> PrepareCheckpoint:
 
 def _require_intact(folder: Path, manifest: Manifest) -> None:
     for line in find_bad_files(folder, manifest, lambda _: None):
-        raise DataError(line, "start over with --again")
+        raise DataError(line, _AGAIN)
 
 
 @contextmanager

@@ -268,7 +268,8 @@ def plan_load(
         raise ModelError(
             f"{str(checkpoint.folder)!r} holds tier {checkpoint.held_tier}, so it is not sliced to "
             f"tier {wanted}",
-            f"use strategy auto, or first: psyche-peer checkpoint export --slice --tier {wanted}",
+            "use strategy auto, or first: "
+            f"psyche-peer checkpoint export --slice --tier {wanted} MODEL OUT",
         )
     return LoadPlan(checkpoint, strategy, wanted, tier)
 

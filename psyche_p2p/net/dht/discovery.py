@@ -423,5 +423,5 @@ class Discovery:
             if address.port not in ports_here and await may_be_at(us, address, _PROBE_TIMEOUT_S):
                 raise ResourceError(
                     f"the identity {us} is in use by the peer at {address}",
-                    "stop that peer, or make another key with: psyche-peer inspect key --new FILE",
+                    "stop that peer, or use a new --home, which gets a key of its own",
                 )

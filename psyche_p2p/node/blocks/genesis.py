@@ -119,8 +119,8 @@ async def _first_roots(config: RunConfig, ready: Ready) -> tuple[ParamRoot, ...]
 
 def _data_cure(config: RunConfig) -> str:
     if config.data.provider == "builtin":
-        return "use the run's Python version; psyche-peer inspect data shows which file differs"
-    return "compare with another peer's: psyche-peer inspect data --diff FILE"
+        return "use the run's Python version"
+    return "copy the data of a peer in the run, and give it as --data-dir"
 
 
 DocumentT = TypeVar("DocumentT")

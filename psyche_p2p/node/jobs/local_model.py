@@ -479,7 +479,8 @@ def require_checkpoint(config: RunConfig, ready: Ready) -> None:
     if not wanted:
         raise ConfigError(
             f"run {config.run.name} initializes its weights from its seed, not from a checkpoint",
-            "create a run that starts from it: psyche-peer run create --from CHECKPOINT",
+            "create a run that starts from it: "
+            "psyche-peer run create RUN_FILE --from CHECKPOINT --out RUN",
         )
     # There is one root for each tier held, from the smallest model to the largest. The run names
     # only the full model's root, so a slice is compared with the genesis later.

@@ -296,7 +296,8 @@ def _find_snapshot(earlier: Predecessor, store: BlobStore, last: RoundIndex) -> 
             return offer
     raise ModelError(
         f"this machine has no snapshot of run {earlier.config.run.name} up to round {last}",
-        "use another machine, or begin anew from a model: psyche-peer run create --from DIR",
+        "use another machine, or begin anew from a model: "
+        "psyche-peer run create --from MODEL --data SOURCE --out RUN",
     )
 
 

@@ -153,7 +153,7 @@ def test_validate_lists_every_mistake(tmp_path: Path) -> None:
     ]
     code, line = refused("start", path)
     assert code is ExitCode.CONFIG
-    assert line.endswith("must be at least 0; 1 more: see psyche-peer inspect run")
+    assert line.endswith("must be at least 0; 1 more: see psyche-peer inspect run FILE")
 
 
 @pytest.mark.slow

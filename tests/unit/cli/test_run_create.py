@@ -159,5 +159,5 @@ def test_run_file_explains_its_keys_and_omits_defaults(tmp_path: Path) -> None:
 
 def test_start_names_the_remedy_for_a_directory_without_a_run(tmp_path: Path) -> None:
     result = CliRunner().invoke(start, [str(tmp_path), "--home", str(tmp_path / "home")])
-    assert "it has no run.toml; make one with: psyche-peer run create" in str(result.exception)
+    assert "it has no run.toml; make one with `psyche-peer run create`" in str(result.exception)
     assert list(tmp_path.iterdir()) == []

@@ -204,7 +204,7 @@ def test_damaged_file_is_named_before_resuming(
     with pytest.raises(DataError, match=r"shard-00001.bin has 149999 bytes, the manifest says"):
         prepare(plan, out)
     file.unlink()
-    with pytest.raises(DataError, match=r"shard-00001.bin is missing; start over with --again"):
+    with pytest.raises(DataError, match=r"shard-00001.bin is missing; start over.*--again"):
         prepare(plan, out)
     again = prepare(plan, out, again=True)
     assert again == prepare(plan, tmp_path / "fresh")

@@ -204,7 +204,7 @@ def test_port_is_reused_after_a_restart(tmp_path: Path) -> None:
 
 def test_busy_port_raises_with_a_hint(page: Dashboard, events: Path) -> None:
     port = urlsplit(page.address).port
-    with pytest.raises(ResourceError, match=rf"port {port}: .*in use.*--dashboard-port off"):
+    with pytest.raises(ResourceError, match=rf"port {port}: .*in use.*--dashboard-port 0"):
         Dashboard([events], port or 0).__enter__()
 
 
@@ -336,4 +336,4 @@ def test_page_of_a_grpo_run_draws_a_rising_reward_against_prompts(tmp_path: Path
 
 def test_dashboard_command_needs_an_event_log(tmp_path: Path) -> None:
     error = CliRunner().invoke(dashboard, [str(tmp_path)]).exception
-    assert re.search(r"there is no events.jsonl in .*; name the --home", str(error))
+    assert re.search(r"there is no events.jsonl in .*; name the home", str(error))
