@@ -74,13 +74,15 @@ def compare_installations(
         if machine.python is not None:
             cure = "correct that path, or leave it out"
             raise ConfigError(f"{machine.python} is no Python with psyche-p2p there", cure)
-        command = _advise_installing(machine, "python3 -m venv psyche && psyche/bin/pip install")
+        install = "python3 -m venv psyche && psyche/bin/pip install"
+        command = _advise_installing(machine, here, install)
         cure = f"name its environment with --on {machine.name}:PATH, or install it with: {command}"
         raise ConfigError("psyche-p2p was not found there", cure)
-    pip = f"{shlex.quote(there['executable'])} -m pip"
+    pip = _format_pip(there)
     if there.get("protocol") != here["protocol"]:
         # Without the removal, pip would keep another commit of the same version.
-        command = _advise_installing(machine, f"{pip} uninstall -y psyche-p2p && {pip} install")
+        install = f"{shlex.quote(there['executable'])} -m pip install"
+        command = _advise_installing(machine, here, f"{pip} uninstall -y psyche-p2p && {install}")
         cause = f"its psyche-p2p {there.get('psyche-p2p')} speaks another protocol than this one"
         raise VersionError(cause, f"replace it with: {command}")
     libraries = (*probe.OWN_LIBRARIES, *(probe.SCRIPT_LIBRARIES if is_script else ()))
@@ -102,10 +104,24 @@ def compare_installations(
     return warnings
 
 
-def _advise_installing(machine: Remote, install: str) -> str:
+def format_apt(package: str, installation: Mapping[str, str]) -> str:
+    """Return the line that installs a Debian package on the machine of an installation."""
+    # A rented container has neither sudo nor the lists of packages.
+    apt = "apt" if installation.get("uid") == "0" else "sudo apt"
+    return f"{apt} update && {apt} install {package}"
+
+
+def _format_pip(installation: Mapping[str, str]) -> str:
+    """Return the start of a line that runs pip, which an environment made by uv lacks."""
+    python = shlex.quote(installation["executable"])
+    pip = f"{python} -m pip"
+    return pip if "pip" in installation else f"{python} -m ensurepip && {pip}"
+
+
+def _advise_installing(machine: Remote, here: Mapping[str, str], install: str) -> str:
     """Return the command that takes this very package there. It is not on PyPI."""
     wheel = f"psyche_p2p-{__version__}-py3-none-any.whl"
-    build = shlex.join([sys.executable, "-m", "pip", "wheel", "--no-deps", _find_source()])
+    build = f"{_format_pip(here)} wheel --no-deps {shlex.quote(_find_source())}"
     remote = shlex.quote(f"cat > {wheel} && {install} ./{wheel}")
     return f"{build} && ssh {machine.login} {remote} < {wheel}"
 

@@ -8,6 +8,7 @@ The host sends this file's text, so that it also runs with an older release of t
 from __future__ import annotations
 
 import json
+import os
 import runpy
 import sys
 from contextlib import suppress
@@ -30,10 +31,11 @@ def read_installation() -> dict[str, str]:
         "executable": sys.executable,
         "Python": f"{sys.version_info.major}.{sys.version_info.minor}",
         "psyche-p2p": __version__,
+        "uid": str(os.geteuid()),
     }
     if find_spec("psyche_p2p.remote") is not None:
         found["protocol"] = str(PROTOCOL_VERSION)
-    for name in (*OWN_LIBRARIES, *SCRIPT_LIBRARIES):
+    for name in ("pip", *OWN_LIBRARIES, *SCRIPT_LIBRARIES):
         with suppress(metadata.PackageNotFoundError):
             found[name] = metadata.version(name).partition("+")[0]  # without a build, like +cu130
     return found

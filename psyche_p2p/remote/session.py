@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import shlex
 import shutil
 import signal
 import time
@@ -24,7 +25,7 @@ from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.remote import messages, probe
 from psyche_p2p.remote.host import HostNode
-from psyche_p2p.remote.installation import compare_installations, format_finder
+from psyche_p2p.remote.installation import compare_installations, format_apt, format_finder
 from psyche_p2p.remote.jobs import Plan
 from psyche_p2p.remote.machines import (
     CopyProgress,
@@ -76,6 +77,8 @@ class Session:
         self._tunnel_end = host.address
         self._wanted = asyncio.Queue[messages.Wanted]()
         self._is_silent = False
+        self._installation: dict[str, str] = {}
+        """What the machine has reported of itself."""
 
     async def run(self) -> int:
         """Return the guest's exit code. If this is cancelled, the guest leaves first.
@@ -125,6 +128,7 @@ class Session:
                 raise explain_ssh_failure(machine, self.output)
         self.has_connected = True
         there = _INSTALLATION.validate_json(line.removeprefix(greeting))
+        self._installation = there
         here = probe.read_installation()
         is_script = self._job.command == "launch"
         for warning in compare_installations(machine, here, there, is_script=is_script):
@@ -190,8 +194,9 @@ class Session:
 
     async def _copy(self, machine: Remote, wanted: messages.Wanted) -> None:
         if wanted.rsync is None:
-            cure = f"install it, on Debian or Ubuntu with: ssh -t {machine.login} sudo apt install"
-            raise ConfigError("it has no rsync", f"{cure} rsync")
+            install = shlex.quote(format_apt("rsync", self._installation))
+            cure = f"install it, on Debian or Ubuntu with: ssh -t {machine.login} {install}"
+            raise ConfigError("it has no rsync", cure)
         selection = self._selection
         listed = list(selection.listing.files)
         names = [listed[index] for index in wanted.indices]
@@ -229,7 +234,8 @@ class Session:
 
 def _find_program(name: str, package: str) -> str:
     if (path := shutil.which(name)) is None:
-        cure = f"install it, on Debian or Ubuntu with: sudo apt install {package}"
+        install = format_apt(package, probe.read_installation())
+        cure = f"install it, on Debian or Ubuntu with: {install}"
         raise ConfigError(f"this machine has no {name}", cure)
     return path
 

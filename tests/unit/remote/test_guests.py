@@ -15,7 +15,7 @@ from psyche_p2p.node.founding import let_owner_decide
 from psyche_p2p.node.options import Listen, PeerOptions
 from psyche_p2p.remote.agent import choose_route
 from psyche_p2p.remote.fleet import Retries, find_last_words
-from psyche_p2p.remote.installation import compare_installations
+from psyche_p2p.remote.installation import compare_installations, format_apt
 from psyche_p2p.remote.jobs import choose_hosts_card, plan_peer, plan_script, read_variables
 from psyche_p2p.remote.machines import (
     CopyProgress,
@@ -29,7 +29,14 @@ from tests.support.cli.shell import run
 from tests.support.paths import ROOT
 
 PC2 = Remote("pc2")
-HERE = {"executable": "/py", "protocol": "11", "Python": "3.11", "torch": "2.9", "trl": "1.0"}
+HERE = {
+    "executable": "/py",
+    "protocol": "11",
+    "Python": "3.11",
+    "torch": "2.9",
+    "trl": "1.0",
+    "pip": "26",
+}
 
 
 def test_machines_are_parsed() -> None:
@@ -98,6 +105,12 @@ def test_installations_are_compared() -> None:
         compare(torch="")
     with pytest.raises(ConfigError, match=r"another protocol.*pip wheel.*ssh pc2.*/py -m pip"):
         compare(protocol="10")
+    assert "'/py -m ensurepip && /py -m pip install" in compare(trl="", pip="")[0]
+
+
+def test_root_installs_without_sudo() -> None:
+    assert format_apt("rsync", {"uid": "0"}) == "apt update && apt install rsync"
+    assert format_apt("rsync", {"uid": "1000"}) == "sudo apt update && sudo apt install rsync"
 
 
 @pytest.mark.parametrize(
