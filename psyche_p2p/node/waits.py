@@ -49,6 +49,8 @@ class WaitWatch:
         """The rounds that have closed since then."""
         self._has_missed = False
         """True if one of these rounds had a slot for this peer, and closed without its update."""
+        self._joined_s: float | None = None
+        """The value of `_awake_s` on joining; None after progress, or once that is reported."""
         self._awake_s = 0.0
         """The seconds for which this watch has been polling, without any that the machine slept."""
         self._closed_s = deque[float](maxlen=_MEASURED_ROUNDS + 1)
@@ -69,6 +71,7 @@ class WaitWatch:
     def following(self, member: MemberCore) -> Iterator[None]:
         """Look for causes in a member's run, for as long as this block lasts."""
         self._member = member
+        self._joined_s = self._awake_s
         try:
             yield
         finally:
@@ -86,6 +89,7 @@ class WaitWatch:
                 if self._trainer in event.missed:
                     self._has_missed = True
                 if self._trainer is None or self._trainer in event.trainers:
+                    self._joined_s = None
                     self._wait_anew(told=None)
             case events.Stalled():
                 self._is_stalled = bool(event.cause)
@@ -98,9 +102,19 @@ class WaitWatch:
             if self._is_stalled or self._awake_s < self._since_s + self._compute_patience_s():
                 continue
             waiting = self._explain(choose_activity(activities))
+            if waiting.reason in ("updates", "exchange") and self._has_just_joined():
+                waiting = Waiting("admission", "this machine has only just joined the run", ())
+                self._joined_s = None
             if waiting != self._told:
                 emit(waiting)
             self._wait_anew(told=waiting)
+
+    def _has_just_joined(self) -> bool:
+        """Return True if this peer's own start has made the wait long, and not the open round."""
+        if self._joined_s is None or self._has_missed:
+            return False
+        watched_s = self._awake_s - max([self._joined_s, *self._closed_s])
+        return watched_s < self._compute_patience_s()
 
     def _wait_anew(self, *, told: Waiting | None) -> None:
         self._told = told

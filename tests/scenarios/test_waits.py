@@ -50,6 +50,19 @@ def test_peers_outside_the_run_each_name_their_own_step(world: World) -> None:
     assert not founder.seen(events.Waiting)
 
 
+def test_joiner_blames_no_other_machine_for_its_own_start_but_for_a_halt(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    world.until_round(1)
+    founder.device.tokens_per_s = ROUND_TOKENS / 10
+    joiner = world.add()
+    joiner.device.start_s = 17
+    world.join(joiner)
+    world.wait(15)
+    founder.device.tokens_per_s = 0.1
+    assert "just joined" in until_told(world, joiner).cause
+    world.until(lambda: joiner.seen(events.Waiting, peers=(founder.id,)), 30)
+
+
 def test_joiner_that_is_not_heard_says_so(world: World) -> None:
     start_run(world, [0])
     world.until_round(0)
