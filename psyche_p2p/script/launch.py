@@ -178,6 +178,7 @@ def _main() -> int:
     except Exception as error:  # noqa: BLE001 - shown as the interpreter would show it
         from psyche_p2p.common.errors import PsycheError
 
+        sys.last_value = error
         if isinstance(error, PsycheError):
             print(f"error: {error}", file=sys.stderr)  # noqa: T201
             return error.exit_code

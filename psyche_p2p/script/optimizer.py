@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import math
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence, Sized
 from dataclasses import replace
@@ -34,6 +35,10 @@ from psyche_p2p.script.recipe import (
 from psyche_p2p.script.second_device import exit_after_training
 from psyche_p2p.script.speedup import TimeSheet
 
+_LEFT_EARLY = (
+    "warning: the loop has ended before the run, so this machine lacks the final weights; to stop "
+    "early, have the host call optimizer.end_run() in place of `break`"
+)
 _WATCHED_STEPS = 20
 """The first steps, in which gradients are longest, show whether a loop clips them."""
 
@@ -157,10 +162,7 @@ class Sampler:
         except GeneratorExit:
             # By `break` or an exception. A look at the first batch, before training, is harmless.
             if peer.has_trained and not peer.is_finished:
-                say(
-                    "warning: the loop has ended before the run, which this machine now leaves "
-                    "without the final weights; to stop early, call optimizer.end_run()"
-                )
+                _warn_of_break()
                 peer.close()
             raise
         peer.close()
@@ -188,6 +190,22 @@ class Sampler:
             return range(self._size)[rows]
         order: list[int] = _shuffle(self._size, self._seed + epoch)[rows].tolist()
         return order
+
+
+def _warn_of_break() -> None:
+    """Warn that a loop has left its run, unless Ctrl-C or an error ends the whole script.
+
+    A generator is closed in the same way by `break` and by an exception, so only the exit tells.
+    """
+
+    def warn_unless_failed() -> None:
+        if not hasattr(sys, "last_value"):  # the exception that no handler has caught
+            say(_LEFT_EARLY)
+
+    if hasattr(sys, "ps1"):  # a notebook, whose exit would be too late
+        say(_LEFT_EARLY)
+    else:
+        atexit.register(warn_unless_failed)
 
 
 @lru_cache(maxsize=2)  # rows that are dealt again may belong to the epoch before
