@@ -51,7 +51,11 @@ from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.memory import FLOAT_BYTES
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.model.spec.tokenizer_files import TokenizerFiles, describe_tokenizer_files
+from psyche_p2p.model.spec.tokenizer_files import (
+    TOKENIZER_FILE_NAMES,
+    TokenizerFiles,
+    describe_tokenizer_files,
+)
 from psyche_p2p.node.jobs.speed import record_created_speed
 from psyche_p2p.node.options import (
     BASE_FOLDER,
@@ -74,11 +78,12 @@ from psyche_p2p.runs.lora_defaults import (
     choose_quantization,
     describe_lora,
     estimate_min_lora_bytes,
+    require_lora_support,
     supports_lora,
     with_quantization,
 )
 from psyche_p2p.runs.measure import Measurement, measure_model
-from psyche_p2p.runs.origins import Origin, open_source
+from psyche_p2p.runs.origins import Origin, Source, open_source
 from psyche_p2p.runs.plan import Planner
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.request import QUANTIZATION_KEY, Dataset, Request
@@ -146,9 +151,10 @@ def make_run(request: Request, progress: Progress = SILENT) -> CreatedRun:
     is_resumed = tokenizes and _is_interrupted(request.out)
     if not is_resumed:
         require_free_name(request.out)
-    make_origin = open_source(request, progress)
+    source = open_source(request, progress)
+    _check_before_download(request.pretrained, source, progress)
     base = _open_pretrained(request, progress)
-    origin = make_origin(base)
+    origin = source.add_model(base)
     # From here on, a rank of None means that all weights of `base` are trained.
     request = replace(request, lora_rank=origin.method.lora_rank)
     if base is not None and request.lora_rank is None:
@@ -184,6 +190,20 @@ def pin_initial_weights(config: RunConfig, checkpoint: Checkpoint) -> RunConfig:
     return config.model_copy(update={"resume": config.resume.model_copy(update=root)})
 
 
+def _check_before_download(name: str | None, source: Source, progress: Progress) -> None:
+    """Refuse a model of the hub by its config.json and its tokenizer, and so spare its weights."""
+    if name is None or Path(name).expanduser().is_dir():
+        return
+    progress.on_step(f"checking {name}")
+    snapshot = find_files(name, (CONFIG_FILE, *TOKENIZER_FILE_NAMES))
+    model = check_hub_config(name, snapshot)
+    if source.preview(model, snapshot).lora_rank is None:
+        require_possible_size(model)
+        _require_memory(model, snapshot)
+    else:
+        require_lora_support(snapshot, name)
+
+
 def _open_pretrained(request: Request, progress: Progress) -> Checkpoint | None:
     """Open the requested model, adapter or run's result, and record a hub name in its config.
 
@@ -194,11 +214,6 @@ def _open_pretrained(request: Request, progress: Progress) -> Checkpoint | None:
         return None
     progress.on_step(f"opening {source}")
     name = "" if Path(source).expanduser().is_dir() else source
-    if name and request.full:  # the models that this refuses are the longest downloads
-        snapshot = find_files(name, [CONFIG_FILE])
-        model = check_hub_config(name, snapshot)
-        require_possible_size(model)
-        _require_memory(model, snapshot)
     found = find_checkpoint(source)
     folder = found.folder
     if is_adapter(folder):

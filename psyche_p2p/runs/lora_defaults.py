@@ -47,7 +47,7 @@ class Method(NamedTuple):
 
 
 def choose_method(
-    request: Request, base: Checkpoint, *, has_pairs: bool, has_new_tokens: bool
+    request: Request, model: ModelConfig, folder: Path, *, has_pairs: bool, has_new_tokens: bool
 ) -> Method:
     """Choose between LoRA and all weights for a dataset.
 
@@ -55,11 +55,11 @@ def choose_method(
     weights, that takes longer than a GPU's passes.
 
     Args:
+        folder: Holds the model's config.json, and perhaps no weights yet.
         has_pairs: The objective is DPO, whose reference is the frozen model.
         has_new_tokens: The chat template has tokens that the model may never have been trained on.
     """
     changes = request.choices.changes
-    model = base.config
     lora = Method(request.lora_rank or changes.get(RANK_KEY, DEFAULT_RANK))
     if request.full:
         return Method(None)
@@ -71,7 +71,7 @@ def choose_method(
         return Method(None, "that is the default for distillation")
     if not model.pretrained.config:
         return Method(None, "that is the default for a preset's model")
-    if not supports_lora(base.folder):
+    if not supports_lora(folder):
         return Method(None, "LoRA is not supported for this family")
     if has_new_tokens and can_train_all_weights(model):
         return Method(None, "LoRA would freeze the embeddings of the chat template's tokens")
@@ -92,15 +92,19 @@ def supports_lora(folder: Path) -> bool:
     return not has_other_names(read_values(folder))
 
 
-def describe_lora(base: Checkpoint, rank: int) -> dict[str, Any]:
-    """Return the section `[model.lora]` for adapters of this rank. It hashes the base's files."""
-    if not supports_lora(base.folder):
-        name = base.config.pretrained.name or base.folder.name
+def require_lora_support(folder: Path, name: str) -> None:
+    """Raise ModelError unless the model with the config.json in `folder` can train LoRA."""
+    if not supports_lora(folder):
         raise ModelError(
             f"LoRA is not supported for {name!r}: its layer names differ from Llama's, so peft "
             "could not load the result",
             "choose a Llama-style model; or, except for DPO, give --full and no option of LoRA",
         )
+
+
+def describe_lora(base: Checkpoint, rank: int) -> dict[str, Any]:
+    """Return the section `[model.lora]` for adapters of this rank. It hashes the base's files."""
+    require_lora_support(base.folder, base.config.pretrained.name or base.folder.name)
     return {
         "rank": rank,
         "alpha": 2.0 * rank,

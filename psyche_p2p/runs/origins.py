@@ -9,12 +9,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.common.text import is_printable, redact_url
-from psyche_p2p.config import OptimizerConfig, RunConfig
+from psyche_p2p.config import ModelConfig, OptimizerConfig, RunConfig
 from psyche_p2p.config.load import read_run_values
 from psyche_p2p.config.schema import MAX_INTEGER
 from psyche_p2p.data.load import (
@@ -25,6 +25,7 @@ from psyche_p2p.data.load import (
     pin_data,
     unpin_data,
 )
+from psyche_p2p.data.prepare.documents import read_first
 from psyche_p2p.data.prepare.encoders import (
     ByteEncoder,
     find_answer_end,
@@ -33,6 +34,7 @@ from psyche_p2p.data.prepare.encoders import (
     render_sample,
 )
 from psyche_p2p.data.prepare.preparation import Preparation
+from psyche_p2p.data.prepare.prompts import read_prompts
 from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.prepare.splits import find_hub_name
 from psyche_p2p.data.samples import SampleSource
@@ -104,16 +106,25 @@ class Origin(Protocol):
         """Return the tokenizer files of the initial checkpoint; empty if there are none."""
 
 
-def open_source(request: Request, progress: Progress) -> Callable[[Checkpoint | None], Origin]:
+class Source(NamedTuple):
+    """A run file or a dataset that waits for its model."""
+
+    preview: Callable[[ModelConfig, Path], Method]
+    """Checks a model by its small files. If it says LoRA, the run may yet train all weights."""
+    add_model: Callable[[Checkpoint | None], Origin]
+    """Takes the pretrained model, or None for random weights."""
+
+
+def open_source(request: Request, progress: Progress) -> Source:
     """Read the run file or the dataset's first rows, and refuse what is wrong with them.
 
-    This needs no model, so it can precede the model's download. The returned function makes the
-    `Origin` from the pretrained model, or from None for random weights.
+    This needs no model, so it can precede the model's download.
     """
     source = request.source
     if isinstance(source, RunFile):
         values = read_run_values(source.path, without_model=request.pretrained is not None)
-        return partial(_FromFile, source, values, Method(request.lora_rank))
+        given = Method(request.lora_rank)
+        return Source(lambda _model, _folder: given, partial(_FromFile, source, values, given))
     progress.on_step(f"opening {redact_url(source.place)}")
     objective = request.choices.changes.get(OBJECTIVE_KEY)
     # The ByteEncoder is a placeholder, which `add_model` replaces with the model's tokenizer.
@@ -123,6 +134,12 @@ def open_source(request: Request, progress: Progress) -> Callable[[Checkpoint | 
         if plan.content is Content.TEXT:
             raise DataError("the data is plain text, and has no chats", "omit --chat-template")
         template = find_chat_template(source.chat_template)
+    has_pairs = plan.content is Content.PAIR
+
+    def preview(model: ModelConfig, folder: Path) -> Method:
+        if template is None and not _has_template(folder) and (folder / TOKENIZER).exists():
+            _require_plain_rows(plan, folder / TOKENIZER)
+        return choose_method(request, model, folder, has_pairs=has_pairs, has_new_tokens=False)
 
     def add_model(base: Checkpoint | None) -> Origin:
         assert base is not None, "a request with a dataset has a model"
@@ -132,14 +149,15 @@ def open_source(request: Request, progress: Progress) -> Callable[[Checkpoint | 
         if template is not None:
             require_answer_end(base.folder, template)
         # Prompts and completions of plain text need no template.
-        if plan.content is not Content.TEXT and (template or _has_template(base)):
+        if plan.content is not Content.TEXT and (template or _has_template(base.folder)):
             answer_end = find_answer_end(base.folder / TOKENIZER, template)
             if not request.full:
                 frozen_warning = describe_frozen_tokens(base.folder, template)
         method = choose_method(
             request,
-            base,
-            has_pairs=plan.content is Content.PAIR,
+            base.config,
+            base.folder,
+            has_pairs=has_pairs,
             has_new_tokens=frozen_warning is not None,
         )
         if method.lora_rank is not None and frozen_warning is not None:
@@ -147,11 +165,23 @@ def open_source(request: Request, progress: Progress) -> Callable[[Checkpoint | 
         preparation = replace(plan, encoder=encoder)
         return _FromDataset(request, source, preparation, method, base, template, answer_end)
 
-    return add_model
+    return Source(preview, add_model)
 
 
-def _has_template(base: Checkpoint) -> bool:
-    return has_chat_template(read_tokenizer_files(base.folder))
+def _has_template(folder: Path) -> bool:
+    return has_chat_template(read_tokenizer_files(folder))
+
+
+def _require_plain_rows(plan: Preparation, tokenizer: Path) -> None:
+    """Encode the first row without a chat template, which raises DataError if it has messages."""
+    if plan.content is Content.TEXT:
+        return
+    encoder = load_encoder(tokenizer, separator=None)
+    first = [read_first(plan.sources, plan.field)]
+    if plan.content is Content.PROMPT:
+        read_prompts(first, encoder)
+    else:
+        encoder.encode(first)
 
 
 @dataclass(frozen=True, slots=True)

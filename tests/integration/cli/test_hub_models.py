@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from safetensors.torch import load_file, save_file
 
 from psyche_p2p.cli.main import cli
-from psyche_p2p.common.errors import ModelError, ResourceError
+from psyche_p2p.common.errors import ModelError, PsycheError, ResourceError
 from psyche_p2p.config import load_run_config
 from psyche_p2p.model.checkpoint.base_model import find_base_of
 from psyche_p2p.model.checkpoint.peft import ADAPTER_CONFIG
@@ -98,6 +98,37 @@ def test_all_weights_of_a_large_model_are_refused_before_the_download(
     publish(hub, SUPPORTED)
     with pytest.raises(ResourceError, match="no --full"):
         run(f"{CREATE} --full")
+    assert WEIGHTS not in hub.requested
+
+
+@pytest.mark.parametrize(
+    ("family", "has_template", "options", "message"),
+    [
+        ("gpt2", True, "--lora-rank 8", "LoRA is not supported"),
+        ("gpt_neox", True, "--quantization nf4", "LoRA is not supported"),
+        ("gpt2", True, "", "training all weights takes"),
+        ("llama", False, "", "has no chat template"),
+        ("llama", False, "--data prompts.jsonl --reward length", "has no chat template"),
+    ],
+)
+def test_model_that_does_not_suit_the_run_is_refused_before_the_download(
+    hub: ModelHub,
+    monkeypatch: pytest.MonkeyPatch,
+    family: str,
+    has_template: bool,
+    options: str,
+    message: str,
+) -> None:
+    monkeypatch.setattr("psyche_p2p.runs.create.available_bytes", lambda _: 1)
+    Path("prompts.jsonl").write_text(json.dumps({"question": "Who jumps?"}))
+    folder = hub.add_commit()
+    store_pretrained_model(folder, family)
+    (folder / "chat_template.jinja").unlink()
+    write_chat_model(folder, PLAIN)
+    if not has_template:
+        (folder / "tokenizer_config.json").unlink()
+    with pytest.raises(PsycheError, match=message):
+        run(f"{CREATE} {options}")
     assert WEIGHTS not in hub.requested
 
 

@@ -171,7 +171,8 @@ def test_python_has_the_same_default_and_a_preset_gets_no_lora(tmp_path: Path, m
     pretrained = tmp_path / "preset" / "checkpoint"
     request = Request(out=tmp_path, source=Dataset("data"), pretrained=str(pretrained))
     base = open_checkpoint(pretrained)
-    assert choose_method(request, base, has_pairs=False, has_new_tokens=False).lora_rank is None
+    method = choose_method(request, base.config, base.folder, has_pairs=False, has_new_tokens=False)
+    assert method.lora_rank is None
     with pytest.raises(ConfigError, match=r"--full: .* trains LoRA"):
         find_rank("again", run_file=tmp_path / "default" / "run.toml", full=True)
 
@@ -206,7 +207,9 @@ def test_default_suits_the_family_and_the_settings(
     choices = Choices(changes=changes)
     request = Request(out=tmp_path, source=Dataset("data"), pretrained="model", choices=choices)
     base = open_checkpoint(tmp_path)
-    method = choose_method(request, base, has_pairs=False, has_new_tokens=has_new_tokens)
+    method = choose_method(
+        request, base.config, base.folder, has_pairs=False, has_new_tokens=has_new_tokens
+    )
     assert method.lora_rank == rank
 
 

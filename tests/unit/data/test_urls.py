@@ -126,8 +126,8 @@ def test_new_run_names_its_data_without_credentials(
     dataset = Dataset(f"http://{LOGIN}@{host}/notes.jsonl?{QUERY}")
     request = Request(source=dataset, out=tmp_path, pretrained="model")
     lines: list[str] = []
-    add_model = origins.open_source(request, Progress(lines.append, on_step=lines.append))
-    values = add_model(Mock(config=make_config().model, folder=tmp_path)).describe()
+    source = origins.open_source(request, Progress(lines.append, on_step=lines.append))
+    values = source.add_model(Mock(config=make_config().model, folder=tmp_path)).describe()
     assert values["data"]["title"] == f"http://{host}/notes.jsonl"
     assert lines == [f"opening http://{host}/notes.jsonl"]
     assert "SECRET" not in str(values)
