@@ -88,15 +88,7 @@ def conclude(
         # At a terminal, a finished run is otherwise served until Ctrl-C, and written only then.
         _print([("Write it again", f"{restart or 'repeat the same command with'} --no-serve")])
     _print(_advise(trained, written, out, restart, is_founder=is_founder))
-    if is_json():
-        paths = {name: str(path) for name, path in written.items()}
-        counts = {"rounds": trained.rounds, "tokens": trained.tokens}
-        audits = {
-            "audits": trained.history.audits,
-            "unaudited": trained.unaudited,
-            "left_out": trained.left_out,
-        }
-        click.echo(json.dumps({**counts, **audits, **paths}))
+    _print_json(trained, written)
     if failure is None:
         return
     if trained.failure is not None:  # the caller, which would raise it, does not get that far
@@ -125,6 +117,18 @@ def _print(lines: Iterable[tuple[str, str]]) -> None:
     if not is_json():
         for label, text in lines:
             click.echo(f"  {label:17}{text}")
+
+
+def _print_json(trained: TrainedModel, written: dict[str, Path]) -> None:
+    if is_json():
+        paths = {name: str(path) for name, path in written.items()}
+        counts = {"rounds": trained.rounds, "tokens": trained.tokens}
+        audits = {
+            "audits": trained.history.audits,
+            "unaudited": trained.unaudited,
+            "left_out": trained.left_out,
+        }
+        click.echo(json.dumps({**counts, **audits, **paths}))
 
 
 def _describe_end(trained: TrainedModel) -> str:

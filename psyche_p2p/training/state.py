@@ -579,7 +579,7 @@ def _open_checkpoint(config: RunConfig, folder: Path | None) -> Checkpoint | Non
         if stored != wanted:
             raise ModelError(
                 f"{str(folder)!r} has schema {stored}, the run has {wanted}",
-                "see which field differs with: psyche-peer inspect model CHECKPOINT --diff RUN_FILE",
+                "find the difference with: psyche-peer inspect model CHECKPOINT --diff RUN_FILE",
             )
     if checkpoint.config.pretrained.files != config.model.pretrained.files:
         raise ModelError(

@@ -42,5 +42,4 @@ def test_package_starts_no_interpreter_that_searches_the_working_directory() -> 
         "script/launch.py",
         "cli/guests.py",  # passes the user's -m on
         "remote/agent.py",  # starts it in /
-        "remote/installation.py",  # only prints a command
     }
