@@ -1,0 +1,244 @@
+"""The longer cases of `scenarios/test_advice.py`: advised commands on virtual peers."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from lab.virtual.scenes import ADAMW, find_log, lasting, tiny_run
+from lab.virtual.world import World, open_world
+
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import PsycheError
+from psyche_p2p.config import load_run_config
+from tests.support.cli.terminal import (
+    START,
+    add,
+    create,
+    find_command,
+    found,
+    invite,
+    refuse,
+    until_trained,
+)
+from tests.support.model.chat_model import write_chat_model
+
+
+@pytest.fixture
+def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+    with open_world(0) as opened:
+        monkeypatch.chdir(opened.folder)
+        yield opened
+
+
+@pytest.mark.parametrize("decides", ["false", "true"], ids=["no quorum", "no decider"])
+def test_friend_goes_on_alone_and_the_owner_joins_it(world: World, decides: str) -> None:
+    owner = found(world, f"committee.owner_decides={decides}")
+    friend = invite(world, owner)
+    owner.machine.kill()
+    friend.enter(friend.read("run continue"))
+    until_trained(world, friend)
+    owner.machine.start()
+    world.until(lambda: owner.machine.has_logged("to_join"))
+    command = find_command(next(line for line in owner.machine.log if "to_join" in line))
+    owner.stop()
+    owner.enter(command)
+    until_trained(world, owner)
+
+
+def test_owner_without_a_quorum_decides_from_then_on(world: World) -> None:
+    owner, _, _ = (add(world) for _ in range(3))
+    world.start_run(tiny_run())
+    until_trained(world, owner)
+    world.partition(owner.machine)
+    command = owner.read("run continue")
+    (option,) = set(re.findall(r"\(add (\S+),", str(owner.machine.log)))
+    owner.enter(f"{command} {option}")
+    until_trained(world, owner)
+
+
+def test_finished_run_goes_on_from_an_earlier_round(world: World) -> None:
+    owner = found(world, lasting(3))
+    owner.finish()
+    owner.enter(f"{START} --serve {owner.home}")
+    world.wait(5)
+    command = find_command(refuse(owner, f"run rewind 1 {owner.home}"))
+    command = command.replace("ROUND", "1").replace("RUN", "'my run'")
+    assert "give the peer's --home" in refuse(owner, command)
+    owner.enter(f"{command} {owner.home}")
+    until_trained(world, owner)
+
+
+@pytest.mark.parametrize("way", ["--bootstrap", "delete"])
+def test_founded_directory_on_another_machine(world: World, way: str) -> None:
+    owner = found(world)
+    shutil.copytree("my run", "copy")
+    other = add(world)
+    line = f"start copy {other.home}"
+    error = refuse(other, line)
+    assert way in error
+    if way == "--bootstrap":
+        other.enter(f"{line} --bootstrap {owner.machine.address}")
+        owner.enter(f"{other.read('run invite')} {owner.home}")
+    else:
+        owner.stop()
+        keys = "|".join(re.findall(r"run\.(\w+)", error))
+        path = Path("copy/run.toml")
+        path.write_text(re.sub(rf"(?m)^({keys}) = .*", "", path.read_text()))
+        other.enter(line)
+    until_trained(world, other)
+
+
+def test_ban_and_pardon(world: World) -> None:
+    owner = found(world, "committee.audit_fraction=0.5")
+    friend = add(world)
+    friend.machine.device.gradient_error = 0.35
+    friend.machine.is_honest = False
+    join = f"{owner.read('join')} {friend.home}"
+    friend.enter(join)
+    ban = owner.read("run ban")
+    status = find_command(refuse(owner, "run ban laptop"))
+    assert friend.machine.id in owner.enter(f"{status} {owner.home}")
+    friend.machine.kill()
+    assert "give its --home" in refuse(owner, ban)
+    owner.enter(f"{ban} {owner.home}")
+    world.until(lambda: owner.machine.seen(events.Rewound))
+    owner.enter(f"{find_command(refuse(friend, join))} {owner.home}")
+    friend.enter(join)
+    until_trained(world, friend)
+
+
+def test_invitations(world: World) -> None:
+    owner = found(world)
+    assert "give its --home" in refuse(owner, "run invite")
+    friend = add(world)
+    join = f"{owner.read('join')} {friend.home}"
+    listed = owner.enter(find_command(refuse(owner, f"run invite --revoke x {owner.home}")))
+    owner.enter(f"run invite --revoke {re.findall('[0-9a-f]{6,}', listed)[0]} {owner.home}")
+    printed = owner.enter(f"{find_command(refuse(friend, join))} {owner.home}")
+    friend.enter(f"{find_command(printed)} {friend.home}")
+    until_trained(world, friend)
+    pause = f"run amend --pause {friend.home}"
+    assert "a copy as --key" in refuse(friend, pause)
+    friend.enter(f"{pause} --key {shlex.quote(str(owner.machine.open_home().owner_path))}")
+
+
+def test_stranger_whom_no_voter_can_audit(world: World) -> None:
+    owner = found(world, "members.open=true", "committee.audit_fraction=0")
+    stranger = add(world)
+    stranger.enter(f"{owner.read('join')} {stranger.home}")
+    owner.enter(f"{stranger.read('run invite')} {owner.home}")
+    until_trained(world, stranger)
+
+
+@pytest.mark.parametrize(
+    ("change", "options", "pattern"),
+    [
+        ("model.max_tier=0", "--tier 1", r"use (--tier \d)"),
+        ("model.max_tier=1", "--helper-fraction 0.5", r"add (--tier \d)"),
+    ],
+)
+def test_option_of_a_joiner(world: World, change: str, options: str, pattern: str) -> None:
+    owner = found(world, change)
+    friend = add(world)
+    line = f"{owner.read('join')} {friend.home} {options}"
+    (advised,) = re.findall(pattern, refuse(friend, line))
+    friend.enter(f"{line} {advised}")
+    until_trained(world, friend)
+
+
+def test_checkpoint_that_the_run_does_not_begin_with(world: World) -> None:
+    create(name="template")
+    owner = add(world)
+    owner.enter("run create template/run.toml --set run.seed=9 --out made")
+    error = refuse(owner, f"start template --checkpoint made/checkpoint {owner.home}")
+    command = find_command(error).replace("RUN_FILE", "template/run.toml")
+    printed = owner.enter(command.replace("CHECKPOINT", "made/checkpoint"))
+    assert load_run_config(Path("RUN/run.toml")).resume.param_root
+    Path("RUN/checkpoint").rename("moved")
+    start = f"{find_command(printed, 'start')} {owner.home}"
+    assert "give it with --checkpoint" in refuse(owner, start)
+    owner.enter(f"{start} --checkpoint moved")
+    until_trained(world, owner)
+
+
+def test_checkpoint_of_another_model(world: World) -> None:
+    create()
+    owner = add(world)
+    owner.enter("run create 'my run/run.toml' --set model.num_layers=2 --out made")
+    command = find_command(refuse(owner, f"{START} --checkpoint made/checkpoint {owner.home}"))
+    command = command.replace("CHECKPOINT", "made/checkpoint")
+    with pytest.raises(AssertionError, match="num_layers"):  # a difference has an exit code
+        owner.enter(command.replace("RUN_FILE", "'my run/run.toml'"))
+
+
+def test_payouts(world: World) -> None:
+    owner = found(world, lasting(2), "members.vesting_epochs=0")
+    owner.finish()
+    statement = Path("statement.json")
+    owner.enter(f"run payout --amount 5 --out {statement} {owner.home}")
+    statement.write_text(json.dumps(json.loads(statement.read_text()) | {"shares": []}))
+    paid = f"run payout --paid {statement} {owner.home}"
+    command = find_command(refuse(owner, paid)).replace(" N", " 5")
+    owner.enter(f"{command} --out {statement} {owner.home}")
+    owner.enter(paid)
+    (confirmation,) = find_log(owner.machine).parent.glob("*.paid")
+    confirmation.write_text("damaged")
+    assert "delete it, and repeat" in refuse(owner, paid)
+    confirmation.unlink()
+    owner.enter(paid)
+    assert confirmation.exists()
+
+
+def test_order_that_the_log_lacks(world: World) -> None:
+    owner = found(world)
+    friend = invite(world, owner)
+    owner.machine.kill()
+    key = shlex.quote(str(owner.machine.open_home().owner_path))
+    status = find_command(refuse(friend, f"run amend --pause --key {key} {friend.home}"))
+    friend.enter(find_command(friend.enter(f"{status} {friend.home}"), "run continue"))
+    until_trained(world, friend)
+
+
+def test_diverged_run_is_created_again(world: World) -> None:
+    create(*ADAMW, lasting(20), "schedule.learning_rate=1", "checkpoint.every_rounds=1")
+    owner = add(world)
+    owner.enter(f"{START} {owner.home}")
+    try:
+        failure = world.until_exit(owner.machine).failure
+    except PsycheError as error:  # it has no checkpoint yet
+        failure = error
+    printed = owner.enter(find_command(failure).replace("...", "'my run/run.toml' --out again"))
+    owner.enter(f"{find_command(printed, 'start')} {owner.home}")
+    until_trained(world, owner)
+
+
+def test_script_with_the_code_of_a_built_in_run(world: World) -> None:
+    code = found(world).read("join").split()[-1]
+    guest = add(world)
+    command = find_command(refuse(guest, f"join {code} --script-only {guest.home}"))
+    guest.enter(command.replace("CODE", code))
+    until_trained(world, guest)
+
+
+def test_joiner_of_a_private_lora_run_is_led_to_its_result(world: World) -> None:
+    write_chat_model(Path("my model"))
+    Path("a.txt").write_text("".join(f"Line {number}.\n" for number in range(900)))
+    owner = add(world)
+    friend = add(world)
+    sizes = "--machines 2 --tokens 512 --batch-size 4 --sequence-length 32"
+    plan = owner.enter(f"run create --from 'my model' --data a.txt --private-data {sizes} --out r")
+    owner.enter(f"{find_command(plan, 'start')} {owner.home}")
+    line = f"{owner.read('join')} {friend.home}"
+    for option, value in (("--base", "'my model'"), ("--data-dir", "r/tokens")):
+        assert option in refuse(friend, line)
+        line += f" {option} {value}"
+    friend.enter(line)
+    friend.enter(find_command(friend.finish(), "checkpoint merge"))
+    owner.enter(f"{find_command(owner.finish(), 'run continue')} --quantization nf4")
+    until_trained(world, owner)
