@@ -160,8 +160,9 @@ class Run:
         """
 
         def count(config: RunConfig, state: State) -> int | None:
+            orders.require_amendable(config)
             if epochs:
-                return count_epoch_tokens(config, epochs)
+                return _count_earlier_tokens(config) + count_epoch_tokens(config, epochs)
             return _count_tokens_within(state, minutes) if minutes else tokens
 
         def make_order(config: RunConfig, state: State) -> OwnerOrder:
@@ -171,6 +172,7 @@ class Run:
             amendment = Amendment(period, total_tokens, learning_rate)  # type: ignore[arg-type]
             return OwnerOrder(OwnerAction.AMEND, SystemClock().time_ms(), amendment=amendment)
 
+        self._require_current()
         if finished := self.find_finished():
             _, config, state = finished
             advice = advise_lengthening(state, self._home, count(config, state))
@@ -204,6 +206,7 @@ class Run:
     def submit(self, make: Callable[[RunConfig, State], OwnerOrder]) -> DecidedOrder:
         """Sign an order, and wait until the run's peers have put it into the log."""
         key = self.load_key()
+        self._require_current()
 
         async def give(client: LightClient) -> DecidedOrder:
             order = make(client.config, await light_client.require_begun(client))
@@ -288,6 +291,13 @@ class Run:
         path = None if self.path is None else Path(self.path)
         return path / RUN_FILE if path and path.is_dir() else path
 
+    def _require_current(self) -> None:
+        """Raise Rejected if `path` names a replaced run, for which no peer will ever answer."""
+        folder = None if self.path is None else self.find_folder()
+        if folder is not None and folder.successor.exists():
+            cause = f"the run of {str(self.path)!r} goes on in a successor"
+            raise Rejected(cause, "name the successor's directory, or leave the directory out")
+
     def _find_live(self) -> Target:
         try:
             return find_run(self.bootstrap, self._name_run(), self._home)
@@ -318,6 +328,11 @@ async def _wait_for_founding(home: Home, run: RunId) -> None:
         _log.info("waiting until this machine's peer has loaded the model and founded the run")
     while is_founding():  # noqa: ASYNC110 -- another process ends the wait
         await asyncio.sleep(_POLL_S)
+
+
+def _count_earlier_tokens(config: RunConfig) -> int:
+    """Return the tokens of a successor's budget that earlier runs have spent on other data."""
+    return max(0, config.resume.tokens - config.resume.sample * config.data.sequence_length)
 
 
 def _count_tokens_within(state: State, minutes: float) -> int:

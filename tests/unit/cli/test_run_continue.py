@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from lab.virtual.machine import Machine
@@ -15,6 +16,7 @@ from lab.virtual.scenes import ADAMW, ROUND_TOKENS, find_log, lasting, script_ru
 from lab.virtual.trainer import Device
 from lab.virtual.world import World, open_world
 
+from psyche_p2p.api.run import Run
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import load_run_config
@@ -64,6 +66,11 @@ def test_model_of_a_run_directory_goes_on_with_new_data(
     founder.start(run_file=out / "run.toml")
     world.until(lambda: founder.seen(events.Trained, round=4, batch_start=0))
     assert not founder.seen(events.Continued), "losses on other data are another curve"
+    # The tokens of the earlier data are no part of an epoch of the new.
+    with founder.open_home().locked(), patch.object(Run, "submit") as submit:
+        Run(out, founder.options.home).amend(epochs=2)
+    (make_order,) = submit.call_args.args
+    assert make_order(config, None).amendment.total_tokens == values["total_tokens"]
 
 
 def test_successor_says_that_the_rest_of_a_large_dataset_stays_unused(
