@@ -238,6 +238,9 @@ def _load_admission(local: LocalPeer, options: PeerOptions, config: RunConfig) -
     """
     if options.is_script_only:  # first, so that a wrong run gets no knock, ticket or consent
         require_script_run(config, local.home)
+    if options.follows and config.is_script:
+        cure = "join with that script, without --follow: psyche-peer launch --join CODE SCRIPT"
+        raise ConfigError("a script's run cannot be followed, since no run supplies code", cure)
     rules = rules_of(config)
     now_ms = local.clock.time_ms()
     if (successor := read_successor(local.home.locate_run(rules.run_id))) is not None:
