@@ -158,7 +158,7 @@ def name_peers(state: State, peers: Iterable[PeerId]) -> str:
 def _explain_wait(state: State) -> str:
     """Return the `cause` of a `Stalled` for a run that has its quorum; empty if it is moving."""
     if state.phase is Phase.PAUSED:
-        return "the owner has paused the run"
+        return "paused, until the owner gives: psyche-peer run amend --resume"
     if state.phase is not Phase.WAITING_FOR_MEMBERS or state.enough_since_ms is not None:
         return ""
     missing = state.fewest_applicants - state.count_ready(state.applicants)
