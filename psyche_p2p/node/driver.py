@@ -67,7 +67,7 @@ from psyche_p2p.node.services import RunServices
 from psyche_p2p.node.slowdown import explain_slowdown
 from psyche_p2p.node.stalls import advise_continuing, list_whole_holders, name_peers, watch_stalls
 from psyche_p2p.node.tasks import TaskTree, finish_unless, forward
-from psyche_p2p.wire import Phase, Withdraw
+from psyche_p2p.wire import Phase, Role, Withdraw
 
 LINGER_S = 3.0
 """Seconds that a peer stays after the run's end, so that others can fetch the last block."""
@@ -419,6 +419,8 @@ class Driver:
         services = self._services
         ours = run_id(services.run.config)
         clock = asyncio.get_running_loop().time
+        member = self.state.find_member(peer)
+        is_witness = member is not None and Role.TRAINER not in member.join.roles
         answered_s = clock()
         while clock() < answered_s + LINGER_S:
             if (contact := services.directory.members().get(peer)) is not None:
@@ -426,7 +428,8 @@ class Driver:
                     claim = await services.endpoint.client.describe(contact, ours)
                     answered_s = clock()
                     offered = {offer.param_round for offer in claim.offers}
-                    if claim.height >= self.state.height and self.state.closed_count in offered:
+                    has_enough = is_witness or self.state.closed_count in offered
+                    if claim.height >= self.state.height and has_enough:
                         return
             await asyncio.sleep(_LINGER_POLL_S)
 
