@@ -58,6 +58,8 @@ class Device:
     """The relative error of all its gradients, also in audits, from its next start on."""
     environment: str = ""
     """Its stated versions. The installed ones would enter the log, and so change a seed's story."""
+    own_samples: int | None = None
+    """The parts that its script adds to a step with `--own-data`, from its next start on."""
     evaluated_samples: int = 0
     """The held-out samples that it has computed, counted once for each tier."""
 
@@ -202,6 +204,7 @@ class VirtualTrainer:
             raise TrainerFailed(messages.Failed.by("Setup", error)) from error
         self.replica = engine.state.replica
         ready = engine.trainer.ready(self._device.start_s)
+        ready = replace(ready, own_samples=self._device.own_samples)
         self._responses.put_nowait(replace(ready, environment=self._device.environment))
         masters_free_s = both_free_s = 0.0
         while True:
