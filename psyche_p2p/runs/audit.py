@@ -103,6 +103,9 @@ def audit_run(
     with copied_log(latest.log) as log:
         config = log.head.config
         state = replay_own(log, history.on_state)
+    if config.is_script:
+        cause = "a script's run cannot be audited, since no peer can repeat what a script did"
+        raise StorageError(cause, "to verify its log: psyche-peer inspect log --verify")
     index = RoundIndex(history.closed_count - 1 if round_index is None else round_index)
     if (closed := history.round(index)) is None:
         raise StorageError(

@@ -16,6 +16,7 @@ from torch import Tensor
 from psyche_p2p.common.errors import ConfigError, DataError, ModelError, VersionError
 from psyche_p2p.common.files import find_folder, restore_folder
 from psyche_p2p.common.ids import Tier
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import DataConfig, RunConfig, load_run_config, run_id
 from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.prepare.documents import Cursor, find_sources, read_pieces
@@ -92,6 +93,7 @@ _PLANNED_TOKENS = 128
 of every layer, which take about as much as inference on a long text.
 """
 _DEFAULT_SAMPLING = Sampling()
+_log = get_logger(__name__)
 OnText = Callable[[str], None]
 """Receives text as it is generated."""
 
@@ -151,7 +153,8 @@ def find_checkpoint(
 ) -> FoundModel:
     """Resolve a run's directory, a checkpoint, or a Hugging Face hub name, which is downloaded.
 
-    A run's directory stands for its result, and for its initial model until it has one.
+    A run's directory stands for its result, and for its initial model until it has one. That of a
+    successor or a script has no such model.
 
     Args:
         source: The directory or name.
@@ -179,7 +182,32 @@ def find_checkpoint(
         base = folder / BASE_FOLDER
         base = base if base.is_dir() else find_base_of(latest)
         return FoundModel(latest, base, adapted=base)
-    return FoundModel(initial or folder) if result is None else FoundModel(result, initial)
+    if result is None:
+        _check_untrained(folder, initial)
+        return FoundModel(initial or folder)
+    return FoundModel(result, initial)
+
+
+def require_no_script(folder: Path) -> None:
+    """Raise ModelError for the directory or the home of a script's run, which hold no model."""
+    run = open_home(folder).newest_run()
+    config = _read_run_file(folder)
+    if (config is not None and config.is_script) or (run is not None and run.script.exists()):
+        cause = f"{str(folder)!r} holds a script's run, whose model only that script can build"
+        raise ModelError(cause, "name a directory into which the script has saved it")
+
+
+def _check_untrained(folder: Path, initial: Path | None) -> None:
+    """Keep the initial model of a directory without a result from passing for a trained one."""
+    require_no_script(folder)
+    config = _read_run_file(folder)
+    if config is None:
+        return
+    cure = "its peer writes one at the end, and on Ctrl-C"
+    if config.resume.run:  # its base model lacks all that the earlier runs have trained
+        raise ModelError(f"the successor {str(folder)!r} has no result yet", cure)
+    if initial is not None and not config.is_template:
+        _log.warning(f"{str(folder)!r} has no result yet, so this is its initial model", cure=cure)
 
 
 def _find_latest(folder: Path, home: Path | None) -> Path | None:
