@@ -174,6 +174,7 @@ class ScriptPeer:
             case Turn() as turn if not self._node.has_message:
                 self._begin(turn)
             case Connected(replica):
+                _warn_if_taken_back(exchange.replica, replica.state.config)
                 exchange.replica = replica
                 # The node may have moved to the host's successor.
                 record_script(self.recipe, replica.state.config, self._placement)
@@ -350,6 +351,15 @@ class ScriptPeer:
             raise LocalError(cause, f"see the log above; {cure}")
         self._is_node_done = True
         self._exchange.pass_to(self._exchange.applied_steps, is_end=True)
+
+
+def _warn_if_taken_back(earlier: SharedReplica, run: RunConfig) -> None:
+    """Warn if the node has moved to a successor that begins before this script's weights."""
+    if run != earlier.state.config and run.resume.round < earlier.rounds:
+        say(
+            f"warning: the run goes back to step {run.resume.tokens // run.round_tokens:,}, but "
+            "this script's epochs and own scheduler cannot; start it again, and they are right"
+        )
 
 
 def open_peer(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
@@ -18,16 +18,17 @@ from typing import Any
 from psyche_p2p.blobs import BlobStore, check_blob
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.files import write_atomically
-from psyche_p2p.common.ids import ParamRoot, PeerId, RoundIndex, Tier
+from psyche_p2p.common.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, Tier
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig, canonical_bytes, run_id
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.config.schema import MAX_CREDITS
 from psyche_p2p.consensus.anchors import verify_entries
-from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator import Rules, State
 from psyche_p2p.coordinator.log_format import begin_log
 from psyche_p2p.coordinator.rewinds import find_point
 from psyche_p2p.coordinator.state.payouts import VestingHistory, count_points, get_paid_epoch
+from psyche_p2p.coordinator.state.rules import amend_rules
 from psyche_p2p.crypto.identity import load_key
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.node.blocks.catch_up import replay_own
@@ -58,6 +59,8 @@ from psyche_p2p.node.storage.home import OWNER_KEY, Home, RunFolder
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire.requests import ParameterOffer
 
+_GAP_ROUNDS = 8
+"""A script's run deals a failed machine's rows before any others, and so within fewer rounds."""
 _log = get_logger(__name__)
 
 
@@ -211,7 +214,7 @@ async def _recover_state(
     """Write the newest state that can be rebuilt, of `at_most` rounds, as a snapshot into `out`."""
     if earlier.config.is_script:
         unspent = _find_last_unspent(earlier)
-        at_most = unspent if at_most is None else min(at_most, unspent)
+        at_most = _find_gapless(earlier, unspent if at_most is None else min(at_most, unspent))
     async with _rebuild(earlier, make_trainer, at_most) as rebuilt:
         made = await rebuilt.trainer.ask(messages.Snapshot(rebuilt.rounds, Tier(0)))
     assert isinstance(made, messages.Snapshotted), f"{made} is no snapshot"
@@ -224,7 +227,44 @@ async def _recover_state(
     if earlier.config.is_script:
         # The slots of guests with their own data lie beyond the host's rows, and use none of them.
         sample = tokens // earlier.state.rules.sequence_length
+        if _has_gap(earlier, rebuilt.rounds):
+            _log.warning("the rows of a failed machine are left out, and as many are trained twice")
     return _Recovered(rebuilt.rounds, rebuilt.root, sample, tokens)
+
+
+def _has_gap(earlier: Predecessor, rounds: int) -> bool:
+    """Return True if so many rounds have trained a row, but not all rows before it."""
+    history = earlier.history
+    trained = history.tokens_after(RoundIndex(rounds)) // earlier.state.rules.sequence_length
+    for index in map(RoundIndex, range(rounds - _GAP_ROUNDS, rounds)):
+        closed = history.round(index)
+        accepted = set() if closed is None else {blob.trainer for blob in closed.accepted}
+        for slot in history.slots_of(index):
+            if slot.trainer in accepted and not slot.is_spare and slot.batch.end > trained:
+                return True
+    return False
+
+
+def _find_gapless(earlier: Predecessor, last: int) -> int:
+    """Return the most rounds that leave no gap in a script's rows and can be rebuilt; else `last`.
+
+    A successor begins at one row, and so cannot make up for a machine that has just failed.
+    """
+    store, _ = _open_store(earlier)
+    for rounds in map(RoundIndex, range(last, last - _GAP_ROUNDS, -1)):
+        if _has_gap(earlier, rounds):
+            continue
+        with suppress(ModelError):
+            first = _find_snapshot(earlier, store, rounds).param_round
+            if _find_reach(earlier.history, store, first, rounds) == rounds:
+                return rounds
+    return last
+
+
+def _open_store(earlier: Predecessor) -> tuple[BlobStore, int]:
+    """Return a stopped run's store and its capacity, which is so large that nothing is evicted."""
+    store_bytes = 2 * choose_store_bytes(earlier.config)
+    return BlobStore.open(earlier.folder.store, store_bytes), store_bytes
 
 
 def _find_last_unspent(earlier: Predecessor) -> int:
@@ -251,8 +291,7 @@ async def _rebuild(
     config = earlier.config
     state = earlier.state
     history = earlier.history
-    store_bytes = 2 * choose_store_bytes(config)  # so that nothing is evicted
-    store = BlobStore.open(earlier.folder.store, store_bytes)
+    store, store_bytes = _open_store(earlier)
     last = state.closed_count
     if state.rewind_target is not None:  # the rounds that a pending rewind undoes are not kept
         last = find_point(state, state.rewind_target).round
@@ -315,6 +354,18 @@ def _find_reach(
     return last
 
 
+def _find_next_rules(earlier: Predecessor) -> Rules:
+    """Return a run's rules, with the amendments that only waited for its open rounds."""
+    state = earlier.state
+    if earlier.config.is_script:  # its only amendment is an early stop, which is up to the script
+        return state.rules
+    epoch = EpochIndex(state.epoch + 1)
+    if any((amendment.epoch or 0) > epoch for amendment in state.amendments):
+        cure = "repeat `run amend` once the successor trains"
+        _log.warning("an amendment for a later --period does not carry over", cure=cure)
+    return amend_rules(state.rules, state.amendments, epoch)
+
+
 def _plan(earlier: Predecessor, recovered: _Recovered, me: PeerId, owner: PeerId) -> RunConfig:
     """Return the template of a successor that this machine can begin alone.
 
@@ -323,7 +374,7 @@ def _plan(earlier: Predecessor, recovered: _Recovered, me: PeerId, owner: PeerId
     """
     config = earlier.config
     state = earlier.state
-    rules = state.rules
+    rules = _find_next_rules(earlier)
     values = config.as_template().model_dump()
     left = rules.total_tokens - recovered.tokens
     more = left if left > 0 else rules.total_tokens - config.resume.tokens

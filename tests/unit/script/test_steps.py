@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,8 @@ from torch import Tensor, nn
 
 import psyche_p2p
 from psyche_p2p.common.errors import ConfigError, LossDiverged
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.script.child_node import Connected, Exited, SharedReplica
 from tests.support.script_node import Dealer, deal
 
 INPUTS = torch.linspace(-9, 9, 32).view(8, 4).sin()
@@ -80,6 +83,26 @@ def test_loss_scale_is_taken_out_and_an_overflow_is_skipped(loop: Loop) -> None:
             scaler.update()
     loop.compute_loss(range(2, 6)).backward()
     dealer.expect_gradient_of(loop.model)
+
+
+@pytest.mark.slow
+def test_loop_is_told_if_a_successor_takes_its_steps_back(
+    loop: Loop, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with loop.host(*THREE_STEPS) as dealer:
+        state = dealer.replica.state
+        start = {"resume.round": 1, "resume.tokens": state.config.round_tokens}
+        moved = SharedReplica(replace(state, config=with_changes(state.config, start)))
+        ends = iter((Connected(moved), Exited()))
+        receive = dealer.receive
+
+        def move_at_the_end(timeout_s: float) -> object:
+            message = receive(timeout_s)
+            return next(ends) if isinstance(message, Exited) else message
+
+        monkeypatch.setattr(dealer, "receive", move_at_the_end)
+        loop.train()
+    assert "the run goes back to step 1" in capsys.readouterr().err
 
 
 @pytest.mark.slow
