@@ -12,7 +12,7 @@ from typing import BinaryIO
 
 from typing_extensions import Self
 
-from psyche_p2p.common.errors import DiskFull, ExitCode, PsycheError, Unavailable
+from psyche_p2p.common.errors import ConfigError, DiskFull, ExitCode, PsycheError, Unavailable
 from psyche_p2p.common.files import make_folder
 from psyche_p2p.common.text import make_printable
 from psyche_p2p.net.tasks import report_bug
@@ -143,6 +143,7 @@ class Fleet:
     """The guests of a host, inside `with`. Enter it before the host's node starts.
 
     It has a thread of its own, so that heartbeats go on whatever the host computes.
+    Leaving the block raises ConfigError if the host was stopped for want of a failed guest.
     """
 
     def __init__(self, plan: Plan, host: HostNode, say: Callable[[str], None]) -> None:
@@ -150,6 +151,7 @@ class Fleet:
         self._say = say
         self._guests = [_Guest(machine, plan, host, say) for machine in plan.jobs]
         self._is_ending = False
+        self._failure: ConfigError | None = None
         # A second Ctrl-C need not wait for it: agents stop when this process ends.
         self._thread = threading.Thread(target=self._run, name="guests", daemon=True)
 
@@ -163,6 +165,8 @@ class Fleet:
         if not self._is_ending:  # or else `dismiss` has waited, or a second Ctrl-C has ended it
             self._is_ending = True
             self._thread.join()
+        if self._failure is not None:
+            raise self._failure
 
     async def dismiss(self) -> None:
         """Have all guests leave, and wait until they have."""
@@ -182,7 +186,22 @@ class Fleet:
         while not self._is_ending:
             await asyncio.sleep(_POLL_S)
             self._host.read_events()
+            self._stop_if_too_few(failed=sum(task.done() for task in tasks))
         await asyncio.gather(*map(self._end, self._guests, tasks))
+
+    def _stop_if_too_few(self, failed: int) -> None:
+        """Stop a host whose first step waits for a guest that is not tried again."""
+        awaited = self._host.awaited_machines
+        if awaited is None or self._failure is not None or self._is_ending:
+            return
+        named = 1 + len(self._guests)
+        # A host that awaits more than it has named expects friends, who can also stand in.
+        if named - failed < awaited <= named:
+            self._failure = ConfigError(
+                f"the first step waits for {awaited} machines, and {failed} of {named} failed",
+                "mend the failure above and repeat this, or begin a run with fewer --machines",
+            )
+            self._host.interrupt()
 
     async def _end(self, guest: _Guest, task: asyncio.Task[None]) -> None:
         session = guest.session

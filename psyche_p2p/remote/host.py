@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from psyche_p2p.common import events
 from psyche_p2p.common.clock import SystemClock
-from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.common.errors import ConfigError, PsycheError
 from psyche_p2p.common.ids import RunId
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
@@ -27,7 +30,7 @@ from psyche_p2p.node.storage.home import EVENTS, Home
 from psyche_p2p.node.storage.issued import Issued, IssuedInvitation
 from psyche_p2p.observe.event_log import EventTail
 from psyche_p2p.remote.messages import Invitation
-from psyche_p2p.wire.messages import Endpoint, Voucher
+from psyche_p2p.wire.messages import Endpoint, Phase, Voucher
 
 _LOOPBACKS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
@@ -38,6 +41,8 @@ class HostNode:
     def __init__(self, home: Path, listen: Listen) -> None:
         self.home = Home(home)
         self.is_finished = False
+        self.awaited_machines: int | None = None
+        """The machines that the first step needs, the host included; None unless it waits."""
         self._listen = listen
         self._tail = EventTail(home / EVENTS)
         self._started: events.Started | None = None
@@ -72,6 +77,23 @@ class HostNode:
                     self._has_run.set()
                 case events.Finished():
                     self.is_finished = True
+                case events.PhaseEntered() as entered:
+                    self.awaited_machines = self._count_awaited(entered)
+
+    def _count_awaited(self, entered: events.PhaseEntered) -> int | None:
+        is_waiting = entered.epoch == 0 and entered.phase == Phase.WAITING_FOR_MEMBERS.name
+        if not is_waiting or self._invited is None:
+            return None
+        run_id = parse_invite_code(self._invited.invitation).run_id
+        with suppress(PsycheError):  # the node reports a damaged log
+            return self._read_config(run_id, run_file=None).members.init_min_members
+        return None
+
+    def interrupt(self) -> None:
+        """Make the node leave, as Ctrl-C does."""
+        if (process := self.home.runner()) is not None:
+            with suppress(ProcessLookupError):
+                os.kill(process, signal.SIGINT)
 
     async def invite(self, name: str, tunnel_port: int | None) -> Invitation:
         """Wait until the node has its run, and invite one guest; one of this PC has no tunnel."""
