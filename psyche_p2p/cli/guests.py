@@ -84,6 +84,8 @@ def host_script(
     home = parse_home(options)
     listen = _find_listen(options)
     shared = [f"--seed={args['seed']}", *(["-m"] if args["is_module"] else [])]
+    if args["own_data"]:  # a path outside the working directory may hold other rows there
+        shared.append("--own-data")
     with show_activity("listing this directory"):
         plan = plan_script(machines, shared, words, read_variables(args["variables"]), home, listen)
     host = HostNode(home, listen)

@@ -162,6 +162,12 @@ def _format_host_command(script_words: list[str], args: dict[str, Any]) -> str |
     for name in (*_NODE_OPTIONS, "--seed"):
         if value := args[name.removeprefix("--")]:
             words += [name, str(value)]
+    for guest in args["guests"]:
+        words += ["--on", guest]
+    for variable in args["variables"]:
+        words += ["--env", variable.partition("=")[0]]  # its value may be a secret
+    if args["guests"] and args["own_data"]:
+        words.append("--own-data")
     command = shlex.join([*words, *script_words])
     if options := os.environ.get(OPTIONS_VARIABLE):
         command = f"{OPTIONS_VARIABLE}={shlex.quote(options)} {command}"
