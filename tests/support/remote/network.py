@@ -187,13 +187,17 @@ class Network:
             f"cd {computer.home}; {mounts}; {shutil.which('sshd')} -f $PWD/.ssh/sshd_config"
         )
 
-    def type(self, line: str, terminal: int | None = None) -> Script:
-        """Start a line for bash in the host's project. A single command replaces that shell."""
+    def type(self, line: str, terminal: int | None = None, folder: Path | None = None) -> Script:
+        """Start a line for bash in the host's project. A single command replaces that shell.
+
+        Its log is in `folder`, or else in the host's home.
+        """
         home = self.host.home
+        folder = folder or home
         path = f"{self._programs}:{os.environ['PATH']}"
-        (home / "log").unlink(missing_ok=True)
+        (folder / "log").unlink(missing_ok=True)
         shell = "setsid bash" if terminal is None else "setsid --ctty bash"
-        with (home / "log").open("w") as log:
+        with (folder / "log").open("w") as log:
             process = subprocess.Popen(
                 self.host.command(f"exec {shell} -c {shlex.quote(line)}"),
                 cwd=self.project,
@@ -204,7 +208,7 @@ class Network:
             )
         self._stack.enter_context(process)
         self._stack.callback(process.kill)
-        return Script(process, home)
+        return Script(process, folder)
 
 
 @contextmanager
