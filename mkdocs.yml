@@ -44,6 +44,7 @@ nav:
       - how-to/service.md
       - how-to/administer.md
       - how-to/continue.md
+      - how-to/combine.md
       - how-to/pay.md
       - how-to/export.md
       - how-to/score.md
