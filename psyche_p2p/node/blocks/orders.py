@@ -79,7 +79,7 @@ def _require_possible(config: RunConfig, order: OwnerOrder) -> None:
     if order.round is not None and config.is_script:
         raise Rejected(
             "a script's loop cannot go back, so its run cannot be rewound",
-            f"restart it from there: psyche-peer run continue --round {order.round}",
+            f"restart it from there: psyche-peer run continue RUN --round {order.round}",
         )
 
 
