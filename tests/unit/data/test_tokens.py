@@ -240,7 +240,7 @@ def test_another_manifest_than_the_runs_is_refused(tmp_path: Path) -> None:
     write_bin(tmp_path / "a.bin", list(range(100)))
     right = load_samples(run_config(), tmp_path).manifest.digest.hex()
     assert load_samples(run_config(manifest=right), tmp_path).manifest.digest.hex() == right
-    with pytest.raises(DataError, match=f"manifest is {right}, the run's is {'ab' * 32}; compare"):
+    with pytest.raises(DataError, match=f"manifest is {right}, the run's is {'ab' * 32}; with"):
         load_samples(run_config(manifest="ab" * 32), tmp_path)
 
 
