@@ -11,11 +11,11 @@ import shlex
 from contextlib import suppress
 from pathlib import Path
 
-from psyche_p2p.common.errors import VersionError
+from psyche_p2p.common.errors import ConfigError, VersionError
 from psyche_p2p.common.files import find_folder
 from psyche_p2p.common.version import PROTOCOL_VERSION, require_protocol_version
 from psyche_p2p.config.canonical import read_config_version
-from psyche_p2p.config.load import shipped_names
+from psyche_p2p.config.load import refuse_earlier_run_directory, shipped_names
 from psyche_p2p.config.upgrade import RESULT_FOLDERS, EarlierRun
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.node.storage.block_log import read_config_frame
@@ -52,8 +52,15 @@ def _advise(run: EarlierRun, folder: RunFolder) -> str:
     aside = run.choose_backup_path(home)
     move = shlex.join(["mv", str(home), str(aside)])
     cure = f"move it aside, which gives this machine new keys: {move}"
+    if run.is_of_script:
+        place = _locate_results(folder)
+        if place.is_relative_to(home) or not _is_of_earlier_release(place):
+            return cure
+        # The script would refuse its run directory next, but only once it has loaded its model.
+        move = shlex.join(["mv", str(place), str(run.choose_backup_path(place))])
+        return f"{cure}; also move its script's run, which then begins anew: {move}"
     model = _find_newest_model(folder)
-    if model is None or run.is_of_script:
+    if model is None:
         return cure
     if model.is_relative_to(home):
         model = aside / model.relative_to(home)
@@ -61,12 +68,23 @@ def _advise(run: EarlierRun, folder: RunFolder) -> str:
     return f"{cure}; then start a new run from its model: {command}"
 
 
+def _locate_results(folder: RunFolder) -> Path:
+    """Return a founder's run directory, or else the run's folder in the home."""
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        return Path(json.loads(folder.options.read_text())["result_dir"])
+    return folder.root
+
+
+def _is_of_earlier_release(run_directory: Path) -> bool:
+    try:
+        refuse_earlier_run_directory(run_directory)
+    except (ConfigError, OSError) as error:  # a damaged directory must not hide the home's error
+        return isinstance(error, VersionError)
+    return False
+
+
 def _find_newest_model(folder: RunFolder) -> Path | None:
     """Return a run's result, or its last checkpoint if the peer was killed after that result."""
-    # A founder has written its result into the run directory, and a joiner into its home.
-    place = folder.root
-    with suppress(OSError, ValueError, LookupError, TypeError):
-        place = Path(json.loads(folder.options.read_text())["result_dir"])
-    found = (find_folder(place, RESULT_FOLDERS), folder.find_latest_checkpoint())
+    found = (find_folder(_locate_results(folder), RESULT_FOLDERS), folder.find_latest_checkpoint())
     models = [model.absolute() for model in found if model is not None]
     return max(models, key=lambda model: model.stat().st_mtime, default=None)

@@ -245,6 +245,22 @@ def test_a_script_hosts_once_its_old_run_is_moved_aside(output: str, user: Path)
     assert Path(output, "_psyche-run-0.2").is_dir()
 
 
+@pytest.mark.parametrize("release", ["0.2"])
+@pytest.mark.parametrize("output", ["paused", "finished"])
+def test_a_scripts_host_is_refused_only_once(
+    output: str, user: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    options = {"result_dir": str(user / output / "_psyche-run")}
+    for run in Path("script-home/runs").iterdir():  # the archive has only their logs
+        (run / "options.json").write_text(json.dumps(options))
+    for move in re.findall(
+        ": (mv [^;]*)", read_refusal("launch --home script-home train.py", capsys)
+    ):
+        subprocess.run(shlex.split(move), check=True)
+    assert not find_placement(None, None, output, ["--home", "script-home"]).folder.exists()
+    assert "also move" not in read_refusal("launch --home script-home-0.2 train.py", capsys)
+
+
 def advise_home() -> str:
     with pytest.raises(VersionError) as raised:
         open_home(HOME)
