@@ -22,6 +22,7 @@ from psyche_p2p.script.environment import (
     HOST_COMMAND_VARIABLE,
     JOIN_VARIABLE,
     MACHINES_VARIABLE,
+    OMITTED_VALUE,
     OPTIONS_VARIABLE,
     OWN_DATA_VARIABLE,
     SEED_VARIABLE,
@@ -165,7 +166,9 @@ def _format_host_command(script_words: list[str], args: dict[str, Any]) -> str |
     for guest in args["guests"]:
         words += ["--on", guest]
     for variable in args["variables"]:
-        words += ["--env", variable.partition("=")[0]]  # its value may be a secret
+        # The name alone would give guests this machine's value in place of theirs.
+        name, equals, _ = variable.partition("=")
+        words += ["--env", f"{name}={OMITTED_VALUE}" if equals else name]
     if args["guests"] and args["own_data"]:
         words.append("--own-data")
     command = shlex.join([*words, *script_words])

@@ -19,7 +19,7 @@ from psyche_p2p.remote.arguments import read_arguments
 from psyche_p2p.remote.machines import Device, Machine
 from psyche_p2p.remote.messages import Job
 from psyche_p2p.remote.selection import Selection, select_files
-from psyche_p2p.script.environment import OPTIONS_VARIABLE
+from psyche_p2p.script.environment import OMITTED_VALUE, OPTIONS_VARIABLE
 
 _VISIBLE_CARDS = "CUDA_VISIBLE_DEVICES"
 
@@ -41,6 +41,9 @@ def read_variables(texts: Sequence[str]) -> dict[str, str]:
             # The text is not repeated: `--env $HF_TOKEN` is an easy mistake.
             cure = "write --env NAME for an exported variable, or --env NAME=VALUE"
             raise ConfigError("--env names a variable that is not set", cure)
+        if value == OMITTED_VALUE:
+            cause = f"the value of --env {name} was not stored, since it may be a secret"
+            raise ConfigError(cause, "write it in place of the dots")
         variables[name] = value if equals else os.environ[name]
     return variables
 

@@ -15,6 +15,8 @@ ExchangeName = Literal["gradients", "weights"]
 RUN_FOLDER = "_psyche-run"
 """It is emptied at the run's end. The underscore keeps it out of a Trainer's uploads to the hub."""
 CODE_FILE_PREFIX = "awaited-in:"
+OMITTED_VALUE = "..."
+"""Stands for a value of `--env` in the stored command of a host, since it may be a secret."""
 EXCHANGE_VARIABLE = "PSYCHE_EXCHANGE"
 HOST_COMMAND_VARIABLE = "PSYCHE_HOST_COMMAND"
 """The line for the shell with which this script would host."""
