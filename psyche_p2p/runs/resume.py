@@ -158,8 +158,8 @@ def _locate(source: Path, home: Home) -> RunFolder | None:
     for place in (source, *source.absolute().parents[:2]):
         if (place / RUN_FILE).is_file():
             return home.locate_run(run_id(find_original(load_run_config(place / RUN_FILE), home)))
-        if RunFolder(place).log.is_file():
-            folder = RunFolder(place.absolute())
+        folder = RunFolder(place.absolute())
+        if folder.log.is_file() and place.resolve().parent.name == "runs":  # not a user's own log
             open_home(folder.home)  # which need not be `home`
             return folder
     return None

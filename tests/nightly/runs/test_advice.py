@@ -72,7 +72,10 @@ _TABLE = {
         r"!! \1 chat",
     ),
     "nothing to continue": Advice(
-        "run continue chat", "(psyche-peer .*)", r"\1", "MODEL=chat SOURCE=a.txt RUN=run"
+        "$ echo mine > log && run continue chat",
+        "(psyche-peer .*)",
+        r"\1",
+        "MODEL=chat SOURCE=a.txt RUN=run",
     ),
     "other data": Advice(
         f"{_TOKENS} && data prepare b.txt --bytes --out b && eval run --data-dir b",
