@@ -412,7 +412,10 @@ def _read(
     read_training: Callable[[ExchangeName], Training], exchange: ExchangeName, placement: Placement
 ) -> Training:
     if placement.exchange not in (None, exchange):
-        say(f"warning: this run exchanges {exchange}; --exchange holds only for a host's new run")
+        advice = "--exchange holds only for a host's new run"
+        if placement.is_unfinished:
+            advice += f", so to switch, stop this script and delete {str(placement.folder)!r}"
+        say(f"warning: this run exchanges {exchange}; {advice}")
     if exchange == "weights" and placement.allows_own_data:
         cure = "leave it out and use the host's rows, or begin a run without --exchange weights"
         raise ConfigError("--own-data does not work in a run that exchanges weights", cure)

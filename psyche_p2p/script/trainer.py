@@ -243,7 +243,7 @@ def _require_replicable(trainer: Any) -> None:
     if args.world_size > 1 or args.deepspeed or args.fsdp:
         raise ConfigError(
             "peers cannot replicate torchrun, DeepSpeed or FSDP",
-            "launch one peer for each GPU, each with its own --home and CUDA_VISIBLE_DEVICES",
+            "run the script without them, and add each further GPU as in launch --on cuda:1",
         )
     if trainer.model_init is not None:
         raise ConfigError("peers cannot replicate model_init", "pass model=model_init() instead")

@@ -225,7 +225,7 @@ def test_scripts_run_combines_all(world: World, exchange: ExchangeName, capsys: 
     pause(world, host)
     with pytest.raises(Rejected, match="a script sets the steps and the learning rate"):
         order(world, OwnerAction.AMEND, amendment=Amendment(learning_rate=_RATE))
-    with pytest.raises(Rejected, match="run continue RUN --round 3"):
+    with pytest.raises(Rejected, match=r"run continue .* --round 3"):
         order(world, OwnerAction.REWIND, round=3)
     stop(world, host)
     expect_readable(guest, capsys, "PAUSED")

@@ -79,7 +79,8 @@ def _require_possible(config: RunConfig, order: OwnerOrder) -> None:
     if order.round is not None and config.is_script:
         raise Rejected(
             "a script's loop cannot go back, so its run cannot be rewound",
-            f"restart it from there: psyche-peer run continue RUN --round {order.round}",
+            "restart it from there: "
+            f"psyche-peer run continue OUTPUT_DIR/_psyche-run --round {order.round}",
         )
 
 

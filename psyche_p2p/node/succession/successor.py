@@ -333,8 +333,12 @@ def _find_snapshot(earlier: Predecessor, store: BlobStore, last: RoundIndex) -> 
             continue
         if find_parameters_fault(store, earlier.config, offer, history.agreed_roots) is None:
             return offer
+    cause = f"this machine has no snapshot of run {earlier.config.run.name} up to round {last}"
+    if earlier.config.is_script:  # whose model `run create` cannot build
+        cure = "use a later --round or another machine, or start the script as before"
+        raise ModelError(cause, cure)
     raise ModelError(
-        f"this machine has no snapshot of run {earlier.config.run.name} up to round {last}",
+        cause,
         "use another machine, or begin anew from a model: "
         "psyche-peer run create --from MODEL --data SOURCE --out RUN",
     )
@@ -361,7 +365,7 @@ def _find_next_rules(earlier: Predecessor) -> Rules:
         return state.rules
     epoch = EpochIndex(state.epoch + 1)
     if any((amendment.epoch or 0) > epoch for amendment in state.amendments):
-        cure = "repeat `run amend` once the successor trains"
+        cure = "repeat `run amend` once the successor trains, whose periods count from 0"
         _log.warning("an amendment for a later --period does not carry over", cure=cure)
     return amend_rules(state.rules, state.amendments, epoch)
 
