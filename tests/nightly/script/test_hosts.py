@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -157,3 +158,64 @@ def test_successor_keeps_the_exchange_of_weights_and_the_steps(machines: Machine
     assert weight == pytest.approx(kept, abs=2)
     result = float(resumed.read(r"result (\d.*)"))
     assert result == pytest.approx(_STEPS - 7.5, abs=2), "a fresh optimizer warms up for 16 steps"
+
+
+def refuse(machines: Machines, name: str, line: str, pattern: str = "psyche-peer .*") -> str:
+    """Return the advice in a command's error."""
+    refused = machines.shell(name, line)
+    assert refused.process.wait(PATIENCE_S), refused.output
+    return refused.read(f"error: .*({pattern})")
+
+
+def test_commands_for_built_in_runs_lead_to_those_for_scripts(machines: Machines) -> None:
+    host = machines.launch("host", "--machines", 2, _SCRIPT)
+    place = "--home home --listen 127.0.0.1"
+    join = f"psyche-peer join {host.code} --yes {place}"
+    (advice,) = {refuse(machines, "guest", line) for line in (f"{join} --follow", join)}
+    guest = machines.shell("guest", advice.replace("CODE SCRIPT", f"{host.code} {place} {_SCRIPT}"))
+    guest.read(r"step \d\d ")
+
+    home = f"--home {host.folder / 'home'}"
+    machines.shell("beside", f"psyche-peer run amend --pause {home}").finish()  # or it might end
+    machines.shell(
+        "beside", refuse(machines, "beside", f"psyche-peer inspect audit {home}")
+    ).finish()
+    advice = refuse(machines, "beside", f"psyche-peer run rewind 5 {home}")
+    advised = machines.shell("beside", f"{advice.replace('OUTPUT_DIR', str(host.folder))} {home}")
+    advised.finish()
+    host.process.wait(PATIENCE_S)
+    host = machines.shell("host", advised.read("resume it with: (.*)"))
+    assert list_steps(host)[0] == (5, 5, 40)
+    guest.read("goes back to step 5.*start it again")
+    finish(host, guest)
+
+
+def test_former_host_joins_its_guests_successor(machines: Machines) -> None:
+    host, guest = start_pair(machines)
+    cut_power(host)
+    guest.read("which decides this run")
+    guest, _ = follow_advice(machines, guest, list_steps(guest)[-1][0])
+    amend = f"psyche-peer run amend --home {guest.folder / 'home'}"
+    machines.shell("beside", f"{amend} --pause").finish()  # or it might end too soon
+    host = machines.launch("host", _SCRIPT)
+    advice = host.read("to_join=(.*) SCRIPT")
+    interrupt(host)
+    host = machines.shell("host", f"{advice} --listen 127.0.0.1 {_SCRIPT}")
+    host.read("paused, until")
+    machines.shell("beside", f"{amend} --resume").finish()
+    wait_for_training(host, after="paused, until")
+    finish(guest, host)
+
+
+def test_unfinished_run_gives_way_to_one_that_exchanges_weights(
+    machines: Machines, tmp_path: Path
+) -> None:
+    host = machines.launch("host", _SCRIPT)
+    host.read(_STEP)
+    interrupt(host)
+    (tmp_path / "loop.py").write_text(_LOOP.replace("AdamW", "SGD"))
+    words = ("--exchange", "weights", _SCRIPT)
+    host = machines.launch("host", *words)
+    assert host.process.wait(PATIENCE_S)
+    shutil.rmtree(host.read("to switch, stop this script and delete '(.*)'"))
+    finish(machines.launch("host", *words))
