@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import aclosing
 from typing import Protocol
@@ -18,6 +19,7 @@ from psyche_p2p.net.download.anchor_fetch import fetch_epochs
 from psyche_p2p.net.download.log_fetch import fetch_log
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.node.storage.block_log import BlockLog
+from psyche_p2p.node.storage.home import RunFolder
 from psyche_p2p.wire import Block
 
 _COMPARED_PEERS = 8
@@ -86,7 +88,7 @@ def require_trusted_block(log: BlockLog, trusted: TrustedBlock) -> None:
         ours = TrustedBlock(trusted.height, found)
         raise ForkedLog(
             f"this is another log of the run: it has block {ours}, and not {trusted}",
-            "move runs/ID out of --home, and join through the peer that gave the block",
+            f"move it aside: {_format_move(log)}; then join through the peer that gave the block",
         )
 
 
@@ -204,6 +206,15 @@ def _require_same(log: BlockLog, contact: Contact, before: State, theirs: State)
             f"the run has two logs, and a quorum decided both: block {theirs.height} is "
             f"{ours.hex() if ours else 'not the end of a period'} here, and "
             f"{theirs.block_hash.hex()} for peer {contact.peer}",
-            "ask people of the run which one is theirs; to follow the other, move runs/ID out "
-            "of --home and join through them alone",
+            # A joiner finds all of the run's peers, whichever it joins through. So does `run
+            # invite`, whose code may therefore name a block of either log.
+            "agree with the people of the run on one log, and stop every peer of the other; if "
+            f"this is one, move its log aside: {_format_move(log)}; then join with a new "
+            "invite code",
         )
+
+
+def _format_move(log: BlockLog) -> str:
+    """Return the command after which a home no longer knows this run, but still has its files."""
+    folder = RunFolder(log.path.absolute().parent)
+    return shlex.join(["mv", str(folder.root), str(folder.home / f"forked-{folder.root.name}")])
