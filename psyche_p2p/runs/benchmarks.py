@@ -33,7 +33,7 @@ class Harness:
         if not set(names) <= set(self._manager.all_tasks):
             self._manager = make_manager(include_path=task_dir)
         if unknown := sorted(set(names).difference(self._manager.all_tasks)):
-            cure = "`lm-eval ls tasks` lists them, and --task-dir adds your own"
+            cure = "`lm-eval ls tasks` lists them after a minute or so, and --task-dir adds yours"
             raise DataError(f"there is no task {unknown[0]!r}", cure)
         with _failing_as(f"cannot load {', '.join(names)}"):
             self._manager.load(self._names)  # fail before a model is loaded
