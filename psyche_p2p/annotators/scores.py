@@ -33,6 +33,7 @@ from psyche_p2p.model.spec.packing import MAX_WEIGHT_STEPS, STEPS_PER_DOUBLING, 
 _SCORES = "scores.bin"
 _METADATA = "scores.json"
 _TYPE = np.dtype("<f4")
+_SCORE_AGAIN = "remove the directory, and score the data again"
 _AT_ONCE = 16
 """The number of conversations that are scored between two writes to disk."""
 OnDone = Callable[[int], None]
@@ -88,7 +89,7 @@ def score_conversations(
     """
     stored = _read_metadata(folder)
     if stored and replace(stored, reasoning_mean=None, answer_mean=None, digest="") != scoring:
-        cause = f"{str(folder)!r} holds scores of other data, or by another teacher or mode"
+        cause = f"{str(folder)!r} was scored with other data, --teacher, --share or --longest"
         raise DataError(cause, "choose another --out")
     if stored is None or not stored.digest:
         try:
@@ -106,11 +107,11 @@ def open_scores(folder: Path, conversations: Conversations) -> Scores:
         cause = f"the scores in {str(folder)!r} are not complete"
         raise DataError(cause, "make them with psyche-peer data score")
     if scoring.data != conversations.manifest.digest.hex():
-        raise DataError(f"{str(folder)!r} holds scores of other data", "score this data")
+        cure = "run `data score` on this data with another --out, and give that as --scores"
+        raise DataError(f"{str(folder)!r} holds scores of other data", cure)
     logprobs = _map(folder)
     if _hash(logprobs) != scoring.digest:
-        cause = f"{str(folder / _SCORES)!r} is damaged"
-        raise DataError(cause, "remove the directory, and score the data again")
+        raise DataError(f"{str(folder / _SCORES)!r} is damaged", _SCORE_AGAIN)
     return Scores(scoring, conversations, logprobs)
 
 
@@ -125,7 +126,8 @@ def write_weighted(scores: Scores, data: DataConfig, path: Path) -> None:
     scored = range(math.ceil(len(scores.logprobs) / length))
     slots = sorted(set(scored).difference(heldout))
     if len(slots) < 2:
-        raise DataError("too few conversations are scored", "raise --share of data score")
+        cure = "run `data score` with a higher --share and another --out, and give that as --scores"
+        raise DataError("too few conversations are scored", cure)
     means = scores.scoring.reasoning_mean, scores.scoring.answer_mean
     try:
         with path.open("wb") as file:
@@ -255,4 +257,4 @@ def _read_metadata(folder: Path) -> Scoring | None:
     except OSError as error:
         raise storage_error("cannot read", path, error) from error
     except (ValueError, TypeError) as error:
-        raise DataError(f"{str(path)!r} is damaged", "choose another --out") from error
+        raise DataError(f"{str(path)!r} is damaged", _SCORE_AGAIN) from error

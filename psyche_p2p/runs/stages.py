@@ -94,7 +94,9 @@ def configure_stage(plan: StagedPlan, stage: str, student: Path, teacher: str) -
     model = open_checkpoint(student).config
     if not dataset.sample_tokens:
         cause = f"the samples of {str(plan.data)!r} do not begin with a prompt"
-        raise DataError(cause, "prepare it with --sample-tokens, such as 4096")
+        raise DataError(
+            cause, "repeat its `data prepare` with --again --sample-tokens N, such as 4096"
+        )
     if model.vocab_size != dataset.vocab_size:
         cause = f"the student has {model.vocab_size} tokens, the data {dataset.vocab_size}"
         raise ModelError(cause, "teacher and student need the same vocabulary")

@@ -126,7 +126,8 @@ def _rows(source: InputFile, first: int) -> Iterator[tuple[int, Mapping[str, Any
         columns = [*_TEXTS, _KIND, _SOURCES]
         if missing := set(columns) - set(schema.names):
             cause = f"{source.name} has no column {min(missing)!r}, as SYNTH has"
-            raise DataError(cause, "give SYNTH's own files, or leave out --format synth")
+            cure = "give SYNTH's own files, or replace --format synth by --tokenizer or --bytes"
+            raise DataError(cause, cure)
         return columns
 
     with parquet_errors(source.name), source.open() as file:

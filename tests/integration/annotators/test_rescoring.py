@@ -95,7 +95,7 @@ def test_every_unmasked_token_has_a_score(conversations: Conversations, tmp_path
 def test_scores_of_another_job_are_refused(conversations: Conversations, tmp_path: Path) -> None:
     scoring = scoring_of(conversations)
     score_conversations(conversations, Teacher(), scoring, tmp_path)
-    with pytest.raises(DataError, match="by another teacher or mode; choose another --out"):
+    with pytest.raises(DataError, match="--share or --longest; choose another --out"):
         score_conversations(conversations, Teacher(), replace(scoring, mode="low"), tmp_path)
     (tmp_path / "scores.bin").write_bytes(b"1234")
     with pytest.raises(DataError, match="is damaged"):
