@@ -97,6 +97,12 @@ _TABLE = {
     "two models": Advice(
         "checkpoint merge tiny 'a deep one' out", _COMMAND, r"\1 | grep num_layers"
     ),
+    "foreign adapter": Advice(
+        "checkpoint export adapter out",
+        _COMMAND,
+        r"\1 && checkpoint export merged out",
+        "ADAPTERS=adapter MODEL=chat OUT=merged",
+    ),
     "not sliced": Advice(
         f"{_GENERATE} tiny --prompt a --matformer-tier 1 --matformer-load-strategy sliced",
         _COMMAND,

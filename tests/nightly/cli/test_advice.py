@@ -6,18 +6,32 @@ import json
 import re
 import shlex
 import shutil
+import subprocess
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
-from lab.virtual.scenes import ADAMW, find_log, lasting, tiny_run
+import torch
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import ADAMW, ROUND_TOKENS, find_log, lasting, script_run, tiny_run
 from lab.virtual.world import World, open_world
 
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import PsycheError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import load_run_config
+from psyche_p2p.node.run_directory import add_files_beside
+from psyche_p2p.node.storage.block_log import copied_log
+from psyche_p2p.node.storage.capacity import DIRECTORY_BYTES
+from psyche_p2p.node.storage.home import RunFolder
+from psyche_p2p.node.storage.records import write_record
+from psyche_p2p.runs.scripts import ScriptRecord
+from psyche_p2p.training.devices import memory
 from tests.support.cli.terminal import (
     START,
+    Terminal,
     add,
     create,
     find_command,
@@ -27,6 +41,7 @@ from tests.support.cli.terminal import (
     until_trained,
 )
 from tests.support.model.chat_model import write_chat_model
+from tests.support.paths import ROOT
 
 
 @pytest.fixture
@@ -254,3 +269,198 @@ def test_joiner_of_a_private_lora_run_is_led_to_its_result(world: World) -> None
     friend.enter(find_command(friend.finish(), "checkpoint merge"))
     owner.enter(f"{find_command(owner.finish(), 'run continue')} --quantization nf4")
     until_trained(world, owner)
+
+
+def move_as_advised(error: str) -> None:
+    (command,) = re.findall(r": (mv [^;]*)", error)
+    subprocess.run(shlex.split(command), check=True)
+
+
+def fork(world: World) -> tuple[Terminal, Terminal, Terminal]:
+    """Return an owner that trains on from a backup, and two friends with the log that it lost.
+
+    The first friend is off, and the second one waits behind a partition.
+    """
+    owner = found(world, "committee.owner_decides=true")
+    friend = invite(world, owner)
+    home = owner.machine.options.home
+    shutil.copytree(home, "backup")
+    other = invite(world, owner)
+    for terminal in (owner, friend, other):
+        terminal.machine.is_honest = False  # or the world would report the fork
+    owner.machine.kill()
+    friend.machine.kill()
+    shutil.rmtree(home)
+    Path("backup").rename(home)
+    world.partition(other.machine)
+    owner.machine.start()
+    world.wait(40)
+    return owner, friend, other
+
+
+def test_two_logs(world: World) -> None:
+    owner, friend, other = fork(world)
+    world.partition()
+    error = refuse(friend, f"join {friend.home}")
+    assert "stop every peer of the other" in error
+    other.stop()
+    move_as_advised(error)
+    friend.enter(f"{find_command(owner.enter(f'run invite {owner.home}'))} {friend.home}")
+    until_trained(world, friend)
+
+
+def test_trusted_block_of_another_log(world: World) -> None:
+    owner, friend, _ = fork(world)
+    with copied_log(find_log(friend.machine)) as log:
+        height = log.height
+    with copied_log(find_log(owner.machine)) as log:
+        block_hash = log.find_hash(height)
+    assert block_hash is not None
+    way_in = f"--bootstrap {owner.machine.address} --run {friend.machine.options.run}"
+    line = f"start {way_in} --trusted-block {height}:{block_hash.hex()} {friend.home}"
+    world.partition(owner.machine)
+    error = refuse(friend, line)
+    assert "this is another log" in error
+    world.partition()
+    move_as_advised(error)
+    friend.enter(line)
+    until_trained(world, friend)
+
+
+def test_witness_cannot_found(world: World) -> None:
+    create()
+    owner = add(world)
+    witness = add(world)
+    command = find_command(refuse(witness, f"witness --run-file 'my run/run.toml' {witness.home}"))
+    owner.enter(f"{START} {owner.home}")
+    until_trained(world, owner)
+    advertised = [owner.machine.seen(events.Invited)[-1].invitation]
+    with patch.object(Machine, "find_on_lan", return_value=advertised):
+        witness.enter(f"{command} {witness.home}")
+    owner.enter(f"{witness.read('run invite')} {owner.home}")
+    world.until(lambda: owner.machine.seen(events.MemberChanged, peer=witness.machine.id))
+    assert witness.machine.seen(events.Started, role="witness")
+
+
+def test_follower_whose_knock_no_owner_hears(world: World) -> None:
+    owner = found(world)
+    friend = invite(world, owner)
+    world.pass_rounds(4)  # the friend gets its vote, so that the run goes on without the owner
+    follower = add(world)
+    single = find_command(owner.enter(f"run invite {owner.home}"))
+    owner.stop()
+    command = find_command(refuse(follower, f"{single} --follow {follower.home}"))
+    printed = owner.enter(f"{command} {owner.home} --bootstrap {friend.machine.address}")
+    follower.enter(f"{find_command(printed)} {follower.home}")
+    until_trained(world, follower)
+    assert follower.machine.options.follows
+
+
+def test_follower_joins_a_skipped_run_with_higher_limits(world: World) -> None:
+    owner = found(world)
+    follower = add(world)
+    join = find_command(owner.enter(f"run invite --standing {owner.home}"))
+    follower.enter(f"{join} --limits memory=0.001 {follower.home}")
+    until_trained(world, follower)
+    owner.enter(f"run amend --tokens {(world.last_round + 9) * ROUND_TOKENS} {owner.home}")
+    owner.finish()
+    create("model.num_layers=2", name="larger")
+    owner.enter(f"start larger {owner.home}")
+    world.until(lambda: follower.machine.has_logged("raise --limits"))
+    follower.stop()
+    follower.machine.options = replace(follower.machine.options, assume_yes=False)
+    follower.enter(f"join --follow --limits memory=8 {follower.home}")
+    until_trained(world, follower)
+
+
+def test_store_without_room_for_a_snapshot(world: World) -> None:
+    owner = found(world)
+    friend = add(world)
+    join = f"{owner.read('join')} {friend.home}"
+    usual = friend.machine.options
+    friend.machine.options = replace(usual, store_bytes=DIRECTORY_BYTES + 1000)
+    assert "if you gave --store-gb, give more" in refuse(friend, join)
+    friend.machine.options = usual
+    friend.enter(join)
+    until_trained(world, friend)
+
+
+@pytest.mark.parametrize("way", ["free some space", "--home"])
+def test_code_is_still_good_after_a_full_disk(world: World, way: str) -> None:
+    join = found(world).read("join")
+    friend = add(world)
+    with patch("shutil.disk_usage", return_value=shutil.disk_usage(".")._replace(free=1000)):
+        assert way in refuse(friend, f"{join} {friend.home}")
+    if way == "--home":
+        friend = add(world)
+    friend.enter(f"{join} {friend.home}")
+    until_trained(world, friend)
+
+
+def test_pause(world: World) -> None:
+    owner = found(world)
+    owner.enter(f"run amend --pause {owner.home}")
+    owner.enter(f"{owner.read('run amend --resume')} {owner.home}")
+    until_trained(world, owner)
+
+
+@pytest.mark.parametrize("output", ["paused", "finished"])
+def test_guest_continues_where_it_has_hosted_with_0_2(world: World, output: str) -> None:
+    archive = ROOT / "tests" / "support" / "cli" / "release-0.2.tar.xz"
+    subprocess.run(["tar", "-xf", archive, output], check=True)
+    folder = world.folder / output / "_psyche-run"
+    host = world.add()
+    guest = add(world)
+    machine = guest.machine
+    template = script_run(world, host, 99, width=8)
+    host.device.tokens_per_s = machine.device.tokens_per_s = template.round_tokens
+    config = world.start_run(template)
+    world.until_training(machine)
+    record = ScriptRecord(folder, None, config.script.data_hash)  # as a real script leaves it
+    write_record(RunFolder(find_log(machine).parent).script, record)
+    host.kill()
+    command = guest.read("run continue")
+    move_as_advised(refuse(guest, command))
+    assert "this machine is its host" in guest.enter(command)
+    machine.options = add_files_beside(machine.options, folder / "run.toml")
+    machine.start(run_file=folder / "run.toml", run=None, bootstrap=(), invite_code=None)
+    until_trained(world, guest)
+
+
+def test_tier_that_fits_the_memory(world: World) -> None:
+    owner = found(world)
+    friend = add(world)
+    join = f"{owner.read('join')} {friend.home}"
+    config = tiny_run()
+    plan = memory.plan_for(config, Tier(0), torch.device("cpu"))
+    needed = memory.estimate_bytes(config, Tier(0), 1, plan, recomputes=True)
+    with patch.object(memory, "available_bytes", return_value=needed - 1):
+        (option,) = re.findall(r"use (--tier \d), which needs", refuse(friend, join))
+        friend.enter(f"{join} {option}")
+        until_trained(world, friend)
+
+
+def test_network_with_two_runs(world: World) -> None:
+    owner = found(world, "members.open=true")
+    create('run.name="second"', name="second")
+    second = add(world)
+    second.enter(f"start second {second.home}")
+    until_trained(world, second)
+    friend = add(world)
+    line = f"start --bootstrap {owner.machine.address} {friend.home}"
+    (wanted,) = re.findall(r"nano \((\w+),.*with --run ID", refuse(friend, line))
+    friend.enter(f"{line} --run {wanted}")
+    until_trained(world, friend)
+
+
+def test_inspection_of_a_home(world: World) -> None:
+    owner = found(world, lasting(2))
+    owner.finish()
+    audit = "inspect audit --round 9"
+    assert "with --home" in refuse(owner, audit)
+    assert "another --round" in refuse(owner, f"{audit} {owner.home}")
+    owner.enter(f"{audit} {owner.home} --round 1")
+    store = RunFolder(find_log(owner.machine).parent).store
+    blob = f"inspect blob {min(store.glob('blobs/*/*')).name}"
+    assert "with --store" in refuse(owner, blob)
+    owner.enter(f"{blob} --store {shlex.quote(str(store))}")

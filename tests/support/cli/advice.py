@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import shutil
@@ -10,8 +11,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+import torch
 from lab.virtual.scenes import tiny_run
+from safetensors.torch import save_file
 
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from tests.support.cli import shell
@@ -51,7 +55,22 @@ def write_inputs(folder: Path) -> Path:
     for name, layers in (("tiny", 1), ("a deep one", 2)):
         model = tiny_run(f"model.num_layers={layers}").model
         write_checkpoint(folder / name, model, initial_state(model, 0))
+    _write_peft_adapter(folder / "adapter", folder / "chat")
     return folder
+
+
+def _write_peft_adapter(folder: Path, base: Path) -> None:
+    """Write an adapter's files as peft does, whose import takes seconds."""
+    module = "model.layers.0.self_attn.q_proj"
+    rows, columns = open_checkpoint(base).tensors[f"{module}.weight"].shape
+    tensors = {
+        f"base_model.model.{module}.lora_A.weight": torch.ones(1, columns),
+        f"base_model.model.{module}.lora_B.weight": torch.ones(rows, 1),
+    }
+    config = {"peft_type": "LORA", "r": 1, "lora_alpha": 1, "target_modules": [module]}
+    folder.mkdir()
+    save_file(tensors, folder / "adapter_model.safetensors")
+    (folder / "adapter_config.json").write_text(json.dumps(config))
 
 
 def follow(advice: Advice, capsys: pytest.CaptureFixture[str]) -> None:
