@@ -33,7 +33,6 @@ from psyche_p2p.model.spec.packing import MAX_WEIGHT_STEPS, STEPS_PER_DOUBLING, 
 _SCORES = "scores.bin"
 _METADATA = "scores.json"
 _TYPE = np.dtype("<f4")
-_SCORE_AGAIN = "remove the directory, and score the data again"
 _AT_ONCE = 16
 """The number of conversations that are scored between two writes to disk."""
 OnDone = Callable[[int], None]
@@ -111,7 +110,8 @@ def open_scores(folder: Path, conversations: Conversations) -> Scores:
         raise DataError(f"{str(folder)!r} holds scores of other data", cure)
     logprobs = _map(folder)
     if _hash(logprobs) != scoring.digest:
-        raise DataError(f"{str(folder / _SCORES)!r} is damaged", _SCORE_AGAIN)
+        cause = f"{str(folder / _SCORES)!r} is damaged"
+        raise DataError(cause, "remove the directory, and score the data again")
     return Scores(scoring, conversations, logprobs)
 
 
@@ -257,4 +257,5 @@ def _read_metadata(folder: Path) -> Scoring | None:
     except OSError as error:
         raise storage_error("cannot read", path, error) from error
     except (ValueError, TypeError) as error:
-        raise DataError(f"{str(path)!r} is damaged", _SCORE_AGAIN) from error
+        cure = "move it away, and score the data again"  # it may be a file of the user's own
+        raise DataError(f"{str(path)!r} is damaged", cure) from error

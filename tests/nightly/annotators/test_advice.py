@@ -56,8 +56,8 @@ _TABLE = {
     ),
     "damaged metadata": Advice(
         f"$ mkdir scores; echo x > scores/scores.json && {_SECOND}",
-        "remove the directory, and score the data again",
-        f"$ rm -r scores && {_SCORE} && !!",
+        "'(.*)' is damaged; move it away, and score the data again",
+        rf"$ mv \1 old && {_SCORE} && !!",
     ),
     "no teacher": Advice(f"{_DISTILL} --tokens 1 0 1", "a budget of 0", _FIRST),
     "no samples": Advice(
