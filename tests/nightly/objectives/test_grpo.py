@@ -42,7 +42,7 @@ def test_three_peers_teach_smollm2_the_larger_number(tmp_path: Path, seed: int) 
         sequence_length=64,
         batch_size=6,
         tokens=24 * 6 * 64,
-        learning_rate=3e-4,  # at 1e-3 some seeds settle on copying one number, also on one machine
+        learning_rate=3e-4,  # at 1e-3 some seeds settle on copying one number
         machines=3,
         settings=settings | {"checkpoint.every_rounds": 0},
     )
