@@ -2,7 +2,8 @@
 
 The weights are random, and a sample has 32 tokens. The stages are a user's: create, start, join,
 three rounds with a restart of the killed founder after the first, the last audits, the founder's
-merge, and transformers opening the result. Both peers read one base directory.
+merge, and transformers opening the result. Both peers read one base directory. The machine must be
+idle: if one peer seems twice as fast, it gets two samples, and the budget lasts only two rounds.
 
 Each stage's time and peak memory are printed as it ends. Memory is the private memory of all of a
 peer's processes, sampled ten times a second; mapped files do not count, since the kernel can drop
