@@ -22,6 +22,7 @@ from psyche_p2p.common import events
 from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import load_run_config
+from psyche_p2p.model.spec.memory import estimate_bytes
 from psyche_p2p.node.run_directory import add_files_beside
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.capacity import DIRECTORY_BYTES
@@ -433,7 +434,7 @@ def test_tier_that_fits_the_memory(world: World) -> None:
     join = f"{owner.read('join')} {friend.home}"
     config = tiny_run()
     plan = memory.plan_for(config, Tier(0), torch.device("cpu"))
-    needed = memory.estimate_bytes(config, Tier(0), 1, plan, recomputes=True)
+    needed = estimate_bytes(config, Tier(0), 1, plan, recomputes=True)
     with patch.object(memory, "available_bytes", return_value=needed - 1):
         (option,) = re.findall(r"use (--tier \d), which needs", refuse(friend, join))
         friend.enter(f"{join} {option}")
