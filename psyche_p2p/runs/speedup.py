@@ -31,6 +31,10 @@ holds the prediction to two real peers.
 """
 _CONTENTION = 1.35
 """The further factor on the host's work where it holds up a GPU: two rounds' parts then meet."""
+_MAX_QUEUED_S = 0.8
+"""The longest that a round's requests and votes wait behind updates: eight times in a row, in a
+router's full queue of 100 ms.
+"""
 _LEAST_GAIN = 1.04
 """The factor by which half the bits must speed up a round for a run to keep them."""
 _MAX_MACHINES = 256
@@ -133,6 +137,7 @@ def estimate_round(
     # unless a round's way through all three takes more than twice as long.
     busy_s = device_s + host_s if measured.is_on_cpu else device_s
     whole_host_s = contention * (encode_s + host_s)
+    turnaround_s += min(transfer_s, _MAX_QUEUED_S)  # the other round's update fills the queue
     return RoundEstimate(busy_s, max(busy_s, whole_host_s, transfer_s, turnaround_s / 2))
 
 

@@ -121,6 +121,15 @@ def test_slow_link_gets_fewer_bits_and_then_larger_rounds(
     assert predicted.speedup == pytest.approx(speedup, rel=0.02)
 
 
+def test_short_rounds_on_a_full_link_gain_nothing() -> None:
+    """Real peers with these costs reach 0.93, in `tools/bench pace` at 20 Mbit/s."""
+    host = replace(IDEAL, encode_s=0.137, store_s=0.057, apply_s=0.115, receive_s=0.055)
+    link_mbit = 20 * 135 / 5.6  # this model has 135M parameters, and their adapters 5.6M
+    predicted = predict("2", link_mbit, replace(host, sample_s=1.3 / 48))
+    assert predicted.bits == 2
+    assert predicted.speedup == pytest.approx(0.93, rel=0.15)
+
+
 @pytest.mark.parametrize("text", ["1", "0", "-2", "257", "9" * 30, "two", "4:", "4:0", "1:nan"])
 def test_unusable_machines_are_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="such as 4:1:1"):
