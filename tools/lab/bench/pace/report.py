@@ -12,7 +12,7 @@ from lab.bench.pace.workloads import BATCH, Workload
 
 LEAST_SPEEDUPS = {
     ("1b-1.3", "loopback"): 1.75,
-    ("1b-1.3", "20"): 0.9,  # at 2 bits, slow cores have reached 0.99 and 1.02
+    ("1b-1.3", "20"): 0.9,  # at 2 bits, slow cores have reached 0.93 to 1.02
     # These miss their aims, which docs/benchmarks.md has. Each is 5% below the measured speedup.
     ("1b-0.4", "loopback"): 0.89,
     ("1b-0.4", "1000"): 0.79,
