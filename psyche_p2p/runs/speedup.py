@@ -32,8 +32,9 @@ holds the prediction to two real peers.
 _CONTENTION = 1.35
 """The further factor on the host's work where it holds up a GPU: two rounds' parts then meet."""
 _MAX_QUEUED_S = 0.8
-"""The longest that a round's requests and votes wait behind updates: eight times in a row, in a
-router's full queue of 100 ms.
+"""The longest that a round's requests and votes wait behind updates in a router's queue.
+
+It is an estimate, from `tools/bench pace` on an emulated link whose queue holds 100 ms.
 """
 _LEAST_GAIN = 1.04
 """The factor by which half the bits must speed up a round for a run to keep them."""

@@ -122,7 +122,7 @@ def test_slow_link_gets_fewer_bits_and_then_larger_rounds(
 
 
 def test_short_rounds_on_a_full_link_gain_nothing() -> None:
-    """Real peers with these costs reach 0.93, in `tools/bench pace` at 20 Mbit/s."""
+    """With these costs and sleeps for passes, `tools/bench pace` measures 0.93 at 20 Mbit/s."""
     host = replace(IDEAL, encode_s=0.137, store_s=0.057, apply_s=0.115, receive_s=0.055)
     link_mbit = 20 * 135 / 5.6  # this model has 135M parameters, and their adapters 5.6M
     predicted = predict("2", link_mbit, replace(host, sample_s=1.3 / 48))
