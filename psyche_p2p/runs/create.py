@@ -17,6 +17,7 @@ import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -32,6 +33,7 @@ from psyche_p2p.data.load import pin_data
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.data.prepare.preparation import PREPARE_CHECKPOINT
 from psyche_p2p.data.samples import SampleSource
+from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
 from psyche_p2p.model.checkpoint.offload import load_on_base
 from psyche_p2p.model.checkpoint.peft import is_adapter
 from psyche_p2p.model.checkpoint.pretrained import (
@@ -43,7 +45,7 @@ from psyche_p2p.model.checkpoint.pretrained import (
     take_first_layers,
 )
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
-from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.checkpoint.writer import WriteOptions, stream_checkpoint, write_checkpoint
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE
 from psyche_p2p.model.nn.transformer import initial_state, model_from_state
 from psyche_p2p.model.spec.init import initial_roots
@@ -51,10 +53,12 @@ from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.memory import FLOAT_BYTES
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
 from psyche_p2p.model.spec.tokenizer_files import (
     TOKENIZER_FILE_NAMES,
     TokenizerFiles,
     describe_tokenizer_files,
+    read_tokenizer_files,
 )
 from psyche_p2p.node.jobs.speed import record_created_speed
 from psyche_p2p.node.options import (
@@ -207,7 +211,7 @@ def _check_before_download(name: str | None, source: Source, progress: Progress)
 def _open_pretrained(request: Request, progress: Progress) -> Checkpoint | None:
     """Open the requested model, adapter or run's result, and record a hub name in its config.
 
-    An adapter is merged into its base model, as OUT-base.
+    An adapter is merged into its base model, and a slice becomes a model of its own, as OUT-base.
     """
     source = request.pretrained
     if source is None:
@@ -216,16 +220,36 @@ def _open_pretrained(request: Request, progress: Progress) -> Checkpoint | None:
     name = "" if Path(source).expanduser().is_dir() else source
     found = find_checkpoint(source)
     folder = found.folder
+    converted = request.out.with_name(f"{request.out.name}-base")
     if is_adapter(folder):
-        folder = found.merge_into(request.out.with_name(f"{request.out.name}-base"), progress)
+        folder = found.merge_into(converted, progress)
         progress.on_message(f"the adapter is merged into its base model as {folder}")
     base = open_checkpoint(folder)
+    if base.is_sliced:
+        progress.on_message(f"the slice of tier {base.held_tier} becomes a full model: {converted}")
+        base = _write_as_full_model(base, converted, progress)
+        name = ""  # peers cannot download this model from the hub
     revision = find_revision(folder) if name else ""
     pretrained = base.config.pretrained.model_copy(update={"name": name, "revision": revision})
     # A peer that trains a sub-model adds nothing to a pretrained model. So the model has tiers only
     # if the owner asks for them, or if it has a learned gate, which is defined by a tier.
     changes = {"pretrained": pretrained, "max_tier": base.config.learned_gate_tier}
     return replace(base, config=base.config.model_copy(update=changes))
+
+
+def _write_as_full_model(part: Checkpoint, out: Path, progress: Progress) -> Checkpoint:
+    """Write a slice as a model whose full FFN width is the slice's, with any gates folded in."""
+    width = tier_width(part.config, part.held_tier)
+    changes = {"intermediate_size": width, "max_tier": 0, "learned_gate_tier": 0}
+    options = WriteOptions(
+        part.dtype,
+        replace=(out / MANIFEST_FILE).exists(),  # from an earlier attempt
+        tokenizer_files=read_tokenizer_files(part.folder),
+        on_progress=progress.on_step,
+    )
+    read = partial(part.read_without_gates, tier=part.held_tier)
+    stream_checkpoint(out, part.config.model_copy(update=changes), read, UNIVERSAL, options)
+    return open_checkpoint(out)
 
 
 def _require_memory(model: ModelConfig, folder: Path) -> None:
