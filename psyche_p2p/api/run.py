@@ -131,6 +131,10 @@ class Run:
         """End a pause."""
         return self.order(OwnerAction.RESUME)
 
+    def drop_full_model(self) -> DecidedOrder:
+        """Stop waiting for the last holder of the full model, so that narrower tiers continue."""
+        return self.order(OwnerAction.DROP_FULL_MODEL)
+
     def ban(self, peer: str, failed_round: int | None = None) -> DecidedOrder:
         """Ban a peer id. With a round in which it cheated, the run is also rewound."""
         return self.order(OwnerAction.BAN, PeerId(peer), failed_round)

@@ -166,7 +166,9 @@ async def fetch_report(client: LightClient, home: Path) -> dict[str, Any]:
     state = await client.look()
     here = Home(home)
     me = here.identity().peer_id if here.knows(client.run_id) else None
-    stall = MOVING if state is None else explain_stall(state, client.heights, me, home)
+    stall = MOVING
+    if state is not None:
+        stall = explain_stall(client.config, state, client.heights, me, home)
     return report_run(client.config, state, client.heights, client.losses, stall)
 
 

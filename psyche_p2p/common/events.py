@@ -239,7 +239,9 @@ class JoinerHelped(Event):
     what: Literal["is catching up", "has not caught up"]
 
 
-StallKind: TypeAlias = Literal["wait", "quorum lost", "decider away", "damaged files"]
+StallKind: TypeAlias = Literal[
+    "wait", "quorum lost", "decider away", "full model away", "damaged files"
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,7 +253,16 @@ class Stalled(Event):
     remedy: str
     """How the run can go on; empty for a `wait`."""
     kind: StallKind = "wait"
-    """In a `wait`, as for more members, blocks can still be decided. Any other kind is a halt."""
+    """A `wait`, as for more members, is part of a healthy run. Any other kind has a remedy."""
+
+
+@dataclass(frozen=True, slots=True)
+class FullModelDropped(Event):
+    """The run no longer waits for the last holders of the full model."""
+
+    NAME: ClassVar[str] = "full_model_dropped"
+    holders: tuple[PeerId, ...]
+    cause: str
 
 
 WaitReason: TypeAlias = Literal[

@@ -15,7 +15,7 @@ from typing import Any
 from psyche_p2p.common.files import find_folder
 from psyche_p2p.common.version import PROTOCOL_VERSION
 
-_RELEASES = {9: "0.1", 10: "0.2"}
+_RELEASES = {9: "0.1", 10: "0.2", 11: "0.3"}
 """The release that spoke each earlier protocol version."""
 
 # The layout of their run directories, which stays what it was if today's changes.
@@ -54,33 +54,34 @@ class EarlierRun:
     @property
     def is_of_script(self) -> bool:
         """True if the model is a script's own, from which `run create` cannot start."""
-        return bool(self._get("model", "architecture") == "custom")
+        return bool(_get(self.values, "model", "architecture") == "custom")
 
-    def format_create_command(self, model: Path, presets: Collection[str]) -> str:
-        """Return the command that creates a run like this one from `model`.
 
-        A run does not record where its data or its run file came from, so the command has a
-        placeholder in capitals for them.
-        """
-        name = self._get("run", "name")
-        words = ["psyche-peer", "run", "create"]
-        is_fine_tuning = bool(self._get("model", "pretrained", "config"))
-        if is_fine_tuning:
-            words += ["--from", str(model), "--data", "YOUR_DATA"]
-        else:
-            is_preset = isinstance(name, str) and name in presets
-            words += [name if is_preset else "YOUR_RUN_FILE", "--from", str(model)]
-        if rank := self._get("model", "lora", "rank"):
-            words += ["--lora-rank", str(rank)]
-        elif is_fine_tuning:  # with --data, the default is LoRA
-            words.append("--full")
-        return shlex.join([*words, "--out", "new-run"])
+def format_create_command(values: Mapping[str, Any], model: Path, presets: Collection[str]) -> str:
+    """Return the command that creates a run from `model`, like the run with this configuration.
 
-    def _get(self, *keys: str) -> Any:
-        value: Any = self.values
-        for key in keys:
-            value = value.get(key) if isinstance(value, Mapping) else None
-        return value
+    A run does not record where its data or its run file came from, so the command has a placeholder
+    in capitals for them.
+    """
+    name = _get(values, "run", "name")
+    words = ["psyche-peer", "run", "create"]
+    is_fine_tuning = bool(_get(values, "model", "pretrained", "config"))
+    if is_fine_tuning:
+        words += ["--from", str(model), "--data", "YOUR_DATA"]
+    else:
+        is_preset = isinstance(name, str) and name in presets
+        words += [name if is_preset else "YOUR_RUN_FILE", "--from", str(model)]
+    if rank := _get(values, "model", "lora", "rank"):
+        words += ["--lora-rank", str(rank)]
+    elif is_fine_tuning:  # with --data, the default is LoRA
+        words.append("--full")
+    return shlex.join([*words, "--out", "new-run"])
+
+
+def _get(value: Any, *keys: str) -> Any:
+    for key in keys:
+        value = value.get(key) if isinstance(value, Mapping) else None
+    return value
 
 
 def advise_run_directory(run: EarlierRun, folder: Path, presets: Collection[str]) -> str:
@@ -89,8 +90,9 @@ def advise_run_directory(run: EarlierRun, folder: Path, presets: Collection[str]
         move = shlex.join(["mv", str(folder.absolute()), str(run.choose_backup_path(folder))])
         return f"move it aside, and the script starts a new run: {move}"
     if (result := find_folder(folder, RESULT_FOLDERS)) is not None:
-        return f"start a new run from its model: {run.format_create_command(result, presets)}"
+        command = format_create_command(run.values, result, presets)
+        return f"start a new run from its model: {command}"
     if (initial := find_folder(folder, _INITIAL_FOLDERS)) is not None:
-        command = run.format_create_command(initial, presets)
+        command = format_create_command(run.values, initial, presets)
         return f"it holds no result, so start a new run from its initial model: {command}"
     return "it holds no model, so repeat the `psyche-peer run create` that made it"

@@ -71,12 +71,6 @@ def is_heard(state: State, auditor: PeerId, peer: PeerId, tier: Tier) -> bool:
     return member is not None and state.is_trusted(auditor) and can_audit(state, member, peer, tier)
 
 
-def is_founders(state: State, peer: PeerId) -> bool:
-    """Return True for a machine of the founder: its own, or a delegate."""
-    account = state.find_account(state.principal_of(peer))
-    return account is not None and account.is_founder
-
-
 def list_judges(state: State, peer: PeerId, tier: Tier) -> frozenset[PeerId]:
     """Return the principals of the voters that can replay a peer's work at a tier."""
     able = (voter for voter in state.voters if can_audit(state, voter, peer, tier))
@@ -98,9 +92,7 @@ def find_tolerance(state: State, peer: PeerId) -> float:
     invited, since their conviction would ban their member.
     """
     # A closed run has no strangers, so there a ban does not turn earlier differences into fraud.
-    is_stranger = (
-        state.rules.is_open and not is_founders(state, peer) and not state.is_invited(peer)
-    )
+    is_stranger = state.rules.is_open and not state.is_founders(peer) and not state.is_invited(peer)
     return 0.0 if is_stranger or state.rules.has_strict_audits else INVITED_TOLERANCE
 
 

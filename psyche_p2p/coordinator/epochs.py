@@ -2,7 +2,8 @@
 
 A peer whose join is logged is an *applicant*. OpenEpoch chooses the *entrants* among them. An
 entrant is *warm* once it has signed that it holds the epoch's weights, and BeginTraining makes the
-warm entrants members. A *keeper* is a trainer of the largest model whose root is still known.
+warm entrants members. A *keeper* is a trainer of the largest model whose root is still known;
+once the full model has had a holder, it must be one (`full_model.py`).
 
 Voting rights come after probation, and to a few members at a time. Peers may also enter mid-epoch
 ("late"). Their voting rights wait for the next epoch, which begins early for an invitee.
@@ -43,6 +44,7 @@ from psyche_p2p.coordinator.state.require import (
     require_account,
     require_elapsed,
     require_epoch,
+    require_full_model,
     require_phase,
     require_rising,
 )
@@ -142,10 +144,12 @@ def apply_enter(state: State, command: Enter, verify: Verify) -> State:
     Keys are free, so until they deliver an update no round waits for them, and they get one sample.
     Rounds do wait for a returning trainer that delivered during its previous stay, and for the
     founder or an invitee that gets an `Allowance`.
+
+    In a COOLDOWN that waits for the full model, a keeper enters to confirm that model's root.
     """
-    require_phase(state, Phase.TRAIN)
     require_epoch(state, command.epoch)
-    if state.is_ending:
+    if not is_open_to_late(state):
+        require_phase(state, Phase.TRAIN)
         raise Rejected("this epoch opens no more rounds")
     peers = [ready.peer for ready in command.ready]
     require_rising(peers, "ready peers")
@@ -166,13 +170,25 @@ def apply_enter(state: State, command: Enter, verify: Verify) -> State:
         replace(account, next_vote_round=max(account.next_vote_round, state.next_round + 1))
         for account in _list_voteless(state, entering)
     ]
-    return replace(
+    entered = replace(
         with_accounts(state, invitees),
         members=tuple(member for _, member in sorted(members.items())),
         applicants=tuple(
             applicant for applicant in state.applicants if applicant.peer not in entering
         ),
     )
+    # The cooldown starts over: its deadlines have passed, and its committee lacks the keeper.
+    return enter_cooldown(entered) if state.phase is Phase.COOLDOWN else entered
+
+
+def is_open_to_late(state: State) -> bool:
+    """Return True if the peers of `list_late` may enter now."""
+    return is_cooldown_held(state) or (state.phase is Phase.TRAIN and not state.is_ending)
+
+
+def is_cooldown_held(state: State) -> bool:
+    """Return True if the epoch's rounds are over, and it cannot close without the full model."""
+    return state.phase is Phase.COOLDOWN and state.awaits_full_model
 
 
 def end_for_votes(state: State) -> State:
@@ -225,8 +241,10 @@ def _list_retained(state: State) -> Iterator[Member]:
 def list_late(state: State) -> dict[PeerId, Applicant]:
     """Return the applicants that could enter this epoch: trainers, and invited witnesses.
 
-    A trainer cannot return with another tier or helper mode while it has an open slot.
+    A trainer cannot return with another tier or helper mode while it has an open slot. Only keepers
+    enter a cooldown.
     """
+    is_held = is_cooldown_held(state)
     active = {member.peer for member in state.active_members}
     bound: dict[PeerId, Join | Slot] = {
         slot.trainer: slot for opened in state.open_rounds for slot in opened.slots
@@ -236,6 +254,7 @@ def list_late(state: State) -> dict[PeerId, Applicant]:
         for applicant in state.applicants
         if (Role.TRAINER in applicant.join.roles or _is_owed_vote(state, applicant.peer))
         and applicant.peer not in active
+        and (not is_held or state.is_keeper(applicant))
         and _WIDTH(bound.get(applicant.peer, applicant.join)) == _WIDTH(applicant.join)
     }
 
@@ -247,6 +266,8 @@ def count_late_places(state: State, entering: Iterable[PeerId]) -> int:
     cannot keep them out. Nor does an invited trainer that is too slow to get any work count as
     unheard.
     """
+    if is_cooldown_held(state):
+        return 1  # one keeper ends the wait, and other members must not keep it out
     active = state.select_representatives(state.active_members)
     if all(map(state.is_trusted, entering)):
         active = [member for member in active if state.is_trusted(member.peer)]
@@ -331,6 +352,7 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
     """COOLDOWN -> waiting, paused or finished, with the agreed final param roots."""
     require_phase(state, Phase.COOLDOWN)
     require_epoch(state, command.epoch)
+    require_full_model(state)
     if state.rewind_target is not None:
         raise Rejected("a rewind is due first")
     require_elapsed(state, state.phase_since_ms, state.rules.cooldown_ms, "members may still save")
@@ -410,8 +432,8 @@ def _select_entrants(state: State) -> tuple[Applicant, ...]:
         ),
     )
     chosen = ranked[: max(1, room)]
-    if not any(state.is_keeper(applicant.join) for applicant in chosen):
-        chosen.append(next(applicant for applicant in ranked if state.is_keeper(applicant.join)))
+    if not any(state.is_keeper(applicant) for applicant in chosen):
+        chosen.append(next(applicant for applicant in ranked if state.is_keeper(applicant)))
     return with_applicants((), tuple(chosen))
 
 
@@ -520,7 +542,7 @@ def _is_enough(state: State, members: tuple[Member, ...]) -> bool:
     )
     return (
         len(working) >= state.rules.min_members
-        and any(state.is_keeper(member.join) for member in working)
+        and any(state.is_keeper(member) for member in working)
         and state.has_teacher(working)
         and any(trainer.has_voting_rights for trainer in trainers_of(working))
         and (not incumbents or has_quorum)
@@ -528,9 +550,12 @@ def _is_enough(state: State, members: tuple[Member, ...]) -> bool:
 
 
 def _abandon_epoch(state: State, warm: tuple[Applicant, ...]) -> State:
-    """WARMUP -> WAITING_FOR_MEMBERS: non-voters that did not warm up must join again."""
-    voters = {voter.peer for voter in state.active_voters}
-    staying = tuple(entrant for entrant in state.entrants if entrant.peer in voters)
+    """WARMUP -> WAITING_FOR_MEMBERS: entrants that did not warm up must join again.
+
+    Voters and holders of the full model stay in line, since the next epoch may need them.
+    """
+    needed = {voter.peer for voter in state.active_voters}.union(state.full_holders)
+    staying = tuple(entrant for entrant in state.entrants if entrant.peer in needed)
     return replace(
         state,
         phase=Phase.WAITING_FOR_MEMBERS,

@@ -226,7 +226,8 @@ def _list_root_signers(state: State) -> frozenset[PeerId]:
 
 def _list_working_non_voters(state: State) -> frozenset[PeerId]:
     non_voters = (member.peer for member in state.active_members if not member.has_voting_rights)
-    return frozenset(non_voters).intersection(list_earned(state))
+    # A holder that is a delegate has no points of its own.
+    return frozenset(non_voters).intersection((*list_earned(state), *state.full_holders))
 
 
 def _is_final(state: State, attestation: Attestation, root_count: int | None) -> bool:

@@ -156,7 +156,7 @@ def apply_release(state: State, command: Release, verify: Verify) -> State:
         raise Rejected(f"{short_id(command.peer)} has asked to join since")
     require_signed(verify, state.genesis, command.peer, command.withdraw, command.signature)
     noted = note_nonce(state, command.peer, command.withdraw.nonce)
-    return _remove(noted, command.peer, MemberStatus.WITHDRAWN)
+    return remove_peer(noted, command.peer, MemberStatus.WITHDRAWN)
 
 
 def eject(state: State, peer: PeerId) -> State:
@@ -220,7 +220,7 @@ def ban_keys(state: State, peers: Iterable[PeerId]) -> State:
             replace(record, is_revoked=True) if peer in record.admitted else record
             for record in state.invitations
         )
-        left = replace(_remove(state, peer, MemberStatus.EJECTED), invitations=invitations)
+        left = replace(remove_peer(state, peer, MemberStatus.EJECTED), invitations=invitations)
         state = forfeit(left, replace(account, is_banned=True, is_invited=False))
     return state
 
@@ -253,7 +253,8 @@ def _is_waiting(state: State, peer: PeerId) -> bool:
     return any(applicant.peer == peer for applicant in (*state.applicants, *state.entrants))
 
 
-def _remove(state: State, peer: PeerId, status: MemberStatus) -> State:
+def remove_peer(state: State, peer: PeerId, status: MemberStatus) -> State:
+    """Give a member this status, and take the peer out of the queues for admission."""
     member = state.find_member(peer)
     left = with_members(state, {peer: replace(member, status=status)}) if member else state
     return replace(

@@ -1,4 +1,4 @@
-"""The owner's orders: pause, resume, ban, invite, rewind, amend, finish, and mark a payout."""
+"""The owner's orders, such as to pause, amend or rewind the run, or to ban or invite a peer."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from dataclasses import replace
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.coordinator.audits import undo_work
+from psyche_p2p.coordinator.full_model import drop_full_model
 from psyche_p2p.coordinator.membership import ban, invite, with_applicants
 from psyche_p2p.coordinator.rewinds import order_rewind
 from psyche_p2p.coordinator.state.amendments import amend, finish_early
@@ -46,6 +47,8 @@ def _execute(state: State, order: OwnerOrder) -> State:
             return _resume(state)
         case OwnerAction.FINISH, None:
             return finish_early(state)
+        case OwnerAction.DROP_FULL_MODEL, None:
+            return drop_full_model(state)
         case OwnerAction.BAN, str(peer):
             return ban(state, peer)
         case OwnerAction.INVITE, str(peer):

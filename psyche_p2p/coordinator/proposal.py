@@ -33,6 +33,7 @@ from psyche_p2p.coordinator.blocks import (
 from psyche_p2p.coordinator.epochs import (
     compute_warmup_ms,
     count_late_places,
+    is_cooldown_held,
     list_late,
     ready_statement,
     warm_statement,
@@ -104,14 +105,17 @@ def _find_due(
     main = _phase_command(working, statements)
     room = _MAX_SIDE_COMMANDS - len(urgent)
     joined, joins = _take(working, _unhurried(working, statements), room)
-    if isinstance(main, wire.OpenEpoch) and not _applies(joined, main):
-        # These joins would evict applicants that the epoch needs to open, so they are left out.
+    if isinstance(main, (wire.OpenEpoch, wire.Enter)) and not _applies(joined, main):
+        # These joins would evict or replace applicants that it needs, so they are left out.
         joined = working
         joins = []
     is_enough_now = working.enough_since_ms is None and joined.enough_since_ms is not None
     is_awaited = is_enough_now or has_new_applicant(state, joins)
     is_quiet = state.phase in _QUIET_PHASES and not is_join_block_allowed(state, now_ms)
     is_joining = is_awaited and not is_quiet
+    if is_cooldown_held(working):
+        # No other block will come. A holder may also be in line already, but with another tier.
+        is_joining = is_awaited or len(list_late(joined)) > len(list_late(working))
     if not urgent and main is None and not is_joining:
         return state, [], None
     return joined, urgent + joins, main
@@ -186,6 +190,8 @@ def _phase_command(state: State, statements: Statements) -> AnyCommand | None:
             command = make_settle_round(state, statements.sum_attestations)
         case Phase.TRAIN if state.head_round is not None:
             return _close_round(state, state.head_round, statements)
+        case Phase.COOLDOWN if state.awaits_full_model:
+            command = _enter(state, statements)
         case Phase.COOLDOWN:
             command = make_close_epoch(state, statements.attestations, statements.recounts)
             if command is None or state.rewind_target is not None:

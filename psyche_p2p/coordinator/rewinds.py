@@ -20,7 +20,12 @@ from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.coordinator.final_roots import final_attestation, list_holders
 from psyche_p2p.coordinator.state.budget import settle_samples, trim_returned
 from psyche_p2p.coordinator.state.replicated import State, count_known
-from psyche_p2p.coordinator.state.require import require_epoch, require_phase, require_rising
+from psyche_p2p.coordinator.state.require import (
+    require_epoch,
+    require_full_model,
+    require_phase,
+    require_rising,
+)
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.wire.commands import PeerSignature, Rewind
 from psyche_p2p.wire.messages import Phase
@@ -121,6 +126,7 @@ def apply_rewind(state: State, command: Rewind, verify: Verify) -> State:
     """COOLDOWN: append the round that restores a point's weights, data position and budget."""
     require_phase(state, Phase.COOLDOWN)
     require_epoch(state, command.epoch)
+    require_full_model(state)  # only its holders can tell whether they have the snapshot
     target = state.rewind_target
     if target is None or command.lacking:
         older = _require_lacking(state, command, verify)

@@ -331,9 +331,9 @@ def _update_speed(known: int, reported: int) -> int:
 def _drop_missing(state: State) -> State:
     """Drop members that miss too many rounds, but never a fixed decider, nor all voters.
 
-    They keep their voting rights until they are silent for long (`State.voters`). The last holders
-    of the largest model are not dropped either, or a two-round outage could lose the weights: the
-    end of the epoch waits for them or for their withdrawal.
+    They keep their voting rights until they are silent for long (`State.voters`). The last keepers
+    of the largest model are not dropped either, or a two-round outage could lose the weights. The
+    exception is a silent holder of the full model, for whose return the run then waits.
     """
     most = state.rules.max_missed_rounds
     gone = {
@@ -345,12 +345,15 @@ def _drop_missing(state: State) -> State:
     voters = {voter.peer for voter in state.active_voters}
     if voters <= gone.keys() and not state.rules.authorities:
         gone = {peer: member for peer, member in gone.items() if peer not in voters}
-    keepers = {member.peer for member in state.active_members if state.is_keeper(member.join)}
+    keepers = {member.peer for member in state.active_members if state.is_keeper(member)}
     # An untrusted key may only claim to hold the model, so it cannot stand in for a trusted one.
     trusted_keepers = {peer for peer in keepers if state.is_trusted(peer)}
     keepers = trusted_keepers or keepers
     if keepers <= gone.keys():
-        gone = {peer: member for peer, member in gone.items() if peer not in keepers}
+        spared = {
+            peer for peer in keepers if not state.full_holders or gone[peer].silent_rounds < most
+        }
+        gone = {peer: member for peer, member in gone.items() if peer not in spared}
     return with_members(state, gone)
 
 
@@ -495,7 +498,7 @@ def _must_end(state: State) -> bool:
         or not state.has_teacher(state.active_members)
         or _does_teacher_need_vote(state)
         or len(state.active_members) < state.rules.min_members
-        or not any(state.is_keeper(member.join) for member in state.active_members)
+        or not any(state.is_keeper(member) for member in state.active_members)
         or not any(state.is_trusted(member.peer) for member in trainers_of(state.active_members))
         or state.time_ms - state.epoch_since_ms >= state.rules.epoch_ms
         or state.closed_count - state.param_round >= MAX_UNSETTLED_ROUNDS

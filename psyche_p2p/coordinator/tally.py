@@ -368,8 +368,11 @@ def _agreed_roots(
 ) -> tuple[RoundIndex, tuple[ParamRoot, ...]] | None:
     """Return the newest roots that a quorum of each tier's holders attested, or None.
 
-    A round settles no roots if none of its witnesses holds a tier that was known.
+    A round settles no roots if none of its witnesses holds a tier that was known. Nor does it while
+    the run waits for its full model, whose root a stranger could then choose.
     """
+    if state.awaits_full_model:
+        return None
     root_signers = present.intersection(member.peer for member in state.root_signers)
     holders = state.holders_among(root_signers)
     if any(not holders[place] for place in range(count_known(state.param_roots))):

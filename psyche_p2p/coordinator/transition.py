@@ -24,6 +24,7 @@ from psyche_p2p.coordinator.epochs import (
     apply_enter,
     apply_open_epoch,
 )
+from psyche_p2p.coordinator.full_model import note_full_holders
 from psyche_p2p.coordinator.membership import apply_admit, apply_release, apply_revoke, with_members
 from psyche_p2p.coordinator.misconduct import (
     apply_eject_for_commitments,
@@ -92,7 +93,8 @@ def apply(state: State, block: Block, verify: Verify = verify_signature) -> Stat
 
 def apply_command(state: State, command: AnyCommand, verify: Verify) -> State:
     """Apply one command, at the state's current time and seed."""
-    return note_enough(_HANDLERS[type(command)](state, command, verify))
+    applied = _HANDLERS[type(command)](state, command, verify)
+    return note_enough(note_full_holders(applied))
 
 
 def run_block(state: State, block: Block, commands: Iterable[AnyCommand], verify: Verify) -> State:

@@ -11,7 +11,7 @@ from collections import Counter
 from psyche_p2p.common.events import DifferenceReported
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.audits import find_tolerance, is_founders, is_heard
+from psyche_p2p.coordinator.audits import find_tolerance, is_heard
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import Report
 from psyche_p2p.wire.messages import Difference
@@ -51,7 +51,7 @@ class Differences:
             distance=report.distance,
             peer_environment=_describe_machine(state, report.peer),
             auditor_environment=_describe_machine(state, auditor),
-            bannable=tuple(peer for peer in (report.peer, auditor) if not is_founders(state, peer)),
+            bannable=tuple(peer for peer in (report.peer, auditor) if not state.is_founders(peer)),
         )
         self._actions.do(Report(event))
 

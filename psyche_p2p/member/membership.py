@@ -19,7 +19,7 @@ from psyche_p2p.coordinator import (
     recount_statement,
     warm_statement,
 )
-from psyche_p2p.coordinator.epochs import list_late
+from psyche_p2p.coordinator.epochs import is_cooldown_held, is_open_to_late, list_late
 from psyche_p2p.coordinator.rewinds import is_rewinding
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.audits import AuditDuties
@@ -68,7 +68,11 @@ class Membership:
 
     def on_state(self, state: State) -> None:
         """Publish the statements that this state calls for, once each."""
-        if state.phase is Phase.COOLDOWN:
+        if is_cooldown_held(state):
+            self._recount_end = None  # the cooldown starts over once a holder has entered
+            self._ask_to_join(state)
+            self._publish_ready(state)
+        elif state.phase is Phase.COOLDOWN:
             if not self._audits.holds_up_end(state, self._actions.wall_ms):
                 self._publish_final(state)
                 self._request_recount(state)
@@ -176,18 +180,19 @@ class Membership:
     def _publish_ready(self, state: State) -> None:
         """Request work mid-epoch, once the local weights have caught up with the log."""
         statement = self._find_ready_statement(state)
-        if (
-            statement is not None
-            and not self._own.is_behind
-            and not self._has_published(statement)
-            and self._own.match_state(state)
-        ):
+        if statement is None or self._has_published(statement):
+            return
+        if state.phase is Phase.COOLDOWN:  # the epoch's end will depend on these roots
+            is_ready = self._own.roots_at(state.closed_count) is not None
+        else:
+            is_ready = not self._own.is_behind and self._own.match_state(state)
+        if is_ready:
             self._publish(statement)
 
     def _find_ready_statement(self, state: State) -> WarmupDone | None:
         """Return the statement with which this peer could enter now; None if it could not."""
         me = list_late(state).get(self._me)
-        if me is None or state.phase is not Phase.TRAIN or state.is_ending:
+        if me is None or not is_open_to_late(state):
             return None
         return ready_statement(state, me.join)
 
@@ -269,8 +274,16 @@ class Membership:
         return state.phase is Phase.COOLDOWN and is_same_end
 
     def _takes_part(self, state: State) -> bool:
-        waiting = {applicant.peer for applicant in (*state.applicants, *state.entrants)}
-        return self._me in waiting or self._me in {member.peer for member in state.active_members}
+        """Return True for a member or entrant, and for an applicant with its present tier and role.
+
+        A peer that is restarted with another tier must say so: the run may wait for just that.
+        """
+        if any(entry.peer == self._me for entry in (*state.active_members, *state.entrants)):
+            return True
+        logged = (applicant.join for applicant in state.applicants if applicant.peer == self._me)
+        return any(
+            (join.tier, join.roles) == (self._join.tier, self._join.roles) for join in logged
+        )
 
     def _is_newer(self, join: Join, state: State) -> bool:
         """Return True if this join is newer than our last join or withdrawal in the log."""

@@ -198,7 +198,9 @@ class Driver:
         tree.start("log-watch", self._puller.watch())
         client = services.endpoint.joiner_client
         home = services.run.options.home
-        stalls = watch_stalls(self._member, client, services.directory, home, self._dispatch)
+        stalls = watch_stalls(
+            services.run.config, self._member, client, services.directory, home, self._dispatch
+        )
         tree.start("stall-watch", stalls)
         tree.start(
             "clock-watch", watch_clocks(self._member, client, services.directory, self._clock)
@@ -511,6 +513,10 @@ class Driver:
             with suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._released.wait(), _LEAVE_INTERVAL_S)
                 break
+        if _is_last_holder(self.state, self._me):
+            _log.warning(
+                "no other machine holds the full model, so the run pauses until this one returns"
+            )
         if self._is_active(self._member.state):
             _log.debug("left before a block recorded it")
         elif was_decider:
@@ -524,6 +530,13 @@ class Driver:
     def _now_ms(self) -> int:
         """Return the uptime: timers must not jump with the wall clock."""
         return int(self._clock.monotonic_s() * 1000)
+
+
+def _is_last_holder(state: State, me: PeerId) -> bool:
+    """Return True if other members will have to wait for this peer's full model."""
+    others = [member for member in state.active_members if member.peer != me]
+    is_holder = me in state.full_holders and state.phase is not Phase.FINISHED
+    return is_holder and bool(others) and not any(map(state.is_keeper, others))
 
 
 def _read_offset_ms(clock: Clock) -> int:

@@ -29,6 +29,7 @@ from psyche_p2p.model.spec.tiers import helper_width
 from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.slowdown import explain_slowdown
+from psyche_p2p.node.stalls import name_peers
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, describe_model
 from psyche_p2p.observe.overfitting import find_warnings
 from psyche_p2p.observe.run_history import RunHistory, advise_ban, advise_catching_up
@@ -246,9 +247,21 @@ def _changes(before: State, after: State) -> Iterator[events.Event]:
     if (has_closed and is_time) or is_new_phase or changes:
         yield members_event(after)  # first, because it has the names of new members
     yield from changes
+    if before.full_holders and not after.full_holders:
+        yield _full_model_dropped(before, after)
     yield from report_former(before, after)
     if is_new_phase:
         yield phase_event(after)
+
+
+def _full_model_dropped(before: State, after: State) -> events.FullModelDropped:
+    names = name_peers(before, before.full_holders)
+    accounts = filter(None, map(after.find_account, before.full_holders))
+    if all(account.is_banned for account in accounts):
+        cause = f"its last holder was ejected ({names})"
+    else:
+        cause = f"the owner has ordered the run to continue without {names}"
+    return events.FullModelDropped(before.full_holders, cause)
 
 
 def _joiners_helped(before: State, after: State) -> Iterator[events.JoinerHelped]:
@@ -473,6 +486,8 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
                 cause=event.cause,
                 remedy=event.remedy,
             )
+        case events.FullModelDropped():
+            _log.warning("the run has dropped the full model", cause=event.cause)
         case events.SlowdownEnded():
             _log.info("the run is no longer slower than its fastest machine alone")
         case events.RootAgreed():

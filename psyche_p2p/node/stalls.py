@@ -9,6 +9,9 @@ from pathlib import Path
 from psyche_p2p.common.events import Stalled
 from psyche_p2p.common.ids import Height, PeerId, short_id
 from psyche_p2p.common.text import show_some
+from psyche_p2p.config import RunConfig
+from psyche_p2p.config.load import shipped_names
+from psyche_p2p.config.upgrade import format_create_command
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.committee import committee_at
@@ -16,8 +19,9 @@ from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient
+from psyche_p2p.node.options import MODEL_FOLDER, read_options
 from psyche_p2p.node.peer_directory import PeerDirectory
-from psyche_p2p.node.storage.home import DEFAULT_HOME, format_command
+from psyche_p2p.node.storage.home import DEFAULT_HOME, Home, format_command
 from psyche_p2p.wire import Phase, Role
 
 MOVING = Stalled("", "")
@@ -28,6 +32,7 @@ _MAX_NAMES = 5
 
 
 async def watch_stalls(
+    config: RunConfig,
     member: MemberCore,
     client: BulkClient,
     directory: PeerDirectory,
@@ -43,14 +48,17 @@ async def watch_stalls(
     suspected = MOVING
     while True:
         height = member.state.height
-        found = MOVING
+        answering: set[PeerId] = set()
         await asyncio.sleep(_WATCH_S * compute_slowdown(len(directory.members())))
         if member.state.height == height:
-            answering = await _call_voters(member.state, client, directory)
+            answering = await _call_needed(member.state, client, directory)
+        state = member.state
+        if state.height == height:  # no block has come during the calls either
             here = answering - set(member.awaited)  # a voter may answer, and yet not vote
-            if member.state.height == height:  # no block has come during the calls either
-                found = explain_stall(member.state, here | {member.peer}, member.peer, home)
-                found = _explain_lost_votes(member, here, home) or found
+            found = explain_stall(config, state, here | {member.peer}, member.peer, home)
+            found = _explain_lost_votes(member, here, home) or found
+        else:  # a block proves a quorum, but one that only logs a join ends no wait
+            found = explain_stall(config, state, _list_needed(state), member.peer, home)
         if found in (suspected, MOVING) and found != reported:
             reported = found
             emit(found)
@@ -60,11 +68,12 @@ async def watch_stalls(
 def _explain_lost_votes(member: MemberCore, others: set[PeerId], home: Path) -> Stalled | None:
     """Return the stall of a run that needs this peer's vote, while its WAL forbids it to vote.
 
-    `others` are the other voters that are present. Returns None if there is no such stall.
+    `others` are the other peers that are present. Returns None if there is no such stall.
     """
     committee = committee_at(member.state)
     may_vote = member.wal_state.may_vote_at(Height(member.state.height + 1))
-    is_needed = member.peer in committee and len(others) < compute_quorum(len(committee))
+    present = others.intersection(committee)
+    is_needed = member.peer in committee and len(present) < compute_quorum(len(committee))
     if may_vote or not is_needed or member.is_finished:
         return None
     if member.state.rules.fixed_decider == member.peer:
@@ -75,11 +84,20 @@ def _explain_lost_votes(member: MemberCore, others: set[PeerId], home: Path) -> 
     return Stalled(cause, f"unless other voters return: {advise_continuing(home)}", "damaged files")
 
 
-async def _call_voters(state: State, client: BulkClient, directory: PeerDirectory) -> set[PeerId]:
-    """Return the voters that answer a cheap request, for the block after our last one."""
+def _list_needed(state: State) -> list[PeerId]:
+    """List the peers whose absence can stop the run: the committee, and outside rounds the holders.
+
+    During rounds, the log itself shows whether the full model's holders are there.
+    """
+    holders = () if state.phase is Phase.TRAIN else state.full_holders
+    return list(dict.fromkeys((*committee_at(state), *holders)))
+
+
+async def _call_needed(state: State, client: BulkClient, directory: PeerDirectory) -> set[PeerId]:
+    """Return the needed peers that answer a cheap request, for the block after our last one."""
     contacts = directory.join_endpoints()
     answers = await ask_peers(
-        (peer for peer in committee_at(state) if peer in contacts),
+        (peer for peer in _list_needed(state) if peer in contacts),
         lambda peer: client.log(contacts[peer], Height(state.height + 1), 1),
         timeout_s=_ANSWER_S * compute_slowdown(len(contacts)),
     )
@@ -87,7 +105,7 @@ async def _call_voters(state: State, client: BulkClient, directory: PeerDirector
 
 
 def explain_stall(
-    state: State, reachable: Collection[PeerId], me: PeerId | None, home: Path
+    config: RunConfig, state: State, reachable: Collection[PeerId], me: PeerId | None, home: Path
 ) -> Stalled:
     """Say what a run waits for; `MOVING` if it only needs a little time.
 
@@ -99,8 +117,10 @@ def explain_stall(
     away = [peer for peer in committee if peer not in reachable]
     quorum = compute_quorum(len(committee))
     if state.phase is Phase.FINISHED or len(committee) - len(away) >= quorum:
-        return Stalled(_explain_wait(state), "")
-    remedy = _advise_going_on(state, away, me, home)
+        if _lacks_full_model(state, reachable):
+            return _explain_absent_holders(config, state, me, home)
+        return Stalled(explain_wait(state), "")
+    remedy = _advise_going_on(config, state, away, me, home)
     if state.rules.fixed_decider is not None:
         return _explain_absent_decider(state, name_peers(state, away), remedy)
     # The absent voters are a quorum by themselves, so they may have gone on without the rest.
@@ -109,6 +129,45 @@ def explain_stall(
         names = name_peers(state, absent or away)
         remedy = f"start {names} again, which may have trained on or hold the result; {remedy}"
     return Stalled(f"no quorum: waiting for {name_peers(state, away)}", remedy, "quorum lost")
+
+
+def _lacks_full_model(state: State, reachable: Collection[PeerId]) -> bool:
+    """Return True if the run cannot train on until a holder of the full model returns."""
+    if not state.full_holders or state.phase in (Phase.PAUSED, Phase.FINISHED):
+        return False
+    if state.phase is Phase.TRAIN:
+        return state.awaits_full_model
+    keepers = filter(state.is_keeper, (*state.active_members, *state.applicants, *state.entrants))
+    # A holder that has crashed outside a round is still listed.
+    silent = set(state.full_holders).difference(reachable)
+    return state.awaits_full_model or silent.issuperset(keeper.peer for keeper in keepers)
+
+
+def _explain_absent_holders(
+    config: RunConfig, state: State, me: PeerId | None, home: Path
+) -> Stalled:
+    names = name_peers(state, state.full_holders)
+    remedy = (
+        f"training resumes once {names} is back at tier 0 and has caught up; "
+        "to continue without the full model, "
+    )
+    if state.rules.owner is not None:
+        order = format_command("run", "amend", "--drop-full-model", home=home)
+        remedy += f"with the owner's key (--key FILE): {order}; without that key, "
+    remedy += _advise_new_run(config, state, me, home)
+    return Stalled(f"waiting for the full model, held only by {names}", remedy, "full model away")
+
+
+def _advise_new_run(config: RunConfig, state: State, me: PeerId | None, home: Path) -> str:
+    """Say how to start a new run from a trainer's slice of the model, which takes no other peer."""
+    member = None if me is None else state.find_member(me)
+    if member is None or Role.TRAINER not in member.join.roles or member.join.tier == 0:
+        return "a narrower trainer can start a new run from its slice, as its own screen explains"
+    folder = Home(home).locate_run(state.run_id)
+    options = read_options(folder)
+    out = folder.root if options is None or options.result_dir is None else options.result_dir
+    command = format_create_command(config.model_dump(), out / MODEL_FOLDER, shipped_names())
+    return f"stop this peer with Ctrl-C, and start a new run from its slice of the model: {command}"
 
 
 def _explain_absent_decider(state: State, name: str, other_way: str) -> Stalled:
@@ -121,15 +180,18 @@ def _explain_absent_decider(state: State, name: str, other_way: str) -> Stalled:
     return Stalled(f"waiting for {name}, which decides this run", remedy, "decider away")
 
 
-def _advise_going_on(state: State, away: Collection[PeerId], me: PeerId | None, home: Path) -> str:
-    """Say how to do without the absent voters. That takes a machine with the whole model."""
+def _advise_going_on(
+    config: RunConfig, state: State, away: Collection[PeerId], me: PeerId | None, home: Path
+) -> str:
+    """Say how to do without the absent voters. A successor needs the full model."""
     go_on = f"to go on without {'it' if len(away) == 1 else 'them'}"
     holders = [peer for peer in list_whole_holders(state) if peer not in away]
     if holders and me not in holders:
         # That machine's home is not known here.
         return f"on {name_peers(state, holders[:1])}, {go_on}: {advise_continuing(DEFAULT_HOME)}"
     if not holders and me is not None:
-        return "no other machine holds the whole model"
+        new_run = _advise_new_run(config, state, me, home)
+        return f"no other machine holds the full model; to continue without it, {new_run}"
     rules = state.rules
     may_decide = rules.fixed_decider is None and not (rules.is_open or rules.authorities)
     if may_decide and me == rules.founder:
@@ -152,10 +214,15 @@ def name_peers(state: State, peers: Iterable[PeerId]) -> str:
     """Join the names of some members, which are host names unless their operators chose others."""
     names = {member.peer: member.join.name for member in state.members}
     names.update((entrant.peer, entrant.join.name) for entrant in state.entrants)
-    return show_some(sorted(names.get(peer) or short_id(peer) for peer in peers), _MAX_NAMES)
+
+    def name(peer: PeerId) -> str:
+        account = state.find_account(peer)  # it outlasts a membership
+        return names.get(peer) or (account.name if account else "") or short_id(peer)
+
+    return show_some(sorted(map(name, peers)), _MAX_NAMES)
 
 
-def _explain_wait(state: State) -> str:
+def explain_wait(state: State) -> str:
     """Return the `cause` of a `Stalled` for a run that has its quorum; empty if it is moving."""
     if state.phase is Phase.PAUSED:
         return "paused, until the owner gives: psyche-peer run amend --resume"
@@ -168,7 +235,7 @@ def _explain_wait(state: State) -> str:
         return f"waiting for {missing} more {who}{'' if missing == 1 else 's'}"
     if not state.has_teacher(state.applicants):
         return "none of the run's teachers is here (distillation.teachers)"
-    if any(state.is_keeper(applicant.join) for applicant in state.applicants):
+    if any(state.is_keeper(applicant) for applicant in state.applicants):
         return "every trainer here is on probation: the run waits for an invited or voting trainer"
     tier = state.largest_known_tier
     return f"no peer trains tier {tier}, the largest sub-model: start a peer with that tier"

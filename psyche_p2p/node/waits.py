@@ -21,7 +21,7 @@ from psyche_p2p.common.text import show_duration
 from psyche_p2p.coordinator import Signed, State, Statements, closing_voters, warm_statement
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.tasks import cancel_all, report_bug
-from psyche_p2p.node.stalls import name_peers
+from psyche_p2p.node.stalls import explain_wait, name_peers
 from psyche_p2p.wire import Phase
 
 # A wait is reported after this many seconds or this many rounds, whichever takes longer. With the
@@ -172,6 +172,10 @@ class WaitWatch:
 
 def _explain_standstill(state: State, statements: Statements) -> Waiting:
     """Say whose statements the run's next step lacks."""
+    if state.phase in (Phase.WAITING_FOR_MEMBERS, Phase.PAUSED):
+        return Waiting("admission", explain_wait(state) or "training is about to begin", ())
+    if state.awaits_full_model:
+        return Waiting("admission", "waiting for a holder of the full model", state.full_holders)
     for reason, cause, peers in _list_needs(state, statements):
         if peers:
             return Waiting(reason, cause.format(name_peers(state, peers)), tuple(sorted(peers)))

@@ -67,6 +67,7 @@ class OwnerAction(IntEnum):
     AMEND = 25
     MARK_PAID = 26
     FINISH = 27
+    DROP_FULL_MODEL = 28
 
 
 class Denial(IntEnum):

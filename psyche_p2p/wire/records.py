@@ -450,3 +450,5 @@ class StateRecord:
     """If set, the epoch ends with a rewind to this round or an earlier one."""
     slowdown: RoundTiming | None
     """A typical round, while the run is slower than its fastest machine alone."""
+    full_holders: tuple[PeerId, ...]
+    """The active holders of the full model, or else the last ones (`coordinator/full_model.py`)."""

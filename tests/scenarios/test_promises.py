@@ -10,6 +10,7 @@ from lab.virtual.promises import OwnerWatch, Promises, require_each_sample_once,
 from lab.virtual.scenes import lasting, start_run, tiny_run
 from lab.virtual.world import World
 
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.member.rounds import Rounds
 from psyche_p2p.node import stalls
 from psyche_p2p.node.waits import WaitWatch
@@ -54,6 +55,24 @@ def test_halt_without_a_remedy_is_found(world: World, monkeypatch: pytest.Monkey
     world.partition(owner)
     with pytest.raises(AssertionError, match="names no remedy"):
         world.until(OwnerWatch(world, {owner: "partition"}).check, 35)
+
+
+def test_narrow_owner_may_wait_for_the_full_model(world: World) -> None:
+    owner, full = start_run(world, (0, 0))
+    world.until_round(1)
+    owner.interrupt()
+    world.until_exit(owner)
+    owner.start(tier=Tier(1))
+    world.until_training(owner)
+    watch = OwnerWatch(world, {})
+    full.interrupt()
+    world.until_exit(full)
+
+    def has_long_advised() -> bool:
+        watch.check()
+        return watch.has_long_advised
+
+    world.until(has_long_advised)
 
 
 def test_unfinished_model_and_untrained_samples_are_found(world: World) -> None:

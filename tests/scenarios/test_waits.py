@@ -37,6 +37,19 @@ def test_trainer_that_holds_the_round_up_does_not_name_itself_as_another_peer(wo
     assert (waiting.reason, waiting.peers) == ("own work", ())
 
 
+def test_founder_says_only_how_many_machines_are_missing(world: World) -> None:
+    """Its start takes so long that the report of a wait is due before that of the stall."""
+    founder = world.add()
+    founder.device.start_s = 23
+    world.create_run(tiny_run("members.init_min_members=3"), founder)
+    founder.start()
+    assert until_told(world, founder).cause == "waiting for 2 more machines"
+    world.wait(10)
+    world.join(world.add())
+    world.until(lambda: founder.has_logged("waiting for 1 more machine"))
+    assert all(stall.cause for stall in founder.seen(events.Stalled))
+
+
 def test_peers_outside_the_run_each_name_their_own_step(world: World) -> None:
     (founder,) = start_run(world, [0])
     loading = world.add()

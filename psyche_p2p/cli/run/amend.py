@@ -48,6 +48,12 @@ _CHANGES = ("tokens", "epochs", "minutes", "learning_rate", "period")
     default=None,
     help="In place of a change: pause the run, after the steps that have begun, or resume it.",
 )
+@click.option(
+    "--drop-full-model",
+    is_flag=True,
+    help="In place of a change: stop waiting for the last machine that holds the full model. "
+    "The narrower tiers continue, and the full model is no longer trained.",
+)
 @directory_argument
 @owners_options
 def amend(**args: Any) -> None:
@@ -64,6 +70,11 @@ def amend(**args: Any) -> None:
     committed in time. 7: the key is not the owner's, or the run is finished or cannot take this
     order now.
     """
+    if args["drop_full_model"]:
+        if any(args[name] is not None for name in (*_CHANGES, "pauses")):
+            raise click.UsageError("give --drop-full-model alone")
+        print_order(find_target(args).drop_full_model(), args)
+        return
     if args["pauses"] is not None:
         if any(args[name] is not None for name in _CHANGES):
             raise click.UsageError("give --pause or --resume alone")

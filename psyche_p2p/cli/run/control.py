@@ -146,6 +146,8 @@ def _format_result(values: Mapping[str, Any]) -> str:
     line = f"{values['order'].replace('_', ' ')}{target}: accepted; "
     if values["rewind_target"] is not None:
         return line + f"the run returns to round {values['rewind_target']} or before"
+    if values["order"] == "drop_full_model":
+        return line + "the run continues without the machines that held it"
     if values["is_pause_pending"]:
         return line + "the run pauses after the steps that have begun"
     return line + f"the run is {PHASES[values['phase']]}"

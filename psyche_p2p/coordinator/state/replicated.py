@@ -192,9 +192,34 @@ class State(StateRecord):
         # The first known root is that of `max_tier`, and each further one is a tier lower.
         return Tier(self.rules.max_tier + 1 - max(1, count_known(self.param_roots)))
 
-    def is_keeper(self, join: Join) -> bool:
-        """Return True if this join is from a trainer of the largest model still known."""
-        return Role.TRAINER in join.roles and join.tier <= self.largest_known_tier
+    @property
+    def awaits_full_model(self) -> bool:
+        """True if the run has had a holder of the full model, and no active member replaces it."""
+        return bool(self.full_holders) and not any(map(self.is_keeper, self.active_members))
+
+    def is_full_holder(self, entry: Member | Applicant) -> bool:
+        """Return True for an invited trainer of tier 0 whose work at that tier was accepted."""
+        if entry.join.tier != 0 or not self._is_invited_trainer(entry):
+            return False
+        account = self.find_account(entry.peer)
+        return account is not None and account.first_round is not None and account.lowest_tier == 0
+
+    def is_keeper(self, entry: Member | Applicant) -> bool:
+        """Return True if the run may rely on this peer for the largest model still known."""
+        if not self.full_holders:
+            return Role.TRAINER in entry.join.roles and entry.join.tier <= self.largest_known_tier
+        if self.is_full_holder(entry):
+            return True
+        if entry.join.tier != 0 or not self._is_invited_trainer(entry):
+            return False
+        # An invitee that is new, or was too slow for a share, may take over where no narrower
+        # invitee would train on without it. Its first accepted update then makes it a holder.
+        invited = filter(self._is_invited_trainer, self.active_members)
+        return all(member.join.tier == 0 for member in invited)
+
+    def _is_invited_trainer(self, entry: Member | Applicant) -> bool:
+        is_invited = self.is_invited(entry.peer) or self.is_founders(entry.peer)
+        return is_invited and Role.TRAINER in entry.join.roles
 
     def has_teacher(self, peers: Iterable[Member | Applicant]) -> bool:
         """Return True if these peers include a named teacher of tier 0, or the run names none."""
@@ -252,6 +277,11 @@ class State(StateRecord):
     def is_invited(self, peer: PeerId) -> bool:
         """Return True for a full member and for its delegates."""
         return self.roster.is_full_member(self.principal_of(peer))
+
+    def is_founders(self, peer: PeerId) -> bool:
+        """Return True for a machine of the founder: its own, or a delegate."""
+        account = self.find_account(self.principal_of(peer))
+        return account is not None and account.is_founder
 
     def is_trusted(self, peer: PeerId) -> bool:
         """Return True if this peer is invited or has voting rights. Other keys may be Sybils."""
@@ -359,6 +389,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         rewinds=(),
         rewind_target=None,
         slowdown=None,
+        full_holders=(),
         rules=rules,
     )
     return note_enough(state)
@@ -392,7 +423,7 @@ def note_enough(state: State) -> State:
     is_enough = (
         state.phase is Phase.WAITING_FOR_MEMBERS
         and state.count_ready(state.applicants) >= state.fewest_applicants
-        and any(state.is_keeper(applicant.join) for applicant in state.applicants)
+        and any(state.is_keeper(applicant) for applicant in state.applicants)
         and state.has_teacher(state.applicants)
         and any(
             Role.TRAINER in applicant.join.roles and not state.is_on_probation(applicant.peer)

@@ -30,6 +30,11 @@ def require_elapsed(state: State, since_ms: int, wait_ms: int, what: str) -> Non
         raise Rejected(f"too early by {missing_ms} ms: {what}")
 
 
+def require_full_model(state: State) -> None:
+    if state.awaits_full_model:
+        raise Rejected("the run waits for a holder of the full model")
+
+
 def require_rising(values: Sequence[object], what: str) -> None:
     """Require strictly ascending order, which rules out duplicates and is canonical."""
     pairs = pairwise(values)

@@ -16,7 +16,7 @@ from psyche_p2p.common.files import find_folder
 from psyche_p2p.common.version import PROTOCOL_VERSION, require_protocol_version
 from psyche_p2p.config.canonical import read_config_version
 from psyche_p2p.config.load import refuse_earlier_run_directory, shipped_names
-from psyche_p2p.config.upgrade import RESULT_FOLDERS, EarlierRun
+from psyche_p2p.config.upgrade import RESULT_FOLDERS, EarlierRun, format_create_command
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.node.storage.block_log import read_config_frame
 from psyche_p2p.node.storage.home import Home, RunFolder
@@ -64,7 +64,7 @@ def _advise(run: EarlierRun, folder: RunFolder) -> str:
         return cure
     if model.is_relative_to(home):
         model = aside / model.relative_to(home)
-    command = run.format_create_command(model, shipped_names())
+    command = format_create_command(run.values, model, shipped_names())
     return f"{cure}; then start a new run from its model: {command}"
 
 

@@ -39,6 +39,7 @@ class OwnerAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     OWNER_ACTION_AMEND: _ClassVar[OwnerAction]
     OWNER_ACTION_MARK_PAID: _ClassVar[OwnerAction]
     OWNER_ACTION_FINISH: _ClassVar[OwnerAction]
+    OWNER_ACTION_DROP_FULL_MODEL: _ClassVar[OwnerAction]
 
 class Phase(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -72,6 +73,7 @@ OWNER_ACTION_REWIND: OwnerAction
 OWNER_ACTION_AMEND: OwnerAction
 OWNER_ACTION_MARK_PAID: OwnerAction
 OWNER_ACTION_FINISH: OwnerAction
+OWNER_ACTION_DROP_FULL_MODEL: OwnerAction
 PHASE_UNSPECIFIED: Phase
 PHASE_WAITING_FOR_MEMBERS: Phase
 PHASE_WARMUP: Phase

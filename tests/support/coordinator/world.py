@@ -325,7 +325,7 @@ class World:
 
     def _warm(self) -> tuple[Signed, ...]:
         state = self.state
-        if state.phase is Phase.TRAIN:
+        if state.phase in (Phase.TRAIN, Phase.COOLDOWN):
             said = {entry.peer: ready_statement(state, entry.join) for entry in state.applicants}
         else:
             said = {entry.peer: warm_statement(state) for entry in state.entrants}

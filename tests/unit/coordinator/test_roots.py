@@ -22,6 +22,7 @@ from psyche_p2p.coordinator import (
     recount_statement,
 )
 from psyche_p2p.coordinator.final_roots import make_close_epoch
+from psyche_p2p.coordinator.full_model import drop_full_model
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.rounds import MAX_UNSETTLED_ROUNDS
 from psyche_p2p.coordinator.transition import apply_command
@@ -86,6 +87,12 @@ def leave(world: World, leaver: PeerId) -> None:
     withdrawal = world.sign(leaver, Withdraw(world.state.epoch, "bye", START_MS + 1))
     world.decide(Release(leaver, withdrawal.message, withdrawal.signature))
     world.dead.add(leaver)
+
+
+def give_up(world: World, holder: PeerId) -> None:
+    """Let the last holder of the full model leave, and do not wait for it."""
+    leave(world, holder)
+    world.state = drop_full_model(world.state)
 
 
 def settle(world: World, pool: Statements) -> State:
@@ -334,7 +341,7 @@ def test_members_of_an_authoritys_run_settle_its_roots() -> None:
 @pytest.mark.slow
 def test_tier_without_holders_becomes_unheld_at_the_epochs_end() -> None:
     world = training(0, 1, 1, rounds=2)
-    leave(world, peer(1))
+    give_up(world, peer(1))
     world.run_until(Phase.COOLDOWN)
     world.wait(5)
     command = make_close_epoch(world.state, world.statements().attestations, ())
@@ -353,35 +360,21 @@ def test_tier_without_holders_becomes_unheld_at_the_epochs_end() -> None:
 
 
 @pytest.mark.slow
-def test_the_last_holder_of_the_full_model_is_not_dropped() -> None:
-    """It is waited for at the end of the epoch; others that were as silent are gone."""
-    world = mixed(0, 1, 1, 1, 1, 1, 1, run={"total_rounds": 12})
-    world.run_until(Phase.TRAIN, rounds=1)
-    world.dead.update((peer(1), peer(2)))
+def test_last_holder_is_dropped_for_silence_but_not_for_late_updates() -> None:
+    world = training(0, 1, 1, 1, 1, 1, 1, rounds=1)
+    world.busy.update((peer(1), peer(2)))
+    world.run_until(Phase.TRAIN, rounds=6)
+    active = {member.peer for member in world.state.active_members}
+    assert peer(1) in active
+    assert peer(2) not in active
+    world.dead.add(peer(1))
     world.run_until(Phase.COOLDOWN)
-    member, other = world.state.find_member(peer(1)), world.state.find_member(peer(2))
-    assert member is not None
-    assert other is not None
-    assert (member.status, other.status) == (MemberStatus.ACTIVE, MemberStatus.DROPPED)
-    assert member.missed_rounds > 2
     world.wait(100)
     assert not world.step()
     world.dead.clear()
-    assert world.step()
+    world.decide(admit(identity(1), join_of(0, nonce=world.clock_ms), world.run_id))
+    world.run_until(Phase.WAITING_FOR_MEMBERS)
     assert world.state.param_roots == param_roots(world.state.closed_count)
-
-
-@pytest.mark.slow
-def test_last_holder_may_withdraw_instead() -> None:
-    world = mixed(0, 1, 1, 1, run={"total_rounds": 6})
-    world.run_until(Phase.TRAIN, rounds=1)
-    world.dead.add(peer(1))
-    world.run_until(Phase.COOLDOWN)
-    world.wait(5)
-    assert not world.step()
-    leave(world, peer(1))
-    assert world.step()
-    assert world.state.param_roots == (*param_roots(world.state.closed_count, 2), UNHELD)
 
 
 @pytest.mark.slow
@@ -398,7 +391,7 @@ def test_of_two_holders_of_the_full_model_the_dead_one_is_dropped() -> None:
 @pytest.mark.slow
 def test_a_forgotten_tier_is_known_again_once_its_holders_agree() -> None:
     world = training(0, 1, 1, rounds=2)
-    leave(world, peer(1))
+    give_up(world, peer(1))
     world.run_until(Phase.WAITING_FOR_MEMBERS)
     world.dead.clear()
     world.decide(admit(identity(1), join_of(0, nonce=world.clock_ms), world.run_id))

@@ -97,7 +97,8 @@ class OwnerWatch:
         since = f"since {self._since_s:.0f} s"
         committee = committee_at(state)
         stall = self._stall or MOVING
-        if len(reached.intersection(committee)) < compute_quorum(len(committee)):
+        has_quorum = len(reached.intersection(committee)) >= compute_quorum(len(committee))
+        if not has_quorum or _is_full_model_away(state, reached):
             assert stall.remedy, f"the run has stood {since}, and names no remedy"
         elif len(reached) < state.fewest_applicants and state.phase is not Phase.TRAIN:
             pass  # the owner has asked to wait for more machines
@@ -117,6 +118,12 @@ class OwnerWatch:
             self._stall = event
         elif isinstance(event, events.Started):
             self._stall = None
+
+
+def _is_full_model_away(state: State, reached: set[PeerId]) -> bool:
+    """Return True if the run must wait, because none of these peers can supply the full model."""
+    keepers = filter(state.is_keeper, (*state.members, *state.applicants))
+    return bool(state.full_holders) and reached.isdisjoint(keeper.peer for keeper in keepers)
 
 
 class Promises:

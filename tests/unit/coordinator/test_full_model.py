@@ -1,0 +1,156 @@
+"""Who holds the full model, and who can begin or end the run's wait for it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import Helper, Tier
+from psyche_p2p.coordinator import UNHELD, ready_statement
+from psyche_p2p.coordinator.final_roots import make_close_epoch
+from psyche_p2p.crypto.identity import Identity
+from psyche_p2p.wire import Phase, Withdraw
+from psyche_p2p.wire.commands import Enter, OwnerCommand, PeerSignature, Release
+from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
+from tests.support.coordinator.invited import (
+    OWNER,
+    begin_next_epoch,
+    close_rounds,
+    join_with,
+    make_admit,
+    make_code,
+)
+from tests.support.coordinator.world import World, identity, make_config, make_join, param_roots
+
+pytestmark = pytest.mark.slow
+FOUNDER = identity(1)
+NEWCOMER = identity(9)
+
+
+def start(*tiers: int, helper: Helper | None = None) -> World:
+    """Train two rounds of an open run, whose first members are invited and have these tiers."""
+    joins = {index: make_join(tier=tier) for index, tier in enumerate(tiers, start=1)}
+    joins[1] = replace(joins[1], helper=helper)
+    config = make_config(
+        run={"owner": OWNER.peer_id, "total_rounds": 4000},
+        members={"open": True, "allowlist": [identity(index).peer_id for index in joins]},
+    )
+    world = World.start(config, joins)
+    world.run_until(Phase.TRAIN, rounds=2)
+    return world
+
+
+def leave(world: World, key: Identity) -> None:
+    world.wait(1)
+    signed = world.sign(key.peer_id, Withdraw(world.state.epoch, "", world.clock_ms))
+    world.decide(Release(key.peer_id, signed.message, signed.signature))
+
+
+def drop_full_model(world: World, key: Identity = OWNER) -> None:
+    signed = world.sign(key.peer_id, OwnerOrder(OwnerAction.DROP_FULL_MODEL, world.clock_ms))
+    world.decide(OwnerCommand(signed.message, signed.signature))
+
+
+def add_voting_stranger(world: World) -> None:
+    world.decide(make_admit(world, NEWCOMER, None))
+    close_rounds(world, 6)
+    begin_next_epoch(world)
+    close_rounds(world, 2)
+    assert world.state.is_trusted(NEWCOMER.peer_id)
+
+
+def expect_pause(world: World) -> None:
+    world.run_until(Phase.COOLDOWN)
+    world.wait(1000)
+    while world.step():
+        assert world.state.phase is Phase.COOLDOWN
+    assert world.state.param_root != UNHELD
+
+
+@pytest.mark.parametrize("helper", [None, Helper(Tier(1), 50)], ids=["tier 0", "helper mode"])
+def test_no_block_can_close_the_epoch_until_the_holder_returns(helper: Helper | None) -> None:
+    world = start(0, 1, 1, helper=helper)
+    leave(world, FOUNDER)
+    expect_pause(world)
+    closing = make_close_epoch(world.state, world.statements().attestations, ())
+    assert closing is not None
+    with pytest.raises(Rejected, match="waits for a holder of the full model"):
+        world.decide(closing)
+    world.decide(make_admit(world, FOUNDER, None))
+    world.run_until(Phase.TRAIN)
+    assert world.state.param_roots == param_roots(world.state.closed_count)
+
+
+def test_stranger_neither_replaces_the_holder_nor_settles_a_root_without_it() -> None:
+    world = start(0, 1, 1)
+    add_voting_stranger(world)
+    leave(world, FOUNDER)
+    agreed_round = world.state.param_round
+    expect_pause(world)
+    assert world.state.param_round == agreed_round
+    with pytest.raises(Rejected, match="sign"):
+        drop_full_model(world, NEWCOMER)
+
+
+@pytest.mark.parametrize("is_invited", [False, True])
+def test_claim_of_tier_0_does_not_end_the_wait(is_invited: bool) -> None:
+    world = start(0, 1, 1)
+    leave(world, FOUNDER)
+    expect_pause(world)
+    ticket = make_code(world.run_id).ticket(NEWCOMER) if is_invited else None
+    admit = make_admit(world, NEWCOMER, ticket)
+    world.decide(admit)
+    ready = world.sign(admit.peer, ready_statement(world.state, admit.join))
+    with pytest.raises(Rejected, match="not a waiting trainer"):
+        world.decide(Enter(world.state.epoch, (PeerSignature(admit.peer, ready.signature),)))
+
+
+def test_run_does_not_wait_for_a_stranger() -> None:
+    world = start(0, 1, 1)
+    add_voting_stranger(world)
+    leave(world, FOUNDER)
+    drop_full_model(world)
+    close_rounds(world, 3)
+    leave(world, NEWCOMER)
+    close_rounds(world, 4)
+    assert world.state.param_root == UNHELD
+
+
+def test_delegate_without_a_vote_is_a_holder() -> None:
+    world = start(0, 1, 1)
+    join_with(world, NEWCOMER, make_code(world.run_id, inviter=identity(2)))
+    close_rounds(world, 4)
+    leave(world, FOUNDER)
+    begin_next_epoch(world)
+    assert world.state.param_root != UNHELD
+    leave(world, NEWCOMER)
+    expect_pause(world)
+
+
+def test_any_earlier_holder_ends_the_wait() -> None:
+    world = start(0, 0, 1)
+    leave(world, FOUNDER)
+    leave(world, identity(2))
+    expect_pause(world)
+    world.decide(make_admit(world, FOUNDER, None))
+    world.run_until(Phase.TRAIN)
+    assert world.state.full_holders == (FOUNDER.peer_id,)
+
+
+@pytest.mark.parametrize(("tiers", "is_waiting"), [((0, 0), False), ((0, 0, 1), True)])
+def test_invitee_without_work_takes_over_only_among_full_peers(
+    tiers: tuple[int, ...], is_waiting: bool
+) -> None:
+    joins = {index: make_join(tier=tier) for index, tier in enumerate(tiers, start=1)}
+    world = World.start(make_config(), joins)
+    world.busy.add(identity(2).peer_id)
+    world.run_until(Phase.TRAIN, rounds=1)
+    leave(world, FOUNDER)
+    assert world.state.awaits_full_model == is_waiting
+
+
+def test_full_model_cannot_be_dropped_while_it_trains() -> None:
+    with pytest.raises(Rejected, match="not waiting"):
+        drop_full_model(start(0, 1, 1))
