@@ -11,7 +11,7 @@ Voting rights come after probation, and to a few members at a time. Peers may al
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import replace
 from operator import attrgetter
 
@@ -32,7 +32,9 @@ from psyche_p2p.coordinator.rewinds import note_points
 from psyche_p2p.coordinator.state.amendments import enact_amendments
 from psyche_p2p.coordinator.state.budget import is_spent
 from psyche_p2p.coordinator.state.committee import (
+    MAX_COMMITTEE,
     find_decider,
+    get_present,
     score,
     select_committee,
     select_deciding,
@@ -52,7 +54,15 @@ from psyche_p2p.coordinator.state.signed import Verify, require_signed
 from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.wire.commands import BeginTraining, CloseEpoch, Enter, OpenEpoch
 from psyche_p2p.wire.messages import Join, Phase, Role, WarmupDone
-from psyche_p2p.wire.records import Account, Allowance, Applicant, Member, MemberStatus, Slot
+from psyche_p2p.wire.records import (
+    Account,
+    Allowance,
+    Applicant,
+    Member,
+    MemberStatus,
+    OpenRound,
+    Slot,
+)
 
 _WIDTH = attrgetter("tier", "helper")
 """The part of the model that a join or a slot trains."""
@@ -177,8 +187,35 @@ def apply_enter(state: State, command: Enter, verify: Verify) -> State:
             applicant for applicant in state.applicants if applicant.peer not in entering
         ),
     )
-    # The cooldown starts over: its deadlines have passed, and its committee lacks the keeper.
-    return enter_cooldown(entered) if state.phase is Phase.COOLDOWN else entered
+    if state.phase is Phase.COOLDOWN:
+        # It starts over: its deadlines have passed, and its committee lacks the keeper.
+        return enter_cooldown(entered)
+    seated = tuple(_seat_returning(entered, opened, peers) for opened in entered.open_rounds)
+    return replace(entered, open_rounds=seated)
+
+
+def _seat_returning(state: State, opened: OpenRound, entering: Container[PeerId]) -> OpenRound:
+    """Add returning voters to an open round's committee, if it would need all of its members.
+
+    Of two voters the decider alone can close a round. A third voter ends that, so without a seat
+    for it, the round would wait for its deadline if either of the two went offline.
+    """
+    if state.rules.authorities or find_decider(state) is not None:
+        return opened
+    # Peers enter in the block that closes a round. They could not attest that round any more, and
+    # would count as silent in it. Only a round with groups can be sealed.
+    is_closing = opened is state.head_round and state.head_since_ms < state.time_ms
+    present = len(get_present(state, opened.committee))
+    if is_closing or opened.groups or compute_quorum(present) < present:
+        return opened
+    returning = [
+        voter.peer
+        for voter in state.voters
+        if voter.peer in entering and voter.peer not in opened.committee
+    ]
+    free_seats = (state.rules.witness_nodes or MAX_COMMITTEE) - len(opened.committee)
+    # They go last, because a CloseRound names witnesses by their index.
+    return replace(opened, committee=(*opened.committee, *returning[:free_seats]))
 
 
 def is_open_to_late(state: State) -> bool:

@@ -272,10 +272,15 @@ class Rounds:
             if not is_known:
                 self._rounds[opened.round] = _Round(opened, self._actions.now_ms)
                 self._note_sealed()
+            tracked = self._rounds[opened.round]
             if not is_backlog:
-                self._contribute(self._rounds[opened.round])
+                self._contribute(tracked)
             if not is_known:
-                self._witness(self._rounds[opened.round])
+                self._witness(tracked)
+                self._attest_later(opened.round)
+            elif opened.committee != tracked.opened.committee:  # a returning voter has got a seat
+                tracked.opened = opened
+                self._witness(tracked)
 
     def _note_sealed(self) -> None:
         """End the work and the statements on a round whose updates the log has fixed."""
@@ -346,10 +351,9 @@ class Rounds:
     # Other peers' contributions
 
     def _witness(self, tracked: _Round) -> None:
-        """Fetch the contributions announced for a new round, and plan its attestation."""
+        """Fetch the contributions that were announced for a round, and attest it if all are here."""
         self._fetch_announced(tracked)
         self._attest_if_complete(tracked)
-        self._attest_later(tracked.opened.round)
 
     def on_commitment(self, signed: Signed) -> None:
         """Have a trainer's update or a teacher's targets fetched and validated, once."""

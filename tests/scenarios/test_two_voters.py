@@ -42,6 +42,25 @@ def test_founder_goes_on_without_the_laptop_which_trains_again(
     world.expect_one_root()
 
 
+@pytest.mark.ci_cases("adamw-0")
+@pytest.mark.parametrize("lost", [0, 1])
+def test_third_voter_returns_just_as_another_goes_offline(
+    world: World, optimizer: tuple[str, ...], lost: int
+) -> None:
+    *pair, laptop = start_run(world, (0, 0, 0), "rounds.max_round_train_s=300", *optimizer)
+    world.until_round(2)
+    laptop.close_lid()
+    world.pass_rounds(6)  # its vote expires
+    laptop.open_lid()
+    survivor = pair[1 - lost]
+    admitted = len(survivor.seen(events.MemberChanged, what="admitted"))
+    world.until(lambda: len(survivor.seen(events.MemberChanged, what="admitted")) > admitted)
+    pair[lost].kill()
+    last_round = world.last_round
+    world.until(lambda: world.last_round >= last_round + 4, 60)
+    world.expect_one_root()
+
+
 def test_founder_ends_the_run_although_the_laptop_died_in_its_last_round(world: World) -> None:
     founder, laptop = start_run(world, (0, 0), lasting(4))
     world.until_round(3)

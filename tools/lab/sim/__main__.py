@@ -24,6 +24,7 @@ from lab.sim.schedule import (
     Schedule,
     conviction_schedule,
     random_schedule,
+    return_schedule,
     sharded_schedule,
 )
 from lab.sim.shrink import describe, reduce_schedule, replay_command, shrink
@@ -36,7 +37,11 @@ from psyche_p2p.coordinator import max_faulty
 
 LIMIT_MS = 600_000
 PROGRESS_S = 2.0
-_KINDS = {"convictions": conviction_schedule, "shards": sharded_schedule}
+_KINDS = {
+    "convictions": conviction_schedule,
+    "shards": sharded_schedule,
+    "returns": return_schedule,
+}
 
 
 def _indices(_context: click.Context, _option: click.Parameter, value: str) -> tuple[int, ...]:
@@ -85,6 +90,12 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
     "kind",
     flag_value="shards",
     help="With --random: runs of 8 to 13 peers in groups, aimed at sharded aggregation.",
+)
+@click.option(
+    "--returns",
+    "kind",
+    flag_value="returns",
+    help="With --random: runs of 3 peers, of which one returns as another goes offline.",
 )
 @click.option("--clean-links", is_flag=True, help="With --random: links that only delay.")
 def simulate(
@@ -183,6 +194,8 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         world.monitor,
         max((peer.state.rewinds for peer in world.peers), key=len, default=()),
     )
+    states = max((peer.disk.states for peer in world.peers), key=len)
+    committees = {(each.round, each.committee) for state in states for each in state.open_rounds}
     features = {
         "finished": result.is_finished,
         "with a conviction": monitor.convicts,
@@ -192,6 +205,8 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         "with a second rewind at once": any(b.round == a.round + 1 for a, b in pairwise(rewinds)),
         "with an order of the owner": any(peer.state.owner_nonce for peer in world.peers),
         "with a restart": any(peer.incarnation > 1 for peer in world.peers),
+        "with a returning voter seated in an open round": len(committees) > len(dict(committees)),
+        "with a wait for the full model": any(state.awaits_full_model for state in states),
         "with a payout": any(peer.state.payouts for peer in world.peers),
     }
     features |= {f"with {kind.value}": kind in world.disk_faults for kind in DISK_FAULTS}

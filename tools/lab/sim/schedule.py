@@ -214,6 +214,8 @@ _SPEEDS = (200, 600, 1000, 4000)
 _RARE = 0.2
 _ROUND_MS = 600
 """About the duration of a round."""
+_RETURN_ROUNDS = 28
+"""The fewest rounds of a `return_schedule`; a shorter run would often end before the return."""
 _TIERS: tuple[int | None, ...] = (0, 0, 1, 1, 2, None)
 
 
@@ -327,6 +329,22 @@ def sharded_schedule(seed: int, rounds: int = 4) -> Schedule:
         faults=tuple(outages) if has_outages else ((crash,) if rng.random() >= _RARE else ()),
         checks_determinism=False,
     )
+
+
+def return_schedule(seed: int, rounds: int = 4) -> Schedule:
+    """Draw a schedule of three voters, of which one returns at about the time that another goes.
+
+    Either may be the only holder of the full model.
+    """
+    rng = random.Random(f"returns {seed}")
+    returning, going = rng.sample(range(3), 2)
+    kinds = (FaultKind.WITHDRAW, FaultKind.SLEEP, FaultKind.CRASH)
+    first = Fault(rng.choice(kinds), rng.randint(1000, 3000), rng.randint(3000, 9000), (returning,))
+    going_ms = first.at_ms + first.duration_ms + rng.randint(0, 4000)
+    second = Fault(rng.choice(kinds), going_ms, rng.randint(500, 20_000), (going,))
+    drawn = random_schedule(seed, 3, 0, max(rounds, _RETURN_ROUNDS))
+    links = replace(drawn.links, loss=min(drawn.links.loss, 0.02))
+    return replace(drawn, links=links, faults=(first, second), orders=(), checks_determinism=False)
 
 
 def _with_orders(schedule: Schedule, rng: random.Random) -> Schedule:
