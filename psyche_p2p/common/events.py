@@ -257,6 +257,20 @@ class Stalled(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class BandwidthNeeded(Event):
+    """Rounds close before this witness has downloaded their updates, so it now skips them.
+
+    It still votes, and downloads the updates of any round that needs its attestation.
+    """
+
+    NAME: ClassVar[str] = "bandwidth_needed"
+    round_bytes: int
+    """The size of one round's updates."""
+    needed_mbit: float
+    """The download speed, in Mbit/s, with which it would attest in time."""
+
+
+@dataclass(frozen=True, slots=True)
 class FullModelDropped(Event):
     """The run no longer waits for the last holders of the full model."""
 

@@ -23,14 +23,14 @@ class OwnParameters:
 
     def __init__(self, history: RoundHistory, *, is_trainer: bool) -> None:
         self._history = history
-        self._is_trainer = is_trainer
+        self.is_trainer = is_trainer
         self._applied = history.start_round
         self._roots: Mapping[RoundIndex, Roots] = {}
 
     @property
     def applied(self) -> RoundIndex:
         """The number of rounds applied; a witness has no weights and is never behind."""
-        return self._applied if self._is_trainer else self._history.closed_count
+        return self._applied if self.is_trainer else self._history.closed_count
 
     @property
     def is_behind(self) -> bool:
@@ -39,7 +39,7 @@ class OwnParameters:
 
     def roots_at(self, param_round: RoundIndex) -> Roots | None:
         """Return the local roots after this many rounds, or None if they are unknown."""
-        return self._roots.get(param_round) if self._is_trainer else ()
+        return self._roots.get(param_round) if self.is_trainer else ()
 
     def vouched_at(self, param_round: RoundIndex, count: int) -> Roots | None:
         """Return the first `count` local roots after `param_round` rounds, or None if unknown.

@@ -19,6 +19,7 @@ from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.state.signed import as_signed
 from psyche_p2p.member.actions import Actions
+from psyche_p2p.member.bandwidth import BandwidthWatch
 from psyche_p2p.member.distillation import DistillationDuties
 from psyche_p2p.member.effects import (
     FetchUpdate,
@@ -235,6 +236,7 @@ class Rounds:
         self._root_count = 0
         """The number of roots that our attestations need; it changes when we become a member."""
         self._pace = _RoundTimeEstimator()
+        self._bandwidth = BandwidthWatch(me, actions, is_trainer=own.is_trainer)
         self._answered_ms: dict[PeerId, int] = {}
         """The time at which each member's node last answered."""
         self._unreachable: set[PeerId] = set()
@@ -253,6 +255,7 @@ class Rounds:
         self._epoch = state.epoch
         if state.closed_count > self._closed_count:
             self._pace.on_closed(self._rounds.get(self._closed_count), self._actions.now_ms)
+            self._bandwidth.on_closed(state)
             self._forget_before(state)
         self._closed_count = state.closed_count
         if self.may_have_committed:
@@ -351,7 +354,7 @@ class Rounds:
     # Other peers' contributions
 
     def _witness(self, tracked: _Round) -> None:
-        """Fetch the contributions that were announced for a round, and attest it if all are here."""
+        """Fetch a round's announced contributions, and attest the round if all are here."""
         self._fetch_announced(tracked)
         self._attest_if_complete(tracked)
 
@@ -374,16 +377,24 @@ class Rounds:
             return
         if self._own.is_behind and self._me not in tracked.opened.committee:
             return  # the link is needed for the oldest updates, which are applied first
+        if self._bandwidth.should_skip(self._state, tracked.opened):
+            # An empty attestation keeps this witness's vote, and spares the proposer its wait. But
+            # a decider would wait for any partner that it hears.
+            if find_decider(self._state) is None:
+                self._attest(tracked)
+            return
         tracked.requested.add(key)
         fault = find_size_fault(self._state.rules, commitment.size_bytes)
         if fault:
             self._accuse(signed, fault)
         elif not tracked.opened.groups:  # else `Shards` fetches a piece, and counts receipts
+            self._bandwidth.on_requested(commitment)
             self._actions.do(FetchUpdate(signed, tracked.opened, slot))
 
     def on_held(self, event: BlobHeld) -> None:
         """Handle a blob that was fetched and is valid."""
         signed = event.signed
+        self._bandwidth.on_held(signed.message)
         tracked = self._rounds.get(signed.message.round)
         if tracked is None:
             return
@@ -647,7 +658,9 @@ class Rounds:
         }
         self._unreachable = set(filter(state.find_member, self._unreachable))
         self._distillation.on_closed(state)
-        wanted = {blob.blob_hash for closed in state.closed_rounds for blob in closed.work}
+        # A slow witness gives up sooner, since older downloads would delay those that matter.
+        kept = state.closed_rounds[-1:] if self._bandwidth.is_slow else state.closed_rounds
+        wanted = {blob.blob_hash for closed in kept for blob in closed.work}
         wanted.update(held.blob_hash for closed in state.closed_rounds for held in closed.sums)
         self._actions.do(ForgetRounds(first, wanted))
 

@@ -22,7 +22,7 @@ from psyche_p2p.coordinator import Sign, State, Statements, compute_quorum, due_
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.misconduct import make_ejection
 from psyche_p2p.coordinator.proposal import is_join_block_allowed
-from psyche_p2p.coordinator.rounds import grace_ms
+from psyche_p2p.coordinator.rounds import compute_slack_ms, grace_ms
 from psyche_p2p.coordinator.state.committee import find_decider, get_present, select_deciding
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import AppendBlock, AskForBlocks, Report, Send, Stop
@@ -38,7 +38,6 @@ PROPOSER_POLL_MS = 5
 """The delay, in ms, from a change to the proposer's check; simultaneous statements share one."""
 FOLLOWER_POLL_MS = 600
 """The delay, in ms, of the other voters' check. By then a live proposer has made it needless."""
-_SLACK_DIVISOR = 4  # slow witnesses get 1/4 of a usual round after a quorum has attested
 MAX_BACK_DATED_MS = 1000
 """How far a block may be back-dated, in ms. A quarter of a usual round applies if that is more.
 
@@ -72,7 +71,7 @@ class FollowedRun(RunApplication):
             is_witnessed = self.witnessed_round == opened.round and self.state.sealed is None
             due_ms = self.clock_offset_ms + (self.witnessed_ms if is_witnessed else now_ms)
             least_ms = MAX_BACK_DATED_MS * self.committee().slowdown
-            if due_ms - block.time_ms > max(least_ms, self.state.usual_round_ms // _SLACK_DIVISOR):
+            if due_ms - block.time_ms > max(least_ms, compute_slack_ms(self.state)):
                 return f"its time is {due_ms - block.time_ms} ms before it was due"
         return super().find_untimely(block, now_ms)
 
@@ -263,7 +262,7 @@ class Voting:
             self._run.witnessed_ms = now_ms
         if count >= len(_select_expected_witnesses(state).intersection(opened.committee)):
             return True
-        until_ms = self._run.witnessed_ms + state.usual_round_ms // _SLACK_DIVISOR
+        until_ms = self._run.witnessed_ms + compute_slack_ms(state)
         if until_ms > now_ms:
             self._poll_at(until_ms)
         return until_ms <= now_ms

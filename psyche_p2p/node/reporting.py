@@ -13,7 +13,7 @@ from psyche_p2p.common.errors import StorageError
 from psyche_p2p.common.files import write_atomically
 from psyche_p2p.common.ids import PeerId, RoundIndex, Tier, short_id
 from psyche_p2p.common.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER, get_logger
-from psyche_p2p.common.text import round_off
+from psyche_p2p.common.text import round_off, show_bytes
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State, learning_rate_from_bits
 from psyche_p2p.coordinator.audits import list_judges
@@ -485,6 +485,12 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
                 "the run is slower than its fastest machine alone",
                 cause=event.cause,
                 remedy=event.remedy,
+            )
+        case events.BandwidthNeeded():
+            _log.warning(
+                f"this witness needs about {round_off(event.needed_mbit)} Mbit/s from its peers",
+                cause=f"rounds close before it has fetched their {show_bytes(event.round_bytes)}",
+                until_then="it votes, and downloads updates only when a round needs it",
             )
         case events.FullModelDropped():
             _log.warning("the run has dropped the full model", cause=event.cause)
