@@ -49,6 +49,16 @@ def test_init_std_and_max_tier_do_not_alter_the_hash(change: dict[str, Any]) -> 
     assert schema_hash(model_schema(tiny_config(**change))) == BASE
 
 
+@pytest.mark.parametrize(
+    "change", [{"files": (f"model.safetensors 8 {'cd' * 32}",)}, {"alpha": 16.0}, {"rank": 8}]
+)
+def test_lora_base_model_and_settings_alter_the_hash(change: dict[str, Any]) -> None:
+    lora = {"rank": 4, "alpha": 8.0, "files": (f"model.safetensors 8 {'ab' * 32}",)}
+    original = model_schema(tiny_config(max_tier=0, lora=lora))
+    changed = model_schema(tiny_config(max_tier=0, lora=lora | change))
+    assert schema_hash(changed) != schema_hash(original)
+
+
 def test_type_of_a_tensor_is_a_difference() -> None:
     other = model_schema(tiny_config(), {"lm_head.weight": "bfloat16"})
     assert schema_differences(model_schema(tiny_config()), other) == [

@@ -236,7 +236,6 @@ INVALID: dict[str, tuple[Callable[[Trainer, TopLogits], SealedBlob], str]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("never_trains")
 @pytest.mark.parametrize("case", INVALID)
 def test_invalid_targets_are_never_trained_on(
