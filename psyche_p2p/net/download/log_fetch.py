@@ -20,6 +20,7 @@ from psyche_p2p.consensus.run_application import make_follower
 from psyche_p2p.coordinator import State
 from psyche_p2p.net.ask import Answers, ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.transport.protocol import Unreachable
 from psyche_p2p.wire import DecidedBlock
 
 RANGE_BLOCKS = 32
@@ -79,7 +80,7 @@ class _Sources:
             else:
                 answers = await self._ask_all(ahead, first)
             for contact, error in answers.errors.items():
-                self.drop(contact, str(error))
+                self.drop(contact, str(error), is_offline=isinstance(error, Unreachable))
             self._move_to_end(answers.pending)  # they were overtaken
             holders = [contact for contact, blocks in answers.results.items() if blocks]
             self._current = holders[0] if holders else None
@@ -95,12 +96,14 @@ class _Sources:
             )
         return None
 
-    def drop(self, contact: Contact, reason: str) -> None:
+    def drop(self, contact: Contact, reason: str, *, is_offline: bool = False) -> None:
         """Stop using a source that sent an invalid block or failed too often."""
         self._contacts.remove(contact)
         self._ends.pop(contact, None)
         self._faults.append(f"peer {short_id(contact.peer)}: {reason}")
-        _log.warning("source of the log dropped", peer=short_id(contact.peer), cause=reason)
+        # The log also names peers that have left, so an offline source is routine.
+        log = _log.debug if is_offline else _log.warning
+        log("source of the log dropped", peer=short_id(contact.peer), cause=reason)
 
     def _list_ahead(self, first: Height) -> list[Contact]:
         """List the sources that may have block `first`: they have not said that they lack it."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Container
 from dataclasses import dataclass, field
 from functools import cache
@@ -16,6 +17,7 @@ from psyche_p2p.common.ids import Height
 from psyche_p2p.coordinator.log_format import begin_log
 from psyche_p2p.net.download import log_fetch
 from psyche_p2p.net.download.log_fetch import END_GRACE_S, HEDGE_S, REQUEST_S, fetch_log
+from psyche_p2p.net.transport.protocol import Unreachable
 from psyche_p2p.wire import DecidedBlock
 from tests.support.coordinator.recorded import Recorded
 from tests.support.coordinator.world import make_config
@@ -45,11 +47,14 @@ class Source:
     """The delay of the first call, as `later_s` is of the others."""
     later_s: float = 0.0
     busy_calls: Container[int] = ()
+    is_offline: bool = False
     calls: int = 0
 
     async def log(self, first: Height, count: int) -> list[DecidedBlock]:
         self.calls += 1
         await asyncio.sleep(self.first_s if self.calls == 1 else self.later_s)
+        if self.is_offline:
+            raise Unreachable("connection reset")
         if self.calls in self.busy_calls:
             raise Unavailable("busy")
         rest = record().decided[first - 1 : self.length]
@@ -103,6 +108,13 @@ def test_fast_source_cannot_end_the_log_early(length: int) -> None:
 
 def test_source_that_has_responded_is_awaited_beyond_the_grace_period() -> None:
     download(Source(length=5), Source(later_s=REQUEST_S - 1))
+
+
+def test_offline_source_causes_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.DEBUG, log_fetch.__name__):
+        download(Source(peer="gone", is_offline=True), Source())
+    assert list_dropped(caplog) == {"gone": "connection reset"}
+    assert {record.levelno for record in caplog.records} == {logging.DEBUG}
 
 
 def test_silent_source_is_awaited_until_an_end_is_reported() -> None:
