@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 import shutil
 from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -21,6 +22,7 @@ from psyche_p2p.node.footprint import Footprint, compute_footprint
 from psyche_p2p.node.founding import is_announced, locate_owner_key
 from psyche_p2p.node.options import Limits, PeerOptions
 from psyche_p2p.node.reporting import name_model
+from psyche_p2p.node.storage.capacity import estimate_written_bytes
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.storage.records import read_record, write_record
 from psyche_p2p.node.terms import Consent, name_cache_term
@@ -187,7 +189,7 @@ def describe_footprint(
     yield f"model:    {name_model(config)}"
     yield f"contacts: {_describe_hosts(footprint)}"
     yield f"download: {_describe_downloads(footprint)}"
-    yield f"disk:     up to {_show_bytes(footprint.disk_bytes)} in {options.home}"
+    yield f"disk:     {_describe_disk(config, footprint)} in {options.home}"
     if options.is_witness:
         yield "memory:   a witness does not train, and loads the model only to recheck a result"
     elif config.is_script:
@@ -280,6 +282,22 @@ def _describe_hosts(footprint: Footprint) -> str:
     if hosts.public and targets:
         return f"{text}; redirects may lead to {', '.join(targets)}"
     return text
+
+
+def _describe_disk(config: RunConfig, footprint: Footprint) -> str:
+    """State the bound on disk use, after an estimate if the run is too short to come near it.
+
+    The operator consents to the bound, since more trainers may join, and the budget may be raised.
+    """
+    bound = f"up to {_show_bytes(footprint.disk_bytes)}"
+    trainers = max(2, config.members.init_min_members)
+    rounds = math.ceil(config.run.total_tokens / config.round_tokens)
+    written_bytes = rounds * estimate_written_bytes(config, trainers, bits=0)
+    outside_store_bytes = footprint.disk_bytes - footprint.store_bytes
+    expected_bytes = outside_store_bytes + footprint.weights_bytes + written_bytes
+    if 2 * expected_bytes > footprint.disk_bytes:
+        return bound
+    return f"about {_show_bytes(expected_bytes)} with {trainers} trainers; {bound}"
 
 
 def _describe_downloads(footprint: Footprint) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -78,11 +79,24 @@ async def test_question_shows_the_whole_footprint(options: PeerOptions) -> None:
         "a.example, b.example:81, huggingface.co; redirects may lead to *.huggingface.co, *.hf.co",
         "up to 100 MB",
         "base model 70 MB, data 30 MB",
-        "disk:     up to 1.2 GB",
+        f"up to 1.2 GB in {options.home}",
         "MB, and more for audits (--max-memory)",
         "reads:    *.parquet in /datasets",
     ):
         assert expected in question
+
+
+@pytest.mark.parametrize(
+    ("rounds", "disk"),
+    [(20, r"about \d\d MB with 2 trainers; up to 17 GB"), (20_000, "up to 17 GB")],
+)
+async def test_only_a_short_run_has_an_estimate_of_its_disk_use(
+    options: PeerOptions, rounds: int, disk: str
+) -> None:
+    operator = Operator(agrees=True)
+    config = make_config(run={"total_rounds": rounds})
+    await obtain_consent(config, replace(options, store_bytes=0), operator, 0)
+    assert re.search(f"disk: +{disk} in ", operator.questions[0])
 
 
 async def test_operator_is_asked_again_only_for_more(options: PeerOptions) -> None:
