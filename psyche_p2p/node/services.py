@@ -145,7 +145,8 @@ class Advertiser:
             log(f"others join with: psyche-peer join {text}")
         if inviter is not None and location.multiaddrs and not is_script:
             address = choose_addresses(location.multiaddrs)[0]
-            log(f"or without a code: psyche-peer start --bootstrap {address}")
+            approval = "" if members.open else ", if you then type the short code that it shows"
+            log(f"or a machine joins by address{approval}: psyche-peer start --bootstrap {address}")
         if self._advertise_on_lan is not None:
             self._advertise_on_lan(text)
 

@@ -50,7 +50,8 @@ def test_owner_types_the_code_at_its_prompt_or_in_a_command(world: World) -> Non
     trainer = knock(world, founder)
     world.until_training(founder, trainer)
     assert founder.has_logged(f"PROMPT {trainer} asks to join")
-    assert founder.has_logged(f"start --bootstrap {founder.address}")
+    command = f"psyche-peer start --bootstrap {founder.address}"
+    assert founder.has_logged(f"type the short code that it shows: {command}")
     founder.operator = lambda _: None
     witness = knock(world, founder, None)
     code = world.until(lambda: read_code(witness))
