@@ -116,6 +116,10 @@ class PeerView(logging.Handler):
         is_in_panel = record.name == PROGRESS_LOGGER and not is_debugging
         if not self._is_live or is_in_panel:
             return
+        # A long wait is logged by its activity's name, which an open question makes redundant.
+        activity = current_activity()
+        if self._question and activity is not None and record.getMessage() == activity.what:
+            return
         with suppress(OSError), self._console:  # the terminal may be closed
             if question := self._question:
                 self._console.line()  # not cleared: a part of the answer may be typed

@@ -129,10 +129,13 @@ def test_terminal_gets_the_panel_which_gives_way_to_a_question(
 
     def answer() -> None:
         assert read_until("Admit? [y/N] ").endswith("Admit? [y/N] ")
+        with activity("waiting for an answer") as waiting:
+            get_logger(ROOT_LOGGER).info(waiting.what)
         get_logger(ROOT_LOGGER).info("evaluated")
-        first, *_, last = read_until("Admit? [y/N] ").splitlines()
+        first, logged, *_, last = read_until("Admit? [y/N] ").splitlines()
         assert (first, last) == ("", "Admit? [y/N] "), "a log line is set apart from the question"
         os.write(keyboard, b"y\n")
+        assert "evaluated" in logged, "the report of the wait does not interrupt the question"
 
     async def ask(view: PeerView) -> bool:
         return (await asyncio.gather(confirm(view.prompt, "Admit?"), asyncio.to_thread(answer)))[0]
