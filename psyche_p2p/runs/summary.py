@@ -107,6 +107,7 @@ def summarize(
         ("plan", _describe_plan(config, planner.samples, rows)),
         *_describe_method(config, why_full),
         ("time", _describe_time(config, planner.measured, duration_s)),
+        *_describe_predicted_time(config, planner, predicted),
         *_describe_speedup(config, planner, predicted),
         *_describe_audits(config),
         *_describe_memory(config),
@@ -118,6 +119,7 @@ def summarize(
         *_warn_of_large_steps(config, planner, rows),
         *_warn_of_low_rate(config),
         *_warn_of_slow_host(config, planner.measured),
+        *_warn_of_open_run(config),
     ]
     lines = tuple(_format_line(label, text) for label, text in labelled)
     return RunEstimates(
@@ -257,12 +259,28 @@ def _warn_of_slow_host(config: RunConfig, measured: Measurement) -> Iterator[tup
     yield "", f"give {remedy}, or run a script with psyche-peer launch --exchange weights"
 
 
+def _warn_of_open_run(config: RunConfig) -> Iterator[tuple[str, str]]:
+    if config.members.open:
+        yield "warning", "open runs are experimental: an attacker with many keys can force"
+        yield "", "rollbacks, and eventually take over the run"
+
+
 def _describe_time(config: RunConfig, measured: Measurement, duration_s: float) -> str:
     trainers = config.members.init_min_members
     where = "this machine" if trainers == 1 else f"{trainers} machines like this"
     shorter = next((minutes for minutes in _SHORTER_MINUTES if duration_s > 120 * minutes), None)
     less = f"; less with --minutes {shorter}" if shorter else ""
     return f"about {show_duration(duration_s)} on {where} ({measured.device}){less}"
+
+
+def _describe_predicted_time(
+    config: RunConfig, planner: Planner, predicted: Prediction
+) -> Iterator[tuple[str, str]]:
+    """Add the time on the machines of --predict-for to that on the run's first trainers."""
+    if planner.choices.speeds:
+        training_s = count_rounds(config) / predicted.growth * predicted.round_s
+        machines = _count(str(len(predicted.speeds)), "machine")
+        yield "", f"about {show_duration(training_s)} of training on {machines} (--predict-for)"
 
 
 def _describe_speedup(

@@ -162,6 +162,21 @@ def test_summary_warns_of_too_few_rounds_for_local_steps() -> None:
     assert "warning" not in advise(epochs=3, changes=MULOCO) + advise(epochs=2)
 
 
+@pytest.mark.slow
+def test_summary_has_the_time_on_the_chosen_machines() -> None:
+    """4,800 samples of one second each are divided among four machines."""
+    run = {"changes": RUN_OF_48, "link_mbit": 1e6, "tokens": 4800 * 1024}
+    assert "about 20 min of training on 4 machines" in advise(**run, speeds=(1.0,) * 4)
+    assert "of training on" not in advise(**run)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_open", [False, True])
+def test_summary_warns_of_an_open_run(is_open: bool) -> None:
+    summary = advise(changes={"members.open": is_open})
+    assert ("warning: open runs are experimental" in summary) == is_open
+
+
 def test_summary_states_the_writes_of_a_day_only_above_100_gb() -> None:
     def describe_disk(sample_s: float) -> str:
         planner = make_planner(changes=RUN_OF_48, link_mbit=1e6, tokens=100 * 48 * 1024)
