@@ -13,18 +13,28 @@ from psyche_p2p.common.errors import ExitCode, PsycheError
 from psyche_p2p.common.log import get_logger, is_json
 
 
-def run_command(command: click.Command, arguments: list[str] | None = None) -> NoReturn:
-    """Run a command and exit. A PsycheError becomes one line and its documented exit code."""
+def run_command(
+    command: click.Command, arguments: list[str] | None = None, *, prog_name: str | None = None
+) -> NoReturn:
+    """Run a command and exit. A PsycheError becomes one line and its documented exit code.
+
+    `prog_name` names the program in usage lines, where click would print `python -m MODULE`.
+    """
     # Skip the final garbage collection: it took longer than the rest of a peer's shutdown.
     atexit.register(gc.freeze)
-    sys.exit(_exit_code(command, arguments))
+    sys.exit(_exit_code(command, arguments, prog_name))
 
 
-def _exit_code(command: click.Command, arguments: list[str] | None) -> int:
+def _exit_code(
+    command: click.Command, arguments: list[str] | None, prog_name: str | None = None
+) -> int:
     try:
         # Outside its standalone mode, click returns the command's result and lets errors through.
         result: Any = command.main(
-            args=arguments, standalone_mode=False, help_option_names=["-h", "--help"]
+            args=arguments,
+            prog_name=prog_name,
+            standalone_mode=False,
+            help_option_names=["-h", "--help"],
         )
     except PsycheError as error:
         if is_json():

@@ -96,7 +96,7 @@ def cli(log_json: bool, log_level: str) -> None:
 
 def main(arguments: list[str] | None = None) -> None:
     """Entry point of `psyche-peer`."""
-    run_command(cli, arguments)
+    run_command(cli, arguments, prog_name="psyche-peer")
 
 
 if __name__ == "__main__":
