@@ -31,6 +31,8 @@ from rich.progress import (
 )
 from rich.table import Table
 
+from psyche_p2p.common.ids import PeerId, short_id
+from psyche_p2p.common.text import make_printable
 from psyche_p2p.runs import progress
 
 _LINE_EVERY_S = 10.0
@@ -54,7 +56,12 @@ def print_sheets(sheets: Sequence[Sheet], stream: TextIO) -> None:
         for sheet in sheets:
             console.print(_rich_table(sheet))
         return
-    stream.write("\n".join(_plain(sheet) for sheet in sheets))
+    stream.write("\n".join(format_plain(sheet) for sheet in sheets))
+
+
+def name_peer(peer: PeerId, name: str | None) -> str:
+    """Return a peer's name with its short id, since names are neither unique nor authenticated."""
+    return f"{make_printable(name)} ({short_id(peer)})" if name else short_id(peer)
 
 
 OnDone = Callable[[int], None]
@@ -140,7 +147,8 @@ def _rich_table(sheet: Sheet) -> Table:
     return table
 
 
-def _plain(sheet: Sheet) -> str:
+def format_plain(sheet: Sheet) -> str:
+    """Format a table as aligned text, without borders."""
     header = [column.lstrip(">") for column in sheet.columns]
     table = [header, *sheet.rows]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]

@@ -113,7 +113,7 @@ def expect_valid_update(peer: Peer) -> None:
     lines = call(*read_words("inspect log"), peer.home).splitlines()
     *_, update = (update for line in lines for update in json.loads(line)["updates"])
     _, *program = TOOLS["inspect-blob"]
-    words = (*read_words("tools/inspect-blob", update["blob"]), "--store", str(peer.home))
+    words = (*read_words("tools/inspect-blob", update["blob"]), "--home", str(peer.home))
     shown = subprocess.check_output([sys.executable, *program, *words], text=True)
     assert "down_proj" in shown
 

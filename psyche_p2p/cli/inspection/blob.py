@@ -1,21 +1,28 @@
-"""`psyche-peer inspect blob`: show, validate and compare blobs, given by file or hash prefix."""
+"""`psyche-peer inspect blob`: list the stored blobs, and show, validate or compare them."""
 
 from __future__ import annotations
 
 import json
 import sys
 from collections.abc import Iterable, Iterator
+from functools import cache, partial
 from pathlib import Path
 
 import click
 
-from psyche_p2p.blobs import BlobStore, BlobView, Expectation, read_layout
+from psyche_p2p.blobs import BlobView, Expectation, read_layout
 from psyche_p2p.blobs.folders import StoreFolders, parse_hash
+from psyche_p2p.cli.activity import show_activity
+from psyche_p2p.cli.command import Command
+from psyche_p2p.cli.inspection.acceptance import UpdateHistory, read_history
+from psyche_p2p.cli.inspection.blob_list import describe_store, format_store, scan_store
 from psyche_p2p.cli.inspection.blob_report import (
     BlobSource,
     Report,
+    acceptance_sheet,
     blob_sheets,
     decode_update,
+    describe_acceptance,
     describe_blob,
     describe_difference,
     describe_fit,
@@ -23,14 +30,15 @@ from psyche_p2p.cli.inspection.blob_report import (
     fit_sheets,
     validate_source,
 )
+from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.cli.terminal import Sheet, print_sheets
 from psyche_p2p.common.errors import ExitCode, StorageError
 from psyche_p2p.common.files import map_file, storage_error
 from psyche_p2p.common.ids import BlobHash
-from psyche_p2p.node.storage.home import DEFAULT_HOME
+from psyche_p2p.node.storage.home import Home, RunFolder, format_command
 from psyche_p2p.node.storage.home_version import open_home
-from psyche_p2p.wire import BlobKind
+from psyche_p2p.wire import BlobHeader, BlobKind
 
 _LARGEST_BYTES = 1 << 40
 _SHORTEST_HASH = 6
@@ -42,10 +50,12 @@ _HEXADECIMAL = set("0123456789abcdef")
 
 
 @click.command(
-    epilog="Examples: psyche-peer inspect blob 4f1c09ab --json;  "
+    cls=Command,
+    renamed={"--store": "--home"},
+    epilog="Examples: psyche-peer inspect blob;  psyche-peer inspect blob 4f1c09ab --json;  "
     "psyche-peer inspect blob --diff a.blob b.blob",
 )
-@click.argument("blob", metavar="HASH|FILE", required=False)
+@click.argument("blob", metavar="[HASH|FILE]", required=False)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 @click.option("--diff", nargs=2, metavar="A B", help="Compare two updates, each a hash or a file.")
 @click.option(
@@ -54,42 +64,42 @@ _HEXADECIMAL = set("0123456789abcdef")
     metavar="CHECKPOINT",
     help="Also check the blob's schema and tensor shapes against this checkpoint.",
 )
-@click.option(
-    "--store",
-    type=PATH,
-    default=DEFAULT_HOME,
-    show_default=True,
-    help="The blob store to search for HASH, or a directory that contains stores.",
-)
+@home_option("A peer's state directory, a directory that contains several, or a blob store.")
 def inspect_blob(
     blob: str | None,
     as_json: bool,
     diff: tuple[str, str] | None,
     against: Path | None,
-    store: Path,
+    home: Path,
 ) -> int:
-    """Show and validate the blob in FILE, or the stored blob whose hash starts with HASH.
+    """List the stored blobs, or show and validate one: a FILE, or the start of a HASH.
 
-    Prints the header and sections. For each tensor of an update it also prints the shape, the
-    slice, the number of values that are not zero, their density, the number of positive ones, and
-    the norm. In a sharded run an update lists its pieces, and a piece or a sum its stripes.
+    The list has each blob's kind, round, author, tier, size and status. It checks every file
+    against its hash, and changes nothing. Where --home has the run's log, an update's status says
+    whether the run accepted it, and inspecting the update names the peers that attested it.
+
+    For one blob, it prints the header and sections. For each tensor of an update it also prints the
+    shape, the slice, the number of values that are not zero, their density, the number of positive
+    ones, and the norm. In a sharded run an update lists its pieces, and a piece or a sum its
+    stripes.
 
     Exit codes: 0: valid. 5: not found or unreadable. 11: invalid, or it does not fit the
-    checkpoint; the reasons are listed.
+    checkpoint, or a listed blob is damaged.
     """
-    if (blob is None) == (diff is None):
-        raise click.UsageError("give a blob, or two with --diff")
+    if blob is not None and diff is not None:
+        raise click.UsageError("give one blob, or two with --diff")
+    if blob is not None:
+        return _show_blob(open_source(blob, home), home, against, as_json=as_json)
+    if against is not None:
+        raise click.UsageError("--against is for one blob")
     if diff is not None:
-        if against is not None:
-            raise click.UsageError("--against is for one blob")
-        return _show_difference(
-            open_source(diff[0], store), open_source(diff[1], store), as_json=as_json
-        )
-    return _show_blob(open_source(str(blob), store), against, as_json=as_json)
+        first, second = (open_source(text, home) for text in diff)
+        return _show_difference(first, second, as_json=as_json)
+    return _list_stores(home, as_json=as_json)
 
 
-def open_source(text: str, stores: Path) -> BlobSource:
-    """Open a file by path, or else a blob by hash prefix in any store under `stores`."""
+def open_source(text: str, home: Path) -> BlobSource:
+    """Open a file by path, or else a blob by hash prefix in any store under `home`."""
     path = Path(text)
     if path.exists():
         return BlobSource(text, _map_file(path), None)
@@ -100,29 +110,72 @@ def open_source(text: str, stores: Path) -> BlobSource:
         )
     matches = {
         blob_hash: folders
-        for folders in _find_stores(open_home(stores).path)
+        for folders in _find_stores(open_home(home).path)
         for blob_hash in _matching(folders, text)
     }
     if len(matches) > 1:
         raise StorageError(f"{len(matches)} blobs begin with {text}", "give more digits")
     if not matches:
-        raise _not_found(text, stores)
+        raise _not_found(text, home)
     blob_hash, folders = matches.popitem()
-    data = BlobStore(folders, 0).read(blob_hash)
-    return BlobSource(str(folders.blob(blob_hash)), data, blob_hash)
+    stored = folders.blob(blob_hash)
+    return BlobSource(str(stored), _map_file(stored), blob_hash)
 
 
-def _show_blob(source: BlobSource, against: Path | None, *, as_json: bool) -> int:
+def _list_stores(home: Path, *, as_json: bool) -> int:
+    stores = list(_find_stores(open_home(home).path))
+    if not stores:
+        raise _no_store(home)
+    # The peers of a local network share a run, whose log is replayed only once.
+    read_run = cache(partial(_read_run_history, stores))
+    reports = []
+    is_damaged = False
+    for folders in stores:
+        with show_activity("checking the stored blobs"):
+            blobs = list(scan_store(folders))
+        is_damaged |= any(blob.is_damaged for blob in blobs)
+        reports.append(describe_store(folders, blobs, read_run(_locate_run(folders).root.name)))
+    if as_json:
+        click.echo(json.dumps({"stores": reports}, indent=2))
+    else:
+        click.echo("\n".join(map(format_store, reports)), nl=False)
+    return ExitCode.INVALID if is_damaged else ExitCode.OK
+
+
+def _show_blob(source: BlobSource, home: Path, against: Path | None, *, as_json: bool) -> int:
     reasons = validate_source(source, Expectation.of_anything(_LARGEST_BYTES))
     report = describe_blob(source, reasons)
     sheets = list(blob_sheets(report))
     is_good = not reasons
-    if against is not None and "header" in report:
-        report["fit"] = describe_fit(read_layout(source.data).header, against)
+    header = read_layout(source.data).header if "header" in report else None
+    blob_hash = BlobHash(bytes.fromhex(report["hash"]))
+    # The log knows a damaged file by its former hash, and its header cannot be believed.
+    is_intact = source.wanted_hash in (None, blob_hash)
+    if header is not None and header.kind is BlobKind.UPDATE and is_intact:
+        report["acceptance"] = _find_acceptance(home, header, blob_hash)
+        sheets.append(acceptance_sheet(report["acceptance"]))
+    if header is not None and against is not None:
+        report["fit"] = describe_fit(header, against)
         sheets += fit_sheets(report["fit"])
         is_good = is_good and report["fit"]["fits"]
     _print(report, sheets, as_json=as_json)
     return ExitCode.OK if is_good else ExitCode.INVALID
+
+
+def _find_acceptance(home: Path, header: BlobHeader, update: BlobHash) -> Report | None:
+    run = Home(home).locate_run(header.run_id)
+    history = _read_run_history(_find_stores(home), run.root.name)
+    return None if history is None else describe_acceptance(history, header.round, update)
+
+
+def _read_run_history(stores: Iterable[StoreFolders], name: str) -> UpdateHistory | None:
+    """Read a run's log from beside its stores. Its directory has the same `name` on every peer."""
+    runs = map(_locate_run, stores)
+    return read_history(run.log for run in runs if run.root.name == name and run.log.is_file())
+
+
+def _locate_run(folders: StoreFolders) -> RunFolder:
+    return RunFolder(folders.root.absolute().parent)
 
 
 def _show_difference(first: BlobSource, second: BlobSource, *, as_json: bool) -> int:
@@ -175,16 +228,27 @@ def _matching(folders: StoreFolders, digits: str) -> list[BlobHash]:
     return [blob_hash for blob_hash in map(parse_hash, names) if blob_hash is not None]
 
 
-def _not_found(digits: str, stores: Path) -> StorageError:
-    for folders in _find_stores(stores):
+def _not_found(digits: str, home: Path) -> StorageError:
+    stores = list(_find_stores(home))
+    if not stores:
+        return _no_store(home)
+    for folders in stores:
         for path in folders.partials.glob(f"{digits}*"):
             return StorageError(
                 f"blob {path.name} is not complete: its transfer was interrupted",
                 "start the peer again, which fetches the rest",
             )
+    command = format_command("inspect", "blob", home=home)
     return StorageError(
-        f"no store in {str(stores)!r} holds a blob {digits}",
-        "name the store's directory with --store",
+        f"no store in {str(home)!r} holds a blob {digits}: it was evicted or never fetched, "
+        "or this is another kind of hash, such as a state root",
+        f"list the stored blobs with: {command}",
+    )
+
+
+def _no_store(home: Path) -> StorageError:
+    return StorageError(
+        f"there is no blob store in {str(home)!r}", "give a peer's state directory with --home"
     )
 
 

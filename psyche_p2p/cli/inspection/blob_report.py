@@ -37,9 +37,10 @@ from psyche_p2p.blobs.summary import (
     summarise_update,
 )
 from psyche_p2p.blobs.update import read_update_layout
-from psyche_p2p.cli.terminal import Sheet
+from psyche_p2p.cli.inspection.acceptance import UpdateHistory
+from psyche_p2p.cli.terminal import Sheet, name_peer
 from psyche_p2p.codec import BLOCK, Quantized, VectorLayout, cut_stripes
-from psyche_p2p.common.ids import BlobHash, short_id
+from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex, short_id
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.model.spec.tiers import matformer_prefix_dim
 from psyche_p2p.optim.replica import STATE_PREFIX
@@ -143,6 +144,29 @@ def describe_blob(source: BlobSource, reasons: list[Reason]) -> Report:
     return report if reasons else {**report, **_describe_content(view)}
 
 
+def describe_acceptance(history: UpdateHistory, index: RoundIndex, update: BlobHash) -> Report:
+    """Report what a log says about an update of a round."""
+
+    def describe_peer(peer: PeerId) -> Report:
+        return {"peer": peer, "name": history.names.get(peer)}
+
+    status, detail = history.find_status(index, update)
+    report: Report = {
+        "log": str(history.path),
+        "status": status.value,
+        "detail": detail,
+        "commitment": None,
+    }
+    if (commitment := history.find_commitment(index, update)) is not None:
+        report["commitment"] = {
+            "height": commitment.height,
+            "trainer": describe_peer(commitment.trainer),
+            "attesters": [describe_peer(peer) for peer in commitment.attesters],
+            "committee_size": commitment.committee_size,
+        }
+    return report
+
+
 def describe_difference(first: Strips, second: Strips) -> Report:
     """Report the overlap and sign agreement of two updates, per tensor and in total."""
     overlaps = compare_updates(first, second)
@@ -207,6 +231,25 @@ def blob_sheets(report: Report) -> Iterator[Sheet]:
         yield Sheet("tensors", _DENSE_COLUMNS, tuple(map(_dense_row, report["tensors"])))
 
 
+def acceptance_sheet(report: Report | None) -> Sheet:
+    """Format the result of `describe_acceptance` as a table; None if no log was found."""
+    if report is None:
+        advice = "unknown without the run's log; give a peer's state directory with --home"
+        return Sheet("acceptance", ("", ""), (("status", advice),))
+    rows = [("log", report["log"]), ("status", report["status"]), ("detail", report["detail"])]
+    commitment = report["commitment"]
+    if commitment is None:
+        rows.append(("commitment", "in none of this log's blocks, so its attesters are unknown"))
+    else:
+        trainer = name_peer(**commitment["trainer"])
+        attesters = commitment["attesters"]
+        count = f"{len(attesters)} of {commitment['committee_size']} committee members"
+        rows.append(("commitment", f"signed by {trainer}, in block {commitment['height']}"))
+        rows.append(("attested by", f"{count}, in that block"))
+        rows += [("", name_peer(**attester)) for attester in attesters]
+    return Sheet("acceptance", ("", ""), tuple(rows))
+
+
 def difference_sheets(report: Report) -> Iterator[Sheet]:
     """Format the result of `describe_difference` as tables."""
     rows = [_overlap_row(tensor["name"], tensor) for tensor in report["tensors"]]
@@ -244,6 +287,7 @@ def describe_slice(name: str, shape: tuple[int, ...], tier: int) -> str:
 
 def _describe_header(header: BlobHeader) -> Report:
     batch = header.batch
+    targets = header.targets_commitment
     return {
         "version": header.version,
         "kind": header.kind.name.lower(),
@@ -254,7 +298,9 @@ def _describe_header(header: BlobHeader) -> Report:
         "producer": header.producer,
         "tier": header.tier,
         "schema_hash": header.schema_hash.hex(),
-        "codec": None if header.codec is None else asdict(header.codec),
+        # Only teacher targets state a codec here. An update's stripes each state their own.
+        **({} if header.codec is None else {"codec": asdict(header.codec)}),
+        **({} if targets is None else {"teacher_targets": targets.commitment.blob_hash.hex()}),
         "tokens": header.tokens,
         "loss": header.loss,
         "param_round": header.param_round,

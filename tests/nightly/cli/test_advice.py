@@ -463,5 +463,5 @@ def test_inspection_of_a_home(world: World) -> None:
     owner.enter(f"{audit} {owner.home} --round 1")
     store = RunFolder(find_log(owner.machine).parent).store
     blob = f"inspect blob {min(store.glob('blobs/*/*')).name}"
-    assert "with --store" in refuse(owner, blob)
-    owner.enter(f"{blob} --store {shlex.quote(str(store))}")
+    assert "with --home" in refuse(owner, blob)
+    owner.enter(f"{blob} {owner.home}")

@@ -181,12 +181,12 @@ def test_a_hash_is_found_in_any_store_below(tmp_path: Path, capsys: Output) -> N
     store.add(sealed)
     digits = sealed.blob_hash.hex()[:8]
     for where in (tmp_path, store.folders.root):
-        code, report = inspect_json(capsys, digits, "--store", where)
+        code, report = inspect_json(capsys, digits, "--home", where)
         assert (code, report["hash"]) == (0, sealed.blob_hash.hex())
     path = store.folders.blob(sealed.blob_hash)
     path.chmod(0o644)
     path.write_bytes(make_update(1).to_bytes())
-    assert inspect(digits, "--store", tmp_path) == ExitCode.INVALID
+    assert inspect(digits, "--home", tmp_path) == ExitCode.INVALID
     assert "has other content" in capsys.readouterr().out
 
 
@@ -203,7 +203,7 @@ def test_missing_blob_is_a_one_line_error(tmp_path: Path, capsys: Output) -> Non
         (sealed.blob_hash.hex()[:10], "is not complete"),
         (str(tmp_path), "is not a regular file"),
     ):
-        assert inspect(argument, "--store", tmp_path) == ExitCode.STORAGE
+        assert inspect(argument, "--home", tmp_path) == ExitCode.STORAGE
         error = capsys.readouterr().err
         assert told in error
         assert len(error.splitlines()) == 1
@@ -215,7 +215,7 @@ def test_ambiguous_hash_prefix_is_refused(tmp_path: Path, capsys: Output) -> Non
     folder.mkdir()
     for end in "01":
         (folder / ("ab" * 31 + "a" + end)).write_bytes(b"x")
-    assert inspect("ababab", "--store", tmp_path) == ExitCode.STORAGE
+    assert inspect("ababab", "--home", tmp_path) == ExitCode.STORAGE
     assert "2 blobs begin with ababab; give more digits" in capsys.readouterr().err
 
 
@@ -305,7 +305,7 @@ def test_invalid_arguments_are_usage_errors(tmp_path: Path, capsys: Output) -> N
     path = save(tmp_path, "a", make_update())
     parameters = save(tmp_path, "p", make_parameters())
     for arguments in (
-        [],
+        ["--against", tmp_path],
         [path, "--diff", path, path],
         ["--diff", path, path, "--against", tmp_path],
         ["--diff", path, parameters],
@@ -313,7 +313,9 @@ def test_invalid_arguments_are_usage_errors(tmp_path: Path, capsys: Output) -> N
     ):
         assert inspect(*arguments) == ExitCode.USAGE, arguments
     assert inspect("--help") == ExitCode.OK
-    assert "Examples:" in capsys.readouterr().out
+    shown = capsys.readouterr().out
+    assert shown.startswith("Usage: psyche-peer inspect blob ")
+    assert "Examples:" in shown
 
 
 @pytest.mark.slow
