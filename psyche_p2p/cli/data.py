@@ -12,11 +12,12 @@ import click
 
 from psyche_p2p.cli import LazyCommand, LazyGroup
 from psyche_p2p.cli.command import Command
+from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH, allow_host_option, selection_options
 from psyche_p2p.cli.terminal import TERMINAL, show_progress, show_reading
 from psyche_p2p.common.errors import DataError, ExitCode
 from psyche_p2p.common.files import storage_error, write_atomically
-from psyche_p2p.config import load_run_config
+from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.data.load import Downloads, load_samples, unpin_data
 from psyche_p2p.data.manifest import Manifest, decode_manifest, describe_difference, encode_manifest
 from psyche_p2p.data.parquet import describe_parquet
@@ -34,6 +35,10 @@ from psyche_p2p.data.tokens import (
     read_dataset_info,
     read_manifest,
 )
+from psyche_p2p.node.options import read_options
+from psyche_p2p.node.storage.block_log import read_log_head
+from psyche_p2p.node.storage.home import RunFolder
+from psyche_p2p.node.storage.home_version import open_newest_run
 
 
 @click.group(
@@ -56,7 +61,8 @@ def data() -> None:
     renamed={"--compare": "--diff"},
     epilog="Example: psyche-peer inspect data run.toml --data-dir d --out mine.txt",
 )
-@click.argument("path", metavar="PATH", type=PATH)
+@click.argument("path", metavar="[PATH]", type=PATH, required=False)
+@home_option("Without PATH: the state directory whose newest run replaces the run file.")
 @click.option("--check", is_flag=True, help="For a directory: verify every token file.")
 @click.option("--data-dir", type=PATH, help="For a run file: the local directory of its data.")
 @allow_host_option
@@ -68,7 +74,7 @@ def data() -> None:
     help="For a run file: name the file that differs from this manifest of another peer.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def inspect_data(path: Path, check: bool, as_json: bool, **of_run: Any) -> int:
+def inspect_data(path: Path | None, home: Path, check: bool, as_json: bool, **of_run: Any) -> int:
     """Describe a directory from `data prepare` or a parquet file, or validate a run file's data.
 
     For a run file it prints the hash that data.manifest pins. Of data on mirrors, only the manifest
@@ -76,22 +82,31 @@ def inspect_data(path: Path, check: bool, as_json: bool, **of_run: Any) -> int:
 
     Exit codes: 0: the data is valid, intact and identical, as far as asked. 9: it is not.
     """
+    if path is None:
+        run = open_newest_run(home)
+        of_run["data_dir"] = of_run["data_dir"] or _find_data_dir(run)
+        return _show_manifest(read_log_head(run.log).config, as_json=as_json, **of_run)
     if path.suffix == ".toml":
-        return _show_manifest(path, as_json=as_json, **of_run)
+        return _show_manifest(load_run_config(path), as_json=as_json, **of_run)
     if any(of_run.values()):
         raise click.UsageError("--data-dir, --allow-host, --out and --diff are for a run file")
     return _show_info(path, check=check, as_json=as_json)
 
 
+def _find_data_dir(run: RunFolder) -> Path | None:
+    """Return the --data-dir with which a peer last took part in a run."""
+    options = read_options(run)
+    return None if options is None else options.data_dir
+
+
 def _show_manifest(
-    config_path: Path,
+    config: RunConfig,
     data_dir: Path | None,
     allowed_hosts: tuple[str, ...],
     out: Path | None,
     as_json: bool,
     other_path: Path | None,
 ) -> int:
-    config = load_run_config(config_path)
     # Comparing must work even if the data does not match the manifest that the run pins.
     if other_path is not None or out is not None:
         config = unpin_data(config)

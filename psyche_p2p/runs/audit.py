@@ -20,7 +20,7 @@ from psyche_p2p.node.jobs.auditor import is_start, make_work
 from psyche_p2p.node.jobs.snapshots import find_parameters_fault, read_offers
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.home import RunFolder
-from psyche_p2p.node.storage.home_version import open_home
+from psyche_p2p.node.storage.home_version import open_newest_run
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.training.audits.past import PastWeights
 from psyche_p2p.training.audits.replay import Replay
@@ -95,11 +95,7 @@ def audit_run(
     Raises:
         StorageError: `home` lacks the log or the weights, or a peer has no work in the round.
     """
-    latest = open_home(home).newest_run()
-    if latest is None:
-        raise StorageError(
-            f"no peer has a run's log in {str(home)!r}", "give its directory with --home"
-        )
+    latest = open_newest_run(home)
     history = RoundHistory()
     with copied_log(latest.log) as log:
         config = log.head.config

@@ -8,12 +8,15 @@ from pathlib import Path
 import click
 
 from psyche_p2p.cli import LazyCommand, LazyGroup
+from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.files import make_folder
 from psyche_p2p.config import load_run_config, run_id, toml_lines
 from psyche_p2p.config.rules import InvalidConfigError
 from psyche_p2p.crypto.identity import Identity, load_key, save_key
+from psyche_p2p.node.storage.block_log import read_log_head
+from psyche_p2p.node.storage.home_version import open_home, open_newest_run
 
 _LAZY = {
     "model": LazyCommand(
@@ -26,7 +29,7 @@ _LAZY = {
     ),
     "blob": LazyCommand(
         "psyche_p2p.cli.inspection.blob:inspect_blob",
-        "Show and validate a blob.",
+        "List the stored blobs, or show and validate one.",
     ),
     "log": LazyCommand(
         "psyche_p2p.cli.inspection.log:log", "Show a run's block log, or verify it from genesis."
@@ -47,9 +50,10 @@ def inspect() -> None:
 
 
 @inspect.command("run", epilog="Example: psyche-peer inspect run my-run/run.toml")
-@click.argument("path", metavar="FILE", type=PATH)
+@click.argument("path", metavar="[FILE]", type=PATH, required=False)
+@home_option("Without FILE: the state directory whose newest run is shown.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-def inspect_run(path: Path, as_json: bool) -> int:
+def inspect_run(path: Path | None, home: Path, as_json: bool) -> int:
     """Print a run file's id and whole configuration, or every problem in it.
 
     A template gets its id when its founder starts it.
@@ -57,7 +61,10 @@ def inspect_run(path: Path, as_json: bool) -> int:
     Exit codes: 0: valid. 3: invalid.
     """
     try:
-        config = load_run_config(path)
+        if path is None:
+            config = read_log_head(open_newest_run(home).log).config
+        else:
+            config = load_run_config(path)
     except InvalidConfigError as error:
         for problem in error.problems:
             click.echo(f"error: {path}: {problem}", err=True)
@@ -73,10 +80,13 @@ def inspect_run(path: Path, as_json: bool) -> int:
 
 
 @inspect.command(epilog="Example: psyche-peer inspect key --new teacher/peer.key")
-@click.argument("path", metavar="FILE", type=PATH)
-@click.option("--new", is_flag=True, help="Generate the key first. FILE is never overwritten.")
-def key(path: Path, new: bool) -> None:
+@click.argument("path", metavar="[FILE]", type=PATH, required=False)
+@home_option("Without FILE: the state directory whose peer key is used.")
+@click.option("--new", is_flag=True, help="Generate the key first. A key is never overwritten.")
+def key(path: Path | None, home: Path, new: bool) -> None:
     """Print the peer id of an Ed25519 key in libp2p's file format."""
+    if path is None:
+        path = open_home(home).key_path
     if new:
         make_folder(path.parent, mode=0o700)
         save_key(Identity.generate(), path)

@@ -18,6 +18,7 @@ from typing import Any
 
 import click
 
+from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import ExitCode, ResourceError, WireError, advise_extra
 from psyche_p2p.common.ids import PeerId, RunId, short_id
@@ -25,6 +26,8 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.config import run_id as id_of_run
 from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.net.libp2p.multiaddr import EXAMPLE, Multiaddr, require_peer_address
+from psyche_p2p.node.storage.block_log import read_log_head
+from psyche_p2p.node.storage.home_version import open_newest_run
 from psyche_p2p.wire import Envelope, Vote, VoteStep, open_envelope
 
 _REMEMBERED_BLOCKS = 1024
@@ -52,6 +55,7 @@ def _parse_run_id(
 @click.option(
     "--run-id", callback=_parse_run_id, metavar="HEX", help="The run id, in place of --config."
 )
+@home_option("Without --config and --run-id: the state directory whose newest run is observed.")
 @click.option(
     "--peer",
     "peers",
@@ -65,6 +69,7 @@ def _parse_run_id(
 def observe(
     config_path: Path | None,
     run_id: RunId | None,
+    home: Path,
     peers: tuple[str, ...],
     count: int | None,
     as_json: bool,
@@ -76,11 +81,12 @@ def observe(
 
     Exit codes: 3: invalid address or configuration. 10: the extra is not installed.
     """
-    if (config_path is None) == (run_id is None):
-        raise click.UsageError("give one of --config and --run-id")
+    if config_path is not None and run_id is not None:
+        raise click.UsageError("give only one of --config and --run-id")
     if config_path is not None:
         run_id = id_of_run(load_run_config(config_path))
-    assert run_id is not None
+    elif run_id is None:
+        run_id = id_of_run(read_log_head(open_newest_run(home).log).config)
     addresses = [require_peer_address(text) for text in peers]
     if importlib.util.find_spec("libp2p") is None:
         raise ResourceError("py-libp2p is not installed", advise_extra("observer"))

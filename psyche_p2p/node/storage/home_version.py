@@ -11,7 +11,7 @@ import shlex
 from contextlib import suppress
 from pathlib import Path
 
-from psyche_p2p.common.errors import ConfigError, VersionError
+from psyche_p2p.common.errors import ConfigError, StorageError, VersionError
 from psyche_p2p.common.files import find_folder
 from psyche_p2p.common.version import PROTOCOL_VERSION, require_protocol_version
 from psyche_p2p.config.canonical import read_config_version
@@ -44,6 +44,16 @@ def open_home(path: Path) -> Home:
         run = EarlierRun(version, json.loads(config.partition(b"\n")[2]))
         raise VersionError(run.describe(home.path, "home"), _advise(run, folder))
     return home
+
+
+def open_newest_run(home: Path) -> RunFolder:
+    """Return the newest run of a home that the user names; StorageError if it has no run."""
+    newest = open_home(home).newest_run()
+    if newest is None:
+        raise StorageError(
+            f"no peer has a run's log in {str(home)!r}", "give a peer's state directory with --home"
+        )
+    return newest
 
 
 def _advise(run: EarlierRun, folder: RunFolder) -> str:

@@ -170,9 +170,9 @@ def test_an_upload_without_a_login_is_refused_before_anything_is_trained(
 
 
 def test_wrong_usage_is_exit_code_2() -> None:
-    result = peer("inspect", "key")
+    result = peer("inspect", "key", "one", "two")
     assert result.returncode == ExitCode.USAGE
-    assert "Missing argument 'FILE'" in result.stderr
+    assert "unexpected extra argument" in result.stderr
     assert peer("nonsense").returncode == ExitCode.USAGE
 
 
