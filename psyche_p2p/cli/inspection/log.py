@@ -12,13 +12,15 @@ from typing import Any
 
 import click
 
+from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH
+from psyche_p2p.cli.terminal import name_peer
 from psyche_p2p.common.errors import ExitCode, Rejected, StorageError
 from psyche_p2p.common.files import storage_error
-from psyche_p2p.common.ids import Tier, short_id
+from psyche_p2p.common.ids import PeerId, Tier, short_id
 from psyche_p2p.consensus import InvalidChain
 from psyche_p2p.consensus.anchors import verify_entries
-from psyche_p2p.coordinator import AnyCommand, State, decode_command, state_root
+from psyche_p2p.coordinator import AnyCommand, State, decode_command, decode_state, state_root
 from psyche_p2p.coordinator.log_format import (
     MAX_LOG_FRAME_BYTES,
     BrokenLog,
@@ -27,15 +29,18 @@ from psyche_p2p.coordinator.log_format import (
     decode_log_entries,
     decode_log_head,
 )
-from psyche_p2p.node.storage.home import DEFAULT_HOME, RunFolder
-from psyche_p2p.node.storage.home_version import open_home
+from psyche_p2p.node.storage.home import RunFolder
+from psyche_p2p.node.storage.home_version import open_home, open_newest_run
 from psyche_p2p.wire import DecidedBlock, FrameDecoder
-from psyche_p2p.wire.commands import CloseRound, OwnerCommand
+from psyche_p2p.wire.commands import Admit, CloseRound, OwnerCommand, Release
+from psyche_p2p.wire.messages import Anchor, Block
 
 _CHUNK_BYTES = 1 << 18
+_LINE = "{:>7}  {:19}  {:>4}  {:20}  {:10}  {}"
+_HEADING = _LINE.format("height", "time (UTC)", "view", "proposer", "state root", "commands")
 
 
-def _find_log(_ctx: click.Context, _param: click.Parameter, path: Path) -> Path:
+def _find_log(path: Path) -> Path:
     """Resolve a log file, a run directory, or a home directory (its newest run) to a log file."""
     folder = path.expanduser()
     if not folder.is_dir():
@@ -43,14 +48,12 @@ def _find_log(_ctx: click.Context, _param: click.Parameter, path: Path) -> Path:
     if RunFolder(folder).log.is_file():
         open_home(folder.absolute().parent.parent)  # HOME/runs/RUN
         return RunFolder(folder).log
-    newest = open_home(folder).newest_run()
-    if newest is None:
-        raise StorageError(f"no log of a run is in {str(path)!r}", "name a peer's home directory")
-    return newest.log
+    return open_newest_run(folder).log
 
 
 @click.command(epilog="Example: psyche-peer inspect log --json | tail -n 1")
-@click.argument("path", metavar="[FILE|HOME]", type=PATH, default=DEFAULT_HOME, callback=_find_log)
+@click.argument("path", metavar="[FILE|HOME]", type=PATH, required=False)
+@home_option("Without an argument: the state directory whose newest run is shown.")
 @click.option(
     "--verify",
     is_flag=True,
@@ -58,12 +61,16 @@ def _find_log(_ctx: click.Context, _param: click.Parameter, path: Path) -> Path:
     "blocks are pruned, their anchor is checked.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, with the hashes of the updates.")
-def log(path: Path, verify: bool, as_json: bool) -> int:
+def log(path: Path | None, home: Path, verify: bool, as_json: bool) -> int:
     """Print one line per block of a log FILE, or of a HOME's newest run, or verify the log.
+
+    A peer is admitted again whenever it reports a new speed or rejoins. A state root is the hash of
+    the replicated state after a block; `inspect blob` lists the hashes of updates.
 
     Exit codes: 0: valid. 3: the log has another protocol version. 11: a block is corrupted or
     invalid; the error names it and the reason.
     """
+    path = open_newest_run(home).log if path is None else _find_log(path)
     if verify:
         return _verify(path, as_json=as_json)
     return _show(path, as_json=as_json)
@@ -72,13 +79,16 @@ def log(path: Path, verify: bool, as_json: bool) -> int:
 def _show(path: Path, *, as_json: bool) -> int:
     try:
         with _read_frames(path) as frames:
-            decode_log_head(frames)
+            lines = _BlockLines(decode_log_head(frames))
+            if not as_json:
+                click.echo(_HEADING)
             height = 0
             for entry in decode_log_entries(frames):
                 if isinstance(entry, DecidedBlock):
-                    values = _describe(entry)
-                    click.echo(json.dumps(values) if as_json else _line(values))
+                    line = json.dumps(_describe(entry)) if as_json else lines.format(entry.block)
+                    click.echo(line)
                 elif entry.block.height > height:
+                    lines.on_gap(entry)
                     pruned = f"blocks {height + 1} to {entry.block.height} are pruned"
                     # With --json, standard output holds nothing but JSON.
                     click.echo(f"{pruned}: an anchor replaces them", err=as_json)
@@ -184,12 +194,46 @@ def _name_command(command: AnyCommand | None) -> str:
     return f"{name} {command.round}"
 
 
-def _line(values: dict[str, Any]) -> str:
-    return (
-        f"{values['height']:>7}  {values['time']}  view {values['view']}  "
-        f"{short_id(values['proposer'])}  {values['state_root'][:10]}  "
-        + ", ".join(values["commands"])
-    )
+class _BlockLines:
+    """Formats consecutive blocks, with the peers' names that the log has stated so far."""
+
+    def __init__(self, head: LogHead) -> None:
+        self._config = head.config
+        self._names = {admit.peer: admit.join.name for admit in head.genesis.members}
+
+    def on_gap(self, anchor: Anchor) -> None:
+        """Take the names of the peers that joined in pruned blocks from their anchor."""
+        state = decode_state(anchor.state, self._config)
+        self._names.update((account.peer, account.name) for account in state.accounts)
+
+    def format(self, block: Block) -> str:
+        time = datetime.fromtimestamp(block.time_ms / 1000, timezone.utc)
+        commands = [self._describe(_decode(data)) for data in block.commands]
+        return _LINE.format(
+            block.height,
+            f"{time:%Y-%m-%d %H:%M:%S}",
+            block.view,
+            self._name(block.proposer),
+            short_id(block.state_root),
+            ", ".join(commands),
+        )
+
+    def _describe(self, command: AnyCommand | None) -> str:
+        kind = _name_command(command)
+        match command:
+            case Admit():
+                again = " again" if command.peer in self._names else ""
+                self._names[command.peer] = command.join.name
+                speed = command.join.capabilities.tokens_per_s
+                at_speed = f" at {speed:,} tokens/s" if speed else ""
+                return f"{kind} {self._name(command.peer)}{again}{at_speed}"
+            case Release():
+                return f"{kind} {self._name(command.peer)}"
+            case _:
+                return kind
+
+    def _name(self, peer: PeerId) -> str:
+        return name_peer(peer, self._names.get(peer))
 
 
 def _summary(state: State) -> dict[str, Any]:

@@ -24,8 +24,8 @@ from psyche_p2p.coordinator import (
 from psyche_p2p.coordinator.log_format import encode_log_head
 from psyche_p2p.wire import Block, DecidedBlock, encode_frame
 from psyche_p2p.wire.commands import CloseRound, OpenEpoch
-from tests.support.coordinator.recorded import JOINS, Recorded, certify
-from tests.support.coordinator.world import World, make_config
+from tests.support.coordinator.recorded import JOINS, Recorded, certify, certify_last
+from tests.support.coordinator.world import START_MS, World, admit, identity, make_config, make_join
 
 CONFIG = make_config(run={"total_rounds": 3})
 RECORDED = Recorded(CONFIG)
@@ -51,12 +51,28 @@ def test_intact_log_is_valid(tmp_path: Path) -> None:
 
 def test_show_names_every_block(tmp_path: Path) -> None:
     path = RECORDED.write(tmp_path / "run.log")
-    lines = run(path).output.splitlines()
+    heading, *lines = run(path).output.splitlines()
+    root = short_id(RECORDED.decided[0].block.state_root)
+    assert heading.index("state root") == lines[0].index(root)
     assert len(lines) == len(RECORDED.decided)
     assert "OpenEpoch" in lines[0]
     assert "CloseRound 0" in lines[2]
     first = json.loads(run(path, "--json").output.splitlines()[0])
     assert (first["height"], first["commands"], first["signatures"]) == (1, ["OpenEpoch"], 3)
+
+
+def test_show_names_the_admitted_peer_and_marks_a_repetition(tmp_path: Path) -> None:
+    world = World.start(CONFIG, JOINS)
+    key = identity(9)
+    decided = []
+    for speed in (100, 200):
+        before = world.state
+        join = replace(make_join(nonce=START_MS + speed, tokens_per_s=speed), name="ada")
+        world.decide(admit(key, join, world.run_id))
+        decided.append(certify_last(world, before))
+    _, first, second = run(RECORDED.write(tmp_path / "run.log", decided)).output.splitlines()
+    assert first.endswith(f"Admit ada ({short_id(key.peer_id)}) at 100 tokens/s")
+    assert second.endswith(f"Admit ada ({short_id(key.peer_id)}) again at 200 tokens/s")
 
 
 def test_show_as_json_names_the_updates_of_a_round(tmp_path: Path) -> None:
