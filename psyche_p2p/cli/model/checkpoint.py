@@ -17,6 +17,7 @@ import click
 
 from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.cli.command import Command
+from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import ExitCode, ModelError
 from psyche_p2p.common.ids import Tier
@@ -34,7 +35,10 @@ from psyche_p2p.model.spec.param_root import ParamTree, extend_root
 from psyche_p2p.model.spec.schema import Schema, model_schema, schema_differences, schema_hash
 from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
+from psyche_p2p.node.options import RUN_FILE
 from psyche_p2p.node.run_directory import require_free_name
+from psyche_p2p.node.storage.home_version import open_newest_run
+from psyche_p2p.runs.infer import find_checkpoint
 
 _replace = click.option(
     "--replace", "replace_old", is_flag=True, help="Atomically replace an existing checkpoint."
@@ -67,7 +71,7 @@ def _slice(tier: int, source: Path, out: Path, *, replace_old: bool) -> None:
     if tier <= full.held_tier:
         raise ModelError(
             f"{str(source)!r} holds tier {full.held_tier}: there is nothing to cut at tier {tier}",
-            "choose a larger tier",
+            f"a slice must be narrower than its source, so give a --tier above {full.held_tier}",
         )
     full.require_tier(Tier(tier))
     suffix_roots = full.manifest.suffix_roots if full.manifest else ()
@@ -193,8 +197,15 @@ def export(
 ) -> None:
     """Export the checkpoint IN to OUT as a plain Hugging Face model: no tiers, no psyche.json.
 
-    A partly open suffix gate and its learnable scalars are folded into the weights.
+    IN may be a run's directory, which stands for its result. A partly open suffix gate and its
+    learnable scalars are folded into the weights.
     """
+    source = _resolve_run(source)
+    if is_adapter(source):  # such as the result of a LoRA run that was not merged
+        raise ModelError(
+            f"{str(source)!r} holds a LoRA adapter",
+            "merge it into its base model first: psyche-peer checkpoint merge ADAPTERS MODEL OUT",
+        )
     if slices:
         if tier is None:
             raise click.UsageError("--slice needs --tier")
@@ -218,7 +229,8 @@ def export(
 
 
 @click.command(epilog="Example: psyche-peer inspect model my-run/model --verify")
-@click.argument("source", metavar="DIR|RUN_FILE", type=PATH)
+@click.argument("source", metavar="[DIR|RUN_FILE]", type=PATH, required=False)
+@home_option("Without an argument: the state directory whose latest checkpoint is described.")
 @click.option("--tier", type=click.IntRange(min=0), help="Fail unless the model has this tier.")
 @click.option("--verify", is_flag=True, help="Verify the files, values, hashes and param root.")
 @click.option("--against", type=PATH, help="Also verify that DIR is a slice of this checkpoint.")
@@ -227,7 +239,8 @@ def export(
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def inspect_model(
-    source: Path,
+    source: Path | None,
+    home: Path,
     tier: int | None,
     verify: bool,
     against: Path | None,
@@ -240,6 +253,7 @@ def inspect_model(
 
     Exit codes: 0: as asked. 8: corrupted, no such tier, or not a slice. 11: the schemas differ.
     """
+    source = _find_latest_checkpoint(home) if source is None else _resolve_run(source)
     schema = _read_schema(source, None if tier is None else Tier(tier))
     if diff is not None:
         return _show_differences(schema, _read_schema(diff), as_json=as_json)
@@ -251,6 +265,21 @@ def inspect_model(
     lines = (f"{key + ':':28} {value}" for key, value in values.items())
     click.echo(json.dumps(values, indent=2) if as_json else "\n".join(lines))
     return ExitCode.OK
+
+
+def _resolve_run(source: Path) -> Path:
+    """Return the model that a run's directory stands for, and any other path as it is."""
+    return find_checkpoint(str(source)).folder if (source / RUN_FILE).is_file() else source
+
+
+def _find_latest_checkpoint(home: Path) -> Path:
+    latest = open_newest_run(home).find_latest_checkpoint()
+    if latest is None:
+        raise ModelError(
+            f"the newest run in {str(home)!r} has no checkpoint",
+            "give a trainer's state directory with --home, once it has saved one",
+        )
+    return latest
 
 
 def _verify(folder: Path, against: Path | None) -> dict[str, Any]:

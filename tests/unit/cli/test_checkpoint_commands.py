@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -94,6 +95,23 @@ def test_a_slice_of_a_slice_still_proves_its_root(shell: Shell, nano: Path, tmp_
     )
 
 
+def test_run_directory_stands_for_its_result(shell: Shell, nano: Path, tmp_path: Path) -> None:
+    shutil.copy(NANO, tmp_path / "run.toml")
+    shutil.copytree(nano, tmp_path / "model")
+    shell("checkpoint", "export", "--slice", "--tier", 1, tmp_path, tmp_path / "slice")
+    part = shell.json("inspect", "model", "--verify", tmp_path / "slice")
+    assert part["full_param_root"] == shell.json("inspect", "model", tmp_path)["param_root"]
+
+
+def test_unmerged_adapter_is_not_exported_as_a_model(shell: Shell, tmp_path: Path) -> None:
+    shutil.copy(NANO, tmp_path / "run.toml")
+    adapter = tmp_path / "adapter"
+    adapter.mkdir()
+    (adapter / "adapter_config.json").write_text("{}")
+    shell("checkpoint", "export", tmp_path, tmp_path / "out", code=8)
+    assert f"{str(adapter)!r} holds a LoRA adapter; merge it" in shell.error
+
+
 def test_merging_a_slice_back_gives_the_same_root(shell: Shell, nano: Path, tmp_path: Path) -> None:
     out = shell("checkpoint", "merge", f"{nano}-t1", nano, tmp_path / "merged")
     assert out.strip().endswith(shell.json("inspect", "model", nano)["param_root"])
@@ -102,7 +120,7 @@ def test_merging_a_slice_back_gives_the_same_root(shell: Shell, nano: Path, tmp_
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["export", "--slice", "--tier", "1", "{nano}-t1", "{out}"], "nothing to cut at tier 1"),
+        (["export", "--slice", "--tier", "1", "{nano}-t1", "{out}"], "a --tier above 1"),
         (
             ["export", "--slice", "--tier", "3", "{nano}", "{out}"],
             "tier 3 is not one of this model's tiers",
