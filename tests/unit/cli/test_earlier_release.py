@@ -68,6 +68,12 @@ WITH_HOME = (
     "inspect log",
     "inspect log RUN",
     "inspect audit",
+    "inspect run",
+    "inspect model",
+    "inspect data",
+    "inspect key",
+    f"inspect gossip --peer /ip4/127.0.0.1/tcp/1/p2p/{PEER}",
+    "inspect blob",
     "inspect blob 0123456789abcdef",
 )
 WITH_RUN_DIRECTORY = (

@@ -96,6 +96,12 @@ def test_only_a_budget_is_in_epochs() -> None:
     ] == []
 
 
+def test_every_inspect_command_takes_a_home() -> None:
+    for command, options in walk():
+        if command.startswith("inspect "):
+            assert ["--home"] in [option.opts for option in options], command
+
+
 def test_model_is_another_name_for_from() -> None:
     assert ["--from", "--model"] in [option.opts for option in dict(walk())["run create"]]
 
@@ -115,6 +121,7 @@ def test_model_is_another_name_for_from() -> None:
         ("run payout", "--verify file", "--statement"),
         ("generate", "--tokens 2", "--max-new-tokens"),
         ("checkpoint upcycle", "--top-k 2", "--active-experts"),
+        ("inspect blob", "--store dir", "--home"),
         ("inspect data", "--compare file", "--diff"),
         ("bootstrap", "--key file", "--identity"),
     ],
