@@ -180,9 +180,9 @@ def grace_ms(state: State, pace_ms: int | None = None) -> int:
     return min(max(usual_grace_ms, allowed_ms), state.rules.max_round_ms)
 
 
-def compute_slack_ms(state: State) -> int:
+def compute_slack_ms(usual_round_ms: int) -> int:
     """Return how long a proposer waits for slower witnesses, once a quorum has attested."""
-    return state.usual_round_ms // 4
+    return usual_round_ms // 4
 
 
 def _find_allowances_ms(state: State) -> dict[PeerId, int]:

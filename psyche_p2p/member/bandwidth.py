@@ -7,7 +7,7 @@ connection. So it downloads only when a round needs it, and now and then to meas
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from dataclasses import dataclass, field
 
 from psyche_p2p.common import events
@@ -46,6 +46,8 @@ class BandwidthWatch:
         self._actions = actions
         self._is_trainer = is_trainer
         self._rounds = defaultdict[RoundIndex, _Downloads](_Downloads)
+        self._closed_ms = deque[int](maxlen=_LATE_ROUNDS + 1)
+        """The log's times at which the last rounds closed."""
         self._late_rounds = 0
         self._told_mbit: float | None = None
 
@@ -84,13 +86,21 @@ class BandwidthWatch:
         if not state.closed_rounds:
             return
         closed = state.closed_rounds[-1]
+        self._closed_ms.append(state.time_ms)
         for index in [index for index in self._rounds if index < state.closed_rounds[0].round]:
             del self._rounds[index]
         if (downloads := self._rounds.get(closed.round)) is not None:
-            slack_ms = max(1, compute_slack_ms(state))
+            slack_ms = max(1, compute_slack_ms(self._estimate_round_ms(state)))
             last_ms = max(downloads.pending_since_ms.values(), default=0)
             due_ms = max(self._actions.now_ms, last_ms + max(slack_ms, _MIN_DOWNLOAD_MS))
             self._actions.at(due_ms, self._judge, closed, downloads, slack_ms)
+
+    def _estimate_round_ms(self, state: State) -> int:
+        """Return a round's duration. The log's estimate starts too high, and falls only slowly."""
+        rounds = len(self._closed_ms) - 1
+        if not rounds:
+            return state.usual_round_ms
+        return min(state.usual_round_ms, (self._closed_ms[-1] - self._closed_ms[0]) // rounds)
 
     def _judge(self, closed: ClosedRound, downloads: _Downloads, slack_ms: int) -> None:
         # Only updates that a quorum holds count, or a trainer could mute this witness by
@@ -102,6 +112,7 @@ class BandwidthWatch:
         self._late_rounds += 1
         round_bytes = sum(downloads.sizes_bytes[blob] for blob in accepted)
         needed_mbit = _HEADROOM * 8 * round_bytes / (1000 * slack_ms)
-        if self.is_slow and (self._told_mbit is None or needed_mbit > 2 * self._told_mbit):
+        # The advice is repeated only if rounds have changed by more than its headroom.
+        if self.is_slow and (self._told_mbit is None or needed_mbit > _HEADROOM * self._told_mbit):
             self._told_mbit = needed_mbit
             self._actions.do(Report(events.BandwidthNeeded(round_bytes, round(needed_mbit, 3))))

@@ -71,7 +71,7 @@ class FollowedRun(RunApplication):
             is_witnessed = self.witnessed_round == opened.round and self.state.sealed is None
             due_ms = self.clock_offset_ms + (self.witnessed_ms if is_witnessed else now_ms)
             least_ms = MAX_BACK_DATED_MS * self.committee().slowdown
-            if due_ms - block.time_ms > max(least_ms, compute_slack_ms(self.state)):
+            if due_ms - block.time_ms > max(least_ms, compute_slack_ms(self.state.usual_round_ms)):
                 return f"its time is {due_ms - block.time_ms} ms before it was due"
         return super().find_untimely(block, now_ms)
 
@@ -262,7 +262,7 @@ class Voting:
             self._run.witnessed_ms = now_ms
         if count >= len(_select_expected_witnesses(state).intersection(opened.committee)):
             return True
-        until_ms = self._run.witnessed_ms + compute_slack_ms(state)
+        until_ms = self._run.witnessed_ms + compute_slack_ms(state.usual_round_ms)
         if until_ms > now_ms:
             self._poll_at(until_ms)
         return until_ms <= now_ms

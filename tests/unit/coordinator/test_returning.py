@@ -66,7 +66,9 @@ def test_ready_statement_of_an_earlier_stay_lets_no_peer_in() -> None:
 def test_returning_voter_gets_a_seat_in_the_open_round(
     committee: dict[str, Any], is_seated: bool
 ) -> None:
-    world = World.start(make_config(committee=committee, members={"min_members": 2}), 3)
+    world = World.start(
+        make_config(committee=committee, members={"min_members": 2, "init_min_members": 2}), 3
+    )
     world.run_until(Phase.TRAIN, rounds=1)
     signed = world.sign(LAPTOP.peer_id, Withdraw(world.state.epoch, "", world.clock_ms))
     world.decide(Release(LAPTOP.peer_id, signed.message, signed.signature))
