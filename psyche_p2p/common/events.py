@@ -385,6 +385,31 @@ class RootAgreed(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class LogSummarized(Event):
+    """What the block log has verified so far, including the blocks that this peer missed.
+
+    It is emitted when the peer starts, and when the audit results, bans or rollbacks change.
+    """
+
+    NAME: ClassVar[str] = "log_summary"
+    schema_hash: str
+    since_round: int
+    """The run's first round, or the oldest listed rollback if the state has dropped older ones."""
+    rounds: int
+    param_round: int
+    roots: tuple[str, ...]
+    passed: int
+    """The number of trainers whose work has passed enough audits, and that are not convicted."""
+    unaudited: int
+    convicted: tuple[PeerId, ...]
+    ejected: tuple[PeerId, ...]
+    ejected_names: tuple[str, ...]
+    rewound_in: tuple[int, ...]
+    """The `round` of each `rewound` event of the run. `rewound_to` has its `to_round`."""
+    rewound_to: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Evaluated(Event):
     """The held-out loss of the model at one tier, from the shares of all trainers."""
 
@@ -440,6 +465,8 @@ class PeerFaulted(Event):
     NAME: ClassVar[str] = "peer_fault"
     peer: PeerId
     reason: str
+    rejected_round: int | None = None
+    """The round of the invalid update that this peer rejected; null for any other fault."""
 
 
 AuditOutcome: TypeAlias = Literal["pass", "differ", "fail", "abstain"]
@@ -641,6 +668,8 @@ def _decoder_of(hint: Any) -> Callable[[Any], Any]:
     """Return the function that checks and converts a JSON value for a field of this type."""
     if hint == float | None:
         return lambda value: None if value is None else _decode_number(value)
+    if hint == int | None:
+        return lambda value: None if value is None else _decode_integer(value)
     if get_origin(hint) is tuple:
         return partial(_decode_tuple, _decoder_of(get_args(hint)[0]))
     if get_origin(hint) is dict:

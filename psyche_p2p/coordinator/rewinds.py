@@ -41,7 +41,7 @@ KEPT_ROUNDS = AUDIT_ROUNDS + POINT_ROUNDS
 MAX_POINTS = 8
 """The maximum number of rewind points that the state keeps."""
 _NEWEST_POINTS = KEPT_ROUNDS // POINT_ROUNDS
-_KEPT_REWINDS = 32
+KEPT_REWINDS = 32
 
 
 def note_points(state: State) -> State:
@@ -149,7 +149,7 @@ def apply_rewind(state: State, command: Rewind, verify: Verify) -> State:
         data_index=point.data_index,
         returned_batches=point.returned_batches,
         rewind_points=_thin([*kept, replace(point, round=after)]),
-        rewinds=(*state.rewinds, RewindRound(index, point.round))[-_KEPT_REWINDS:],
+        rewinds=(*state.rewinds, RewindRound(index, point.round))[-KEPT_REWINDS:],
         rewind_target=None,
     )
     return trim_returned(rewound)

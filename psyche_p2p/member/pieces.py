@@ -282,7 +282,7 @@ class Pieces:
             self._fetches[key] = Fetch.MISSING if fetched.fault is None else Fetch.INVALID
             if fetched.fault is not None:
                 fault = f"round {fetched.round}: {fetched.fault}"
-                self._actions.do(Report(events.PeerFaulted(blob.trainer, fault)))
+                self._actions.do(Report(events.PeerFaulted(blob.trainer, fault, fetched.round)))
             return
         self._failed.discard(key)
         self._fetches[key] = Fetch.HELD

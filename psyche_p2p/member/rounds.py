@@ -430,7 +430,7 @@ class Rounds:
 
     def _accuse(self, signed: Signed, reason: str) -> None:
         fault = f"round {signed.message.round}: {reason}"
-        self._actions.do(Report(events.PeerFaulted(signed.sender, fault)))
+        self._actions.do(Report(events.PeerFaulted(signed.sender, fault, signed.message.round)))
 
     def _fetch_announced(self, tracked: _Round) -> None:
         for signed in list(self._mempool.commitments_of(tracked.opened.round)):

@@ -62,6 +62,7 @@ from psyche_p2p.node.reporting import (
     phase_event,
     report_former,
     report_step,
+    summarize_log,
 )
 from psyche_p2p.node.services import RunServices
 from psyche_p2p.node.slowdown import explain_slowdown
@@ -190,7 +191,7 @@ class Driver:
         if amended != amended_event(rules_of(services.run.config)):
             self._dispatch(amended)
         self._dispatcher.emit(phase_event(state))
-        for event in (members_event(state), *report_former(None, state)):
+        for event in (members_event(state), *report_former(None, state), summarize_log(state)):
             self._dispatcher.emit(event)
         if (slowdown := explain_slowdown(state)) is not None:
             self._dispatch(slowdown)

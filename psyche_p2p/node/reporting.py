@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -16,10 +16,11 @@ from psyche_p2p.common.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER, get_log
 from psyche_p2p.common.text import round_off, show_bytes
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State, learning_rate_from_bits
-from psyche_p2p.coordinator.audits import list_judges
+from psyche_p2p.coordinator.audits import list_judges, list_unaudited
 from psyche_p2p.coordinator.epochs import list_late
 from psyche_p2p.coordinator.misconduct import find_misconduct
 from psyche_p2p.coordinator.planner import is_helping, list_catching_up
+from psyche_p2p.coordinator.rewinds import KEPT_REWINDS
 from psyche_p2p.coordinator.state.payouts import count_points
 from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.member.history import RoundHistory
@@ -61,6 +62,32 @@ def report_step(before: State, after: State, block: Block) -> Iterator[events.Ev
     """Yield the events for the state change that a block caused."""
     yield from find_misconduct(before, after, block)
     yield from _changes(before, after)
+    old = summarize_log(before)
+    new = summarize_log(after)
+    # Rounds and roots change with most blocks, and have events of their own.
+    if new != replace(old, rounds=new.rounds, param_round=new.param_round, roots=new.roots):
+        yield new
+
+
+def summarize_log(state: State) -> events.LogSummarized:
+    """Build the event that says what the run has verified up to this state."""
+    trainers = [account for account in state.accounts if account.lowest_tier is not None]
+    banned = [account for account in state.accounts if account.is_banned]
+    has_all_rewinds = len(state.rewinds) < KEPT_REWINDS
+    return events.LogSummarized(
+        schema_hash=state.schema_hash.hex(),
+        since_round=state.rules.first_round if has_all_rewinds else state.rewinds[0].round,
+        rounds=state.closed_count,
+        param_round=state.param_round,
+        roots=tuple(root.hex() for root in state.param_roots),
+        passed=sum(account.is_proven and account.failed_round is None for account in trainers),
+        unaudited=len(list_unaudited(state)),
+        convicted=tuple(account.peer for account in trainers if account.failed_round is not None),
+        ejected=tuple(account.peer for account in banned),
+        ejected_names=tuple(account.name for account in banned),
+        rewound_in=tuple(rewind.round for rewind in state.rewinds),
+        rewound_to=tuple(rewind.to_round for rewind in state.rewinds),
+    )
 
 
 _LOAD_STRATEGIES = {

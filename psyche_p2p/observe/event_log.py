@@ -15,6 +15,7 @@ from psyche_p2p.common.clock import Clock, SystemClock
 from psyche_p2p.common.events import (
     Event,
     Invited,
+    LogSummarized,
     Recorded,
     RunFound,
     Started,
@@ -65,7 +66,9 @@ class EventLog:
     def write(self, event: Event) -> None:
         """Append an event; a failure is counted and never raised."""
         line = encode_event(self._clock.time_ms(), event)
-        if isinstance(event, Started | RunFound | Invited):
+        if isinstance(event, RunFound):  # the summary may be that of an earlier run
+            self._preamble.pop(LogSummarized, None)
+        if isinstance(event, Started | RunFound | Invited | LogSummarized):
             self._preamble[type(event)] = line
         try:
             self._append(line)

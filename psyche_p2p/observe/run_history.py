@@ -56,6 +56,7 @@ from psyche_p2p.common.events import (
 )
 from psyche_p2p.common.ids import PeerId, short_id
 from psyche_p2p.observe.units import Units, find_units
+from psyche_p2p.observe.verification import Verification
 
 _MOST_POINTS = 1000
 _ROUNDS_SHOWN = 48
@@ -266,6 +267,7 @@ class RunHistory:
         """The newest value of each key in `Metrics` events."""
         self.rounds: deque[TimelineRound] = deque(maxlen=_ROUNDS_SHOWN)
         self.notices: deque[Notice] = deque(maxlen=_MAX_NOTICES)
+        self.verification = Verification()
         self.audits: dict[PeerId, Counter[AuditOutcome]] = {}
         """The outcomes of this peer's own audits, by trainer."""
         self.differences: dict[frozenset[PeerId], DifferenceReported] = {}
@@ -340,6 +342,7 @@ class RunHistory:
 
     def on_event(self, time_ms: int, event: Event, peer: PeerId) -> None:
         """Add an event from the event log of `peer`."""
+        self.verification.on_event(event)
         match event:
             case RunFound():
                 self.run = event
