@@ -32,8 +32,9 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.slowdown import explain_slowdown
 from psyche_p2p.node.stalls import name_peers
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, describe_model
+from psyche_p2p.observe.notices import advise_ban, advise_catching_up
 from psyche_p2p.observe.overfitting import find_warnings
-from psyche_p2p.observe.run_history import RunHistory, advise_ban, advise_catching_up
+from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.observe.summary import describe_difference, describe_progress
 from psyche_p2p.wire import Block, Phase, Role
 from psyche_p2p.wire.records import Member, MemberStatus, SizeReason

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from operator import countOf
 from statistics import fmean, median
@@ -22,15 +22,10 @@ from psyche_p2p.common.events import (
     CheckpointWritten,
     Continued,
     DifferenceReported,
-    Diverged,
     Evaluated,
     Event,
-    Finished,
     FormerPoints,
-    Idle,
     Invited,
-    JoinerHelped,
-    JoinRefused,
     MemberChanged,
     MembersListed,
     Metrics,
@@ -40,10 +35,8 @@ from psyche_p2p.common.events import (
     Received,
     Recorded,
     Restarted,
-    Resynced,
     Rewound,
     RoundClosed,
-    RoundResized,
     RunFound,
     Sampled,
     Slowdown,
@@ -55,6 +48,7 @@ from psyche_p2p.common.events import (
     Trained,
 )
 from psyche_p2p.common.ids import PeerId, short_id
+from psyche_p2p.observe.notices import Notice, make_notice
 from psyche_p2p.observe.units import Units, find_units
 from psyche_p2p.observe.verification import Verification
 
@@ -167,20 +161,6 @@ class TimelineRound:
     work: list[TrainerPart]
     tokens: int
     """Tokens that the run has trained on, including this round."""
-
-
-@dataclass(slots=True)
-class Notice:
-    """A rare event that is shown to the operator."""
-
-    time_ms: int
-    what: str
-    peer: PeerId
-    reason: str
-    _: KW_ONLY
-    is_own: bool
-    """True if only this peer reports it; False if all peers read it in the block log."""
-    is_failed_audit: bool = False
 
 
 class MemberRow(NamedTuple):
@@ -366,7 +346,7 @@ class RunHistory:
                 self._on_measurement(time_ms, event)
         if peer in self.members:
             self.catching_up = None
-        if notice := _as_notice(time_ms, event, peer, self.run):
+        if notice := make_notice(time_ms, event, peer, self.run):
             self.notices.append(notice)
 
     def _on_measurement(self, time_ms: int, event: Event) -> None:
@@ -522,80 +502,6 @@ class RunHistory:
             outcome = UpdateFate.REFUSED if peer in self._accused else UpdateFate.MISSED
             done.append(TrainerPart(peer, outcome, late_s.get(peer)))
         return done
-
-
-def advise_ban(peer: PeerId, failed_round: int) -> str:
-    """Return the owner's command that ejects a cheater and undoes its work."""
-    return f"psyche-peer run ban {peer} --failed-round {failed_round}"
-
-
-def advise_catching_up(run: RunFound | None) -> str:
-    """Say what a trainer needs that cannot catch up with this run."""
-    is_of_script = run is not None and run.unit == "steps"
-    if not is_of_script:
-        return (
-            "a faster link, or a run with a larger batch (--batch-size) or fewer trained parameters"
-        )
-    # The host's command would resume the unfinished run, and `--machines` counts only in a new one.
-    # That run waits for the same link in every step, so it need not be faster.
-    return (
-        "a faster link, or a new run that waits for it and may be slower than the host alone: "
-        "stop the host, delete its _psyche-run directory, and launch it with --machines 2"
-    )
-
-
-def _as_notice(time_ms: int, event: Event, peer: PeerId, run: RunFound | None) -> Notice | None:
-    match event:
-        case MemberChanged():
-            return Notice(time_ms, event.what, event.peer, event.reason, is_own=False)
-        case PeerFaulted():
-            return Notice(time_ms, "is at fault", event.peer, event.reason, is_own=False)
-        case Audited(verdict="fail"):
-            found = f"round {event.round} is at distance {event.distance:.2f} from its replay"
-            reason = f"{found}; if the run does not eject it: {advise_ban(event.peer, event.round)}"
-            return Notice(
-                time_ms, "failed an audit", event.peer, reason, is_own=True, is_failed_audit=True
-            )
-        case JoinerHelped(what="has not caught up"):
-            return Notice(
-                time_ms, event.what, event.peer, f"it needs {advise_catching_up(run)}", is_own=False
-            )
-        case JoinRefused():
-            return Notice(time_ms, "was refused admission", event.peer, event.reason, is_own=False)
-        case Rewound():
-            return Notice(
-                time_ms, "rewinds", peer, f"the run, to round {event.to_round}", is_own=True
-            )
-    return _as_own_notice(time_ms, event, peer)
-
-
-def _as_own_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
-    """Return the notice of an event that is about this peer itself."""
-    match event:
-        case Idle():
-            detail = (
-                f"{event.detail}; it would with {event.remedy}" if event.remedy else event.detail
-            )
-            return Notice(time_ms, f"does not train: {event.reason}", peer, detail, is_own=True)
-        case RoundResized():
-            steps = f" in {event.local_steps} local steps" if event.local_steps > 1 else ""
-            size = f"{event.samples} samples{steps}, {event.bits}-bit updates: {event.reason}"
-            return Notice(time_ms, "resizes its rounds", peer, size, is_own=True)
-        case Restarted():
-            what = "restarted" if event.what == "node" else f"restarted its {event.what}"
-            return Notice(time_ms, what, peer, event.reason, is_own=True)
-        case Resynced():
-            size = f"{event.bytes / 1e6:.1f} MB"
-            return Notice(time_ms, "resynced weights", peer, size, is_own=True)
-        case Diverged():
-            return Notice(
-                time_ms, "diverged", peer, f"after {event.param_round} rounds", is_own=True
-            )
-        case Stopped():
-            return Notice(time_ms, "stopped", peer, event.reason, is_own=True)
-        case Finished():
-            return Notice(time_ms, "finished", peer, f"{event.param_round} rounds", is_own=True)
-    return None
 
 
 class PeerHistory:

@@ -13,14 +13,12 @@ from typing import Literal, NamedTuple, TypeAlias
 from psyche_p2p.common.events import DifferenceReported
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.common.text import show_bytes, show_count, show_duration
+from psyche_p2p.observe.notices import Notice, advise_ban, advise_catching_up
 from psyche_p2p.observe.run_history import (
     Curve,
-    Notice,
     PeerHistory,
     RunHistory,
     TimelineRound,
-    advise_ban,
-    advise_catching_up,
     find_best_informed,
 )
 from psyche_p2p.observe.units import Units

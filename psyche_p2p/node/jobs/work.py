@@ -28,7 +28,8 @@ from psyche_p2p.node.jobs.snapshots import SnapshotPolicy
 from psyche_p2p.node.jobs.speed import SpeedRecord
 from psyche_p2p.node.jobs.trainer_client import TrainerFailed
 from psyche_p2p.node.jobs.weights import RECOVERABLE, Dispatch, Weights
-from psyche_p2p.observe.run_history import RunHistory, advise_ban
+from psyche_p2p.observe.notices import advise_ban
+from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire import Verdict
 from psyche_p2p.wire.records import OpenRound, Slot
