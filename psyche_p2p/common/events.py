@@ -167,6 +167,8 @@ class RoundResized(Event):
     samples: int
     local_steps: int
     reason: str = ""
+    previous_samples: int | None = None
+    """The planned size of the round before, as `samples` is of this one."""
 
 
 @dataclass(frozen=True, slots=True)

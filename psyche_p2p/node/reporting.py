@@ -318,12 +318,13 @@ def _resized(before: State, after: State) -> Iterator[events.RoundResized]:
         steps = new.local_steps
         if after.rules.deals_steps:
             steps = max(slot.batch.size for slot in new.slots)
-        yield events.RoundResized(new.round, new.bits, new.samples, steps, reason)
+        yield events.RoundResized(new.round, new.bits, new.samples, steps, reason, old.samples)
         return
     rules = after.rules
     samples = rules.batch_size * sizing.growth
     steps = rules.local_steps * sizing.growth if rules.has_local_steps else 1
-    yield events.RoundResized(sizing.since_round, sizing.bits, samples, steps, reason)
+    previous = rules.batch_size * before.sizing.growth
+    yield events.RoundResized(sizing.since_round, sizing.bits, samples, steps, reason, previous)
 
 
 def _slowdown(before: State, after: State) -> Iterator[events.Event]:
@@ -445,8 +446,7 @@ def _log_member(event: events.MemberChanged, name: str) -> None:
 def _log_size(event: events.RoundResized, history: RunHistory) -> None:
     _log.debug("rounds change their size", **asdict(event))
     # Another batch size changes the recipe, so the user is told. A script's batch never changes.
-    before = sum(member.samples for member in history.members.values())
-    if history.units.work != "steps" and event.samples != before:
+    if history.units.work != "steps" and event.samples != event.previous_samples:
         _log.info("the batch size changes", samples=event.samples, reason=event.reason)
 
 

@@ -93,10 +93,11 @@ def test_progress_counts_the_epochs_that_a_budget_asked_for() -> None:
 def test_new_batch_size_is_logged_and_new_bits_are_not(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "psyche_p2p")
     history = RunHistory()
-    history.members = {ME: MemberRow(0, "cpu", 100, samples=16, points=0)}
-    log_event(RoundResized(5, bits=2, samples=16, local_steps=1), history)
+    # Rounding the trainers' shares may assign more samples than were planned.
+    history.members = {ME: MemberRow(0, "cpu", 100, samples=17, points=0)}
+    log_event(RoundResized(5, bits=2, samples=16, local_steps=1, previous_samples=16), history)
     assert not caplog.messages
-    log_event(RoundResized(9, bits=2, samples=32, local_steps=1), history)
+    log_event(RoundResized(9, bits=2, samples=32, local_steps=1, previous_samples=16), history)
     assert caplog.messages == ["the batch size changes"]
 
 

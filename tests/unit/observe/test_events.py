@@ -42,6 +42,8 @@ def values_of(hint: Any) -> st.SearchStrategy[Any]:
         return st.sampled_from(get_args(hint))
     if hint == float | None:
         return st.none() | values_of(float)
+    if hint == int | None:
+        return st.none() | values_of(int)
     simple = {int: st.integers(0, 1 << 53), float: st.floats(allow_nan=False, allow_infinity=False)}
     return simple.get(hint, st.text())
 
@@ -77,7 +79,8 @@ def test_event_names_are_stable() -> None:
         "checkpoint_written",
         "continued", "difference_reported", "diverged", "evaluated",
         "finished", "former_points",
-        "idle", "invited", "join_refused", "joiner_helped", "member", "members", "metrics", "paths",
+        "idle", "invited", "join_refused", "joiner_helped", "log_summary",
+        "member", "members", "metrics", "paths",
         "peer_fault", "phase", "received", "reduced", "restarted", "resynced",
         "rewound", "root_agreed",
         "round_closed", "round_resized", "run_found", "sampled", "slowdown", "slowdown_ended",
