@@ -12,12 +12,21 @@ from collections.abc import Iterator
 
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.events import PeerFaulted
+from psyche_p2p.common.ids import PeerId, short_id
+from psyche_p2p.coordinator.audits import is_convicted
 from psyche_p2p.coordinator.blocks import decode_command
 from psyche_p2p.coordinator.membership import eject
 from psyche_p2p.coordinator.state.replicated import UNHELD, State
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.wire import Block, Commitment, Envelope, Verdict, Vote
-from psyche_p2p.wire.commands import CloseRound, EjectForCommitments, EjectForVotes, RecordVerdict
+from psyche_p2p.wire.commands import (
+    CloseRound,
+    EjectForCommitments,
+    EjectForVotes,
+    OwnerCommand,
+    RecordVerdict,
+)
+from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 
 
 def make_ejection(
@@ -105,14 +114,49 @@ def find_misconduct(before: State, after: State, block: Block) -> Iterator[PeerF
             yield PeerFaulted(peer, f"round {account.failed_round}: it failed an audit, confirmed")
 
 
+def explain_ejection(before: State, after: State, block: Block, peer: PeerId) -> str:
+    """Say why a decided block has ejected a peer."""
+    offenses = dict(_list_offenses(before, after, block))
+    if peer in offenses:
+        return offenses[peer]
+    for offender, offense in offenses.items():
+        if after.principal_of(offender) == after.principal_of(peer):
+            return f"the same member's machine {short_id(offender)} was ejected, because {offense}"
+    return f"see block {block.height} of the log"
+
+
+def _list_offenses(before: State, after: State, block: Block) -> Iterator[tuple[PeerId, str]]:
+    """Yield the grounds for an ejection that a block holds, each with its offender."""
+    for data in block.commands:
+        match decode_command(data):
+            case CloseRound() as command:
+                index = before.open_rounds[0].round
+                for trainer in _list_equivocators(before, command):
+                    yield trainer, f"it signed two contributions for one batch in round {index}"
+            case EjectForCommitments(peer=peer, first=first):
+                yield peer, f"it signed two contributions for one batch in round {first.round}"
+            case EjectForVotes(peer=peer, first=first):
+                yield peer, f"it signed two conflicting votes for block {first.height}"
+            case RecordVerdict(verdict=Verdict(is_failed=True) as verdict):
+                if is_convicted(after, verdict.peer):
+                    yield verdict.peer, f"its work in round {verdict.round} failed an audit"
+            case OwnerCommand(order=OwnerOrder(action=OwnerAction.BAN, peer=str(peer))):
+                yield peer, "the run's owner banned it"
+            case _:
+                pass
+
+
+def _list_equivocators(before: State, command: CloseRound) -> list[PeerId]:
+    slots = before.open_rounds[0].slots
+    by_slot = Counter(contribution.slot for contribution in command.contributions)
+    return [slots[slot].trainer for slot, count in sorted(by_slot.items()) if count > 1]
+
+
 def _find_round_faults(before: State, after: State, command: CloseRound) -> Iterator[PeerFaulted]:
     # Rounds close in order, so a valid CloseRound is always about the oldest open round.
     opened = before.open_rounds[0]
-    by_slot = Counter(contribution.slot for contribution in command.contributions)
-    for slot, count in sorted(by_slot.items()):
-        if count > 1:
-            trainer = opened.slots[slot].trainer
-            yield PeerFaulted(trainer, f"round {opened.round}: two contributions for one batch")
+    for trainer in _list_equivocators(before, command):
+        yield PeerFaulted(trainer, f"round {opened.round}: two contributions for one batch")
     for witnessing in command.witnessings:
         # Roots run from the smallest model up, so a witness of a smaller model has only the first
         # few. A tier that no member holds any more has the root UNHELD, which contradicts nothing.

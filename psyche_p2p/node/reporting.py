@@ -18,7 +18,7 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State, learning_rate_from_bits
 from psyche_p2p.coordinator.audits import list_judges, list_unaudited
 from psyche_p2p.coordinator.epochs import list_late
-from psyche_p2p.coordinator.misconduct import find_misconduct
+from psyche_p2p.coordinator.misconduct import explain_ejection, find_misconduct
 from psyche_p2p.coordinator.planner import is_helping, list_catching_up
 from psyche_p2p.coordinator.rewinds import KEPT_REWINDS
 from psyche_p2p.coordinator.state.payouts import count_points
@@ -40,10 +40,9 @@ from psyche_p2p.wire import Block, Phase, Role
 from psyche_p2p.wire.records import Member, MemberStatus, SizeReason
 from psyche_p2p.wire.requests import LossReport
 
-_Change = Literal["admitted", "dropped", "ejected", "withdrew"]
+_Change = Literal["dropped", "withdrew"]
 _LEAVING: dict[MemberStatus, tuple[_Change, str]] = {
     MemberStatus.DROPPED: ("dropped", "missed too many rounds"),
-    MemberStatus.EJECTED: ("ejected", "proven misconduct, a failed audit, or the owner's order"),
     MemberStatus.WITHDRAWN: ("withdrew", "asked to leave"),
 }
 _SIZE_REASONS = {
@@ -62,7 +61,7 @@ _progress_log = get_logger(PROGRESS_LOGGER)
 def report_step(before: State, after: State, block: Block) -> Iterator[events.Event]:
     """Yield the events for the state change that a block caused."""
     yield from find_misconduct(before, after, block)
-    yield from _changes(before, after)
+    yield from _changes(before, after, block)
     old = summarize_log(before)
     new = summarize_log(after)
     # Rounds and roots change with most blocks, and have events of their own.
@@ -252,7 +251,7 @@ def report_losses(history: RunHistory) -> tuple[LossReport, ...]:
     )
 
 
-def _changes(before: State, after: State) -> Iterator[events.Event]:
+def _changes(before: State, after: State, block: Block) -> Iterator[events.Event]:
     yield from _joiners_helped(before, after)
     # A rewind also raises `closed_count`, but no round has closed.
     if after.rewinds != before.rewinds:
@@ -267,7 +266,7 @@ def _changes(before: State, after: State) -> Iterator[events.Event]:
         yield events.RootAgreed(after.param_round, roots)
     if amended_event(after.rules) != amended_event(before.rules):
         yield amended_event(after.rules)
-    changes = [*_membership(before, after), *_probation(before, after)]
+    changes = [*_membership(before, after, block), *_probation(before, after)]
     is_new_phase = after.phase is not before.phase
     # A run of n members lists them every n rounds, so the event log grows at one rate in any run.
     is_time = after.closed_count % max(1, len(after.active_members)) == 0
@@ -351,7 +350,12 @@ def _round_closed(before: State, after: State) -> events.RoundClosed:
     )
 
 
-def _membership(before: State, after: State) -> Iterator[events.MemberChanged]:
+def _membership(before: State, after: State, block: Block) -> Iterator[events.MemberChanged]:
+    def report_leaving(peer: PeerId, status: MemberStatus) -> events.MemberChanged:
+        if status is not MemberStatus.EJECTED:
+            return events.MemberChanged(peer, *_LEAVING[status])
+        return events.MemberChanged(peer, "ejected", explain_ejection(before, after, block, peer))
+
     known = {member.peer: member.status for member in before.members}
     is_new_epoch = before.phase is Phase.WARMUP and after.phase is Phase.TRAIN
     for member in after.members:
@@ -359,7 +363,7 @@ def _membership(before: State, after: State) -> Iterator[events.MemberChanged]:
         if member.status is MemberStatus.ACTIVE and was is not MemberStatus.ACTIVE:
             yield events.MemberChanged(member.peer, "admitted", f"membership period {after.epoch}")
         elif member.status is not MemberStatus.ACTIVE and was not in (None, member.status):
-            yield events.MemberChanged(member.peer, *_LEAVING[member.status])
+            yield report_leaving(member.peer, member.status)
     if is_new_epoch:  # a member that has not entered it is simply no longer listed
         entered = {member.peer for member in after.members}
         for peer, was in known.items():
@@ -371,7 +375,7 @@ def _membership(before: State, after: State) -> Iterator[events.MemberChanged]:
         earlier = before.find_account(peer)
         is_banned_now = earlier is None or not earlier.is_banned
         if is_banned_now and peer not in known and peer not in waiting:
-            yield events.MemberChanged(peer, *_LEAVING[MemberStatus.EJECTED])
+            yield report_leaving(peer, MemberStatus.EJECTED)
 
 
 def _probation(before: State, after: State) -> Iterator[events.MemberChanged]:
@@ -415,7 +419,7 @@ def log_event(event: events.Event, history: RunHistory) -> None:
         case events.JoinRefused():
             _log.warning("join refused", peer=event.peer, reason=event.reason)
         case events.PeerFaulted():
-            _log.warning("peer misbehaved", peer=event.peer, reason=event.reason)
+            _log.warning("peer misbehaved", peer=history.name_of(event.peer), reason=event.reason)
         case events.Audited():
             _log_audit(event, history.name_of(event.peer))
         case events.DifferenceReported():

@@ -45,7 +45,8 @@ def test_equivocation_ejects_and_takes_no_work_back(world: World) -> None:
     until_accused(world, attacker, "two contributions for one batch")
     world.expect_one_root()
     for machine in honest:
-        assert machine.seen(events.MemberChanged, peer=attacker.id, what="ejected")
+        (ejected,) = machine.seen(events.MemberChanged, peer=attacker.id, what="ejected")
+        assert ejected.reason.startswith("it signed two contributions for one batch in round")
 
 
 def test_copies_and_delays_drop_no_honest_peer(world: World) -> None:

@@ -37,6 +37,7 @@ from psyche_p2p.member.member import MemberCore
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.jobs.suspicion import Suspicion, measure_cosines
 from psyche_p2p.node.jobs.trainer_client import TrainerFailed
+from psyche_p2p.node.stalls import name_peers
 from psyche_p2p.training.ipc.messages import (
     Rebuild,
     Rebuilt,
@@ -210,7 +211,8 @@ class Auditor:
         auditable = {peer: cosine for peer, cosine in cosines.items() if peer in able}
         suspect = self.suspicion.on_round(closed.round, auditable)
         if suspect is not None and not self.is_hurried:
-            _log.info("auditing a suspect", peer=short_id(suspect), round=closed.round)
+            name = name_peers(self._member.state, [suspect])
+            _log.info("auditing a suspect", peer=name, round=closed.round)
             self._add_newest(suspect)
 
     async def run(self) -> Verdict:
