@@ -62,6 +62,8 @@ class RunFound(Event):
     """The tokens that all events count for one such unit."""
     epoch_tokens: float | None = None
     """The tokens of one pass over the data; null if that is unknown."""
+    distillation: str = "off"
+    """`off`, or who teaches whom, in words."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -113,7 +113,19 @@ def run_event(config: RunConfig) -> events.RunFound:
         unit=unit,
         unit_tokens=unit_tokens,
         epoch_tokens=_find_epoch_tokens(config),
+        distillation=describe_distillation(config),
     )
+
+
+def describe_distillation(config: RunConfig) -> str:
+    """Say whether the run distills, and from which teacher."""
+    distillation = config.distillation
+    if not distillation.enabled:
+        return "off"
+    start = f" from step {distillation.start_round + 1:,}" if distillation.start_round else ""
+    if distillation.teachers:
+        return f"on{start}: dedicated teachers teach all trainers"
+    return f"on{start}: tier 0 teaches the narrower tiers"
 
 
 def _find_epoch_tokens(config: RunConfig) -> float | None:
@@ -158,6 +170,8 @@ def log_configuration(config: RunConfig, options: PeerOptions, *, is_returning: 
     model = config.model
     tier = options.tier
     fields = {"run": config.run.name, "model": name_model(config), "data": _name_data(config)}
+    if config.distillation.enabled:
+        fields["distillation"] = describe_distillation(config)
     if tier is None:
         fields["role"] = "witness: verifies updates, loads no model"
     else:

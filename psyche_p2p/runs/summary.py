@@ -19,6 +19,7 @@ from psyche_p2p.model.spec.memory import FLOAT_BYTES, estimate_replay_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.footprint import estimate_peer_bytes
+from psyche_p2p.node.reporting import describe_distillation
 from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_written_bytes
 from psyche_p2p.runs.defaults import LORA_OPTIMIZER, choose_rate
 from psyche_p2p.runs.fit import BaseFit, fit_base
@@ -106,6 +107,7 @@ def summarize(
         *_describe_data(config, planner.samples, rows),
         ("plan", _describe_plan(config, planner.samples, rows)),
         *_describe_method(config, why_full),
+        *_describe_distillation(config),
         ("time", _describe_time(config, planner.measured, duration_s)),
         *_describe_predicted_time(config, planner, predicted),
         *_describe_speedup(config, planner, predicted),
@@ -186,6 +188,11 @@ def _describe_method(config: RunConfig, why_full: str | None) -> Iterator[tuple[
     yield "trains", method
     if lora.quantization is Quantization.NF4:
         yield "", "on an NF4 base, as in QLoRA (--quantization none keeps the model's own values)"
+
+
+def _describe_distillation(config: RunConfig) -> Iterator[tuple[str, str]]:
+    if config.distillation.enabled:
+        yield "", f"with distillation {describe_distillation(config)}"
 
 
 def _warn_of_few_steps(config: RunConfig, planner: Planner) -> Iterator[tuple[str, str]]:
