@@ -44,6 +44,7 @@ from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.observe.summary import (
     Row,
     Summary,
+    describe_own_verified,
     describe_progress,
     describe_wait,
     summarize,
@@ -213,6 +214,9 @@ def render_status(
     if history.run_history.phase is not None:
         for label, value in _render_run(summary):
             grid.add_row(_text(label), value)
+        if summary.verified:
+            for fact in (*summary.verified, *describe_own_verified(history)):
+                grid.add_row(fact.label, _text(fact.value, _TONES[fact.tone]))
         if summary.members:
             parts += [Text(), _render_members(summary.members)]
     return Panel(

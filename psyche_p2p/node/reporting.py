@@ -442,7 +442,9 @@ def log_event(event: events.Event, history: RunHistory) -> None:
             )
         case events.Rewound():
             work: dict[str, int] = {history.units.work: history.units.count_work(event.tokens)}
-            _log.warning("the run is rewound", to_round=event.to_round, **work)
+            _log.warning(
+                "the run is rolled back", from_step=event.round, to_step=event.to_round, **work
+            )
         case events.Diverged():
             _log.debug("the roots differ", ours=event.ours[:16], theirs=event.theirs[:16])
             _log.error("weights diverged; resyncing from peers", rounds=event.param_round)

@@ -16,7 +16,6 @@ from psyche_p2p.common.events import (
     PeerFaulted,
     Restarted,
     Resynced,
-    Rewound,
     RoundResized,
     RunFound,
     Stopped,
@@ -30,12 +29,18 @@ class Notice:
 
     time_ms: int
     what: str
-    peer: PeerId
+    peer: PeerId | None
+    """The peer that it is about; None if it is about the whole run."""
     reason: str
     _: KW_ONLY
     is_own: bool
     """True if only this peer reports it; False if all peers read it in the block log."""
     is_failed_audit: bool = False
+
+
+def describe_failed_audit(audit: Audited) -> str:
+    """Say what the replay of a failed audit found."""
+    return f"round {audit.round} is at distance {audit.distance:.2f} from its replay"
 
 
 def advise_ban(peer: PeerId, failed_round: int) -> str:
@@ -66,8 +71,7 @@ def make_notice(time_ms: int, event: Event, peer: PeerId, run: RunFound | None) 
         case PeerFaulted():
             return Notice(time_ms, "is at fault", event.peer, event.reason, is_own=False)
         case Audited(verdict="fail"):
-            found = f"round {event.round} is at distance {event.distance:.2f} from its replay"
-            reason = f"{found}; if the run does not eject it: {advise_ban(event.peer, event.round)}"
+            reason = describe_failed_audit(event)
             return Notice(
                 time_ms, "failed an audit", event.peer, reason, is_own=True, is_failed_audit=True
             )
@@ -77,10 +81,10 @@ def make_notice(time_ms: int, event: Event, peer: PeerId, run: RunFound | None) 
             )
         case JoinRefused():
             return Notice(time_ms, "was refused admission", event.peer, event.reason, is_own=False)
-        case Rewound():
-            return Notice(
-                time_ms, "rewinds", peer, f"the run, to round {event.to_round}", is_own=True
-            )
+        case RoundResized():
+            steps = f" in {event.local_steps} local steps" if event.local_steps > 1 else ""
+            size = f"{event.samples} samples{steps}, {event.bits}-bit updates: {event.reason}"
+            return Notice(time_ms, "resizes its rounds", None, size, is_own=False)
     return _make_own_notice(time_ms, event, peer)
 
 
@@ -92,10 +96,6 @@ def _make_own_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
                 f"{event.detail}; it would with {event.remedy}" if event.remedy else event.detail
             )
             return Notice(time_ms, f"does not train: {event.reason}", peer, detail, is_own=True)
-        case RoundResized():
-            steps = f" in {event.local_steps} local steps" if event.local_steps > 1 else ""
-            size = f"{event.samples} samples{steps}, {event.bits}-bit updates: {event.reason}"
-            return Notice(time_ms, "resizes its rounds", peer, size, is_own=True)
         case Restarted():
             what = "restarted" if event.what == "node" else f"restarted its {event.what}"
             return Notice(time_ms, what, peer, event.reason, is_own=True)

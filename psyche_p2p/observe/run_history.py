@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from operator import countOf
@@ -26,6 +26,7 @@ from psyche_p2p.common.events import (
     Event,
     FormerPoints,
     Invited,
+    LogSummarized,
     MemberChanged,
     MembersListed,
     Metrics,
@@ -50,7 +51,7 @@ from psyche_p2p.common.events import (
 from psyche_p2p.common.ids import PeerId, short_id
 from psyche_p2p.observe.notices import Notice, make_notice
 from psyche_p2p.observe.units import Units, find_units
-from psyche_p2p.observe.verification import Verification
+from psyche_p2p.observe.verification import Rollback, Verification, list_rollbacks
 
 _MOST_POINTS = 1000
 _ROUNDS_SHOWN = 48
@@ -119,11 +120,11 @@ class Curve:
         """Return the downsampled points, including the newest."""
         return [*self._points, _merge(self._newest)] if self._newest else list(self._points)
 
-    def until(self, last_round: int) -> Curve:
-        """Return the curve up to and including `last_round`."""
+    def select(self, is_kept: Callable[[int], bool]) -> Curve:
+        """Return the curve of the points for whose round `is_kept` is true."""
         part = Curve()
         for point in self.points():
-            if point.round <= last_round:
+            if is_kept(point.round):
                 part.add(point)
         return part
 
@@ -138,6 +139,8 @@ class UpdateFate(str, Enum):
     ACCEPTED = "accepted"
     MISSED = "missed"
     REFUSED = "refused"
+    UNDONE = "undone"
+    """Accepted, and later discarded by a rollback."""
 
 
 @dataclass(slots=True)
@@ -246,10 +249,20 @@ class RunHistory:
         self.metrics: dict[str, float] = {}
         """The newest value of each key in `Metrics` events."""
         self.rounds: deque[TimelineRound] = deque(maxlen=_ROUNDS_SHOWN)
+        self.undone_rounds: list[TimelineRound] = []
+        """The last rounds that the newest rollback undid. They stay once `rounds` has moved on."""
         self.notices: deque[Notice] = deque(maxlen=_MAX_NOTICES)
         self.verification = Verification()
         self.audits: dict[PeerId, Counter[AuditOutcome]] = {}
         """The outcomes of this peer's own audits, by trainer."""
+        self.failed_audits: dict[PeerId, Audited] = {}
+        """This peer's newest failed audit of each trainer that the run has not ejected for it."""
+        self.ejections: dict[PeerId, str] = {}
+        """The reason for each ban that is in force."""
+        self._removed_cheaters: set[PeerId] = set()
+        """The peers that are both convicted and ejected."""
+        self._rolled_back_round = -1
+        """The round of the newest rollback that this history reflects."""
         self.differences: dict[frozenset[PeerId], DifferenceReported] = {}
         """The newest reports, by pair of machines. Unlike notices, they are displaced only by other
         reports.
@@ -270,15 +283,17 @@ class RunHistory:
     def resume_from(self, param_round: int) -> RunHistory:
         """Return the initial history of a run that resumes this one at `param_round`."""
         run_history = RunHistory()
-        # Training losses count from round 0, whereas an evaluation names how many rounds are done.
-        run_history.loss = self.loss.until(param_round - 1)
-        run_history.heldout = {
-            tier: curve.until(param_round) for tier, curve in self.heldout.items()
-        }
-        run_history.samples = [made for made in self.samples if made.param_round <= param_round]
-        run_history.general = self.general.until(param_round)
+        run_history._take_measurements(self, lambda rounds: rounds <= param_round)
         run_history.names = dict(self.names)
         return run_history
+
+    def _take_measurements(self, source: RunHistory, is_kept: Callable[[int], bool]) -> None:
+        """Take the curves and samples of those weights whose number of rounds `is_kept` accepts."""
+        # Training losses count from round 0, whereas an evaluation names how many rounds are done.
+        self.loss = source.loss.select(lambda index: is_kept(index + 1))
+        self.heldout = {tier: curve.select(is_kept) for tier, curve in source.heldout.items()}
+        self.general = source.general.select(is_kept)
+        self.samples = [made for made in source.samples if is_kept(made.param_round)]
 
     @property
     def tokens_per_s(self) -> float:
@@ -366,7 +381,9 @@ class RunHistory:
                 # The first text stays, to show how far the model has come.
                 self.samples = [first, *later[-(_MOST_SAMPLES - 1) :]]
             case Rewound():
-                self._on_rewound(event)
+                self._on_rewound(time_ms, event)
+            case LogSummarized():
+                self._on_log_summary(time_ms, event)
             case CheckpointWritten():
                 self.checkpoint = event
             case Metrics():
@@ -385,18 +402,44 @@ class RunHistory:
             case SlowdownEnded():
                 self.slowdown = None
 
-    def _on_rewound(self, rewound: Rewound) -> None:
-        """Forget what was measured of the discarded weights."""
+    def _on_rewound(self, time_ms: int, rewound: Rewound) -> None:
         if rewound.round < self.rounds_closed:
             return  # the block log is being replayed
-        kept = self.resume_from(rewound.to_round)
-        self.loss = kept.loss
-        self.heldout = kept.heldout
-        self.general = kept.general
-        self.samples = kept.samples
-        self.checkpoint = None
+        self._roll_back(time_ms, Rollback(rewound.round, rewound.to_round))
         self.rounds_closed = rewound.round + 1
         self.tokens = rewound.tokens
+
+    def _on_log_summary(self, time_ms: int, log: LogSummarized) -> None:
+        """Take bans and rollbacks from the block log: this peer may have missed their blocks."""
+        self.names |= dict(zip(log.ejected, log.ejected_names, strict=False))
+        self._removed_cheaters = set(log.convicted).intersection(log.ejected)
+        known = self.ejections
+        self.ejections = {}
+        for peer in log.ejected:
+            self.points.pop(peer, None)
+            reason = "it was banned in a block that this peer's events do not cover"
+            if peer in self._removed_cheaters:
+                reason = "it was convicted of false work"
+                self.failed_audits.pop(peer, None)
+            self.ejections[peer] = known.get(peer, reason)
+        for rollback in list_rollbacks(log):
+            self._roll_back(time_ms, rollback)
+
+    def _roll_back(self, time_ms: int, rollback: Rollback) -> None:
+        """Mark the undone updates, and forget what was measured of the discarded weights."""
+        if rollback.round <= self._rolled_back_round:
+            return
+        self._rolled_back_round = rollback.round
+        self._take_measurements(self, lambda rounds: not rollback.undoes(rounds - 1))
+        if self.checkpoint is not None and rollback.undoes(self.checkpoint.param_round - 1):
+            self.checkpoint = None
+        self.undone_rounds = [closed for closed in self.rounds if rollback.undoes(closed.round)]
+        for closed in self.undone_rounds:
+            for part in closed.work:
+                if part.outcome is UpdateFate.ACCEPTED:
+                    part.outcome = UpdateFate.UNDONE
+        notice = Notice(time_ms, "was rolled back", None, rollback.describe(), is_own=False)
+        self.notices.append(notice)
 
     def _on_metrics(self, values: Mapping[str, float]) -> None:
         """Store new metrics. A reported metric loses all its old labels, so none goes stale."""
@@ -422,14 +465,19 @@ class RunHistory:
             self._accused.add(event.peer)
         else:
             self.points.pop(event.peer, None)
+            self.ejections[event.peer] = event.reason
 
     def _on_audit(self, event: Audited | DifferenceReported) -> None:
         if isinstance(event, Audited):
             self.audits.setdefault(event.peer, Counter())[event.verdict] += 1
+            if event.verdict == "fail" and event.peer not in self._removed_cheaters:
+                self.failed_audits[event.peer] = event
         else:
             self.differences[frozenset((event.peer, event.auditor))] = event
         if len(self.audits) > _MOST_CREDITS:
             del self.audits[min(self.audits, key=lambda peer: self.audits[peer].total())]
+        if len(self.failed_audits) > _MAX_NOTICES:
+            del self.failed_audits[next(iter(self.failed_audits))]
         if len(self.differences) > _MAX_DIFFERENCES:
             del self.differences[next(iter(self.differences))]
 
@@ -526,6 +574,10 @@ class PeerHistory:
     def peer(self) -> PeerId:
         """Its id; empty until it has started."""
         return self.started.peer if self.started is not None else PeerId("")
+
+    @property
+    def is_witness(self) -> bool:
+        return self.started is not None and self.started.role == "witness"
 
     def on_restart(self) -> None:
         """Expect the events of a new process."""

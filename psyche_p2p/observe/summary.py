@@ -12,8 +12,8 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from psyche_p2p.common.events import DifferenceReported
 from psyche_p2p.common.ids import PeerId
-from psyche_p2p.common.text import show_bytes, show_count, show_duration
-from psyche_p2p.observe.notices import Notice, advise_ban, advise_catching_up
+from psyche_p2p.common.text import show_bytes, show_count, show_duration, show_some
+from psyche_p2p.observe.notices import Notice, advise_ban, advise_catching_up, describe_failed_audit
 from psyche_p2p.observe.run_history import (
     Curve,
     PeerHistory,
@@ -22,6 +22,7 @@ from psyche_p2p.observe.run_history import (
     find_best_informed,
 )
 from psyche_p2p.observe.units import Units
+from psyche_p2p.observe.verification import PeerCounts, RunCounts
 
 _REWARD = "reward/kind="
 _ROLLOUT_FIGURES = (
@@ -45,6 +46,9 @@ _PeerState: TypeAlias = Literal["starting", "waiting", "running", "silent", "sto
 _STATES = {"silent": "not responding", "waiting": "waiting to enter the run"}
 _MAX_NOTICES = 50
 _MAX_FORMER = 32
+_MAX_EJECTIONS = 3
+_MAX_ROLLBACKS = 3
+_HASH_DIGITS = 16
 
 
 class Fact(NamedTuple):
@@ -98,6 +102,10 @@ class Summary:
     """The invite code of an open run that is live."""
     facts: list[Fact]
     figures: list[Fact]
+    verified: list[Fact]
+    """What the whole run has verified."""
+    checks: list[Fact]
+    """What each local peer has verified itself."""
     units: Units
     training: tuple[str, list[Plotted]]
     """The label and the curve of the training loss or reward, over all trainers."""
@@ -114,9 +122,11 @@ class Summary:
     """The local peers, whose event logs are watched."""
     metrics: list[Row]
     rounds: list[TimelineRound]
+    undone_rounds: list[TimelineRound]
+    """The last rounds that the newest rollback undid."""
     notices: list[Notice]
     names: dict[PeerId, str]
-    """The display name of every peer in `rounds` and `notices`."""
+    """The display name of every peer in the timelines and in `notices`."""
 
 
 def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool = False) -> Summary:
@@ -126,15 +136,17 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool 
         _find_state(history, now_ms) not in ("stopped", "silent") for history in histories
     )
     notices = [notice for notice in seen.notices if not notice.is_own]
-    facts = list(describe_setup(seen))
-    if not is_report:  # a peer's own notices quote errors, which name paths
-        local = (notice for history in histories for notice in history.run_history.notices)
-        notices = [*(notice for notice in local if notice.is_own), *notices]
-        if seen.checkpoint is not None:
-            facts.append(Fact("checkpoint", seen.checkpoint.folder))
-    notices = sorted(notices, key=lambda notice: notice.time_ms)[-_MAX_NOTICES:]
-    mentioned = {notice.peer for notice in notices}
-    mentioned |= {part.peer for closed in seen.rounds for part in closed.work}
+    local = (notice for history in histories for notice in history.run_history.notices)
+    own = [notice for notice in local if notice.is_own]
+    facts = [*describe_setup(seen), *_describe_coverage(seen)]
+    if is_report:  # a peer's other notices quote errors, which name paths
+        own = [notice for notice in own if notice.is_failed_audit]
+    elif seen.checkpoint is not None:
+        facts.append(Fact("checkpoint", seen.checkpoint.folder))
+    notices = sorted([*own, *notices], key=lambda notice: notice.time_ms)[-_MAX_NOTICES:]
+    mentioned = {notice.peer for notice in notices if notice.peer is not None}
+    for closed in (*seen.rounds, *seen.undone_rounds):
+        mentioned.update(part.peer for part in closed.work)
     samples = [
         (_name_moment(seen.units, made.tokens, made.param_round), made.prompt, made.text)
         for made in seen.samples
@@ -158,6 +170,8 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool 
             *describe_figures(seen),
             *(_describe_pace(seen, histories) if is_live else ()),
         ],
+        verified=list(describe_verified(seen, seen.verification.count_run())),
+        checks=[_describe_local_checks(seen, history) for history in histories],
         units=units,
         training=(_name_training(seen), _plot(seen.loss, units)),
         heldout={
@@ -171,6 +185,7 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool 
         peers=[_describe_peer(seen, history, now_ms) for history in histories],
         metrics=[row for history in histories for row in _list_metrics(seen, history)],
         rounds=list(seen.rounds),
+        undone_rounds=seen.undone_rounds,
         notices=notices,
         names={peer: seen.name_of(peer) for peer in mentioned},
     )
@@ -186,6 +201,104 @@ def describe_setup(seen: RunHistory) -> Iterator[Fact]:
     if seen.last_closed is not None:
         rate += f", {seen.last_closed.learning_rate:.2g} in the last step"
     yield Fact("learning rate", rate)
+
+
+def _describe_coverage(seen: RunHistory) -> Iterator[Fact]:
+    """Yield a caveat if this peer joined late, was away, or has rotated its oldest events out."""
+    counts = seen.verification.count_run()
+    if counts is not None and counts.rounds_observed < counts.rounds_attested:
+        total = _count_rounds(seen, counts.rounds_attested)
+        text = f"this peer's events cover {counts.rounds_observed:,} of the run's {total}"
+        yield Fact("coverage", f"{text}, so the curves and the timeline lack the others")
+
+
+def describe_verified(seen: RunHistory, counts: RunCounts | None) -> Iterator[Fact]:
+    """Yield what the whole run has verified; nothing while its block log is unknown."""
+    if counts is None or seen.run is None:
+        return
+    yield Fact("schema hash", counts.schema_hash[:_HASH_DIGITS])
+    yield _describe_root(seen, counts)
+    yield Fact("distillation", seen.run.distillation)
+    work = f"{_count_rounds(seen, counts.rounds_attested)} attested"
+    work += _name_start(seen, counts.since_round)
+    if counts.rounds_observed:
+        work += f", {_count(counts.updates_accepted, 'update')} accepted"
+        if counts.rounds_observed != counts.rounds_attested:
+            work += f" in the {counts.rounds_observed:,} seen here"
+    yield Fact("whole run", work)
+    audits = f"{_count(counts.trainers_passed, 'trainer')} passed, "
+    audits += f"{counts.trainers_convicted:,} convicted, {counts.trainers_unaudited:,} not audited"
+    yield Fact("run's audits", audits)
+    ejections = list(seen.ejections.items())
+    for peer, reason in ejections[:_MAX_EJECTIONS]:
+        yield Fact("ejected", f"{seen.name_of(peer)}: {reason}", tone="bad")
+    if len(ejections) > _MAX_EJECTIONS:
+        yield Fact("ejected", f"{len(ejections) - _MAX_EJECTIONS:,} more", tone="bad")
+    if counts.rollbacks:
+        newest_first = (rollback.describe() for rollback in reversed(counts.rollbacks))
+        yield Fact("rolled back", show_some(newest_first, _MAX_ROLLBACKS), tone="bad")
+
+
+def _describe_root(seen: RunHistory, counts: RunCounts) -> Fact:
+    label = "parameter root"
+    if counts.param_root is None:
+        return Fact(label, "none, because no machine holds the model", tone="bad")
+    rounds = _count_rounds(seen, counts.param_round)
+    text = f"{counts.param_root[:_HASH_DIGITS]}, agreed after {rounds}"
+    if counts.param_tier:
+        text += f", for tier {counts.param_tier}: no machine holds the full model"
+    return Fact(label, text, tone="bad" if counts.param_tier else "")
+
+
+def describe_checks(seen: RunHistory, counts: PeerCounts) -> Fact:
+    """Say how many updates this peer has validated, and how many rounds it has attested."""
+    text = (
+        f"{_count(counts.updates_validated, 'update')} validated, "
+        f"{counts.updates_rejected:,} rejected, "
+        f"{_count_rounds(seen, counts.rounds_attested)} attested"
+    )
+    return Fact("checked here", text + _name_start(seen, counts.since_round))
+
+
+def describe_own_audits(counts: PeerCounts) -> Fact:
+    """Say how this peer's audits of other trainers have ended."""
+    audits = counts.audits
+    text = f"{audits['pass']:,} passed, {audits['fail']:,} failed, {audits['abstain']:,} abstained"
+    if audits["differ"]:
+        text += f", {audits['differ']:,} differed slightly"
+    return Fact("audited here", text)
+
+
+def describe_own_verified(history: PeerHistory) -> Iterator[Fact]:
+    """Yield what a peer has verified itself. A witness has no model with which to audit."""
+    counts = history.run_history.verification.count_peer()
+    yield describe_checks(history.run_history, counts)
+    if not history.is_witness:
+        yield describe_own_audits(counts)
+
+
+def _describe_local_checks(seen: RunHistory, history: PeerHistory) -> Fact:
+    checks, *audits = describe_own_verified(history)
+    parts = [checks.value, *(f"audits: {fact.value}" for fact in audits)]
+    return Fact(f"by {seen.name_of(history.peer)}", "; ".join(parts))
+
+
+def _name_round(seen: RunHistory) -> str:
+    """Return the user's word for a round. One round may hold several of a script's steps."""
+    return "exchange" if seen.units.work == "steps" else "step"
+
+
+def _name_start(seen: RunHistory, since_round: int | None) -> str:
+    """Return the qualifier of a count that does not begin with round 0."""
+    return f" since {_name_round(seen)} {since_round + 1:,}" if since_round else ""
+
+
+def _count_rounds(seen: RunHistory, rounds: int) -> str:
+    return _count(rounds, _name_round(seen))
+
+
+def _count(number: int, noun: str) -> str:
+    return f"1 {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
 def describe_figures(seen: RunHistory) -> Iterator[Fact]:
@@ -210,9 +323,11 @@ def describe_figures(seen: RunHistory) -> Iterator[Fact]:
     if (slow := seen.slowdown) is not None:
         note = f"{slow.cause}. Remedy: {slow.remedy}"
         yield Fact("slower than alone", f"{slow.factor:.2f} times as long", note, "bad")
-    newest_failures = {notice.peer: notice for notice in seen.notices if notice.is_failed_audit}
-    for notice in newest_failures.values():
-        yield Fact(notice.what, seen.name_of(notice.peer), notice.reason, "bad")
+    for peer, audit in seen.failed_audits.items():
+        note = describe_failed_audit(audit)
+        if seen.phase != "FINISHED":  # a finished run cannot be rolled back
+            note += f"; if the run does not eject it: {advise_ban(peer, audit.round)}"
+        yield Fact("failed an audit", seen.name_of(peer), note, "bad")
     for report in seen.differences.values():
         yield describe_difference(seen, report)
 
@@ -291,9 +406,11 @@ def describe_wait(history: PeerHistory) -> str:
         return "starting"
     if stall is not None:
         return stall.cause
+    if phase == "COOLDOWN" and history.is_witness:
+        return "waiting for the trainers to evaluate and save"
     if phase != "TRAIN":
         return _describe_phase(history.run_history)
-    if history.started.role == "witness":
+    if history.is_witness:
         return _STATES["waiting"] if _is_waiting(history) else "verifying updates"
     if (behind := history.run_history.catching_up) is not None:
         if behind.trend == "resting":
@@ -347,8 +464,9 @@ def _describe_curve(label: str, curve: Curve, units: Units) -> Iterator[Fact]:
         return
     note = _name_moment(units, last.tokens, last.round)
     tone = ""
-    if first.round != last.round:
-        moment = _name_moment(units, first.tokens, first.round)
+    moment = _name_moment(units, first.tokens, first.round)
+    # After a rollback to the initial weights, two rounds have a loss from before training.
+    if first.round != last.round and last.tokens:
         note += f", {units.convert_loss(first.loss):.3f} {moment}"
         tone = "good" if last.loss < first.loss else "bad"
     yield Fact(label, f"{units.convert_loss(last.loss):.3f}", note, tone)
@@ -374,6 +492,7 @@ def _list_members(seen: RunHistory, local: set[PeerId]) -> Iterator[Row]:
         member = members[peer]
         role = f"tier {member.tier}" if has_tiers else "trainer"
         share = member.points / (points or 1)
+        has_trained = member.tier >= 0 and member.points > 0
         speed = units.convert_speed(member.tokens_per_s)
         yield {
             "peer": Cell(seen.name_of(peer), "own" if peer in local else "", peer),
@@ -381,7 +500,8 @@ def _list_members(seen: RunHistory, local: set[PeerId]) -> Iterator[Row]:
             "device": Cell(member.device),
             f">{units.work}/s": Cell(show_count(speed) if speed else ""),
             ">this step": Cell(f"{member.samples / samples:.0%}" if member.samples else ""),
-            ">all work": Cell(f"{share:.0%}" if share else "", bar=share),
+            ">all work": Cell(f"{share:.0%}", bar=share) if has_trained else Cell(""),
+            ">points": Cell(f"{member.points:,}"),
         }
 
 

@@ -30,6 +30,9 @@ class Rollback:
         """Return True if this rollback discarded the updates of round `index`."""
         return self.to_round <= index < self.round
 
+    def describe(self) -> str:
+        return f"from step {self.round:,} to step {self.to_round:,}"
+
 
 @dataclass(frozen=True, slots=True)
 class RunCounts:

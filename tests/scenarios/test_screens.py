@@ -17,8 +17,8 @@ from tests.scenarios.test_stalls import read_screens
 
 _ALARMS = "WARNING|ERROR|stalled|waits"
 _PROTOCOL = (
-    "round|height|block|genesis|quorum|vote|voter|committee|root|member|period|certificate|"
-    "point|vested|snapshot|run_id|distance|peers asked|(?:next|this|the) epoch"
+    "round|height|block|genesis|quorum|vote|voter|committee|(?<!parameter )root|member|period|"
+    "certificate|point|vested|snapshot|run_id|distance|peers asked|(?:next|this|the) epoch"
 )
 _FOREIGN = re.compile(rf"\b(?:{_ALARMS}|{_PROTOCOL})s?(?![a-z])")
 _PATH = re.compile(r"=/\S+")

@@ -44,17 +44,21 @@ const peerName = (peer) => element("bdi", { title: peer, textContent: summary.na
 const none = (text) => element("p", { className: "none", textContent: text });
 
 function terms(facts) {
-  return facts.map(([label, value, note]) => element("div", {},
-    element("dt", { textContent: label }), element("dd", {}, value, note ? element("small", { textContent: note }) : "")));
+  return facts.map(([label, value, note, tone]) => element("div", {},
+    element("dt", { textContent: label }),
+    element("dd", { className: tone }, value, note ? element("small", { textContent: note }) : "")));
 }
 
-function showRun({ name, phase, progress, done, seen_ms, facts, figures, invitation }) {
+function showRun({ name, phase, progress, done, seen_ms, facts, figures, verified, checks, invitation }) {
   byId("name").textContent = name;
   document.title = `${progress}, ${name}`;
   byId("phase").textContent = `${phase || `as of ${new Date(seen_ms).toLocaleString()}`}, ${progress}`;
   byId("progress").value = done;
   byId("facts").replaceChildren(...terms(facts));
   byId("figures").replaceChildren(...terms(figures));
+  byId("verified").parentElement.hidden = !verified.length;
+  byId("verified").replaceChildren(...terms(verified));
+  byId("checks").replaceChildren(...terms(checks));
   byId("invitation").hidden = !invitation;
   byId("invitation").querySelector("code").textContent = `psyche-peer join ${invitation}`;
 }
@@ -122,39 +126,40 @@ function showPeers({ members, former, peers, metrics }) {
   showTable("metrics", metrics);
 }
 
-function showRounds(rounds) {
+function showRounds(id, rounds) {
   if (!rounds.length) {
-    byId("rounds").replaceChildren(none("None yet."));
+    byId(id).replaceChildren(none("None yet."));
     return;
   }
   const peers = [...new Set(rounds.flatMap(({ work }) => work.map(({ peer }) => peer)))].sort((a, b) => summary.names[a].localeCompare(summary.names[b]));
   const longest = Math.max(...rounds.map(({ seconds }) => seconds ?? 0), 0.001);
   const bars = rounds.map(({ round, seconds }) => {
-    const bar = element("i", { title: `round ${round}: ${seconds === null ? "time not known" : duration(seconds)}` });
+    const bar = element("i", { title: `step ${round + 1}: ${seconds === null ? "time not known" : duration(seconds)}` });
     bar.style.height = `${100 * (seconds ?? 0) / longest}%`;
     return bar;
   });
   const line = (name, cells, kind = "") => element("div", { className: `row ${kind}` }, name, element("div", { className: "cells" }, ...cells));
-  byId("rounds").replaceChildren(
+  byId(id).replaceChildren(
     line(element("span", { textContent: `up to ${duration(longest)}` }), bars, "times"),
     ...peers.slice(0, MOST_ROWS).map((peer) => line(peerName(peer), rounds.map((round) => workCell(round, peer)))),
-    key([["accepted", "accepted"], ["late", "late"], ["missed", "missing"], ["refused", "refused"]]),
+    key([["accepted", "accepted"], ["late", "late"], ["missed", "missing"], ["refused", "refused"], ["undone", "undone"]]),
   );
 }
 
 // An update is late if it arrived more than half a round after the first.
 function workCell({ round, seconds, work }, peer) {
   const done = work.find((entry) => entry.peer === peer);
-  if (!done) return element("i", { title: `round ${round}: no work` });
+  if (!done) return element("i", { title: `step ${round + 1}: no work` });
   const isLate = done.outcome === "accepted" && seconds !== null && done.late_s > seconds / 2;
   const when = done.late_s === null ? "" : `, ${duration(done.late_s)} after the first`;
-  return element("i", { className: isLate ? "late" : done.outcome, title: `round ${round}: ${done.outcome}${when}` });
+  return element("i", { className: isLate ? "late" : done.outcome, title: `step ${round + 1}: ${done.outcome}${when}` });
 }
 
 function showNotices(notices) {
   if (!notices.length) return;
   byId("notices").replaceChildren(...notices.toReversed().map(({ time_ms, peer, what, reason }) =>
-    element("li", {}, element("time", { textContent: new Date(time_ms).toLocaleTimeString() }), peerName(peer), ` ${what}: ${reason}`)));
+    element("li", {}, element("time", { textContent: new Date(time_ms).toLocaleTimeString() }),
+      peer === null ? "The run" : peerName(peer), ` ${what}: ${reason}`)));
 }
 
 function show() {
@@ -162,7 +167,9 @@ function show() {
   showCurves();
   showSamples(summary);
   showPeers(summary);
-  showRounds(summary.rounds);
+  showRounds("rounds", summary.rounds);
+  showRounds("undone", summary.undone_rounds);
+  byId("undone").parentElement.hidden = !summary.undone_rounds.length;
   showNotices(summary.notices);
 }
 

@@ -87,7 +87,7 @@ def test_summary_has_curve_members_and_time_left() -> None:
     assert (label, curve[0]) == ("training loss", Plotted(ROUND_MS, 3 * BATCH * LENGTH, 5.0))
     assert curve == sorted(curve, key=lambda point: point.value, reverse=True)
     own = [cell.text for cell in summary.members[0].values()]
-    assert own == ["anna", "tier 0", "cuda", "900", "67%", "47%"]
+    assert own == ["anna", "tier 0", "cuda", "900", "67%", "47%", "7"]
 
 
 def test_panel_shows_the_backlog_until_this_peer_is_a_member_again() -> None:
