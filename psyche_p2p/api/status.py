@@ -2,27 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Container, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from psyche_p2p.common.events import Stalled
+from psyche_p2p.common.events import RunFound, Stalled
 from psyche_p2p.common.ids import Height, PeerId
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator import UNHELD, State
 from psyche_p2p.coordinator.audits import list_unaudited
 from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.coordinator.state.payouts import count_points, get_paid_epoch
 from psyche_p2p.node.blocks.catch_up import replay_own
 from psyche_p2p.node.blocks.light_client import LightClient
-from psyche_p2p.node.reporting import report_losses, run_event
+from psyche_p2p.node.reporting import report_losses, run_event, summarize_log
 from psyche_p2p.node.slowdown import explain_slowdown
 from psyche_p2p.node.stalls import MOVING, explain_stall
 from psyche_p2p.node.storage.block_log import copied_log
-from psyche_p2p.node.storage.home import Home, RunFolder
-from psyche_p2p.observe.event_log import follow_events
-from psyche_p2p.observe.run_history import PeerHistory
+from psyche_p2p.node.storage.home import EVENTS, Home, RunFolder
+from psyche_p2p.observe.event_log import follow_events, skim_events
+from psyche_p2p.observe.run_history import RunHistory, fold_events
+from psyche_p2p.observe.verification import Verification
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import Join
 from psyche_p2p.wire.records import MemberStatus
@@ -37,8 +40,12 @@ def report_run(
     heights: Mapping[PeerId, Height],
     losses: Sequence[LossReport] = (),
     stall: Stalled = MOVING,
+    local: RunHistory | None = None,
 ) -> dict[str, Any]:
-    """Build a run's status report. `state` is None before genesis."""
+    """Build a run's status report.
+
+    `state` is None before genesis. `local` is the history of this machine's peer, if there is one.
+    """
     report: dict[str, Any] = {
         **asdict(run_event(config)),
         "owner": config.run.owner,
@@ -50,10 +57,25 @@ def report_run(
         "answered": dict(sorted(heights.items())),
         "members": [],
         "losses": [asdict(loss) for loss in losses],
+        "verification": None,
     }
     if state is not None:
         report |= _report_state(state, stall)
+        # A home's events are those of its newest run, which may be another.
+        is_ours = (
+            local is not None and local.run is not None and local.run.run_id == report["run_id"]
+        )
+        report["verification"] = _report_verification(state, local if is_ours else None)
     return report
+
+
+def _report_verification(state: State, local: RunHistory | None) -> dict[str, Any]:
+    verification = Verification() if local is None else deepcopy(local.verification)
+    verification.on_event(summarize_log(state))
+    run = verification.count_run()
+    assert run is not None, "it has the log's summary"
+    peer = None if local is None else asdict(verification.count_peer())
+    return {"run": asdict(run), "peer": peer}
 
 
 def _report_state(state: State, stall: Stalled) -> dict[str, Any]:
@@ -78,7 +100,7 @@ def _report_state(state: State, stall: Stalled) -> dict[str, Any]:
         "growth": state.sizing.growth,
         "slowdown": None if slowdown is None else asdict(slowdown),
         "param_round": state.param_round,
-        "param_root": state.param_root.hex(),
+        "param_root": None if state.param_root == UNHELD else state.param_root.hex(),
         "paid_until_epoch": get_paid_epoch(state),
         "points_issued": state.points_issued,
         "accusations": [
@@ -163,23 +185,25 @@ def _describe_audit(state: State, peer: PeerId, unaudited: Container[PeerId]) ->
 
 async def fetch_report(client: LightClient, home: Path) -> dict[str, Any]:
     """Build the status report from the run's peers."""
+    # Decoding all events of a long run would take many seconds, so the peer's counts may cover only
+    # the newest. They are read first, so that they are not ahead of the state.
+    recent = skim_events(home / EVENTS, [RunFound])
+    local = (await asyncio.to_thread(fold_events, recent)).run_history
     state = await client.look()
     here = Home(home)
     me = here.identity().peer_id if here.knows(client.run_id) else None
     stall = MOVING
     if state is not None:
         stall = explain_stall(client.config, state, client.heights, me, home)
-    return report_run(client.config, state, client.heights, client.losses, stall)
+    return report_run(client.config, state, client.heights, client.losses, stall, local)
 
 
 def read_local_report(run_folder: RunFolder, events: Path) -> dict[str, Any]:
     """Build the status report from a stopped peer's own block log and events."""
     with copied_log(run_folder.log) as log:
         state = replay_own(log, lambda _: None)
-    history = PeerHistory()
-    for recorded in follow_events(events):
-        history.on_event(recorded)
-    report = report_run(log.head.config, state, {}, report_losses(history.run_history))
+    local = fold_events(follow_events(events)).run_history
+    report = report_run(log.head.config, state, {}, report_losses(local), local=local)
     is_over = state.phase is Phase.FINISHED
     report["standstill"] = None if is_over else "no peer is reachable: showing the local log"
     report["seconds_left"] = None

@@ -39,7 +39,7 @@ from psyche_p2p.common.files import write_atomically
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.observe.event_log import EventTail, follow_events, read_rotated
 from psyche_p2p.observe.metrics import render_metrics
-from psyche_p2p.observe.run_history import PeerHistory
+from psyche_p2p.observe.run_history import PeerHistory, fold_events
 from psyche_p2p.observe.summary import Summary, summarize
 
 _HOST = "127.0.0.1"
@@ -198,10 +198,7 @@ def write_report(paths: Sequence[Path], target: Path) -> None:
 
     The report leaves out the invite code and local paths. Raises StorageError.
     """
-    histories = [PeerHistory() for _ in paths]
-    for path, history in zip(paths, histories, strict=True):
-        for recorded in follow_events(path):
-            history.on_event(recorded)
+    histories = [fold_events(follow_events(path)) for path in paths]
     summary = summarize(histories, max(history.seen_ms for history in histories), is_report=True)
     data = json.dumps(asdict(summary), allow_nan=False)
     page, style, chart, script = (

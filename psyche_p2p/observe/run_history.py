@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from operator import countOf
@@ -626,6 +626,14 @@ class PeerHistory:
                 self.on_restart()
         self.ended = event if isinstance(event, Stopped) else None
         self.run_history.on_event(time_ms, event, self.peer)
+
+
+def fold_events(events: Iterable[Recorded]) -> PeerHistory:
+    """Return the history of one peer's events."""
+    history = PeerHistory()
+    for recorded in events:
+        history.on_event(recorded)
+    return history
 
 
 def find_best_informed(histories: Sequence[PeerHistory]) -> PeerHistory:

@@ -66,7 +66,7 @@ def find_target(args: Mapping[str, Any]) -> Run:
 def status(
     bootstrap: tuple[str, ...], run: str | None, home: Path, verbose: bool, as_json: bool
 ) -> None:
-    """Show a run's progress, loss, machines and time left, without joining it.
+    """Show a run's progress, loss, machines, time left and verification, without joining it.
 
     The default is the run of this machine's peer. The block log is fetched from the run's peers and
     verified from genesis, so the report does not depend on trusting them. If no peer is left, the

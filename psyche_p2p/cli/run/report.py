@@ -12,8 +12,17 @@ from psyche_p2p.common.events import RunFound
 from psyche_p2p.common.ids import PeerId, short_id
 from psyche_p2p.common.text import make_printable, show_duration, show_some
 from psyche_p2p.observe.run_history import Curve, Point, RunHistory
-from psyche_p2p.observe.summary import PHASES, describe_figures, describe_setup, format_progress
+from psyche_p2p.observe.summary import (
+    PHASES,
+    describe_checks,
+    describe_figures,
+    describe_own_audits,
+    describe_setup,
+    describe_verified,
+    format_progress,
+)
 from psyche_p2p.observe.units import Units
+from psyche_p2p.observe.verification import PeerCounts, Rollback, RunCounts
 
 _MAX_NAMES = 5
 
@@ -21,7 +30,11 @@ _MAX_NAMES = 5
 def run_sheets(report: Mapping[str, Any], *, is_verbose: bool = False) -> list[Sheet]:
     """Format a status report as tables. Only a verbose one shows the protocol's state."""
     seen = _as_history(report)
-    facts = [*_describe_training(report, seen), *_describe_settings(report, seen)]
+    facts = [
+        *_describe_training(report, seen),
+        *_describe_settings(report, seen),
+        *_describe_verification(report, seen),
+    ]
     if is_verbose:
         facts += _describe_protocol(report)
     rows = tuple((label, make_printable(text)) for label, text in facts)
@@ -61,6 +74,18 @@ def _describe_settings(report: Mapping[str, Any], seen: RunHistory) -> Iterator[
         yield "decided by", names.get(decider, short_id(decider))
 
 
+def _describe_verification(report: Mapping[str, Any], seen: RunHistory) -> list[tuple[str, str]]:
+    if (verification := report["verification"]) is None:
+        return []
+    run = verification["run"]
+    rollbacks = tuple(Rollback(**rollback) for rollback in run["rollbacks"])
+    facts = list(describe_verified(seen, RunCounts(**run | {"rollbacks": rollbacks})))
+    if verification["peer"] is not None:
+        own = PeerCounts(**verification["peer"])
+        facts += [describe_checks(seen, own), describe_own_audits(own)]
+    return [(fact.label, fact.value) for fact in facts]
+
+
 def _describe_protocol(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     yield "run id", report["run_id"]
     yield "owner", report["owner"] or "none"
@@ -70,7 +95,7 @@ def _describe_protocol(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "rounds settled", str(report["round"])
         yield "update size", f"about {report['bits']} bits a parameter"
         yield "height", f"{report['height']}, every certificate checked"
-        yield "param root", f"{report['param_root']} after {report['param_round']} rounds"
+        yield "full model's root", report["param_root"] or "none: no machine holds the full model"
     if points := report.get("rewind_points"):
         yield "rewind points", ", ".join(map(str, points))
     if report.get("paid_until_epoch"):
@@ -84,10 +109,8 @@ def _describe_rewinds(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         whom = short_id(accusation["peer"])
         count = len(accusation["signers"])
         yield "accused", f"{whom}, of round {accusation['round']}, by {count} so far"
-    for rewind in report.get("rewinds", ()):
-        yield "rewound", f"in round {rewind['round']}, to round {rewind['to_round']}"
     if report.get("rewind_target") is not None:
-        yield "to be rewound", f"to round {report['rewind_target']} or before"
+        yield "to be rolled back", f"to step {report['rewind_target']} or before"
 
 
 def describe_amendment(amendment: Mapping[str, Any], units: Units) -> str:
@@ -128,7 +151,7 @@ def _machine_sheet(report: Mapping[str, Any]) -> Sheet:
         (
             _name(row),
             _describe_status(row),
-            f"{row['points'] / total:.0%}",
+            "witness" if row["roles"] == ["witness"] else f"{row['points'] / total:.0%}",
             row["audit"],
             row["peer"],
         )

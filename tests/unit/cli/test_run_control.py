@@ -18,7 +18,8 @@ from psyche_p2p.api.status import report_run
 from psyche_p2p.cli.run.report import run_sheets
 from psyche_p2p.common.errors import ConfigError, ExitCode, Unavailable
 from psyche_p2p.common.events import Evaluated, Invited, Stopped
-from psyche_p2p.common.ids import Height, RoundIndex, RunId, Tier, short_id
+from psyche_p2p.common.ids import Height, ParamRoot, RoundIndex, RunId, Tier, short_id
+from psyche_p2p.coordinator import UNHELD
 from psyche_p2p.coordinator.membership import with_accounts
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.observe.event_log import EventLog
@@ -172,10 +173,22 @@ def test_report_shows_audits_accusations_and_rewinds() -> None:
     assert audits == {proven.peer: "pass", convict.peer: "fail", accused.peer: "not audited"}
     assert set(run_sheets(report, is_verbose=True)[0].rows) >= {
         ("accused", f"{short_id(accused.peer)}, of round 2, by 1 so far"),
-        ("rewound", "in round 1, to round 0"),
-        ("to be rewound", "to round 0 or before"),
+        ("rolled back", "from step 1 to step 0"),
+        ("to be rolled back", "to step 0 or before"),
         ("rewind points", "0"),
     }
+
+
+def test_report_names_a_lost_full_model_and_prints_no_placeholder_root() -> None:
+    config = make_config()
+    narrow = ParamRoot(b"n" * 32)
+    state = replace(World.start(config, 1).state, param_roots=(narrow, UNHELD))
+    report = report_run(config, state, {})
+    assert report["param_root"] is None
+    rows = {row[0]: row[1] for row in run_sheets(report, is_verbose=True)[0].rows}
+    assert rows["parameter root"].startswith(narrow.hex()[:16])
+    assert rows["parameter root"].endswith("for tier 1: no machine holds the full model")
+    assert UNHELD.hex()[:16] not in str(rows)
 
 
 def test_report_before_genesis_has_no_members() -> None:
