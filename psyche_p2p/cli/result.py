@@ -1,10 +1,11 @@
-"""The end of `start` and `join`: export the trained model, and say what to do with it."""
+"""The end of a peer: say what was verified, export the model, and say what to do with it."""
 
 from __future__ import annotations
 
 import json
 import shlex
 from collections.abc import Iterable, Iterator
+from dataclasses import asdict
 from pathlib import Path
 
 import click
@@ -15,15 +16,17 @@ from psyche_p2p.common.errors import LossDiverged, PsycheError
 from psyche_p2p.common.events import AuditOutcome
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.common.log import get_logger, is_json
+from psyche_p2p.common.text import make_printable
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
 from psyche_p2p.node.reporting import format_generate_command
 from psyche_p2p.node.stalls import advise_continuing
 from psyche_p2p.node.storage.home import format_command
 from psyche_p2p.observe.dashboard import write_report
+from psyche_p2p.observe.event_log import follow_events
 from psyche_p2p.observe.overfitting import find_warnings
-from psyche_p2p.observe.run_history import Curve, RunHistory
-from psyche_p2p.observe.summary import describe_difference
+from psyche_p2p.observe.run_history import Curve, RunHistory, fold_events
+from psyche_p2p.observe.summary import describe_checks, describe_difference, describe_verified
 from psyche_p2p.observe.units import Units
 from psyche_p2p.runs.result import BEST_FOLDER, MODELFILE, export_result, find_newer_result
 
@@ -69,6 +72,8 @@ def conclude(
     _print(_describe_audits(trained))
     failure: Exception | None = None
     try:
+        # After a restart, `trained.history` has only the newest of the events that are counted.
+        _print(_describe_verification(fold_events(follow_events(events)).run_history))
         if (kept := find_newer_result(trained, out)) is not None:
             _print([("Kept", f"the model of step {kept:,}, which is newer")])
         for path in _write(trained, events, out, merges=merges and is_founder):
@@ -94,6 +99,32 @@ def conclude(
     if trained.failure is not None:  # the caller, which would raise it, does not get that far
         _log.error("the run has failed", cause=str(trained.failure))
     raise failure
+
+
+def conclude_witness(events: Path) -> None:
+    """Print what a witness and its run have verified; nothing if it has not reached a run."""
+    history = fold_events(follow_events(events))
+    seen = history.run_history
+    run = seen.verification.count_run()
+    if run is None or history.is_starting:
+        return
+    if is_json():
+        verification = {"run": asdict(run), "peer": asdict(seen.verification.count_peer())}
+        counts = {"rounds": seen.rounds_closed, "tokens": seen.tokens}
+        click.echo(json.dumps({**counts, "verification": verification}))
+        return
+    state = "Done" if seen.phase == "FINISHED" else "Stopped"
+    click.echo(f"{state} after {seen.units.show_trained(seen.rounds_closed, seen.tokens)}.")
+    _print(_describe_losses(seen))
+    _print(_describe_verification(seen))
+
+
+def _describe_verification(seen: RunHistory) -> Iterator[tuple[str, str]]:
+    if (run := seen.verification.count_run()) is None:
+        return
+    own = describe_checks(seen, seen.verification.count_peer())
+    for fact in (*describe_verified(seen, run), own):
+        yield fact.label.capitalize(), make_printable(fact.value)
 
 
 def _write(trained: TrainedModel, events: Path, out: Path, *, merges: bool) -> Iterator[Path]:

@@ -338,11 +338,13 @@ def run_peer(
                 )
             except (KeyboardInterrupt, asyncio.CancelledError):
                 raise click.Abort from None
+        # Imported late, because it imports the network, as `Peer` does.
+        from psyche_p2p.cli.result import conclude, conclude_witness
+
+        if options.is_witness:
+            conclude_witness(options.event_log)
         if trained is None:
             return ExitCode.OK
-        # Imported late, because it imports the network, as `Peer` does.
-        from psyche_p2p.cli.result import conclude
-
         conclude(
             trained, options.event_log, trained.result_dir, merges=options.merges, restart=restart
         )
