@@ -34,6 +34,15 @@ def test_every_peer_has_the_curve_and_each_sample_is_computed_once(world: World)
     assert not any(machine.seen(events.Sampled) for machine in world.machines)
 
 
+def test_witness_has_the_trainers_curves(world: World) -> None:
+    founder, _, witness = start_run(world, (0, 1, None), lasting(9), _EVERY, *_ADAMW)
+    for machine in world.machines:
+        world.until_exit(machine)
+    for tier in (0, 1):
+        assert curve(witness, tier).keys() >= {3, 6, 9}
+        assert curve(witness, tier).items() <= curve(founder, tier).items()
+
+
 def test_last_loss_is_complete_when_a_trainer_dies_with_its_share(world: World) -> None:
     founder, other = start_run(world, (0, 0), lasting(4), _EVERY, *_ADAMW)
     world.until(lambda: founder.seen(events.PhaseEntered, phase="FINISHED"))

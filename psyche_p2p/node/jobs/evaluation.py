@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from statistics import fmean
@@ -88,6 +88,85 @@ class _Evaluation:
     general_loss: float | None = None
 
 
+def _average(shares: Collection[HeldoutLoss]) -> float | None:
+    """Return the mean loss of these shares, weighted by tokens; None if they have no tokens."""
+    tokens = sum(share.tokens for share in shares)
+    return sum(share.loss * share.tokens for share in shares) / tokens if tokens else None
+
+
+class _Claims:
+    """The losses that other trainers report. They may precede this peer's own weights."""
+
+    def __init__(self, config: RunConfig, history: RoundHistory) -> None:
+        self._config = config
+        self._history = history
+        self._claims: dict[tuple[RoundIndex, Tier], dict[PeerId, HeldoutLoss]] = {}
+
+    def add(self, peer: PeerId, claim: HeldoutLoss) -> bool:
+        """Keep an entitled trainer's first possible claim; return False for any other claim."""
+        is_entitled = any(slot.trainer == peer for slot in self.list_slots(claim.param_round))
+        most_tokens = claim.samples.size * self._config.data.sequence_length
+        is_possible = 0 <= claim.loss <= _MAX_LOSS and claim.tokens <= most_tokens
+        if not (is_entitled and is_possible and claim.tier <= self._config.model.max_tier):
+            return False
+        if peer in self.find(claim.param_round, claim.tier):
+            return False
+        # The history forgets the slots of old rounds, which bounds the claims kept here.
+        self._claims = {
+            (applied, tier): claims
+            for (applied, tier), claims in self._claims.items()
+            if self.list_slots(applied)
+        }
+        self._claims.setdefault((claim.param_round, claim.tier), {})[peer] = claim
+        return True
+
+    def find(self, applied: RoundIndex, tier: Tier) -> Mapping[PeerId, HeldoutLoss]:
+        """Return the claims for one tier of one evaluation, by trainer."""
+        return self._claims.get((applied, tier), {})
+
+    def list_slots(self, applied: RoundIndex) -> list[Slot]:
+        """List the slots of the trusted trainers that share the evaluation after `applied` rounds.
+
+        These are the trainers whose updates the last applied round accepted. Before any round is
+        applied, they are the trainers of the first round.
+        """
+        index = RoundIndex(max(self._history.start_round, applied - 1))
+        closed = self._history.round(index) if index < applied else None
+        delivered = None if closed is None else {blob.trainer for blob in closed.accepted}
+        return [
+            slot
+            for slot in self._history.slots_of(index)
+            if slot.trust in (Trust.TRUSTED, Trust.DELEGATED)
+            and (delivered is None or slot.trainer in delivered)
+        ]
+
+
+class HeldoutListener:
+    """A witness's view of the evaluations: it adds up the trainers' claims, only to show them."""
+
+    def __init__(
+        self, config: RunConfig, history: RoundHistory, emit: Callable[[events.Event], None]
+    ) -> None:
+        self._history = history
+        self._emit = emit
+        self._claims = _Claims(config, history)
+
+    def on_claim(self, peer: PeerId, claim: HeldoutLoss) -> None:
+        """Count a trainer's share, and report the tier's loss if it was the last one missing."""
+        applied = claim.param_round
+        if self._history.is_undone(applied) or not self._claims.add(peer, claim):
+            return
+        claims = self._claims.find(applied, claim.tier)
+        # A witness has no data, so only the end of the last share tells the number of samples.
+        samples = max(share.samples.end for share in claims.values())
+        assigned = divide_heldout(self._claims.list_slots(applied), claim.tier, samples)
+        if assigned != {trainer: share.samples for trainer, share in claims.items()}:
+            return
+        if (loss := _average([claims[trainer] for trainer in assigned])) is not None:
+            tokens = self._history.tokens_after(applied)
+            self._emit(events.Evaluated(applied, claim.tier, loss, tokens))
+
+
 class Evaluator:
     """One peer's part in the evaluations of a run."""
 
@@ -110,8 +189,7 @@ class Evaluator:
         self._checkpoints = checkpoints
         self._dispatch = dispatch
         self._latest: _Evaluation | None = None
-        self._claims: dict[RoundIndex, dict[tuple[Tier, PeerId], HeldoutLoss]] = {}
-        """The losses that other trainers report, by round. They may precede our own weights."""
+        self._claims = _Claims(config, history)
         self._is_complete = asyncio.Event()
         self.has_jumped = False
         """Set if the loss has risen since the evaluation before; the caller resets it."""
@@ -135,7 +213,7 @@ class Evaluator:
         if not self._samples or (is_repeated and not is_last):
             return
         is_full = is_last or applied == self._history.start_round
-        slots = self._list_slots(applied)
+        slots = self._claims.list_slots(applied)
         trained = {self._tier, *(slot.paid_tier for slot in slots)}
         tiers = map(Tier, range(self._tier, self._config.model.max_tier + 1))
         alone = {self._me: BatchInterval(0, self._samples)}
@@ -224,43 +302,16 @@ class Evaluator:
         )
 
     def on_claim(self, peer: PeerId, claim: HeldoutLoss) -> None:
-        """Count another trainer's share, if it was entitled to one and the numbers are possible."""
-        is_entitled = any(slot.trainer == peer for slot in self._list_slots(claim.param_round))
-        most_tokens = claim.samples.size * self._config.data.sequence_length
-        is_possible = 0 <= claim.loss <= _MAX_LOSS and claim.tokens <= most_tokens
-        if is_entitled and is_possible and claim.tier <= self._config.model.max_tier:
-            # The history forgets the slots of old rounds, which bounds the claims kept here.
-            self._claims = {
-                applied: claims
-                for applied, claims in self._claims.items()
-                if self._list_slots(applied)
-            }
-            claims = self._claims.setdefault(claim.param_round, {})
-            claims.setdefault((claim.tier, peer), claim)  # a trainer's first claim stands
+        """Count another trainer's share."""
+        if self._claims.add(peer, claim):
             self._tally()
-
-    def _list_slots(self, applied: RoundIndex) -> list[Slot]:
-        """List the slots of the trusted trainers that share the evaluation after `applied` rounds.
-
-        These are the trainers whose updates the last applied round accepted. Before any round is
-        applied, they are the trainers of the first round.
-        """
-        index = RoundIndex(max(self._history.start_round, applied - 1))
-        closed = self._history.round(index) if index < applied else None
-        delivered = None if closed is None else {blob.trainer for blob in closed.accepted}
-        return [
-            slot
-            for slot in self._history.slots_of(index)
-            if slot.trust in (Trust.TRUSTED, Trust.DELEGATED)
-            and (delivered is None or slot.trainer in delivered)
-        ]
 
     def _find_share(
         self, evaluation: _Evaluation, tier: Tier, peer: PeerId, samples: BatchInterval
     ) -> HeldoutLoss | None:
         """Return the loss of exactly these samples: our own measurement, else the peer's claim."""
-        claims = self._claims.get(evaluation.param_round, {})
-        share = evaluation.measured.get((tier, peer)) or claims.get((tier, peer))
+        claims = self._claims.find(evaluation.param_round, tier)
+        share = evaluation.measured.get((tier, peer)) or claims.get(peer)
         return share if share is not None and share.samples == samples else None
 
     def _tally(self) -> None:
@@ -272,8 +323,7 @@ class Evaluator:
             parts = [share for share in found if share is not None]
             if len(parts) == len(shares):
                 del evaluation.open_tiers[tier]
-                if tokens := sum(part.tokens for part in parts):
-                    loss = sum(part.loss * part.tokens for part in parts) / tokens
+                if (loss := _average(parts)) is not None:
                     self._report(evaluation, tier, loss)
         if evaluation.open_tiers:
             self._is_complete.clear()

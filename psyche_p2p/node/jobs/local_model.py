@@ -22,7 +22,7 @@ from psyche_p2p.config import ModelConfig, RunConfig, canonical_bytes, run_id
 from psyche_p2p.coordinator.audits import list_unaudited
 from psyche_p2p.data.manifest import decode_manifest
 from psyche_p2p.data.serving import BaseModelServer, DataServer
-from psyche_p2p.member.effects import ApplyRounds, RecountParameters, StoreParameters
+from psyche_p2p.member.effects import ApplyRounds, CountHeldout, RecountParameters, StoreParameters
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.model.spec.json_file import read_json_object
@@ -34,7 +34,7 @@ from psyche_p2p.node.endpoints.data_mirror import DataMirror
 from psyche_p2p.node.footprint import Footprint, estimate_node_bytes
 from psyche_p2p.node.jobs.checkpoints import Checkpoints, TrainedModel
 from psyche_p2p.node.jobs.contributions import Contributions
-from psyche_p2p.node.jobs.evaluation import Evaluator
+from psyche_p2p.node.jobs.evaluation import Evaluator, HeldoutListener
 from psyche_p2p.node.jobs.parameter_source import ParameterSource
 from psyche_p2p.node.jobs.recount import Recounter
 from psyche_p2p.node.jobs.scheduler import ParameterWork, TrainerScheduler
@@ -194,17 +194,22 @@ async def _show_filling(what: str, size_bytes: int, folder: Path) -> None:
 
 
 class WitnessedRounds:
-    """A witness's counterpart of `TrainerScheduler`, which only retains updates."""
+    """A witness's counterpart of `TrainerScheduler`, which retains updates and losses."""
 
-    def __init__(self, history: RoundHistory, contributions: Contributions) -> None:
+    def __init__(
+        self, history: RoundHistory, contributions: Contributions, heldout: HeldoutListener
+    ) -> None:
+        self._heldout = heldout
         self._history = history
         self._contributions = contributions
 
     def perform(self, effect: ParameterWork) -> None:
-        """Release the updates of old rounds, and ignore all other effects."""
+        """Release the updates of old rounds, count held-out losses, and ignore other effects."""
         if isinstance(effect, ApplyRounds):
             first = self._history.forget_before(self._history.closed_count)
             self._contributions.forget_before(first)
+        elif isinstance(effect, CountHeldout):
+            self._heldout.on_claim(effect.peer, effect.claim)
 
     async def drain(self) -> None:
         """Return at once: a witness queues no jobs."""
@@ -276,7 +281,8 @@ class ModelWorker:
         served = self._served
         tier = model.options.tier
         if model.trainer is None or tier is None or self._checkpoints is None:
-            return WitnessedRounds(member.history, self._contributions)
+            heldout = HeldoutListener(model.config, member.history, self._dispatch)
+            return WitnessedRounds(member.history, self._contributions, heldout)
         assert model.trainer.ready is not None, "the model is loaded"
         evaluator = Evaluator(
             model.config,
