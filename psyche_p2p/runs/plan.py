@@ -58,6 +58,11 @@ def count_rounds(config: RunConfig) -> int:
     return math.ceil(config.run.total_tokens / config.round_tokens)
 
 
+def plan_checkpoint_interval(rounds: int, batch_size: int) -> int:
+    """Return the rounds between evaluated checkpoints that give a run this long a loss curve."""
+    return max(rounds // CHECKPOINTS, count_shortest_interval(batch_size))
+
+
 def name_round(config: RunConfig) -> str:
     """Return the user's word for a round: a step, unless it has several local ones."""
     return "round" if config.optimizer.traits.has_local_steps else "step"
@@ -118,11 +123,19 @@ class Planner:
         return self.choices.fill(config, {"rounds.max_batch_growth": _MAX_GROWTH})
 
     def plan_budget(self) -> RunConfig:
-        """Apply the budget, if there is one, to a run file whose other settings stay."""
+        """Apply the budget, if there is one, to a run file, and give a short run checkpoints."""
         if not self.choices.has_budget:
-            return self.config
+            return self._add_checkpoints(self.config)
         batch = self.config.rounds.global_batch_size
         return self._finish(batch, self._count_rounds(batch, is_tuned=False), is_tuned=False)
+
+    def _add_checkpoints(self, config: RunConfig) -> RunConfig:
+        """Plan periodic checkpoints if those at the ends of epochs are too few for a loss curve."""
+        epochs = self._estimate_training_s(config) / config.rounds.epoch_s
+        if config.checkpoint.every_rounds or epochs >= CHECKPOINTS:
+            return config
+        every = plan_checkpoint_interval(count_rounds(config), config.rounds.global_batch_size)
+        return self.choices.fill(config, {"checkpoint.every_rounds": every})
 
     def estimate_duration_s(self, config: RunConfig) -> float:
         """Estimate the time from `psyche-peer start` to its exit, for the run's first trainers.
@@ -222,15 +235,14 @@ class Planner:
         }
         if is_tuned:
             timeout_s = float(round(max(_MIN_TIMEOUT_S, 3 * self._estimate_round_s(config, batch))))
-            every_rounds = max(rounds // CHECKPOINTS, count_shortest_interval(batch))
             planned |= {
                 BATCH_KEY: batch,
                 "rounds.max_round_train_s": timeout_s,
                 "rounds.epoch_s": max(_MIN_EPOCH_S, 4 * timeout_s),
                 "schedule.warmup_tokens": min(_MAX_WARMUP_ROUNDS, rounds // 10) * round_tokens,
-                "checkpoint.every_rounds": every_rounds,
+                "checkpoint.every_rounds": plan_checkpoint_interval(rounds, batch),
             }
-        return self.choices.fill(config, planned)
+        return self._add_checkpoints(self.choices.fill(config, planned))
 
     def _finish(self, batch: int, rounds: int, *, is_tuned: bool) -> RunConfig:
         """Return the planned run, or raise ConfigError with the least budget for one round."""

@@ -91,6 +91,21 @@ def test_only_a_planned_batch_may_grow(choices: dict[str, Any], growth: int) -> 
     assert make_planner(**choices).plan_fine_tuning().rounds.max_batch_growth == growth
 
 
+@pytest.mark.parametrize(
+    ("rounds", "given", "every"),
+    [(20, None, 3), (90, None, 9), (90, 0, 0), (90, 50, 50), (100_000, None, 0)],
+)
+def test_short_run_of_a_run_file_gets_a_loss_curve(
+    rounds: int, given: int | None, every: int
+) -> None:
+    changes = {"rounds.global_batch_size": 32}
+    if given is not None:
+        changes["checkpoint.every_rounds"] = given
+    planner = make_planner(tokens=rounds * 32 * 1024, changes=changes)
+    fast = replace(planner, measured=replace(MEASURED, sample_s=0.01))
+    assert fast.plan_budget().checkpoint.every_rounds == every
+
+
 @pytest.mark.parametrize("minutes", [10, 60, 6000])
 @pytest.mark.slow
 def test_minutes_pay_for_start_up_steps_and_evaluations_too(minutes: int) -> None:
