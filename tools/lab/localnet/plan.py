@@ -17,6 +17,7 @@ from psyche_p2p.config.load import apply_changes, check_run_config, parse_change
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.data.hosts import host_of
 from psyche_p2p.data.load import Downloads, list_places, load_samples, pin_data
+from psyche_p2p.runs.plan import plan_checkpoint_interval
 
 DEFAULT_STEPS = 300
 PSYCHE_PEER = module_command("psyche_p2p.cli")
@@ -99,11 +100,13 @@ def make_run_config(
 
 
 def _set_budget(config: RunConfig, tokens: int, changes: Sequence[str]) -> RunConfig:
-    """Set the token budget, and scale warmup and decay down for a short run, unless overridden."""
+    """Set the token budget, and shorten warmup, decay and checkpoint interval to fit it."""
     values = config.model_dump()
     values["run"]["total_tokens"] = tokens
     values["schedule"]["warmup_tokens"] = min(config.schedule.warmup_tokens, tokens // 4)
     values["schedule"]["decay_tokens"] = min(config.schedule.decay_tokens, tokens // 2)
+    every = plan_checkpoint_interval(tokens // config.round_tokens, config.rounds.global_batch_size)
+    values["checkpoint"]["every_rounds"] = min(config.checkpoint.every_rounds, every)
     apply_changes(values, parse_changes(changes))
     return check_run_config(values, _SOURCE)
 
