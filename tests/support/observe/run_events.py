@@ -8,6 +8,7 @@ from dataclasses import replace
 from psyche_p2p.common.events import (
     Evaluated,
     Event,
+    LogSummarized,
     MembersListed,
     Metrics,
     PhaseEntered,
@@ -25,6 +26,7 @@ from psyche_p2p.common.ids import PeerId
 ME, OTHER, THIRD = (PeerId(f"12D3KooW{name}") for name in ("OwnPeer1", "SecondP2", "ThirdPe3"))
 ALONE = MembersListed((ME,), ("anna",), (0,), ("cuda",), (900,), (8,), (9,))
 """The two others have left."""
+GENESIS = LogSummarized("5c" * 32, 0, 0, 0, ("e1" * 32,), 0, 0, (), (), (), (), ())
 ROUND_MS = 1000
 BATCH, LENGTH = 4, 128
 ROUND_TOKENS = 3 * BATCH * LENGTH

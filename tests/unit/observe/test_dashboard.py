@@ -6,6 +6,7 @@ import http.client
 import json
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -19,6 +20,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from psyche_p2p.cli.inspection.dashboard import dashboard
 from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.common.events import (
+    Audited,
     CheckpointWritten,
     Evaluated,
     Event,
@@ -27,15 +29,18 @@ from psyche_p2p.common.events import (
     Metrics,
     PeerFaulted,
     Recorded,
+    Rewound,
     Sampled,
     Started,
     Stopped,
 )
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.objectives.distillation import DistillationStats
-from psyche_p2p.observe.dashboard import Dashboard
+from psyche_p2p.observe.dashboard import Dashboard, write_report
 from psyche_p2p.observe.event_log import EventLog
 from tests.support.observe.run_events import (
     ALONE,
+    GENESIS,
     ME,
     OTHER,
     grpo_events,
@@ -331,6 +336,29 @@ def test_page_of_a_grpo_run_draws_a_rising_reward_against_prompts(tmp_path: Path
         points = "[...document.querySelector('#chart .training polyline').points]"
         from_top = chromium.evaluate(f"{points}.map((point) => point.y)")
         assert from_top[0] > from_top[-1]
+        assert chromium.complaints == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(browser.PROGRAM is None, reason="there is no Chromium on this machine")
+def test_report_shows_a_rollback_and_a_failed_audit_within_a_phones_width(
+    tmp_path: Path, events: Path
+) -> None:
+    write(events, Audited(PeerId(52 * "W"), 3, "update", 2.0, 0.1, "fail", 1.0), Rewound(20, 16, 9))
+    write(events, replace(GENESIS, rounds=21, rewound_in=(20,), rewound_to=(16,)))
+    report = tmp_path / "report.html"
+    write_report([events], report)
+    with Browser(tmp_path / "profile") as chromium:
+        phone = {"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": True}
+        chromium.ask("Emulation.setDeviceMetricsOverride", **phone)
+        chromium.ask("Page.navigate", url=report.as_uri())
+        chromium.wait_for("document.querySelector('#chart svg')")
+        text = chromium.evaluate("document.body.innerText")
+        assert "20 steps attested, 60 updates accepted" in text
+        assert "The run was rolled back: from step 20 to step 16" in text
+        assert chromium.evaluate("document.querySelectorAll('#rounds i.undone').length") == 4 * 3
+        assert "run ban" in chromium.evaluate("document.querySelector('#figures .bad').innerText")
+        assert chromium.evaluate("document.documentElement.scrollWidth") == phone["width"]
         assert chromium.complaints == []
 
 
