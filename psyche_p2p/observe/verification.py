@@ -114,7 +114,9 @@ class Verification:
         match event:
             case events.LogSummarized():
                 self._log = event
-                self._agreed = events.RootAgreed(event.param_round, event.roots)
+                # Each rotated event log begins with a copy of the last summary, which may be old.
+                if event.param_round >= self._agreed.param_round:
+                    self._agreed = events.RootAgreed(event.param_round, event.roots)
                 self._rounds_closed = max(self._rounds_closed, event.rounds)
             case events.RootAgreed():
                 self._agreed = event

@@ -41,6 +41,11 @@ def test_counts_of_a_rotated_event_log_say_what_they_cover(tmp_path: Path) -> No
     assert "since step" in summary.checks[0].value
 
 
+def test_repeated_summary_does_not_bring_an_old_root_back() -> None:
+    summary = summarize([fold(events.RootAgreed(9, ("f9" * 32,)), GENESIS)], 0)
+    assert summary.verified[1].value == f"{'f9' * 8}, agreed after 9 steps"
+
+
 def test_initial_loss_is_shown_once_after_a_rollback_to_the_start() -> None:
     history = fold(
         events.Evaluated(0, 0, 5.5), events.Rewound(7, 0, 0), events.Evaluated(8, 0, 5.5)
