@@ -270,7 +270,7 @@ def test_invalid_update_is_reported_and_not_fetched_again() -> None:
     bench.member.receive(signed)
     effects = bench.member.handle(BlobRefused(signed, "it carries nothing"))
     fault = f"round {bench.opened.round}: it carries nothing"
-    assert of_kind(Report, effects) == [Report(events.PeerFaulted(signed.sender, fault))]
+    assert of_kind(Report, effects) == [Report(events.PeerFaulted(signed.sender, fault, 0))]
     assert fetched([*bench.member.receive(signed), *bench.member.wait(3 * ATTEST_TIMEOUT_MS)]) == []
 
 
