@@ -734,6 +734,10 @@ class CheckpointConfig(ConfigSection):
     """Write a checkpoint every N rounds, in addition to the one at the end of each membership
     epoch. 0 disables periodic checkpoints.
     """
+    eval_samples: Annotated[int, Field(ge=0, le=64)] = 0
+    """The number of held-out samples in each evaluation. 0 chooses as many as take about 2% of the
+    training time, so frequent evaluations are less precise.
+    """
     keep: Annotated[int, Field(ge=1, le=1000)] = 3
     """The number of checkpoints to keep. The newest stays, and then the one with the lowest
     held-out loss; periodic ones are deleted after the others.

@@ -105,6 +105,8 @@ def count_shortest_interval(batch_size: int) -> int:
 
 def count_eval_samples(config: RunConfig) -> int:
     """Return the number of held-out samples in an evaluation, which the trainers share."""
+    if config.checkpoint.eval_samples:
+        return config.checkpoint.eval_samples
     if not (every := config.checkpoint.every_rounds):
         return _MAX_EVAL_SAMPLES  # once per epoch
     trained = every * config.rounds.global_batch_size

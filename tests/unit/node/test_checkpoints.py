@@ -45,6 +45,10 @@ def test_evaluation_size_scales_with_training_time(every: int, samples: int) -> 
     assert count_eval_samples(config) == samples
 
 
+def test_configured_evaluation_size_overrides_the_interval() -> None:
+    assert count_eval_samples(make_config(checkpoint={"every_rounds": 1, "eval_samples": 56})) == 56
+
+
 @pytest.fixture
 def history() -> RoundHistory:
     return RoundHistory()

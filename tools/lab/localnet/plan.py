@@ -105,8 +105,12 @@ def _set_budget(config: RunConfig, tokens: int, changes: Sequence[str]) -> RunCo
     values["run"]["total_tokens"] = tokens
     values["schedule"]["warmup_tokens"] = min(config.schedule.warmup_tokens, tokens // 4)
     values["schedule"]["decay_tokens"] = min(config.schedule.decay_tokens, tokens // 2)
-    every = plan_checkpoint_interval(tokens // config.round_tokens, config.rounds.global_batch_size)
-    values["checkpoint"]["every_rounds"] = min(config.checkpoint.every_rounds, every)
+    if config.checkpoint.every_rounds and tokens < config.run.total_tokens:
+        rounds = tokens // config.round_tokens
+        every = plan_checkpoint_interval(rounds, config.rounds.global_batch_size)
+        if every < config.checkpoint.every_rounds:
+            # More frequent evaluations must be smaller, or they would take much of a short run.
+            values["checkpoint"] |= {"every_rounds": every, "eval_samples": 0}
     apply_changes(values, parse_changes(changes))
     return check_run_config(values, _SOURCE)
 
