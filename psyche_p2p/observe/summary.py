@@ -304,7 +304,11 @@ def _count(number: int, noun: str) -> str:
 def describe_figures(seen: RunHistory) -> Iterator[Fact]:
     """Yield the run's loss or reward and its speed as far as known, and what audits have found."""
     units = seen.units
-    for tier, curve in sorted(seen.heldout.items()):
+    # A tier that no peer trains is not evaluated again until the end, so its first loss goes stale.
+    trained = {
+        tier: curve for tier, curve in seen.heldout.items() if curve.last and curve.last.tokens
+    }
+    for tier, curve in sorted((trained or seen.heldout).items()):
         yield from _describe_curve(_name_heldout(seen, tier), curve, units)
     if (last := seen.loss.last) is not None:
         value = units.convert_loss(last.loss)
@@ -492,7 +496,7 @@ def _list_members(seen: RunHistory, local: set[PeerId]) -> Iterator[Row]:
         member = members[peer]
         role = f"tier {member.tier}" if has_tiers else "trainer"
         share = member.points / (points or 1)
-        has_trained = member.tier >= 0 and member.points > 0
+        percent = f"{share:.0%}" if share >= 0.01 else "<1%"  # a witness earns few points
         speed = units.convert_speed(member.tokens_per_s)
         yield {
             "peer": Cell(seen.name_of(peer), "own" if peer in local else "", peer),
@@ -500,7 +504,7 @@ def _list_members(seen: RunHistory, local: set[PeerId]) -> Iterator[Row]:
             "device": Cell(member.device),
             f">{units.work}/s": Cell(show_count(speed) if speed else ""),
             ">this step": Cell(f"{member.samples / samples:.0%}" if member.samples else ""),
-            ">all work": Cell(f"{share:.0%}", bar=share) if has_trained else Cell(""),
+            ">all work": Cell(percent if share else "", bar=share),
             ">points": Cell(f"{member.points:,}"),
         }
 

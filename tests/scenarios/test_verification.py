@@ -73,7 +73,9 @@ def expect_from_log(archive: Machine, viewer: Machine) -> list[str]:
     """Return what `viewer` must say about the run, according to the complete log of `archive`."""
     states = replay(archive)
     head = states[-1]
-    accepted = {old.round: len(old.accepted) for state in states for old in state.closed_rounds}
+    accepted: dict[int, int] = {
+        old.round: len(old.accepted) for state in states for old in state.closed_rounds
+    }
     seen = {event.round for event in viewer.seen(events.RoundClosed)}
     steps = count_closed(archive)
     work = f" {steps} steps attested, {sum(accepted[index] for index in seen)} updates accepted"

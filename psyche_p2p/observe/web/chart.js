@@ -57,7 +57,8 @@ export function drawChart(holder, series, { formatX, units, formatY, isLog, labe
   // the first series is the background; of the others, the earlier lies on top
   for (const { kind, points } of [shown[0], ...shown.slice(1).reverse()]) {
     const group = svg("g", { class: kind });
-    group.append(svg("polyline", { class: points.length < 4 ? "sparse" : "", points: points.map(([x, y]) => `${toX(x).toFixed(1)},${toY(y).toFixed(1)}`).join(" ") }));
+    // a line between only a first and a last loss would suggest values that were never measured
+    if (points.length > 2) group.append(svg("polyline", { class: points.length < 4 ? "sparse" : "", points: points.map(([x, y]) => `${toX(x).toFixed(1)},${toY(y).toFixed(1)}`).join(" ") }));
     if (points.length < 30) group.append(...points.map(([x, y]) => svg("circle", { cx: toX(x), cy: toY(y), r: 3 })));
     picture.append(group);
   }
