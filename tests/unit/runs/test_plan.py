@@ -191,3 +191,10 @@ def test_host_that_holds_up_a_lone_gpu_gets_a_warning_unless_it_costs_only_secon
     assert "even alone, this trains 19 times as long as a plain script" in warning
     assert "give --lora-rank 8 and no --full" in warning
     assert not list_warnings(replace(make_planner(), measured=gpu.scale(0.1, 0.1)))
+
+
+@pytest.mark.slow
+def test_summary_names_distillation() -> None:
+    planner = make_planner(changes={"distillation.enabled": True})
+    lines = summarize(planner.plan_budget(), planner).lines
+    assert "with distillation on: tier 0 teaches the narrower tiers" in map(str.strip, lines)
