@@ -11,7 +11,7 @@ Voting rights come after probation, and to a few members at a time. Peers may al
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from operator import attrgetter
 
@@ -187,32 +187,31 @@ def apply_enter(state: State, command: Enter, verify: Verify) -> State:
             applicant for applicant in state.applicants if applicant.peer not in entering
         ),
     )
-    if state.phase is Phase.COOLDOWN:
-        # It starts over: its deadlines have passed, and its committee lacks the keeper.
-        return enter_cooldown(entered)
-    seated = tuple(_seat_returning(entered, opened, peers) for opened in entered.open_rounds)
-    return replace(entered, open_rounds=seated)
+    # The cooldown starts over: its deadlines have passed, and its committee lacks the keeper.
+    return enter_cooldown(entered) if state.phase is Phase.COOLDOWN else entered
 
 
-def _seat_returning(state: State, opened: OpenRound, entering: Container[PeerId]) -> OpenRound:
-    """Add returning voters to an open round's committee, if it would need all of its members.
+def seat_returning_voters(state: State) -> State:
+    """Add the voters that have returned to each open round that needs all of its committee.
 
     Of two voters the decider alone can close a round. A third voter ends that, so without a seat
     for it, the round would wait for its deadline if either of the two went offline.
+
+    This runs after a block's commands. Voters enter in the block that closes a round, and would
+    count as silent if they got a seat in that one.
     """
     if state.rules.authorities or find_decider(state) is not None:
-        return opened
-    # Peers enter in the block that closes a round. They could not attest that round any more, and
-    # would count as silent in it. Only a round with groups can be sealed.
-    is_closing = opened is state.head_round and state.head_since_ms < state.time_ms
+        return state
+    seated = tuple(_fill_committee(state, opened) for opened in state.open_rounds)
+    return replace(state, open_rounds=seated)
+
+
+def _fill_committee(state: State, opened: OpenRound) -> OpenRound:
     present = len(get_present(state, opened.committee))
-    if is_closing or opened.groups or compute_quorum(present) < present:
+    # A round with groups may be sealed, and its statements about sums depend on its committee.
+    if opened.groups or compute_quorum(present) < present:
         return opened
-    returning = [
-        voter.peer
-        for voter in state.voters
-        if voter.peer in entering and voter.peer not in opened.committee
-    ]
+    returning = [voter.peer for voter in state.voters if voter.peer not in opened.committee]
     free_seats = (state.rules.witness_nodes or MAX_COMMITTEE) - len(opened.committee)
     # They go last, because a CloseRound names witnesses by their index.
     return replace(opened, committee=(*opened.committee, *returning[:free_seats]))

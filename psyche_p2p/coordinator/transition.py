@@ -23,6 +23,7 @@ from psyche_p2p.coordinator.epochs import (
     apply_close_epoch,
     apply_enter,
     apply_open_epoch,
+    seat_returning_voters,
 )
 from psyche_p2p.coordinator.full_model import note_full_holders
 from psyche_p2p.coordinator.membership import apply_admit, apply_release, apply_revoke, with_members
@@ -107,7 +108,7 @@ def run_block(state: State, block: Block, commands: Iterable[AnyCommand], verify
             phase_count += 1
     if phase_count > 1:
         raise Rejected(f"{phase_count} phase commands, a block may have at most one")
-    return _note_passed_over(working, proposer_order(state), block)
+    return _note_passed_over(seat_returning_voters(working), proposer_order(state), block)
 
 
 def _require_root(state: State) -> StateRoot:

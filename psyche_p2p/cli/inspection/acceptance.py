@@ -20,7 +20,6 @@ from psyche_p2p.coordinator import State, apply, decode_command, decode_state
 from psyche_p2p.coordinator.log_format import begin_log
 from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.coordinator.tally import list_held
-from psyche_p2p.coordinator.transition import run_block
 from psyche_p2p.node.storage.block_log import BlockLog, copied_log
 from psyche_p2p.wire import Block, DecidedBlock
 from psyche_p2p.wire.commands import CloseRound
@@ -114,12 +113,10 @@ class UpdateHistory:
         self.names.update((account.peer, account.name) for account in state.accounts)
 
     def _note_commitments(self, before: State, block: Block) -> None:
-        commands = [decode_command(data) for data in block.commands]
-        for position, command in enumerate(commands):
+        for command in map(decode_command, block.commands):
             if not isinstance(command, CloseRound):
                 continue
-            # The witnesses' indices refer to the round as the block's earlier commands left it.
-            opened = run_block(before, block, commands[:position], trust).open_rounds[0]
+            opened = before.open_rounds[0]
             for place, contribution in enumerate(command.contributions):
                 attesters = tuple(
                     opened.committee[witnessing.witness]

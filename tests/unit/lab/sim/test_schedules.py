@@ -6,7 +6,7 @@ import os
 from dataclasses import replace
 
 import pytest
-from lab.sim.schedule import FaultKind, conviction_schedule, random_schedule
+from lab.sim.schedule import FaultKind, conviction_schedule, random_schedule, return_schedule
 from lab.sim.shrink import describe, replay_command, shrink
 from lab.sim.world import World
 
@@ -51,6 +51,14 @@ def test_runs_keep_the_invariants_and_finish_through_rewinds(rounds: int, count:
         again = f"tools/sim --random --convictions --rounds {rounds} --seed {world.schedule.seed}"
         assert (result.violations, result.is_finished) == ((), True), again
     assert any(world.peers[0].state.rewinds for world in worlds)
+
+
+@pytest.mark.slow
+def test_runs_keep_the_invariants_and_finish_when_voters_change_places() -> None:
+    for seed in range(max(6, COUNT // 10)):
+        result = World(return_schedule(seed)).run(5 * LIMIT_MS)
+        again = f"tools/sim --random --returns --seed {seed}"
+        assert (result.violations, result.is_finished) == ((), True), again
 
 
 @pytest.mark.ci_cases("9037")
