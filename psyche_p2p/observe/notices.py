@@ -6,9 +6,11 @@ from dataclasses import KW_ONLY, dataclass
 
 from psyche_p2p.common.events import (
     Audited,
+    BandwidthNeeded,
     Diverged,
     Event,
     Finished,
+    FullModelDropped,
     Idle,
     JoinerHelped,
     JoinRefused,
@@ -21,6 +23,7 @@ from psyche_p2p.common.events import (
     Stopped,
 )
 from psyche_p2p.common.ids import PeerId
+from psyche_p2p.common.text import round_off
 
 
 @dataclass(slots=True)
@@ -81,6 +84,8 @@ def make_notice(time_ms: int, event: Event, peer: PeerId, run: RunFound | None) 
             )
         case JoinRefused():
             return Notice(time_ms, "was refused admission", event.peer, event.reason, is_own=False)
+        case FullModelDropped():
+            return Notice(time_ms, "dropped the full model", None, event.cause, is_own=False)
         case RoundResized():
             steps = f" in {event.local_steps} local steps" if event.local_steps > 1 else ""
             size = f"{event.samples} samples{steps}, {event.bits}-bit updates: {event.reason}"
@@ -96,6 +101,9 @@ def _make_own_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
                 f"{event.detail}; it would with {event.remedy}" if event.remedy else event.detail
             )
             return Notice(time_ms, f"does not train: {event.reason}", peer, detail, is_own=True)
+        case BandwidthNeeded():
+            needed = f"it needs about {round_off(event.needed_mbit)} Mbit/s to attest in time"
+            return Notice(time_ms, "skips downloads", peer, needed, is_own=True)
         case Restarted():
             what = "restarted" if event.what == "node" else f"restarted its {event.what}"
             return Notice(time_ms, what, peer, event.reason, is_own=True)

@@ -129,7 +129,7 @@ class Verification:
                 self._validated.add(event.round, event.peer)
             case events.PeerFaulted(rejected_round=int(index)):
                 self._rejected.add(index, event.peer)
-            case events.Attested():
+            case events.Attested() if event.held:  # an empty one is only a sign of life
                 self._attested.add(event.round)
             case events.Audited():
                 self._audits[event.verdict] += 1

@@ -9,6 +9,8 @@ from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.member.bandwidth import PROBE_ROUNDS
+from psyche_p2p.observe.event_log import follow_events
+from psyche_p2p.observe.run_history import fold_events
 
 _ROUND_S = 4.0
 _SLOW_MBIT = 0.25
@@ -35,6 +37,9 @@ def test_witness_spares_its_connection_and_the_advised_one_suffices(world: World
     world.pass_rounds(PROBE_ROUNDS)
     assert witness.link.received_bytes - received_bytes < PROBE_ROUNDS * needed.round_bytes / 3
     assert not list_dropped(world)
+    history = fold_events(follow_events(witness.options.event_log)).run_history
+    assert history.verification.count_peer().rounds_attested < 8, "skipped rounds do not count"
+    assert any("Mbit/s" in notice.reason for notice in history.notices)
 
     witness.link.mbit = needed.needed_mbit
     world.pass_rounds(PROBE_ROUNDS + 2)

@@ -89,7 +89,7 @@ def expect_from_log(archive: Machine, viewer: Machine) -> list[str]:
 def expect_from_events(machine: Machine, rejected: int = 0) -> list[str]:
     """Return what a machine must say about its own checks."""
     valid = {(event.round, event.peer) for event in machine.seen(events.Received)}
-    attested = {event.round for event in machine.seen(events.Attested)}
+    attested = {event.round for event in machine.seen(events.Attested) if event.held}
     assert valid
     checks = f" {len(valid)} updates validated, {rejected} rejected, {len(attested)} step"
     if machine.options.is_witness:
