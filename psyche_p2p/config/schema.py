@@ -442,7 +442,7 @@ class DataConfig(DataPlace):
     """The training data."""
 
     provider: Literal["builtin", "tokens", "parquet", "http", "mixture", "custom"] = "builtin"
-    """The data source. `builtin`: the source code of Python's standard library, one token per byte.
+    """The data source. `builtin`: 1.6 MB of State of the Union addresses, one token per byte.
     `tokens`: local files of token ids. `parquet`: local files of preprocessed rows. `http`: token
     files downloaded on demand. `mixture`: a weighted mixture of `data.parts`. `custom`: each
     trainer's script loads its own.

@@ -14,6 +14,7 @@ from typing import Any
 
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig
+from psyche_p2p.data.builtin import load_builtin_samples
 from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.http import Mirrors
 from psyche_p2p.data.manifest import require_manifest
@@ -24,7 +25,6 @@ from psyche_p2p.data.samples import (
     Part,
     SampleSource,
     TokenSamples,
-    load_builtin_samples,
 )
 from psyche_p2p.data.tokens import DatasetInfo, Progress, open_token_files
 

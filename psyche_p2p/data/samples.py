@@ -8,45 +8,33 @@ computed and never stored.
 In a data mixture (`data.provider = "mixture"`), each cycle of `sum of weights` samples takes
 exactly `weight` from each part, in an order reshuffled per cycle. So the proportions are exact
 after every cycle, and a sample follows from its index alone.
-
-The built-in corpus is the source of Python's standard library, which every machine has. It depends
-on Python's minor version and on distribution patches; the manifest shows whether two peers match.
 """
 
 from __future__ import annotations
 
 import math
-import sys
-import sysconfig
 from abc import ABC, abstractmethod
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cache, lru_cache
+from functools import lru_cache
 from itertools import accumulate
-from pathlib import Path
 from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
 
 from psyche_p2p.common.errors import DataError
-from psyche_p2p.common.files import storage_error
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig
 from psyche_p2p.crypto.hashing import hash_parts
-from psyche_p2p.data.manifest import Manifest, make_manifest, require_manifest
+from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.tokens import READ_ONLY
 
 Samples = npt.NDArray[np.int64]
 """Token ids; a token that is masked from the loss is stored as `without_prediction(id)`."""
 PADDING = ~0
 """Token 0, masked from the loss: fills the rest of a short sample."""
-# Modules that are generated at installation, or that distributions are known to patch
-_LEFT_OUT = frozenset(
-    {"distutils", "encodings", "ensurepip", "idlelib", "lib2to3", "pydoc_data", "site", "sysconfig"}
-    | {"test", "tests", "turtledemo", "__pycache__", "this", "antigravity"}
-)
 _FEISTEL_ROUNDS = 6
 
 
@@ -337,31 +325,6 @@ class Permutation:
         return int.from_bytes(digest[:8], "little")
 
 
-def load_builtin_samples(config: DataConfig) -> TokenSamples:
-    """Load the samples of `data.provider = "builtin"`, checked against the run's manifest."""
-    manifest, text = load_stdlib()
-    require_manifest(
-        manifest, config.manifest, "use the same Python version and distribution as the run"
-    )
-    return TokenSamples(manifest, np.frombuffer(text, dtype=np.uint8), config)
-
-
-@cache
-def load_stdlib() -> tuple[Manifest, bytes]:
-    """Return the manifest and source of the standard library, with a zero byte after each file."""
-    folder = Path(sysconfig.get_paths()["stdlib"])
-    try:
-        files = [(name, (folder / name).read_bytes()) for name in sorted(_source_names(folder))]
-    except OSError as error:
-        raise storage_error("cannot read Python's standard library in", folder, error) from error
-    if not files:
-        raise DataError(
-            f"there is no source of Python's standard library in {str(folder)!r}",
-            "install a full Python, or train on files of your own with data.provider = tokens",
-        )
-    return make_manifest("bytes", files), b"".join(data + b"\0" for _, data in files)
-
-
 def _read(
     samples: SampleSource, wanted: list[tuple[int, int]], *, is_heldout: bool
 ) -> dict[int, np.ndarray]:
@@ -397,15 +360,3 @@ def _join(manifests: Sequence[tuple[str, Manifest]]) -> Manifest:
         for entry in manifest.entries
     )
     return Manifest(f"mixture ({encodings})", entries)
-
-
-def _source_names(folder: Path) -> Iterator[str]:
-    for name in sorted(sys.stdlib_module_names - _LEFT_OUT):
-        if name.startswith("_sysconfigdata"):
-            continue
-        if (folder / f"{name}.py").is_file():
-            yield f"{name}.py"
-        for path in (folder / name).rglob("*.py"):
-            relative = path.relative_to(folder)
-            if _LEFT_OUT.isdisjoint(relative.parts):
-                yield relative.as_posix()

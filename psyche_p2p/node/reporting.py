@@ -158,7 +158,7 @@ def _name_data(config: RunConfig) -> str:
     if data.provider == "custom":
         return "read by each machine's script, and not audited"
     if data.provider == "builtin":
-        name = "the source of Python's standard library"
+        name = "the State of the Union addresses"
     else:
         name = ", ".join(part.name for part in data.parts) or data.title or "the owner's files"
     unit, _ = _choose_unit(config)

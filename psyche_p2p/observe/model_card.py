@@ -84,7 +84,7 @@ def _name_data(config: RunConfig) -> str:
     if data.provider == "custom":
         return "read by each machine's script"
     if data.provider == "builtin":
-        name = "the source of Python's standard library"
+        name = "the State of the Union addresses"
     else:
         parts = ", ".join(_escape_markdown(part.name) for part in data.parts)
         name = parts or "what the run's first peer prepared"

@@ -18,6 +18,7 @@ from psyche_p2p.common.files import find_folder, restore_folder
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import DataConfig, RunConfig, load_run_config, run_id
+from psyche_p2p.data.builtin import load_builtin_samples
 from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.prepare.documents import Cursor, find_sources, read_pieces
 from psyche_p2p.data.prepare.encoders import (
@@ -27,7 +28,7 @@ from psyche_p2p.data.prepare.encoders import (
     load_tokenizer,
 )
 from psyche_p2p.data.prepare.records import TEXT_FIELD, Content
-from psyche_p2p.data.samples import Samples, SampleSource, load_builtin_samples
+from psyche_p2p.data.samples import Samples, SampleSource
 from psyche_p2p.model.checkpoint.base_model import (
     can_freeze,
     find_base_of,
@@ -86,7 +87,7 @@ from psyche_p2p.training.devices.memory import (
 )
 from psyche_p2p.training.devices.select import choose_device, warn_of_fallback
 
-_BUILTIN = "builtin:stdlib"
+_BUILTIN = "builtin:speeches"
 _MAX_SAMPLE_TOKENS = 1024
 _PLANNED_TOKENS = 128
 """The sample for which a frozen model's placement leaves room. Training on it keeps the activations
@@ -323,8 +324,8 @@ def evaluate(
 
     Args:
         loaded: The model.
-        data: A run file or `builtin:stdlib`, for its held-out split; or a file, directory or URL of
-            text or chats, which is read from its beginning.
+        data: A run file or `builtin:speeches`, for its held-out split; or a file, directory or URL
+            of text or chats, which is read from its beginning.
         data_dir: The location of the run's data. Default: `tokens/` beside the run file.
         allowed_hosts: Private or redirected hosts that data may be downloaded from.
         max_samples: The maximum number of samples to evaluate.

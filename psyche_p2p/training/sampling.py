@@ -27,7 +27,7 @@ from psyche_p2p.training.devices.health import describe_error
 from psyche_p2p.training.ipc.messages import Generated
 from psyche_p2p.training.state import TrainingState
 
-BUILTIN_PROMPT = 'def parse(text):\n    """Return the'
+BUILTIN_PROMPT = "The people of the "
 _PROMPT_TOKENS = 16
 """The length of a prompt that is cut from a sample without a reply."""
 _MAX_PROMPT_TOKENS = 256

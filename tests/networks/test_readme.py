@@ -62,7 +62,6 @@ def test_synergy_flags_alone_make_the_smaller_tier_distill(tmp_path: Path) -> No
 
 def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:
     run_localnet(tmp_path)
-    assert (tmp_path / "network" / "tokens" / "speeches.bin").exists(), "it trains on English"
 
 
 @needs_namespaces

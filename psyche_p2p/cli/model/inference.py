@@ -85,7 +85,7 @@ _model_options = with_options(
     "--data",
     metavar="SOURCE",
     help="Text or chats (a file, a directory or hf://datasets/OWNER/NAME); or a run file or "
-    "builtin:stdlib, for its held-out split.  [default: the run file in MODEL]",
+    "builtin:speeches, for its held-out split.  [default: the run file in MODEL]",
 )
 @click.option(
     "--data-dir",

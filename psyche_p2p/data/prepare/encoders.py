@@ -81,7 +81,7 @@ class Encoder(Protocol):
 
 
 class ByteEncoder:
-    """One token per byte, with a zero byte after every document, like the built-in corpus."""
+    """One token per byte, with a zero byte after every document."""
 
     vocab_size = _BYTE_VALUES
     separator = "\\0"

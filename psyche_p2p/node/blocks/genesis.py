@@ -119,7 +119,7 @@ async def _first_roots(config: RunConfig, ready: Ready) -> tuple[ParamRoot, ...]
 
 def _data_cure(config: RunConfig) -> str:
     if config.data.provider == "builtin":
-        return "use the run's Python version"
+        return "use the version of psyche-p2p that the run was created with"
     return "copy the data of a peer in the run, and give it as --data-dir"
 
 

@@ -15,7 +15,7 @@ from torch import Tensor
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.ids import BatchInterval, Tier
 from psyche_p2p.config import DataConfig, ModelConfig
-from psyche_p2p.data.samples import load_builtin_samples
+from psyche_p2p.data.builtin import load_builtin_samples
 from psyche_p2p.model.checkpoint.pretrained import (
     find_model,
     require_same_loss,

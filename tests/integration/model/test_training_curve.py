@@ -1,8 +1,6 @@
 """Same seed, same losses: training nano alone against a stored curve.
 
-The tolerance is for other CPUs and thread counts: reordered float sums diverge slowly. On another
-Python version the built-in corpus differs, and with it the curve; there the test only requires
-that the loss falls as far.
+The tolerance is for other CPUs and thread counts: reordered float sums diverge slowly.
 """
 
 from __future__ import annotations
@@ -12,14 +10,7 @@ from itertools import islice
 
 import pytest
 import torch
-from lab.bench.training.curve import (
-    CASES,
-    distance,
-    load_curve,
-    make_setting,
-    measure_case,
-    tolerance,
-)
+from lab.bench.training.curve import CASES, distance, load_curve, make_setting, measure_case
 from lab.localnet.outcome import measure_leap
 from lab.simulate_training import Simulation
 
@@ -42,9 +33,7 @@ def train_nano(rounds: int, seed: int = 0) -> list[float]:
 
 @pytest.mark.nightly
 def test_first_rounds_follow_the_stored_curve() -> None:
-    curve = load_curve()
-    most = tolerance(curve, make_setting(CASES["nano"]), TOLERANCE)
-    assert distance(train_nano(SHORT), curve) < most
+    assert distance(train_nano(SHORT), load_curve()) < TOLERANCE
 
 
 @pytest.mark.nightly
@@ -66,6 +55,6 @@ def test_leap_counts_from_the_lowest_earlier_loss() -> None:
 
 def test_comparison_can_fail() -> None:
     curve = load_curve()
-    shifted = [loss + 0.006 for loss in curve.losses[:SHORT]]
+    shifted = [loss + 0.006 for loss in curve[:SHORT]]
     assert distance(shifted, curve) > TOLERANCE
-    assert distance(curve.losses, curve) == 0.0
+    assert distance(curve, curve) == 0.0

@@ -90,7 +90,7 @@ def _compute_update(name: str) -> Mapping[str, Tensor]:
 
 
 class _Samples(NoSamples):
-    """Skewed random tokens: the builtin text differs between versions of Python."""
+    """Skewed random tokens, so that the vectors do not depend on a corpus."""
 
     def train_samples(self, batch: BatchInterval) -> Samples:
         drawn = np.frombuffer(blake3(b"samples").digest(17 * batch.end), np.uint8).astype(np.int64)

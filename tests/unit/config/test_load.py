@@ -50,7 +50,7 @@ def changed(old: str, new: str) -> str:
         ("total_tokens = 460_800", "total_tokens = " + "9" * 20, "run.total_tokens = 99999999999999999999: must be at most 9007199254740991"),
         ('kind = "cosine"', 'kind = "sine"', "schedule.kind = \"sine\": must be 'constant', 'linear', 'cosine' or 'warmup_stable_decay'"),
         ('name = "nano"', 'name = "a b"', 'run.name = "a b": must match ^[a-z0-9][a-z0-9._-]{0,63}$'),
-        ('description = "', 'description = "nul\\u0000', "run.description = \"nul\\u00001.1M parameters on the text of Python's standard l...: must be one line of printable text"),
+        ('description = "', 'description = "nul\\u0000', "run.description = \"nul\\u00001.1M parameters on the State of the Union addresse...: must be one line of printable text"),
         ("[members]", '[members]\nallowlist = ["alice"]', 'members.allowlist.0 = "alice": must be a peer id (12D3KooW...)'),
         ("[members]", "[members]\nallowlist = 3", "members.allowlist = 3: must be a list"),
         ("[members]", "[run.zzzzzz]\n[members]", "run.zzzzzz: is not a known key"),

@@ -11,7 +11,7 @@ from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig
 from psyche_p2p.data.manifest import Manifest, make_manifest
-from psyche_p2p.data.samples import Permutation, TokenSamples, load_builtin_samples, load_stdlib
+from psyche_p2p.data.samples import Permutation, TokenSamples
 
 LENGTH = 8
 SLOTS = 50
@@ -92,24 +92,6 @@ def test_manifest_notices_every_change() -> None:
     digests = {make_manifest("bytes", entries).digest for entries in [files, *changed]}
     assert len(digests) == 5
     assert make_manifest("bytes", files).digest != make_manifest("words", files).digest
-
-
-@pytest.mark.slow
-def test_standard_library_corpus_is_reproducible() -> None:
-    manifest, text = load_stdlib()
-    assert len(text) == manifest.size_bytes + len(manifest.entries)
-    assert manifest.size_bytes > 4_000_000
-    assert load_stdlib.__wrapped__()[0].digest == manifest.digest
-    names = [entry.name for entry in manifest.entries]
-    assert "argparse.py" in names
-    assert "asyncio/tasks.py" in names
-    assert not [name for name in names if "site-packages" in name or "_sysconfigdata" in name]
-
-
-def test_another_manifest_is_refused_with_both_hashes() -> None:
-    pinned = DataConfig(sequence_length=128, manifest="ab" * 32)
-    with pytest.raises(DataError, match=f"manifest is [0-9a-f]{{64}}, the run's is {'ab' * 32}"):
-        load_builtin_samples(pinned)
 
 
 @pytest.mark.slow

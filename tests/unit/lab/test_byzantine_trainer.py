@@ -10,7 +10,7 @@ from lab.trainer.byzantine import TamperedSamples
 
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig
-from psyche_p2p.data.samples import load_builtin_samples
+from psyche_p2p.data.builtin import load_builtin_samples
 
 
 def test_data_attacks_change_the_training_samples(tmp_path: Path) -> None:

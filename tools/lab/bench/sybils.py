@@ -27,7 +27,7 @@ from psyche_p2p.common.errors import ExitCode, LocalError
 from psyche_p2p.common.ids import BatchInterval, PeerId
 from psyche_p2p.config import DataConfig, ModelConfig, OptimizerConfig, ScheduleConfig
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate
-from psyche_p2p.data.samples import load_builtin_samples
+from psyche_p2p.data.builtin import load_builtin_samples
 from psyche_p2p.model.nn.transformer import compute_loss, initial_model
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes

@@ -5,13 +5,11 @@ from __future__ import annotations
 import shlex
 import tempfile
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import click
 
-from lab.localnet.demo import DEMO_RUN, write_demo_tokens
 from lab.localnet.display import make_display
 from lab.localnet.network import LocalNetwork, Supervisor
 from lab.localnet.options import (
@@ -32,13 +30,13 @@ from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.files import storage_error
 from psyche_p2p.config import RunConfig, load_run_config
-from psyche_p2p.data.load import load_samples, pin_data
 from psyche_p2p.model.spec.tokenizer_files import is_byte_level
 from psyche_p2p.observe.dashboard import Dashboard
 
+DEMO_RUN = Path(__file__).with_name("demo.toml")
 _MODEL = "localnet-model"
 """The name of the kept model, in the system's temporary directory."""
-_CODE_PROMPT, _ENGLISH_PROMPT = "def __init__(self, ", "The people of the "
+_PROMPT = "The people of the "
 
 
 @click.command(epilog="Example: tools/localnet --tiers 0,1,1 --config small --exit-after-steps 50")
@@ -161,9 +159,6 @@ def localnet(
     config = make_run_config(base, plan, exit_after_steps, changes)
     require_helpers(plan, config)
     with emulated_links(wan, plan.peers, plan.seed) as links, work_folder(keep) as work:
-        if path is None and plan.data_dir is None:
-            plan = replace(plan, data_dir=write_demo_tokens(work.path / "tokens"))
-            config = pin_data(config, load_samples(config, plan.data_dir))
         click.echo(f"run {config.run.name}, seed {plan.seed}\n{config.run.description}")
         tiers = ", ".join(map(str, plan.tiers))
         click.echo(f"{plan.peers} peers, at tiers {tiers}; in {work.path}")
@@ -212,10 +207,9 @@ def _describe_trial(model: Path, config: RunConfig) -> Iterator[str]:
 
     command = format_generate_command(model)
     if is_byte_level(config.model):
-        prompt = _CODE_PROMPT if config.data.provider == "builtin" else _ENGLISH_PROMPT
         if (model / "config.json").is_file():  # a whole model, not an adapter
-            yield from describe_sample(model, prompt)
-        command = shlex.join(["psyche-peer", "generate", str(model), "--prompt", prompt])
+            yield from describe_sample(model, _PROMPT)
+        command = shlex.join(["psyche-peer", "generate", str(model), "--prompt", _PROMPT])
     yield f"model           {model}"
     yield f"try it          {command}"
 

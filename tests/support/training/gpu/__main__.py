@@ -19,26 +19,17 @@ from lab.gpu.plug import plug_in
 
 _HANGS_AFTER_S = 300
 _REAL_HANGS_AFTER_S = 1200  # it compiles
-_YEARS = range(1980, 2020)
 
 
 def main(kind: str, *names: str) -> int:
     is_real = kind == "real"
     meter = Meter(0) if is_real else plug_in(kind)
-    from lab.text import read_speeches
-
-    from psyche_p2p.data import samples
-    from psyche_p2p.data.manifest import make_manifest
     from psyche_p2p.model.nn import precision
     from psyche_p2p.training.devices.select import find_gpu
     from tests.support.training.gpu.checks import BUGS, CHECKS
     from tests.support.training.gpu.real import list_scenes
     from tests.support.training.gpu.scenes import SCENES, Stage
 
-    # The built-in text differs between Pythons, and with it the tokens that lie between two
-    # experts, where rounding decides whether the precision self-test keeps bf16.
-    text = read_speeches(_YEARS)
-    corpus = make_manifest("bytes", [("speeches", text)]), text
     plays: Mapping[str, Callable[[Stage], object]]
     if is_real:
         gpu = find_gpu()
@@ -56,7 +47,6 @@ def main(kind: str, *names: str) -> int:
         with (
             TemporaryDirectory() as folder,
             patch.object(precision, "FLOAT32_PARAMETERS", 0),  # tiny models compute like real ones
-            patch.object(samples, "load_stdlib", lambda: corpus),
             patch.multiple(meter, capacity_bytes=meter.capacity_bytes, spoiled=range(0)),
             patch.object(meter, "cap_bytes", math.inf),  # not the cap of an earlier scene's trainer
         ):

@@ -17,7 +17,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -35,12 +35,10 @@ from psyche_p2p.cli.options import changes_option
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import parse_changes, with_changes
-from psyche_p2p.data.samples import load_builtin_samples
+from psyche_p2p.data.builtin import load_builtin_samples
 
 STORED = Path(__file__).parent / "nano-curve.json"
 _TOLERANCE = 0.02
-OTHER_TEXT_TOLERANCE = 0.25
-"""The built-in corpus differs between Python versions, and with it the curve."""
 _FAST_LINK_BITS = 4
 """What the planner gives a run whose links keep up."""
 
@@ -90,16 +88,9 @@ CASES = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Curve:
-    """The training losses of a run's rounds, and the manifest hash of its data."""
-
-    manifest: str
-    losses: list[float]
-
-
-def load_curve() -> Curve:
-    return Curve(**json.loads(STORED.read_text()))
+def load_curve() -> list[float]:
+    """Return the stored training loss of each of nano's rounds."""
+    return list(json.loads(STORED.read_text()))
 
 
 def make_setting(case: Case, seed: int = 0) -> Setting:
@@ -115,17 +106,12 @@ def make_setting(case: Case, seed: int = 0) -> Setting:
     return Setting(config, samples, (share,) * case.peers)
 
 
-def distance(losses: Sequence[float], curve: Curve) -> float:
+def distance(losses: Sequence[float], curve: Sequence[float]) -> float:
     """Return the largest difference between the curves' means over ten rounds."""
     return max(
-        abs(sum(losses[i : i + 10]) - sum(curve.losses[i : i + 10])) / 10
+        abs(sum(losses[i : i + 10]) - sum(curve[i : i + 10])) / 10
         for i in range(0, len(losses), 10)
     )
-
-
-def tolerance(curve: Curve, setting: Setting, usual: float) -> float:
-    is_same_text = setting.samples.manifest.digest.hex() == curve.manifest
-    return usual if is_same_text else OTHER_TEXT_TOLERANCE
 
 
 def measure_case(name: str, case: Case, seed: int, *, record: bool = False) -> Iterator[Figure]:
@@ -138,11 +124,8 @@ def measure_case(name: str, case: Case, seed: int, *, record: bool = False) -> I
     yield Figure(f"{name}.loss", heldout, "nats", most=min(case.max_loss, losses[0]))
     if case == CASES["nano"] and seed == 0:
         if record:
-            curve = Curve(setting.samples.manifest.digest.hex(), losses)
-            STORED.write_text(json.dumps(asdict(curve)) + "\n")
-        stored = load_curve()
-        most = tolerance(stored, setting, _TOLERANCE)
-        yield Figure(f"{name}.distance", distance(losses, stored), "nats", most=most)
+            STORED.write_text(json.dumps(losses) + "\n")
+        yield Figure(f"{name}.distance", distance(losses, load_curve()), "nats", most=_TOLERANCE)
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench curve short nano --check")

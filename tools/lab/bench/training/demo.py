@@ -14,10 +14,10 @@ import click
 
 from lab.bench.network import bench_folder
 from lab.bench.report import check_bounds, check_option, report
-from lab.localnet.demo import read_demo_text
 from lab.localnet.outcome import MAX_LEAP
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import ExitCode, LocalError
+from psyche_p2p.data.builtin import read_builtin_text
 
 _MAX_LOSS = 1.48
 _MIN_KNOWN_WORDS = 0.7
@@ -41,7 +41,7 @@ def bench(check: bool) -> ExitCode:
     loss = outcome["heldout"]["0"]
     leap = outcome["loss_leap"]
     words = _list_words("".join(line for line in lines if line.startswith(_SAMPLE)))
-    known = set(_list_words(read_demo_text().decode()))
+    known = set(_list_words(read_builtin_text().decode()))
     share = round(sum(word in known for word in words) / max(1, len(words)), 2)
     report("demo.loss", loss, "nats")
     report("demo.leap", leap, "nats")
