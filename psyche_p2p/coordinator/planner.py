@@ -111,6 +111,11 @@ def find_max_growth(rules: Rules) -> int:
     return max(1, min(rules.max_growth, rounds // MIN_ROUNDS))
 
 
+def find_max_local_steps(rules: Rules) -> int:
+    """Return the number of local steps in a round of the largest growth."""
+    return rules.local_steps * find_max_growth(rules) if rules.has_local_steps else 1
+
+
 def list_catching_up(state: State) -> list[PeerId]:
     """Return the invited trainers that are trying to enter, and have not used up their help."""
     active = {member.peer for member in state.active_members}

@@ -11,7 +11,8 @@ from psyche_p2p.common.ids import Tier
 from psyche_p2p.common.text import round_off, show_duration
 from psyche_p2p.config import LoRAConfig, ModelConfig, Quantization, RunConfig
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.planner import MIN_ROUNDS, find_max_growth
+from psyche_p2p.coordinator.audits import MAX_AUDITED_STEPS
+from psyche_p2p.coordinator.planner import MIN_ROUNDS, find_max_local_steps
 from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.model.nn.hf_decoder import read_hf_config
 from psyche_p2p.model.spec.hf_names import has_other_names
@@ -54,10 +55,6 @@ _TRAINER_ROWS = 8
 _MANY_ROWS = 4 * _TRAINER_ROWS
 _AMPLE_STEPS = 500
 """From so many steps on, a large batch gets no warning: the planner doubles it down to this."""
-_SHARP_STEPS = 32
-"""The largest number of local steps per round at which audits have convicted a cheater. At 128
-steps and the default learning rate, a cheat went unnoticed.
-"""
 _FASTER_LINK = 10
 """The factor by which a suggested link is faster."""
 _LARGER = 4
@@ -343,15 +340,14 @@ def _list_remedies(config: RunConfig, planner: Planner) -> Iterator[tuple[str, P
 def _describe_audits(config: RunConfig) -> Iterator[tuple[str, str]]:
     """Warn if local steps amplify rounding until honest replays diverge."""
     rules = rules_of(config)
-    most = rules.local_steps * find_max_growth(rules) if rules.has_local_steps else 1
-    if rules.audit_permille and most > _SHARP_STEPS:
-        is_always = rules.local_steps > _SHARP_STEPS
+    if rules.audit_permille and find_max_local_steps(rules) > MAX_AUDITED_STEPS:
+        is_always = rules.local_steps > MAX_AUDITED_STEPS
         when = "" if is_always else " if a slow link makes rounds grow so far"
         # The maximum limits only their growth.
         keys = ("local_steps", "max_local_steps") if is_always else ("max_local_steps",)
-        options = " ".join(f"--set optimizer.{key}={_SHARP_STEPS}" for key in keys)
+        options = " ".join(f"--set optimizer.{key}={MAX_AUDITED_STEPS}" for key in keys)
         remedy = f"{options} keeps them sharp"
-        yield "audits", f"blind beyond about {_SHARP_STEPS} local steps{when}; {remedy}"
+        yield "audits", f"blind beyond about {MAX_AUDITED_STEPS} local steps{when}; {remedy}"
 
 
 def _describe_memory(config: RunConfig) -> Iterator[tuple[str, str]]:

@@ -35,6 +35,7 @@ from lab.trainer.commands import make_train
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import BatchInterval, Helper, Tier
 from psyche_p2p.config import LoRAConfig, ModelConfig, Quantization
+from psyche_p2p.coordinator.audits import MAX_AUDITED_STEPS
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
@@ -57,8 +58,6 @@ _BITS, _LENGTH, _RANK, _ADAPTER_STD = (1, 2, 4), 128, 8, 0.005
 _FP32, _BF16 = Participant(), Participant(Precision.BFLOAT16, noise=2e-4)
 _LOCAL_STEPS = ((16, 0.012), (32, 0.012), (128, 0.005))
 """Local steps and learning rates; 0.005 is this width's default."""
-_SHARP_STEPS = 32
-"""Beyond these, `run create` warns that audits are blind, and the figures have no bound."""
 _TWO_LAYERS = {"num_layers": 2}
 _EXPERTS = {"num_experts": 16, "experts_per_token": 2, "intermediate_size": 64}
 _DISTILLATION = {"enabled": True, "start_round": 0, "warmup_rounds": 1, "top_k": 9}
@@ -204,7 +203,7 @@ def _list_figures(folder: Path, seed: int, quick: bool) -> Iterator[Figure]:
         result = measure(f"steps-{steps}-{rate}", _measure_local_steps, steps=steps, rate=rate)
         for name, value in result.items():
             figure = Figure(f"local_steps.{steps}.{name}", float(value))
-            is_bound = steps <= _SHARP_STEPS and name.endswith(("passes", "fails"))
+            is_bound = steps <= MAX_AUDITED_STEPS and name.endswith(("passes", "fails"))
             yield replace(figure, least=1) if is_bound else figure
     rounds, results = 8 if quick else 40, []
     for (kind, fleet), optimizer in product(_FLEETS.items(), ("adamw", "muloco")):
