@@ -188,7 +188,7 @@ def test_sorting_ffn_neurons_improves_the_half_width_tier() -> None:
         tie_word_embeddings=True,
     )
     model, samples = initial_model(config, 0), load_builtin_samples(DataConfig(sequence_length=64))
-    train_slightly(model, samples, steps=200)
+    train_slightly(model, samples, steps=400)
     heldout_bt = torch.as_tensor(samples.heldout_samples(0, 64))
 
     def losses() -> tuple[float, float]:

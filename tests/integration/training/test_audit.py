@@ -82,7 +82,7 @@ def test_moe_whose_routing_flips_under_bf16(tmp_path: Path, name: str) -> None:
 def test_auditor_abstains_on_moe_work_that_flipped_routes_may_explain(tmp_path: Path) -> None:
     """One replaced sample is as far from the replay as honest work with local steps has been."""
     run = AuditedRun(tmp_path, make_config("adamw", model=MOE))
-    run.play(2)
+    run.play(10)  # until the model knows the byte frequencies, all English gives similar gradients
     result = run.audit(0, run.train_on_other_samples(0, 1))
     assert result.outcome == "abstain"
 

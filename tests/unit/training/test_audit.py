@@ -90,6 +90,7 @@ def test_honest_work_passes_and_other_samples_fail(tmp_path: Path, name: str, bi
         exact, rounded, narrow = (run.audit(number).distance for number in range(len(machines)))
         assert max(exact, narrow) < 0.01
         assert rounded < MIN_LIMIT / 2
+    run.play(7)  # until the model knows the byte frequencies, all English gives similar gradients
     least = 4 if (name, bits) == ("adamw", 1) else 1  # similar gradients have nearly equal signs
     for count in (least, SAMPLES):
         assert run.audit(1, run.train_on_other_samples(1, count)).outcome == "fail", count
