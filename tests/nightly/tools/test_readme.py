@@ -21,6 +21,7 @@ from contextlib import closing
 from functools import partial
 from itertools import chain, product, repeat
 from pathlib import Path
+from zipfile import ZipFile
 
 import pytest
 from huggingface_hub.constants import HF_HUB_CACHE
@@ -50,6 +51,7 @@ _QUESTIONS = ("What is the {}?", "Name the {}.", "Tell me the {}.", "Do you know
 _OPENINGS = ("", "Hello! ", "Hi. ", "One question: ", "Please help. ", "Hey! ", "Well. ", "Sorry. ")
 _SCRIPT = f"""
 from pathlib import Path
+from zipfile import ZipFile
 from datasets import load_dataset
 from peft import LoraConfig
 from transformers import TrainerCallback
@@ -129,6 +131,17 @@ def test_the_command_installs_from_a_clone(tmp_path: Path) -> None:
     )
     version = [str(install(tmp_path, command) / "psyche-peer"), "--version"]
     assert __version__ in subprocess.check_output(version, cwd=tmp_path, env={}, text=True)
+
+
+def test_the_wheel_has_the_corpus_and_no_attack_code(programs: Path) -> None:
+    (path,) = programs.parents[1].glob("dist/*.whl")
+    with ZipFile(path) as wheel:
+        names = [name for name in wheel.namelist() if ".dist-info/" not in name]
+        sources = {name: wheel.read(name).decode() for name in names if name.endswith(".py")}
+    assert "psyche_p2p/data/speeches.txt.xz" in names
+    assert {Path(name).parts[0] for name in names} == {"psyche_p2p"}
+    attack_code = re.compile(r"\b(from|import) lab\b|\bAttack\b|ByzantineDriver|TamperedSamples")
+    assert [name for name, source in sources.items() if attack_code.search(source)] == []
 
 
 def test_a_peer_trains_from_the_wheel_in_any_folder(programs: Path, tmp_path: Path) -> None:
