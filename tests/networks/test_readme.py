@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -43,12 +44,15 @@ _MANY_CHATS = 6000
 """Enough for the README's two epochs to outlast the start of a second machine several times."""
 
 
-def run_localnet(folder: Path, *flags: str) -> None:
+def run_localnet(folder: Path, *flags: str) -> str:
     _, *program = TOOLS["localnet"]
     options = ["--tiers=0,1", "--exit-after-steps=6", "--json=out.json", "--keep=network"]
     options += [f"--set={change}" for change in SMALL_MODEL]
-    subprocess.run([sys.executable, *program, *options, *flags], cwd=folder, check=True)
+    command = [sys.executable, *program, *options, *flags]
+    result = subprocess.run(command, cwd=folder, text=True, capture_output=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
     assert json.loads((folder / "out.json").read_text())["roots_equal"]
+    return result.stdout
 
 
 @pytest.mark.nightly
@@ -61,7 +65,15 @@ def test_synergy_flags_alone_make_the_smaller_tier_distill(tmp_path: Path) -> No
 
 
 def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:
-    run_localnet(tmp_path)
+    summary = run_localnet(tmp_path)
+    assert "distillation    off; --distill turns it on" in summary
+    assert re.search(r"attested +[1-9]\d* updates", summary)
+    assert re.search(r"witness +peer 2 validated \d+ updates, and rejected 0", summary)
+
+
+@pytest.mark.nightly
+def test_distill_flag_makes_the_smaller_tier_distill(tmp_path: Path) -> None:
+    assert re.search(r"distillation +on; [1-9]\d* batches", run_localnet(tmp_path, "--distill"))
 
 
 @needs_namespaces

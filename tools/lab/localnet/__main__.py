@@ -10,6 +10,8 @@ from typing import Any
 
 import click
 
+from lab.attacks.catalogue import Attack
+from lab.localnet.cheater import ATTACKS, require_convictable
 from lab.localnet.display import make_display
 from lab.localnet.network import LocalNetwork, Supervisor
 from lab.localnet.options import (
@@ -23,9 +25,23 @@ from lab.localnet.options import (
     stop_on_signals,
     work_folder,
 )
-from lab.localnet.outcome import describe_learning, describe_sample, summary_lines
 from lab.localnet.peer import Peer
-from lab.localnet.plan import DEFAULT_STEPS, Plan, make_run_config, require_helpers, require_tiers
+from lab.localnet.plan import (
+    CHEATER_TIER,
+    DEFAULT_STEPS,
+    Plan,
+    make_run_config,
+    require_helpers,
+    require_students,
+    require_tiers,
+)
+from lab.localnet.summary import (
+    describe_distillation,
+    describe_learning,
+    describe_sample,
+    describe_training,
+    describe_verification,
+)
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.files import storage_error
@@ -33,13 +49,13 @@ from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.model.spec.tokenizer_files import is_byte_level
 from psyche_p2p.observe.dashboard import Dashboard
 
-DEMO_RUN = Path(__file__).with_name("demo.toml")
+_DEMO_RUN = Path(__file__).with_name("demo.toml")
 _MODEL = "localnet-model"
 """The name of the kept model, in the system's temporary directory."""
 _PROMPT = "The people of the "
 
 
-@click.command(epilog="Example: tools/localnet --tiers 0,1,1 --config small --exit-after-steps 50")
+@click.command(epilog="Example: tools/localnet --tiers 0,1,1 --cheater negated")
 @click.option(
     "--tiers",
     default="0,1,1",
@@ -64,8 +80,23 @@ _PROMPT = "The people of the "
 @click.option(
     "--witnesses",
     type=click.IntRange(0, 64),
-    default=0,
+    default=1,
+    show_default=True,
     help="The number of witnesses, which verify and do not train.",
+)
+@click.option(
+    "--cheater",
+    type=click.Choice([attack.value for attack in ATTACKS]),
+    metavar="ATTACK",
+    help=f"Add a dishonest, invited trainer of tier {CHEATER_TIER}. It must fail an audit, be "
+    "ejected, and have its updates rolled back. The attacks are: "
+    + ", ".join(f"{attack.value} ({what})" for attack, what in ATTACKS.items())
+    + ".",
+)
+@click.option(
+    "--distill",
+    is_flag=True,
+    help="Turn on distillation: tier 0 sends its top-k logits to the narrower trainers.",
 )
 @click.option(
     "--authority",
@@ -119,6 +150,8 @@ _PROMPT = "The people of the "
 def localnet(
     path: Path | None,
     changes: tuple[str, ...],
+    cheater: str | None,
+    distill: bool,
     synergy_phase_a_rounds: int | None,
     synergy_ramp_rounds: int | None,
     exit_after_steps: int | None,
@@ -140,7 +173,8 @@ def localnet(
 
     \b
     Exit codes:
-      0    all tokens (or --exit-after-s) done, identical weights on all peers, no errors
+      0    all tokens (or --exit-after-s) done, identical weights on all honest peers,
+           no errors, and any --cheater audited, ejected and rolled back
       2    invalid options
       3    invalid configuration
       5    disk error
@@ -149,8 +183,11 @@ def localnet(
       130  interrupted
     """
     stop_on_signals()
-    base = load_run_config(path or DEMO_RUN)
-    plan = Plan(**options)
+    base = load_run_config(path or _DEMO_RUN)
+    plan = Plan(cheater=None if cheater is None else Attack(cheater), **options)
+    if distill:
+        require_students(plan)
+        changes = ("distillation.enabled=true", *changes)
     synergy = _synergy(phase_a_rounds=synergy_phase_a_rounds, ramp_rounds=synergy_ramp_rounds)
     changes = (*synergy, *changes)  # --set comes last, so it can switch one of the two off again
     require_tiers(plan.tiers, base)
@@ -158,23 +195,40 @@ def localnet(
         exit_after_steps = -(-DEFAULT_STEPS // base.optimizer.steps_per_round)
     config = make_run_config(base, plan, exit_after_steps, changes)
     require_helpers(plan, config)
+    require_convictable(plan, config)
     with emulated_links(wan, plan.peers, plan.seed) as links, work_folder(keep) as work:
         click.echo(f"run {config.run.name}, seed {plan.seed}\n{config.run.description}")
-        tiers = ", ".join(map(str, plan.tiers))
-        click.echo(f"{plan.peers} peers, at tiers {tiers}; in {work.path}")
+        click.echo(f"{_describe_peers(plan)}\nstate directories: {work.path}")
         display = make_display(headless, config.run.total_tokens)
         network = LocalNetwork(plan, config, work.path, links)
-        with Dashboard([peer.events_path for peer in network.assemble()]) as dashboard:
+        network.assemble()
+        # An ejected cheater's events end before the rollback, and are not to be trusted anyway.
+        with Dashboard([peer.events_path for peer in network.honest]) as dashboard:
             click.echo(f"dashboard: {dashboard.address}")
             supervisor = Supervisor(network, display)
             outcome = supervisor.run(config.run.total_tokens if exit_after_steps else 1)
         work.is_kept = keep is not None or bool(outcome.problems)
-        model = None if outcome.problems else _find_model(network.peers)
+        model = None if outcome.problems else _find_model(network.honest)
         if model is not None and keep is None:
             model = _keep_model(model, work.path / "former-model")
-    learned = [] if outcome.problems else describe_learning(network.peers, config.model)
-    trial = [] if model is None else _describe_trial(model, config)
-    return conclude(outcome, [*summary_lines(outcome), *learned, *trial], json_path)
+    lines = [
+        *describe_training(outcome),
+        describe_distillation(network.honest, config.distillation),
+    ]
+    if not outcome.problems:
+        lines += describe_learning(network.honest, config.model)
+    if model is not None:
+        lines += _describe_trial(model, config)
+    return conclude(outcome, [*lines, "", *describe_verification(outcome, network)], json_path)
+
+
+def _describe_peers(plan: Plan) -> str:
+    parts = [f"trainers at tiers {', '.join(map(str, plan.tiers))}"]
+    if plan.cheater is not None:
+        parts.append(f"a cheater (peer {len(plan.tiers)}) that {ATTACKS[plan.cheater]}")
+    if plan.witnesses:
+        parts.append("a witness" if plan.witnesses == 1 else f"{plan.witnesses} witnesses")
+    return f"{plan.peers} peers: {'; '.join(parts)}"
 
 
 def _find_model(peers: Sequence[Peer]) -> Path | None:
@@ -224,4 +278,4 @@ def _synergy(**rounds: int | None) -> tuple[str, ...]:
 
 
 if __name__ == "__main__":
-    run_command(localnet)
+    run_command(localnet, prog_name="tools/localnet")

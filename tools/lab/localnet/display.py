@@ -92,7 +92,8 @@ def make_display(headless: bool, total_tokens: int) -> Display:
 
 def progress(peers: Sequence[Peer], total_tokens: int) -> str:
     """Describe the network's progress in one line."""
-    tallies = [peer.tally for peer in peers]
+    # An ejected cheater's last figures would otherwise hide the rollback.
+    tallies = [peer.tally for peer in peers if not peer.is_cheater]
     up = sum(peer.is_up for peer in peers)
     tokens = max(tally.history.run_history.tokens for tally in tallies)
     parts = [f"{up} of {len(peers)} peers up", f"{tokens:,} of {total_tokens:,} tokens"]
@@ -126,7 +127,7 @@ def _row(peer: Peer) -> tuple[str, ...]:
     tally = peer.tally
     roots = tally.roots.get(tally.param_round) if tally.param_round is not None else None
     return (
-        peer.name,
+        f"{peer.name} (cheater)" if peer.is_cheater else peer.name,
         str(tally.tier) if tally.role == "trainer" else "witness",
         _state(peer),
         _known(tally.last_round),

@@ -8,10 +8,19 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
+from lab.attacks.catalogue import BYZANTINE_PEER, set_attack
+from lab.localnet.cheater import describe_conviction
 from lab.localnet.display import Display, laggards
 from lab.localnet.outcome import Outcome, evaluate_run
 from lab.localnet.peer import Peer, Tally, end_all
-from lab.localnet.plan import Plan, identity_of, list_mirror_hosts, write_run_file
+from lab.localnet.plan import (
+    CHEATER_TIER,
+    PSYCHE_PEER,
+    Plan,
+    identity_of,
+    list_mirror_hosts,
+    write_run_file,
+)
 from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import PeerId
@@ -64,6 +73,14 @@ class LocalNetwork:
         self._arguments = arguments or {}
         self.peers: list[Peer] = []
 
+    @property
+    def honest(self) -> list[Peer]:
+        return [peer for peer in self.peers if not peer.is_cheater]
+
+    @property
+    def cheater(self) -> Peer | None:
+        return next((peer for peer in self.peers if peer.is_cheater), None)
+
     def assemble(self) -> list[Peer]:
         """Create every peer's home directory and key, and found the run; no peer is started."""
         self.peers = [self._make_peer(number) for number in range(self.plan.peers)]
@@ -95,6 +112,9 @@ class LocalNetwork:
         if number < len(tiers):
             return self._make_trainer(number, tiers[number])
         home, peer = self._make_home(number)
+        if self.plan.cheater is not None and number == len(tiers):
+            set_attack(home, self.plan.cheater)
+            return Peer(number, Tally(peer, CHEATER_TIER, "trainer"), home, is_cheater=True)
         return Peer(number, Tally(peer, 0, "witness"), home)
 
     def _make_trainer(self, number: int, tier: int) -> Peer:
@@ -112,7 +132,7 @@ class LocalNetwork:
         host = _LOOPBACK if self._wan is None else self._wan.get_host(peer.number)
         argv = ["--home", str(peer.home), "--listen", f"{host}:0"]
         argv += ["--dashboard-port", "off", "--yes", "--name", peer.name]
-        others = [other for other in self.peers if other is not peer and other.is_up]
+        others = [other for other in self.honest if other is not peer and other.is_up]
         known = [address for other in others for address in other.tally.addresses]
         if peer.number > 0:
             known += self.peers[0].tally.addresses  # its last address, if no peer is up
@@ -122,12 +142,14 @@ class LocalNetwork:
         known.sort(key=lambda address: not parse_multiaddr(address).is_public)  # hubs first
         argv += ["--bootstrap", known[0]] if known else []
         program = self._programs.get(peer.number, self.plan.program)
+        if peer.is_cheater and program == PSYCHE_PEER:  # --program replaces the cheater too
+            program = BYZANTINE_PEER
         own = self._arguments.get(peer.number, ())
         if peer.tally.role == "witness":
             return [*program, "witness", *argv, *own]
         argv += ["--tier", str(peer.tally.tier), "--threads", str(self.plan.threads)]
         argv += ["--device", self.plan.device]
-        if self.plan.helper_fractions:
+        if self.plan.helper_fractions and not peer.is_cheater:
             argv += ["--helper-fraction", str(self.plan.helper_fractions[peer.number])]
         if self.plan.data_dir is not None:
             argv += ["--data-dir", str(self.plan.data_dir)]
@@ -154,6 +176,8 @@ class Supervisor:
         self._victim: Peer | None = None
         """The peer that was killed last."""
         self._killed_s = self._others_ended_s = 0.0
+        self._shown: set[str] = set()
+        """The lines about the cheater that were printed already."""
 
     def run(self, tokens_wanted: int) -> Outcome:
         """Run the network until it finishes or is interrupted, and evaluate it."""
@@ -169,6 +193,8 @@ class Supervisor:
             is_interrupted, tokens_wanted = True, 0
         finally:
             self._display.close()
+            if cheater := self._network.cheater:
+                cheater.kill()  # it may have been cut off before it learned of its ejection
             self._problems += end_all(peers)
             for peer in peers:
                 peer.close()
@@ -181,7 +207,7 @@ class Supervisor:
         limit_s = self._plan.exit_after_s
         if limit_s is not None and time.monotonic() - self._began_s >= limit_s:
             return True
-        return all(peer.exit_code == 0 or peer.is_stranded for peer in self._network.peers)
+        return all(peer.exit_code == 0 or peer.is_stranded for peer in self._network.honest)
 
     def _poll(self) -> None:
         ended = [peer for peer in self._network.peers if peer.update()]
@@ -194,9 +220,21 @@ class Supervisor:
         self._check_progress()
         self._kill_one_if_due()
         self._release_victim()
+        self._show_conviction()
         self._display.show(self._network.peers, time.monotonic() - self._began_s)
 
+    def _show_conviction(self) -> None:
+        """Print each step of the cheater's conviction once, as it happens."""
+        if (cheater := self._network.cheater) is None:
+            return
+        for line in describe_conviction(cheater, self._network.honest):
+            if line not in self._shown:
+                self._shown.add(line)
+                self._display.print_line(line)
+
     def _on_end(self, peer: Peer) -> None:
+        if peer.is_cheater and peer.exit_code == ExitCode.REJECTED:
+            return  # the outcome checks the ejection against the honest peers' events
         if peer.exit_code == ExitCode.NETWORK and self._has_missed_the_end(peer):
             peer.is_stranded = True
         elif peer.exit_code != 0:
@@ -227,7 +265,7 @@ class Supervisor:
 
     def _check_progress(self) -> None:
         """Record a problem if the run has stalled for `give_up_after_s`."""
-        tallies = [peer.tally for peer in self._network.peers]
+        tallies = [peer.tally for peer in self._network.honest]
         progress = (
             sum(tally.history.started is not None for tally in tallies),
             sum(tally.history.run_history.run is not None for tally in tallies),

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from itertools import accumulate, islice
 from math import isfinite
-from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from lab.localnet.cheater import check_conviction, is_expected_error
 from lab.localnet.peer import Peer, Tally
 from psyche_p2p.common.events import (
     Audited,
@@ -23,17 +22,14 @@ from psyche_p2p.common.events import (
     Restarted,
     Resynced,
 )
-from psyche_p2p.common.ids import Tier, short_id
-from psyche_p2p.common.text import make_printable
-from psyche_p2p.config import ModelConfig
-from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.common.ids import short_id
+from psyche_p2p.observe.verification import RunCounts
 
 MAX_LEAP = 1.0
 """The most nats by which a training loss may leap. Batches alone differ by about half of it."""
 _MOST_SHOWN = 3
 _ROOT_DIGITS = 12
 _LOSS_WINDOW = 8
-_SAMPLE_LINES, _SAMPLE_WIDTH = 8, 76
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +43,7 @@ class Outcome:
     tokens: int
     roots_equal: bool
     param_root: str
+    verified: RunCounts | None
     loss_first: float | None
     loss_last: float | None
     loss_leap: float | None
@@ -65,11 +62,18 @@ def evaluate_run(
     seconds: float,
     is_interrupted: bool,
 ) -> Outcome:
-    """Build the outcome, adding the end-of-run checks to `problems`."""
-    tallies = [peer.tally for peer in peers]
+    """Build the outcome, adding the end-of-run checks to `problems`.
+
+    A cheater is listed among the peers, but its figures, roots and errors count for nothing.
+    """
+    cheater = next((peer for peer in peers if peer.is_cheater), None)
+    honest = [peer for peer in peers if not peer.is_cheater]
+    tallies = [peer.tally for peer in honest]
     differences = find_differences(tallies)
     root = last_root(tallies)
-    all_problems = [*problems, *differences[:_MOST_SHOWN], *_final_checks(peers)]
+    all_problems = [*problems, *differences[:_MOST_SHOWN], *_final_checks(honest, cheater)]
+    if cheater is not None and not is_interrupted:
+        all_problems += islice(check_conviction(cheater, honest), _MOST_SHOWN)
     rounds = len(_closed_rounds(tallies))
     tokens = max(tally.history.run_history.tokens for tally in tallies)
     if not all_problems and tokens < tokens_wanted:
@@ -85,6 +89,7 @@ def evaluate_run(
         tokens=tokens,
         roots_equal=bool(root) and not differences,
         param_root=root,
+        verified=_count_verified(tallies),
         loss_first=first,
         loss_last=last,
         loss_leap=_leap(tallies),
@@ -93,11 +98,11 @@ def evaluate_run(
         training_share=_rounded(fmean(shares) if shares else None, 4),
         seconds=round(seconds, 2),
         peers=tuple(_peer(peer) for peer in peers),
-        events=_events(peers),
+        events=_events(honest),
     )
 
 
-def _final_checks(peers: Sequence[Peer]) -> Iterator[str]:
+def _final_checks(peers: Sequence[Peer], cheater: Peer | None) -> Iterator[str]:
     rounds = _closed_rounds([peer.tally for peer in peers])
     ends = {peer.tally.finished_at for peer in peers} - {None}
     if len(ends) > 1:
@@ -108,7 +113,7 @@ def _final_checks(peers: Sequence[Peer]) -> Iterator[str]:
         diverged = sum(isinstance(event, Diverged) for event in peer.tally.noted)
         if diverged:
             yield f"peer {peer.number} found {diverged} times that its parameters differ"
-        lines = peer.error_lines()
+        lines = [line for line in peer.error_lines() if not is_expected_error(line, cheater)]
         if lines:
             yield f"peer {peer.number} logged {len(lines)} errors, first: {lines[0]}"
 
@@ -157,9 +162,21 @@ def _closed_rounds(tallies: Sequence[Tally]) -> set[int]:
     return set[int]().union(*(tally.accepted for tally in tallies))
 
 
+def _count_verified(tallies: Sequence[Tally]) -> RunCounts | None:
+    """Return the run's counts, from the peer that saw the most rounds close."""
+    counts = filter(None, (tally.verification.count_run() for tally in tallies))
+    return max(counts, key=lambda run: run.rounds_observed, default=None)
+
+
+def _list_kept_rounds(tallies: Sequence[Tally]) -> list[int]:
+    """Return the rounds that have a training loss, except those that a rollback has undone."""
+    trained = {number for tally in tallies for number in tally.losses}
+    return sorted(trained.difference(*(tally.undone_rounds for tally in tallies)))
+
+
 def _losses(tallies: Sequence[Tally]) -> tuple[float | None, float | None]:
     """Return the mean training loss of the first and last quarter, at most eight rounds each."""
-    rounds = sorted(set[int]().union(*(tally.losses for tally in tallies)))
+    rounds = _list_kept_rounds(tallies)
     window = max(1, min(_LOSS_WINDOW, len(rounds) // 4))
     ends = [
         [tally.losses[number] for number in part for tally in tallies if number in tally.losses]
@@ -177,7 +194,7 @@ def measure_leap(losses: Sequence[float]) -> float:
 
 def list_mean_losses(tallies: Sequence[Tally]) -> list[float]:
     """Return the training loss of each round, as a mean over its trainers."""
-    rounds = sorted(set[int]().union(*(tally.losses for tally in tallies)))
+    rounds = _list_kept_rounds(tallies)
     return [
         fmean(tally.losses[number] for tally in tallies if number in tally.losses)
         for number in rounds
@@ -206,6 +223,7 @@ def _peer(peer: Peer) -> dict[str, Any]:
         "id": tally.peer,
         "tier": tally.tier,
         "role": tally.role,
+        "cheater": peer.is_cheater,
         "rounds_trained": len(tally.losses),
         "accepted_tokens": tally.accepted_tokens,
         "stranded": peer.is_stranded,
@@ -252,64 +270,3 @@ def _collect_events(tallies: Sequence[Tally], kind: type[Event]) -> list[dict[st
 def _rounded(value: float | None, digits: int) -> float | None:
     """Round a value; return None if JSON cannot represent it."""
     return None if value is None or not isfinite(value) else round(value, digits)
-
-
-def summary_lines(outcome: Outcome) -> Iterator[str]:
-    """Yield a human-readable summary."""
-    yield f"rounds          {outcome.rounds} in {outcome.seconds:.1f} s"
-    yield f"tokens          {outcome.tokens:,}"
-    if outcome.loss_first is not None and outcome.loss_last is not None:
-        yield f"training loss   {outcome.loss_first:.4f} -> {outcome.loss_last:.4f}"
-    for tier, loss in outcome.heldout.items():
-        yield f"held-out loss   {loss:.4f} at tier {tier}"
-    if outcome.param_root:
-        equal = "the same on every peer" if outcome.roots_equal else "NOT the same on every peer"
-        yield f"parameters      {equal}, root {outcome.param_root[:16]}"
-    if outcome.bytes_per_peer_round is not None:
-        yield f"sent            {outcome.bytes_per_peer_round / 1e3:.1f} kB a peer and round"
-    if outcome.training_share is not None:
-        yield f"training share  {outcome.training_share:.1%} of the time in TRAIN"
-    for number, peer in enumerate(outcome.peers):
-        where = f"tier {peer['tier']}" if peer["role"] == "trainer" else "witness"
-        end = f"exit code {peer['exit_code']}"
-        end = "still restarting when the others finished" if peer["stranded"] else end
-        yield f"peer {number:<11}{where}, {peer['rounds_trained']} batches trained, {end}"
-    for name, events in outcome.events.items():
-        if events:
-            yield f"{name:15} {sum(event.get('count', 1) for event in events)}"
-    for problem in outcome.problems:
-        yield f"FAILED          {problem}"
-
-
-def describe_learning(peers: Sequence[Peer], model: ModelConfig) -> list[str]:
-    """Describe what the sub-models contributed, and the largest model's held-out loss."""
-    tallies = [peer.tally for peer in peers if peer.tally.role == "trainer"]
-    largest = min(tallies, key=lambda tally: tally.tier)
-    total, lines = sum(tally.accepted_tokens for tally in tallies), []
-    for tier in sorted({tally.tier for tally in tallies} - {largest.tier}) if total else ():
-        share = sum(tally.accepted_tokens for tally in tallies if tally.tier == tier) / total
-        size = count_parameters(model, Tier(tier)) / count_parameters(model)
-        lines.append(
-            f"small peers     tier {tier} has {size:.0%} of the weights, "
-            f"and trained {share:.0%} of the tokens"
-        )
-    curve = largest.history.run_history.heldout.get(largest.tier)
-    if curve is not None and curve.first is not None and not curve.first.tokens:
-        lines.append(f"before training held-out loss {curve.first.loss:.4f}")
-    return lines
-
-
-def describe_sample(checkpoint: Path, prompt: str) -> list[str]:
-    """Let a byte-level model continue a prompt, here and not in a peer."""
-    from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
-    from psyche_p2p.training.sampling import continue_bytes  # torch takes seconds to import
-
-    text = prompt + continue_bytes(load_model(plan_load(open_checkpoint(checkpoint))), prompt)
-    lines = (f"  | {part}" for part in islice(_wrap(text), _SAMPLE_LINES))
-    return ["", f"the trained model continues {prompt!r}:", *lines, ""]
-
-
-def _wrap(text: str) -> Iterator[str]:
-    """Yield the non-empty lines of generated text, which may hold any character, wrapped."""
-    for line in text.expandtabs(4).split("\n"):
-        yield from textwrap.wrap(make_printable(line), _SAMPLE_WIDTH)

@@ -35,6 +35,7 @@ from psyche_p2p.common.ids import PeerId
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 from psyche_p2p.observe.event_log import EventTail
 from psyche_p2p.observe.run_history import PeerHistory
+from psyche_p2p.observe.verification import Verification
 
 _GRACE_S = 5.0
 _POLL_S = 0.02
@@ -81,10 +82,22 @@ class Tally:
     """During TRAIN, the time up to which `train_phase_ms` is accumulated."""
 
     @property
+    def verification(self) -> Verification:
+        return self.history.run_history.verification
+
+    @property
+    def undone_rounds(self) -> set[int]:
+        """The rounds whose updates a rollback has discarded."""
+        run = self.verification.count_run()
+        rollbacks = () if run is None else run.rollbacks
+        return {number for each in rollbacks for number in range(each.to_round, each.round)}
+
+    @property
     def accepted_tokens(self) -> int:
-        """The tokens of its updates that the run accepted."""
-        batches = self.batch_tokens.items()
-        return sum(size for number, size in batches if self.peer in self.accepted.get(number, ()))
+        """The tokens of its updates that the run accepted, and has not undone."""
+        kept = self.batch_tokens.keys() - self.undone_rounds
+        accepted = (number for number in kept if self.peer in self.accepted.get(number, ()))
+        return sum(self.batch_tokens[number] for number in accepted)
 
     @property
     def training_share(self) -> float | None:
@@ -149,10 +162,11 @@ class Tally:
 class Peer:
     """A peer's home directory, log, events and process."""
 
-    def __init__(self, number: int, tally: Tally, home: Path) -> None:
+    def __init__(self, number: int, tally: Tally, home: Path, *, is_cheater: bool = False) -> None:
         self.number = number
         self.tally = tally
         self.home = home
+        self.is_cheater = is_cheater
         self.log_path = home.with_name(f"{home.name}.log")
         self.events_path = home / "events.jsonl"
         self.exit_code: int | None = None

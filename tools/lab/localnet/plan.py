@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from lab.attacks.catalogue import Attack
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.common.files import write_atomically
@@ -21,6 +22,7 @@ from psyche_p2p.runs.plan import plan_checkpoint_interval
 
 DEFAULT_STEPS = 300
 PSYCHE_PEER = module_command("psyche_p2p.cli")
+CHEATER_TIER = 1
 _SOURCE = "this network's configuration"
 _MAX_NAME = 64
 
@@ -30,6 +32,7 @@ class Plan:
     """A local network's peers, time limits and injected faults."""
 
     tiers: tuple[int, ...]
+    """The tiers of the honest trainers."""
     witnesses: int = 0
     has_authority: bool = False
     """If True, the first peer decides blocks alone."""
@@ -48,10 +51,16 @@ class Plan:
     """Each trainer's --helper-fraction; empty if there are no helpers."""
     device: str = "cpu"
     """Each trainer's --device. On a GPU, each would first compile its toy model."""
+    cheater: Attack | None = None
+    """The attack of an additional, dishonest trainer. Its number follows the honest trainers'."""
+
+    @property
+    def trainers(self) -> int:
+        return len(self.tiers) if self.cheater is None else len(self.tiers) + 1
 
     @property
     def peers(self) -> int:
-        return len(self.tiers) + self.witnesses
+        return self.trainers + self.witnesses
 
     @property
     def threads(self) -> int:
@@ -59,7 +68,7 @@ class Plan:
         cores = os.cpu_count() or 1
         if hasattr(os, "sched_getaffinity"):
             cores = len(os.sched_getaffinity(0))
-        return max(1, cores // len(self.tiers))
+        return max(1, cores // self.trainers)
 
 
 def identity_of(seed: int, number: int) -> Identity:
@@ -80,13 +89,14 @@ def make_run_config(
     values["run"]["seed"] += plan.seed
     values["run"]["owner"] = ""  # a local trial needs no owner key
     # only a run with authorities waits for witnesses too
-    values["members"]["init_min_members"] = plan.peers if plan.has_authority else len(plan.tiers)
+    values["members"]["init_min_members"] = plan.peers if plan.has_authority else plan.trainers
     if plan.has_authority:
         values["committee"]["authorities"] = (identity_of(plan.seed, 0).peer_id,)
     numbers = range(plan.peers + plan.latecomers)
     values["members"]["allowlist"] = tuple(identity_of(plan.seed, n).peer_id for n in numbers)
+    is_closed = plan.has_authority or plan.witnesses or plan.latecomers or plan.cheater
     # open admission is safe: the network listens on this machine only
-    values["members"]["open"] = not (plan.has_authority or plan.witnesses or plan.latecomers)
+    values["members"]["open"] = not is_closed
     apply_changes(values, parse_changes(changes))
     config = check_run_config(values, _SOURCE)
     if rounds is not None:
@@ -143,6 +153,13 @@ def require_helpers(plan: Plan, config: RunConfig) -> None:
     if any(fractions) and (config.distillation.enabled or config.distillation.suffix_gate.enabled):
         cause = "--helper-fractions: a run with distillation or a suffix gate has no helpers"
         raise ConfigError(cause, "leave out one or the other")
+
+
+def require_students(plan: Plan) -> None:
+    """Raise ConfigError unless the plan has both a teacher and a student for --distill."""
+    if 0 not in plan.tiers or max(plan.tiers) == 0:
+        cause = "--distill needs a trainer of tier 0 as the teacher, and a narrower one"
+        raise ConfigError(cause, "use --tiers 0,1,1")
 
 
 def write_run_file(config: RunConfig, path: Path) -> None:

@@ -20,6 +20,7 @@ from lab.localnet.plan import identity_of
 from lab.wan.network import why_unavailable
 
 from psyche_p2p.cli.exit_codes import run_command
+from psyche_p2p.common.errors import ConfigError, ResourceError
 from psyche_p2p.config import load_run_config, run_id
 from tests.support.paths import ROOT, SUPPORT
 from tests.support.processes import expect_all_ended, open_pidfd
@@ -28,6 +29,7 @@ STAND_IN = SUPPORT / "lab" / "localnet" / "stand_in.py"
 LOCALNET = [sys.executable, "-m", "lab.localnet"]
 PROGRAM = ["--program", f"{sys.executable} {STAND_IN}"]
 NANO = ["--config", str(ROOT / "configs" / "nano.toml"), "--headless"]
+THREE_PEERS = ["--witnesses", "0"]
 ENDLESS = {
     str(number): {"first_round_after_launches": 3, "hold_at": 3, "child": True}
     for number in range(3)
@@ -72,12 +74,12 @@ def options(words: list[str]) -> dict[str, str]:
 
 @pytest.mark.nightly
 def test_healthy_network_succeeds(tmp_path: Path) -> None:
-    result, outcome = localnet(tmp_path, "--exit-after-steps", "20", "--witnesses", "1")
+    result, outcome = localnet(tmp_path, "--exit-after-steps", "20")
     assert result.returncode == 0, result.stdout + result.stderr
     assert list(outcome) == [
         "ok", "interrupted", "problems", "rounds", "tokens", "roots_equal", "param_root",
-        "loss_first", "loss_last", "loss_leap", "heldout", "bytes_per_peer_round", "training_share",
-        "seconds", "peers", "events",
+        "verified", "loss_first", "loss_last", "loss_leap", "heldout", "bytes_per_peer_round",
+        "training_share", "seconds", "peers", "events",
     ]  # fmt: skip
     assert (outcome["ok"], outcome["problems"], outcome["rounds"]) == (True, [], 20)
     assert outcome["roots_equal"] is True
@@ -101,7 +103,18 @@ def test_the_largest_model_is_kept_where_the_last_one_was(tmp_path: Path) -> Non
     (place / "of another network").mkdir(parents=True)
     result, _ = localnet(tmp_path, "--tiers", "1,0,1", "--exit-after-steps", "12")
     assert [path.read_text() for path in place.iterdir()] == ["by peer1 in 12 rounds"]
-    assert f"psyche-peer generate {place} " in result.stdout.splitlines()[-1]
+    assert f"psyche-peer generate {place} " in result.stdout
+
+
+def test_usage_names_the_launcher() -> None:
+    usage = subprocess.check_output([*LOCALNET, "--help"], text=True)
+    assert usage.startswith("Usage: tools/localnet ")
+
+
+def test_cheater_that_is_never_caught_fails_the_run(tmp_path: Path) -> None:
+    result, _ = localnet(tmp_path, "--cheater", "negated", "--exit-after-steps", "3")
+    assert result.returncode == 11
+    assert "FAILED          peer 0 did not see the cheater ejected" in result.stdout
 
 
 def test_peer_command_lines(tmp_path: Path) -> None:
@@ -183,7 +196,8 @@ def test_stalled_network_times_out(
 def test_a_killed_peer_is_started_again_with_its_home(tmp_path: Path, seed: int) -> None:
     victim = random.Random(seed).choice(range(3))
     held = {str(number): {"hold_at": 18, "until_launches": 4} for number in range(3)}
-    arguments = ["--exit-after-steps", "20", "--kill-every", "0.2", "--seed", str(seed)]
+    arguments = [*THREE_PEERS, "--exit-after-steps", "20", "--kill-every", "0.2"]
+    arguments += ["--seed", str(seed)]
     result, outcome = localnet(tmp_path, *arguments, "--keep", f"{tmp_path}/w", misfortunes=held)
     assert result.returncode == 0, result.stdout + result.stderr
     kills = outcome["events"]["kills"]
@@ -199,7 +213,7 @@ def test_a_killed_peer_is_started_again_with_its_home(tmp_path: Path, seed: int)
 @pytest.mark.parametrize("fate", ["restart_hangs", "restart_finds_no_peer"])
 def test_run_that_ends_while_a_killed_peer_restarts_succeeds(tmp_path: Path, fate: str) -> None:
     held = {str(number): {"hold_at": 8, "until_launches": 4, fate: True} for number in range(3)}
-    arguments = ["--exit-after-steps", "10", "--kill-every", "0.2"]
+    arguments = [*THREE_PEERS, "--exit-after-steps", "10", "--kill-every", "0.2"]
     result, outcome = localnet(tmp_path, *arguments, misfortunes=held)
     assert result.returncode == 0, result.stdout + result.stderr
     (kill,) = outcome["events"]["kills"]
@@ -209,7 +223,7 @@ def test_run_that_ends_while_a_killed_peer_restarts_succeeds(tmp_path: Path, fat
 
 @pytest.mark.nightly
 def test_time_limit_is_not_a_failure(tmp_path: Path) -> None:
-    holding = {str(number): {"hold_at": 3} for number in range(3)}
+    holding = {str(number): {"hold_at": 3} for number in range(4)}
     result, outcome = localnet(tmp_path, "--exit-after-s", "10", misfortunes=holding)
     assert result.returncode == 0, result.stdout + result.stderr
     assert (outcome["ok"], outcome["rounds"]) == (True, 3)
@@ -222,7 +236,7 @@ def endless_network(
     """A network that is up and never ends, open descriptors of all its processes, its page."""
     arguments = ["--keep", str(folder / "work"), "--json", str(folder / "out.json")]
     with subprocess.Popen(
-        [*LOCALNET, *PROGRAM, *NANO, *arguments],
+        [*LOCALNET, *PROGRAM, *NANO, *THREE_PEERS, *arguments],
         env=environment(misfortunes, folder),
         stdout=subprocess.PIPE,
         text=True,
@@ -306,6 +320,9 @@ def test_behind_slow_links_peers_listen_where_others_see_them(tmp_path: Path) ->
         (["--helper-fractions", "0.5,0,0"], 3, "tier 0 trains the whole FFN already"),
         (["--helper-fractions", "0,0,2"], 2, "not in the range"),
         (["--helper-fractions", "0,0,1", "--set", "distillation.enabled=true"], 3, "no helpers"),
+        (["--cheater", "silent"], 2, "not one of 'negated', 'constant-push', 'other-text'"),
+        (["--cheater=negated", "--kill-every=9"], 3, "leave out --kill-every"),
+        (["--cheater=negated", "--exit-after-s=9"], 3, "leave out --exit-after-s"),
         (["--wan", "fast"], 2, "is not a delay"),
         (["--program", "/no/such/peer"], 10, "there is no program"),
         (["--keep", "."], 5, "this directory is not empty; name a new one"),
@@ -328,3 +345,30 @@ def test_mistakes_are_one_line_and_start_nothing(
         run_command(localnet_command, [*PROGRAM, *NANO, "--json", str(outcome), *arguments])
     assert expected in capsys.readouterr().err
     assert not outcome.exists()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "cause"),
+    [
+        ("--cheater negated --tiers 0,2", "takes 2 honest trainers"),
+        ("--cheater negated --witnesses 6", "takes 4 honest trainers"),
+        ("--cheater negated --tiers 0,0 --set model.max_tier=0", "no tier 1"),
+        ("--cheater negated --config nano-mixture", "mixture of experts"),
+        ("--cheater negated --set committee.audit_fraction=0", "no audits"),
+        ("--cheater negated --set committee.audit_action=report", "only reports"),
+        ("--cheater negated --set optimizer.local_steps=48", "beyond 32 local steps"),
+        ("--cheater other-text --set optimizer.name=adamw", "differ little"),
+        ("--distill --tiers 0,0", "a narrower one"),
+        ("--distill --tiers 1,2", "tier 0 as the teacher"),
+    ],
+)
+def test_unsuitable_setup_is_refused_and_its_remedy_is_accepted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: str, cause: str
+) -> None:
+    monkeypatch.setattr(signal, "signal", lambda *_: None)  # its handlers would outlive the test
+    words = [*arguments.split(), "--program", "/no/such/peer", "--keep", str(tmp_path / "work")]
+    with pytest.raises(ConfigError, match=cause) as refusal:
+        localnet_command.main(words, standalone_mode=False)
+    _, remedy = str(refusal.value).split("; use ")
+    with pytest.raises(ResourceError, match="there is no program"):  # it got to start a peer
+        localnet_command.main([*words, *remedy.split()], standalone_mode=False)
