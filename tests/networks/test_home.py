@@ -110,10 +110,10 @@ def test_machines_knock_and_go_on_without_their_founder(tmp_path: Path) -> None:
 
 def expect_valid_update(peer: Peer) -> None:
     """Find the newest update in the log, and give it to the program of `tools/inspect-blob`."""
-    lines = call(*read_words("inspect log"), peer.home).splitlines()
+    lines = call("inspect", "log", "--json", "--home", peer.home).splitlines()
     *_, update = (update for line in lines for update in json.loads(line)["updates"])
     _, *program = TOOLS["inspect-blob"]
-    words = (*read_words("tools/inspect-blob", update["blob"]), "--home", str(peer.home))
+    words = (*read_words("tools/inspect-blob <hash", update["blob"]), "--home", str(peer.home))
     shown = subprocess.check_output([sys.executable, *program, *words], text=True)
     assert "down_proj" in shown
 

@@ -51,7 +51,6 @@ _QUESTIONS = ("What is the {}?", "Name the {}.", "Tell me the {}.", "Do you know
 _OPENINGS = ("", "Hello! ", "Hi. ", "One question: ", "Please help. ", "Hey! ", "Well. ", "Sorry. ")
 _SCRIPT = f"""
 from pathlib import Path
-from zipfile import ZipFile
 from datasets import load_dataset
 from peft import LoraConfig
 from transformers import TrainerCallback
@@ -210,8 +209,8 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
         first.environment["HF_HUB_CACHE"] = HF_HUB_CACHE
         first.environment["PATH"] += f":{ollama.parent}"
         write_facts(first.home / "my-data")
-        first.do(read_command("run create"))
-        with first.doing(read_command("start"), owner.device) as founder:
+        first.do(read_command("run create --from"))
+        with first.doing(read_command("start my-run"), owner.device) as founder:
             wait_for_line(first, founder, INVITED)
             with second.doing(read_command("join"), guest.device) as joiner:
                 code = wait_for_line(second, joiner, r"owner types (\S+)")
