@@ -278,7 +278,8 @@ class Membership:
 
         A peer that is restarted with another tier must say so: the run may wait for just that.
         """
-        if any(entry.peer == self._me for entry in (*state.active_members, *state.entrants)):
+        is_active = any(member.peer == self._me for member in state.active_members)
+        if is_active or any(entrant.peer == self._me for entrant in state.entrants):
             return True
         logged = (applicant.join for applicant in state.applicants if applicant.peer == self._me)
         return any(

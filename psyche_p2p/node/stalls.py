@@ -23,6 +23,7 @@ from psyche_p2p.node.options import MODEL_FOLDER, read_options
 from psyche_p2p.node.peer_directory import PeerDirectory
 from psyche_p2p.node.storage.home import DEFAULT_HOME, Home, format_command
 from psyche_p2p.wire import Phase, Role
+from psyche_p2p.wire.records import Applicant, Member
 
 MOVING = Stalled("", "")
 """The event that takes a reported stall back."""
@@ -137,7 +138,8 @@ def _lacks_full_model(state: State, reachable: Collection[PeerId]) -> bool:
         return False
     if state.phase is Phase.TRAIN:
         return state.awaits_full_model
-    keepers = filter(state.is_keeper, (*state.active_members, *state.applicants, *state.entrants))
+    listed: list[Member | Applicant] = [*state.active_members, *state.applicants, *state.entrants]
+    keepers = filter(state.is_keeper, listed)
     # A holder that has crashed outside a round is still listed.
     silent = set(state.full_holders).difference(reachable)
     return state.awaits_full_model or silent.issuperset(keeper.peer for keeper in keepers)

@@ -13,7 +13,7 @@ from psyche_p2p.api.status import fetch_report
 from psyche_p2p.cli.run.report import run_sheets
 from psyche_p2p.common import events
 from psyche_p2p.config.load import with_changes
-from tests.scenarios.test_stalls import read_screens
+from tests.support.cli.screens import read_screens
 
 _ALARMS = "WARNING|ERROR|stalled|waits"
 _PROTOCOL = (

@@ -26,6 +26,7 @@ from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.stalls import MOVING
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.wire import Phase
+from psyche_p2p.wire.records import Applicant, Member
 
 _SILENT_S = 30.0
 _SILENT_ROUNDS = 3
@@ -122,7 +123,8 @@ class OwnerWatch:
 
 def _is_full_model_away(state: State, reached: set[PeerId]) -> bool:
     """Return True if the run must wait, because none of these peers can supply the full model."""
-    keepers = filter(state.is_keeper, (*state.members, *state.applicants))
+    listed: list[Member | Applicant] = [*state.members, *state.applicants]
+    keepers = filter(state.is_keeper, listed)
     return bool(state.full_holders) and reached.isdisjoint(keeper.peer for keeper in keepers)
 
 
