@@ -232,6 +232,9 @@ def test_update_that_rounding_makes_too_long_shrinks(bits: int, bound: float, le
 def test_host_threads_change_no_bit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, optimizer: str, shard_count: int
 ) -> None:
+    # A replay passes the count on to torch, whose own kernels may then sum in another order.
+    monkeypatch.setattr(torch, "set_num_threads", lambda _: None)
+
     def play(threads: int) -> object:
         monkeypatch.setattr(torch, "get_num_threads", lambda: threads)
         config = make_audited_config(optimizer, 2, model=WIDE)
