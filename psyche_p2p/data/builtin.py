@@ -41,4 +41,4 @@ def read_builtin_text() -> bytes:
         return lzma.decompress(_CORPUS.read_bytes())
     except (OSError, lzma.LZMAError) as error:
         cause = f"cannot read the built-in corpus: {error}"
-        raise DataError(cause, "reinstall psyche-p2p") from error
+        raise DataError(cause, "reinstall the package") from error
