@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.promises import require_final_model
-from lab.virtual.scenes import SHORT_EPOCHS, lasting, read_saved_root, start_run, tiny_run
+from lab.virtual.scenes import SHORT_EPOCHS, lasting, order, read_saved_root, start_run, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
+from psyche_p2p.wire.messages import OwnerAction
 
 _HOLDS = "this machine holds the result"
 _SERVING = "serving the result"
@@ -47,6 +48,7 @@ def test_friend_that_is_started_again_serves_the_owner_until_ctrl_c(world: World
 def test_owner_rebuilds_the_whole_model_from_the_updates_of_a_smaller_tier(world: World) -> None:
     owner, friend = start_run(world, (0, 1), lasting(6))
     leave_early(world, owner)
+    order(world, OwnerAction.DROP_FULL_MODEL)
     world.until_exit(friend)
     friend.start(serves_result=True)
     world.until(lambda: friend.has_logged(_SERVING))
