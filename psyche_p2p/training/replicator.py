@@ -119,6 +119,8 @@ class Replicator:
         shards = list_shards(model, command.shard_count)
         sealed, pieces = seal_update(draft, shards, parts, threads, rollouts)
         for blob in (*pieces, sealed):  # an index goes in after the pieces that it names
+            # Without a pin, a download into a full store would evict this blob first.
+            state.store.pin(blob.blob_hash, command.round)
             state.store.add(blob)
         if not pieces and sum(part.integers_bk.nbytes for part in parts) <= _MAX_OWN_BYTES:
             self._own_updates = (*self._own_updates[-1:], (sealed.blob_hash, parts))

@@ -78,6 +78,7 @@ def teach(
     if not math.isfinite(targets.mean_top_mass()):
         raise LossDiverged("the teacher's targets are not finite", "lower the learning rate")
     sealed = seal_targets(state, command, param_round, targets, rollouts_bt)
+    state.store.pin(sealed.blob_hash, command.round)  # or a full store would evict it first
     state.store.add(sealed)
     return TargetsMade(make_commitment(sealed), metrics=metrics)
 

@@ -105,6 +105,27 @@ def test_holder_that_goes_between_epochs_is_awaited_and_can_be_given_up(
     world.until_training(*narrow)
 
 
+@pytest.mark.ci_cases("leave")
+@pytest.mark.parametrize("go_away", [leave, crash])
+def test_students_wait_for_their_teacher_through_their_own_restart(
+    world: World, go_away: Callable[[World, Machine], Callable[[], None]]
+) -> None:
+    distilling = ("distillation.enabled=true", "distillation.start_round=0")
+    full, *students = start_mixed(world, (1, 1), *distilling)
+    come_back = go_away(world, full)
+    world.wait(_AWAY_S)
+    until_waiting(world, full, *students)
+    students[0].interrupt()
+    world.until_exit(students[0])
+    students[1].kill()
+    come_back()
+    for student in students:
+        student.start()
+    world.until_training(full, *students)
+    world.expect_one_root()
+    assert has_always_had_full_root(students[1])
+
+
 def test_ejection_of_the_last_holder_drops_the_full_model(world: World) -> None:
     full, *narrow = start_mixed(world, (1, 1))
     full.kill()
