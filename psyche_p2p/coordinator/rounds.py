@@ -63,6 +63,11 @@ MAX_UNSETTLED_ROUNDS = 64
 
 If it went on, a recount might lack the updates that it must reapply.
 """
+_HOLDER_SILENCE_ROUNDS = 2
+"""The silent rounds after which a run pauses for its full model, whatever `max_missed_rounds` is.
+
+With the open rounds, a holder then misses at most the four that even a full blob store keeps.
+"""
 _GRACE = 2  # stragglers are waited for this many times the usual duration of a round
 _MIN_PATIENCE_MS = 10_000  # a pause of a reducer's process must not cost it the seat
 _US_PER_MS = 1000
@@ -337,28 +342,30 @@ def _drop_missing(state: State) -> State:
     """Drop members that miss too many rounds, but never a fixed decider, nor all voters.
 
     They keep their voting rights until they are silent for long (`State.voters`). The last keepers
-    of the largest model are not dropped either, or a two-round outage could lose the weights. The
-    exception is a silent holder of the full model, for whose return the run then waits.
+    of the largest model are not dropped either, or a two-round outage could lose the weights. But
+    if all holders of the full model are silent, they are dropped, and the run waits for them.
     """
     most = state.rules.max_missed_rounds
+    keepers = [member for member in state.active_members if state.is_keeper(member)]
+    # An untrusted key may only claim to hold the model, so it cannot stand in for a trusted one.
+    keepers = [keeper for keeper in keepers if state.is_trusted(keeper.peer)] or keepers
+    are_holders_away = bool(state.full_holders) and all(
+        keeper.silent_rounds >= _HOLDER_SILENCE_ROUNDS for keeper in keepers
+    )
     gone = {
         member.peer: replace(member, status=MemberStatus.DROPPED)
         for member in state.active_members
-        if member.missed_rounds >= most or member.silent_rounds >= WITNESS_SILENCE_FACTOR * most
+        if member.missed_rounds >= most
+        or member.silent_rounds >= WITNESS_SILENCE_FACTOR * most
+        or (are_holders_away and member in keepers)
     }
     gone = {peer: member for peer, member in gone.items() if peer != state.rules.fixed_decider}
     voters = {voter.peer for voter in state.active_voters}
     if voters <= gone.keys() and not state.rules.authorities:
         gone = {peer: member for peer, member in gone.items() if peer not in voters}
-    keepers = {member.peer for member in state.active_members if state.is_keeper(member)}
-    # An untrusted key may only claim to hold the model, so it cannot stand in for a trusted one.
-    trusted_keepers = {peer for peer in keepers if state.is_trusted(peer)}
-    keepers = trusted_keepers or keepers
-    if keepers <= gone.keys():
-        spared = {
-            peer for peer in keepers if not state.full_holders or gone[peer].silent_rounds < most
-        }
-        gone = {peer: member for peer, member in gone.items() if peer not in spared}
+    keeping = {keeper.peer for keeper in keepers}
+    if keeping <= gone.keys() and not are_holders_away:
+        gone = {peer: member for peer, member in gone.items() if peer not in keeping}
     return with_members(state, gone)
 
 

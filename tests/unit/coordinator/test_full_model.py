@@ -129,6 +129,15 @@ def test_delegate_without_a_vote_is_a_holder() -> None:
     expect_pause(world)
 
 
+def test_patience_with_members_does_not_delay_the_pause() -> None:
+    joins = {1: make_join(), 2: make_join(tier=1), 3: make_join(tier=1)}
+    world = World.start(make_config(members={"max_missed_rounds": 10}), joins)
+    world.run_until(Phase.TRAIN, rounds=2)
+    world.dead.add(FOUNDER.peer_id)
+    expect_pause(world)
+    assert world.state.closed_count <= 2 + 3
+
+
 def test_any_earlier_holder_ends_the_wait() -> None:
     world = start(0, 0, 1)
     leave(world, FOUNDER)
