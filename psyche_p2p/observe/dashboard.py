@@ -314,7 +314,7 @@ def find_refusal(headers: Message) -> str | None:
     except ValueError:
         name = None
     if name not in _OUR_NAMES:
-        publish = "publish the file of: psyche-peer dashboard --report report.html"
+        publish = "write a page to publish with: psyche-peer dashboard --report FILE"
         return f"invalid Host header; open http://{_HOST}, or {publish}"
     # Clients that are not browsers, such as Prometheus, send neither of these headers.
     is_cross_site = headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin")
