@@ -194,7 +194,7 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         world.monitor,
         max((peer.state.rewinds for peer in world.peers), key=len, default=()),
     )
-    states = max((peer.disk.states for peer in world.peers), key=len)
+    states = max((peer.disk.states for peer in world.peers), key=len, default=[])
     committees = {(each.round, each.committee) for state in states for each in state.open_rounds}
     features = {
         "finished": result.is_finished,

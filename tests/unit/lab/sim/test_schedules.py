@@ -6,7 +6,14 @@ import os
 from dataclasses import replace
 
 import pytest
-from lab.sim.schedule import FaultKind, conviction_schedule, random_schedule, return_schedule
+from lab.sim.schedule import (
+    Fault,
+    FaultKind,
+    Schedule,
+    conviction_schedule,
+    random_schedule,
+    return_schedule,
+)
 from lab.sim.shrink import describe, replay_command, shrink
 from lab.sim.world import World
 
@@ -14,6 +21,13 @@ SAMPLES = os.environ.get("PSYCHE_TEST_SAMPLES", "default")
 COUNT = {"fast": 10, "default": 50, "long": 10_000}[SAMPLES]
 BATCHES = 10
 LIMIT_MS = 120_000
+HOLDER_LEAVES = Schedule(
+    seed=0,
+    peers=2,
+    rounds=10,
+    tiers=(0, 1),
+    faults=(Fault(FaultKind.WITHDRAW, 2000, 60_000, (0,)),),
+)
 
 
 def require_no_violation(
@@ -104,9 +118,12 @@ def test_same_seed_gives_the_same_result() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "is_lost"), [(1029, True), (1939, True), (1398, False)])
-def test_halt_for_a_lost_wal_is_told_from_other_waits(seed: int, is_lost: bool) -> None:
-    """A decider loses its disk; one of six does, and another is silent; a teacher leaves."""
-    world = World(random_schedule(seed))
+@pytest.mark.parametrize(
+    ("schedule", "is_lost"),
+    [(random_schedule(1029), True), (random_schedule(1939), True), (HOLDER_LEAVES, False)],
+    ids=["a decider loses its disk", "one of six does, and one is silent", "the holder leaves"],
+)
+def test_halt_for_a_lost_wal_is_told_from_other_waits(schedule: Schedule, is_lost: bool) -> None:
+    world = World(schedule)
     assert not world.run(12_000).is_finished
     assert world.is_quorum_lost() == is_lost
