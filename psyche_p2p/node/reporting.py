@@ -538,6 +538,7 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
             _log.warning(
                 f"this witness needs about {round_off(event.needed_mbit)} Mbit/s from its peers",
                 cause=f"rounds close before it has fetched their {show_bytes(event.round_bytes)}",
+                remedy="a faster connection, or free CPU cores if it is that fast already",
                 until_then="it votes, and downloads updates only when a round needs it",
             )
         case events.FullModelDropped():
