@@ -1,0 +1,81 @@
+"""The script's view of its launcher, which owns the network and hands over connected sockets.
+
+This module is imported before the script, so it must load only the standard library.
+"""
+
+from __future__ import annotations
+
+import socket
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NoReturn
+
+from psyche_p2p.common.text import make_printable
+
+
+@dataclass(frozen=True, slots=True)
+class HostOptions:
+    """The options of `launch` that shape a training. Workers follow their host's."""
+
+    machines: int = 1
+    """The number of machines, with the host, that the first step waits for."""
+    bits: int | None = None
+    """Bits per transferred value: 4, 8, or 32 for no loss. None chooses by the bandwidth."""
+    local_sgd: bool = False
+    allow_divergence: bool = False
+    resume: bool = False
+
+
+class HostSession(ABC):
+    """The host's source of workers, for all trainings of one process."""
+
+    def __init__(self, options: HostOptions) -> None:
+        self.options = options
+        self.trainings = 0
+        """The number of trainings that have begun."""
+
+    @abstractmethod
+    def accept(self, timeout_s: float) -> tuple[str, socket.socket] | None:
+        """Return an admitted worker's name and blocking socket, or None after the timeout."""
+
+
+class WorkerSession(ABC):
+    """A worker's way to its host, for all trainings of one process."""
+
+    def __init__(self) -> None:
+        self.trainings = 0
+        """The number of trainings that have begun."""
+        self.host_instance: int | None = None
+        """Identifies the host's process whose state this one has mirrored."""
+
+    @abstractmethod
+    def connect(self) -> socket.socket:
+        """Wait for a blocking socket to the host. Raises PsycheError if there will be none."""
+
+    @abstractmethod
+    def restart(self) -> NoReturn:
+        """Start this worker's script from scratch, because the host's script was restarted."""
+
+
+def find_session() -> HostSession | WorkerSession | None:
+    """Return this process's session if `psyche-peer launch` has started it."""
+    raise NotImplementedError
+
+
+def start_session(
+    join: str | None, options: HostOptions, launcher_options: Sequence[str]
+) -> HostSession | WorkerSession:
+    """Start a launcher beside this process, such as a notebook's, or reuse the one that it has."""
+    raise NotImplementedError
+
+
+def say(line: str) -> None:
+    """Print a line for the user. It may quote another machine."""
+    with suppress(OSError, ValueError):  # the terminal is closed
+        # The script's progress bar may be on this line, and draws itself again on the next.
+        erase = "\r\x1b[K" if sys.stderr.isatty() else ""
+        sys.stderr.write(f"{erase}psyche: {make_printable(line)}\n")
+        sys.stderr.flush()
