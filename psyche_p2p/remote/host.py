@@ -48,6 +48,7 @@ class HostNode:
         self._started: events.Started | None = None
         self._invited: events.Invited | None = None
         self._has_run = asyncio.Event()
+        self._vouchers: dict[tuple[RunId, str], Voucher | None] = {}
 
     def open(self) -> None:
         """Choose the node's port before it starts, because ssh must know where a tunnel leads."""
@@ -109,7 +110,11 @@ class HostNode:
             addresses = [address for address in own if not (address.ip and address.ip.is_loopback)]
             addresses.append(parse_multiaddr(tunnel))
         code = parse_invite_code(self._invited.invitation)
-        code = replace(code, voucher=self._issue(code.run_id, name))
+        # With a voucher for each try, a machine could feign failures to admit further keys.
+        invitee = (code.run_id, name)
+        if invitee not in self._vouchers:
+            self._vouchers[invitee] = self._issue(code.run_id, name)
+        code = replace(code, voucher=self._vouchers[invitee])
         codes = {}
         for address in addresses:
             endpoint = Endpoint(self._started.peer, (address.to_bytes(),))

@@ -30,6 +30,7 @@ report='echo; echo psyche-variables; exec /bin/sh -c "export -p"'
 variables=$("${{SHELL:-sh}}" -l -i -c "$report" </dev/null 2>/dev/null)
 command eval "$(printf '\\n%s\\n' "$variables" | sed '1,/^psyche-variables$/d')" 2>/dev/null
 cd /
+{activation}
 peer=$(readlink -f "$(command -v psyche-peer)" 2>/dev/null)
 for python in {places}; do
     [ -d "$python" ] && python=$python/bin/python
@@ -41,17 +42,23 @@ echo; echo '{greeting}{{}}'
 exit
 }}
 """
+# A script may run its environment's programs, such as nvcc or ninja.
+_ACTIVATION = """named={named}
+if [ -d "$named" ]; then PATH=$named/bin:$PATH; else PATH=${{named%/*}}:$PATH; fi"""
 
 
 def format_finder(machine: Remote) -> str:
     """Return the shell script that finds the installation, and runs `probe.py` with it."""
     places = _USUAL_PLACES
+    activation = ""
     if machine.python is not None:
         places = _quote_path(machine.python)
+        activation = _ACTIVATION.format(named=places)
     elif Path(sys.prefix).is_relative_to(Path.home()):  # one's machines are often set up alike
         places += " " + _quote_path(f"~/{Path(sys.prefix).relative_to(Path.home())}")
     return _FINDER.format(
         places=places,
+        activation=activation,
         probe=shlex.quote(inspect.getsource(probe)),
         protocol=PROTOCOL_VERSION,
         greeting=probe.GREETING,
