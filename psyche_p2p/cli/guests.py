@@ -26,7 +26,6 @@ from psyche_p2p.remote.fleet import Fleet
 from psyche_p2p.remote.host import HostNode
 from psyche_p2p.remote.jobs import Plan, choose_hosts_card, plan_peer, plan_script, read_variables
 from psyche_p2p.remote.machines import Remote, parse_machines
-from psyche_p2p.remote.selection import IGNORE_FILE
 from psyche_p2p.runs.request import OWNER_DECIDES_KEY, OWNER_DECIDES_PRICE
 from psyche_p2p.script.environment import OPTIONS_VARIABLE, parse_home
 
@@ -39,6 +38,7 @@ def make_peers_fleet(
 ) -> Fleet:
     """Return the guests of `start`, and let their host decide a run that it is about to found."""
     plan = plan_peer(parse_machines(guests), options, read_variables(variables))
+    _tell_of_files(plan)
     if options.run_file is not None:
         _claim_new_run(options.run_file)
     return Fleet(plan, HostNode(options.home, options.listen), _log.info)
@@ -107,8 +107,8 @@ def _tell_of_files(plan: Plan) -> None:
     job = next((job for machine, job in plan.jobs.items() if isinstance(machine, Remote)), None)
     if job is None:
         return
-    if left_out := plan.selection.describe_left_out():
-        _say(f"not copied: {left_out}. A line !PATH in {IGNORE_FILE} adds a path")
+    for notice in plan.selection.list_notices():
+        _say(notice)
     if job.required:
         _say(f"outside this directory, so each machine needs its own: {', '.join(job.required)}")
 

@@ -5,7 +5,10 @@ The host starts an *agent* on each machine, which runs one guest for as long as 
 
     machines.py      what `--on` names, and the command lines of ssh and rsync
     arguments.py     the paths in a script's arguments
-    selection.py     which files a guest gets
+    selection.py     which files a worker gets; `credentials.py` recognizes secrets in them
+    snapshot.py      those files as they were at launch
+    multiplexing.py  leaves the user's shared ssh connections as they are
+    output.py        bounds and cleans what another machine prints
     jobs.py          what a guest of `launch` or `start` runs
     installation.py  finds this package there, and compares what `probe.py` reports
     messages.py      what host and agent say to each other

@@ -185,17 +185,16 @@ class _Agent:
     def _get_files(self) -> None:
         folder = self._folder
         job = self._job
-        wanted = []
-        if not folder.holds(job.stamp):
-            if job.source is None:
-                wanted = folder.prepare_copy(job.listing)
-            else:
-                folder.link(job.listing, Path(job.source))
-        sizes = [size for size, _ in job.listing.files.values()]
-        self._require_room(sum(sizes[index] for index in wanted))
+        if job.source is None:
+            wanted = folder.prepare_copy(job.listing)
+            self._require_room(folder.count_needed_bytes(job.listing, wanted))
+        else:
+            snapshot = None if job.snapshot is None else Path(job.snapshot)
+            wanted = folder.link(job.listing, Path(job.source), snapshot)
         self._link.send(messages.Wanted(wanted, str(folder.work), shutil.which("rsync")))
         self._link.receive()  # `Copied`
-        folder.stamp.write_text(job.stamp)
+        if job.source is None:
+            folder.confirm_copy(job.listing)
 
     def _require_room(self, size_bytes: int) -> None:
         free_bytes = shutil.disk_usage(self._folder.root).free

@@ -5,21 +5,29 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from typing import BinaryIO
 
 from typing_extensions import Self
 
-from psyche_p2p.common.errors import ConfigError, DiskFull, ExitCode, PsycheError, Unavailable
-from psyche_p2p.common.files import make_folder
+from psyche_p2p.common.errors import (
+    ConfigError,
+    DiskFull,
+    ExitCode,
+    PsycheError,
+    StorageError,
+    Unavailable,
+)
 from psyche_p2p.common.text import make_printable
 from psyche_p2p.net.tasks import report_bug
 from psyche_p2p.remote.host import HostNode
 from psyche_p2p.remote.jobs import Plan
-from psyche_p2p.remote.machines import Machine
+from psyche_p2p.remote.machines import Device, Machine
+from psyche_p2p.remote.output import MAX_LINE_CHARACTERS, LineLimit, WorkerLog
 from psyche_p2p.remote.session import Session
+from psyche_p2p.remote.snapshot import Snapshot
 
 _FIRST_PAUSE_S = 2.0
 _LONGEST_PAUSE_S = 30.0
@@ -31,6 +39,7 @@ _SAVING_S = 60.0
 """The time after the host's end in which a guest's script may go on saving or evaluating."""
 _POLL_S = 0.1
 _SHOWN_LINES = 10
+_REMEMBERED_LINES = 100
 _TRACEBACK = "Traceback (most recent call last):"
 _PASSING_CODES = (ExitCode.OK, ExitCode.NETWORK, ExitCode.INTERRUPTED)
 """With these, a guest ends early when it loses its network, or its machine shuts down."""
@@ -86,32 +95,39 @@ class _Guest:
         self._host = host
         self._say = say
         self._retries = Retries()
-        self._told: set[str] = set()
+        self._limit = LineLimit()
+        self._told = deque[str](maxlen=_REMEMBERED_LINES)
         """The lines of the tries that came to nothing: a machine may fail alike all night."""
-        self._log_path = host.home.guest_logs / f"{machine.name}.log"
+        self._log = WorkerLog(host.home.guest_logs / f"{machine.name}.log")
 
     def say(self, line: str) -> None:
-        self._say(make_printable(f"{self._machine.name}: {line}".expandtabs()))
+        self._say(
+            make_printable(f"{self._machine.name}: {line}".expandtabs()[:MAX_LINE_CHARACTERS])
+        )
 
     def _say_if_new(self, line: str) -> None:
+        line = line[:MAX_LINE_CHARACTERS]
         if self.session is not None and self.session.has_trained:
             self._told.clear()
         elif line in self._told:
             return
         else:
-            self._told.add(line)
-        self.say(line)
+            self._told.append(line)
+        if self._limit.allows(time.monotonic()):
+            self.say(line)
 
-    async def keep(self) -> None:
-        with self._log_path.open("wb", buffering=0) as log:
-            while not self._host.is_finished:
-                if (pause_s := await self._try(log)) is None:
-                    return
-                await asyncio.sleep(pause_s)
+    async def keep(self, snapshot: Snapshot) -> None:
+        self._log.clear()
+        while not self._host.is_finished:
+            if (pause_s := await self._try(snapshot)) is None:
+                return
+            await asyncio.sleep(pause_s)
 
-    async def _try(self, log: BinaryIO) -> float | None:
+    async def _try(self, snapshot: Snapshot) -> float | None:
         """Run the guest once, and return the pause before another try, if there is to be one."""
-        session = Session(self._machine, self._plan, self._host, self._say_if_new, log)
+        session = Session(
+            self._machine, self._plan, self._host, self._say_if_new, self._log, snapshot
+        )
         self.session = session
         began_s = time.monotonic()
         try:
@@ -123,9 +139,10 @@ class _Guest:
             if session.has_finished and not code:
                 return None
             for line in find_last_words(session.output) if code > 0 else ():
-                self.say(line)
+                if self._limit.allows(time.monotonic()):
+                    self.say(line)
             ending = f"signal {-code}" if code < 0 else f"exit code {code}"
-            cause = f"it ended with {ending}; its output is in {self._log_path}"
+            cause = f"it ended with {ending}; its output is in {self._log.path}"
             lasted_s = time.monotonic() - began_s
             is_again = self._retries.allows_after_exit(
                 code, lasted_s, has_trained=session.has_trained
@@ -150,21 +167,31 @@ class Fleet:
         self._host = host
         self._say = say
         self._guests = [_Guest(machine, plan, host, say) for machine in plan.jobs]
+        self._named_machines = 1 + len(plan.jobs)
+        has_local_worker = any(isinstance(machine, Device) for machine in plan.jobs)
+        self._snapshot = Snapshot(plan.selection, has_local_worker=has_local_worker)
         self._is_ending = False
         self._failure: ConfigError | None = None
         # A second Ctrl-C need not wait for it: agents stop when this process ends.
         self._thread = threading.Thread(target=self._run, name="guests", daemon=True)
 
     def __enter__(self) -> Self:
-        make_folder(self._host.home.guest_logs, mode=0o700)
         self._host.open()
+        try:
+            self._snapshot.take()
+        except StorageError as error:
+            self._say(f"the workers of --on do not start: {error}")
+            self._guests = []
         self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        if not self._is_ending:  # or else `dismiss` has waited, or a second Ctrl-C has ended it
-            self._is_ending = True
-            self._thread.join()
+        try:
+            if not self._is_ending:  # or else `dismiss` has waited, or a second Ctrl-C has ended it
+                self._is_ending = True
+                self._thread.join()
+        finally:
+            self._snapshot.remove()
         if self._failure is not None:
             raise self._failure
 
@@ -180,21 +207,22 @@ class Fleet:
             asyncio.run(self._supervise())
 
     async def _supervise(self) -> None:
-        tasks = [asyncio.create_task(guest.keep()) for guest in self._guests]
+        tasks = [asyncio.create_task(guest.keep(self._snapshot)) for guest in self._guests]
         for task in tasks:
             task.add_done_callback(report_bug)
         while not self._is_ending:
             await asyncio.sleep(_POLL_S)
             self._host.read_events()
-            self._stop_if_too_few(failed=sum(task.done() for task in tasks))
+            self._stop_if_too_few(remaining=sum(not task.done() for task in tasks))
         await asyncio.gather(*map(self._end, self._guests, tasks))
 
-    def _stop_if_too_few(self, failed: int) -> None:
+    def _stop_if_too_few(self, remaining: int) -> None:
         """Stop a host whose first step waits for a guest that is not tried again."""
         awaited = self._host.awaited_machines
         if awaited is None or self._failure is not None or self._is_ending:
             return
-        named = 1 + len(self._guests)
+        named = self._named_machines
+        failed = named - 1 - remaining
         # A host that awaits more than it has named expects friends, who can also stand in.
         if named - failed < awaited <= named:
             self._failure = ConfigError(

@@ -3,7 +3,7 @@
 ~/.cache/psyche-p2p/on/NAME/
     work/      the working directory: a copy of the host's, or links to it on the same PC
     home-N/    the peer's home, by protocol version, since a home of another one is refused
-    stamp      names the host's command whose files are in work/
+    copied     the files in work/ that came from the host, and their versions
     code       the invite code, while a guest runs
     lock
 """
@@ -11,24 +11,27 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
+from psyche_p2p.common.files import write_atomically
 from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.remote.messages import Listing
-from psyche_p2p.remote.selection import read_stamp
+from psyche_p2p.remote.selection import find_stamp
+from psyche_p2p.remote.snapshot import compute_digest, locate_cache
 
 
 class GuestFolder:
     """The files of one host's guest on this machine."""
 
     def __init__(self, name: str) -> None:
-        cache = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser().resolve()
-        self.root = cache / "psyche-p2p" / "on" / name
+        self.root = locate_cache() / "on" / name
         self.work = self.root / "work"
         self.home = self.root / f"home-{PROTOCOL_VERSION}"
-        self.stamp = self.root / "stamp"
+        self._record = self.root / "copied"
         self.code = self.root / "code"
 
     def try_lock(self) -> bool:
@@ -42,26 +45,85 @@ class GuestFolder:
             return False
         return True
 
-    def holds(self, stamp: str) -> bool:
-        return self.stamp.exists() and self.stamp.read_text() == stamp
-
     def prepare_copy(self, listing: Listing) -> list[int]:
         """Delete what the host does not have, and return the indices of the files to copy.
 
         That includes the last experiment's outputs, which a script might resume or refuse.
         """
         self._prune(listing)
-        return [
-            index
-            for index, (name, stamp) in enumerate(listing.files.items())
-            if not (self.work / name).exists() or read_stamp(self.work / name) != stamp
-        ]
+        copied = self._read_record()
+        for name in copied.keys() - listing.files.keys():
+            self._take_back(name, listing)
+        wanted = []
+        versions: dict[str, str | None] = {}
+        for index, name in enumerate(listing.files):
+            version = self._find_version(name, listing)
+            if name in listing.digests:
+                is_current = self._has_content(name, listing)
+            else:
+                is_current = copied.get(name) == version
+            # A wanted file is recorded as ours already, since the transfer may be interrupted.
+            versions[name] = version if is_current else None
+            if not is_current:
+                wanted.append(index)
+        write_atomically(self._record, json.dumps(versions).encode())
+        return wanted
 
-    def link(self, listing: Listing, source: Path) -> None:
-        """Give the working directory folders of its own, and in them links to the host's files."""
+    def confirm_copy(self, listing: Listing) -> None:
+        """Record that all files have arrived, and that none has changed on the host meanwhile."""
+        versions = {name: self._find_version(name, listing) for name in listing.files}
+        write_atomically(self._record, json.dumps(versions).encode())
+
+    def count_needed_bytes(self, listing: Listing, wanted: list[int]) -> int:
+        """Return the space that a copy needs. rsync writes each file beside its old version."""
+        files = list(listing.files.items())
+        growth = 0
+        largest_replaced = 0
+        for name, (size, _) in (files[index] for index in wanted):
+            present, _ = find_stamp(self.work / name) or (0, 0)
+            growth += max(size - present, 0)
+            largest_replaced = max(largest_replaced, min(size, present))
+        return growth + largest_replaced
+
+    def link(self, listing: Listing, source: Path, snapshot: Path | None) -> list[int]:
+        """Fill the working directory on the host's own PC, and return the linked files' indices."""
         self._prune(Listing(folders=listing.folders))
         for name in (*listing.files, *listing.withheld):
-            (self.work / name).symlink_to(source / name)
+            if snapshot is not None and name in listing.digests:
+                # Through a link, `Path(__file__).resolve()` would lead a script into the snapshot.
+                shutil.copy2(snapshot / name, self.work / name)
+            elif snapshot is not None and (snapshot / name).is_file():
+                (self.work / name).symlink_to(snapshot / name)  # no copy of a secret remains
+            else:
+                (self.work / name).symlink_to(source / name)
+        return [index for index, name in enumerate(listing.files) if name not in listing.digests]
+
+    def _read_record(self) -> dict[str, str | None]:
+        try:
+            return dict(json.loads(self._record.read_bytes()))
+        except (FileNotFoundError, ValueError):
+            return {}
+
+    def _find_version(self, name: str, listing: Listing) -> str:
+        """Pair the host's stamp with the copy's, whose time rsync or this disk may have rounded."""
+        return f"{listing.files[name]} {find_stamp(self.work / name)}"
+
+    def _has_content(self, name: str, listing: Listing) -> bool:
+        path = self.work / name
+        size, _ = listing.files[name]
+        has_size = path.is_file() and path.stat().st_size == size
+        return has_size and compute_digest(path) == listing.digests[name]
+
+    def _take_back(self, name: str, listing: Listing) -> None:
+        """Delete a file that the host has sent and now withholds, and its emptied folders."""
+        path = self.work / name
+        if not path.is_file() or path.resolve() != path:  # a link is the worker's own
+            return
+        path.unlink()
+        with suppress(OSError):
+            for parent in Path(name).parents[:-1]:
+                if str(parent) not in listing.folders:
+                    (self.work / parent).rmdir()
 
     def _prune(self, listing: Listing) -> None:
         """Leave only listed folders and files. A link is removed, and never followed."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-import secrets
 import shlex
 import socket
 from collections.abc import Mapping, Sequence
@@ -18,7 +17,7 @@ from psyche_p2p.node.options import Listen, PeerOptions
 from psyche_p2p.remote.arguments import read_arguments
 from psyche_p2p.remote.machines import Device, Machine
 from psyche_p2p.remote.messages import Job
-from psyche_p2p.remote.selection import Selection, select_files
+from psyche_p2p.remote.selection import Selection, select_files, select_module
 from psyche_p2p.script.environment import OMITTED_VALUE, OPTIONS_VARIABLE
 
 _VISIBLE_CARDS = "CUDA_VISIBLE_DEVICES"
@@ -69,7 +68,6 @@ def plan_script(
             [*options, "--", *arguments.words],
             {**variables, OPTIONS_VARIABLE: node_options},
             _name_folder(root.name, root, home, machine),
-            secrets.token_hex(),
             selection.listing,
             arguments.outside,
         )
@@ -113,8 +111,7 @@ def plan_peer(
     common += [f"--allow-host={host}" for host in options.allowed_hosts]
     selection = Selection(Path.cwd())
     if options.reward is not None and options.reward.is_file():  # code, which no run supplies
-        selection = Selection(options.reward.absolute().parent)
-        selection.add_file(options.reward.name)
+        selection = select_module(options.reward)
         common.append(f"--reward={options.reward.name}")
     jobs = {}
     for machine in machines:
@@ -123,7 +120,6 @@ def plan_peer(
             [*common, *_list_node_options(machine, options.listen)],
             dict(variables),
             _name_folder("start", Path(), options.home, machine),
-            secrets.token_hex(),
             selection.listing,
         )
         if isinstance(machine, Device):

@@ -25,7 +25,7 @@ _SSH_OPTIONS = (
     "RemoteCommand=none",
     "ExitOnForwardFailure=no",  # a direct path needs no forward, and the agent tests it
 )
-_PROGRESS = re.compile(r"\s+([\d,.]+)\s+\d+%")
+_PROGRESS = re.compile(r"\s+([\d,.]{1,30})\s+\d+%")
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,21 +66,26 @@ class Remote:
     def _ssh_options(self) -> list[str]:
         return [*(f"-o{option}" for option in _SSH_OPTIONS), *self._port_option]
 
-    def list_ssh_arguments(self, tunnel_port: int, host: str, host_port: int) -> list[str]:
-        """Return ssh's arguments for a shell that reads its input, and a tunnel back to the host.
+    def list_ssh_arguments(self) -> list[str]:
+        """Return ssh's arguments for a shell that reads its input.
 
         The remote command is the same in every login shell, so nothing needs quoting for it.
         """
-        forward = f"127.0.0.1:{tunnel_port}:[{host}]:{host_port}"
-        return [*self._ssh_options, "-R", forward, "--", self.destination, "exec /bin/sh"]
+        return [*self._ssh_options, "--", self.destination, "exec /bin/sh"]
 
-    def list_rsync_arguments(self, remote_rsync: str, folder: str) -> list[str]:
+    def list_rsync_arguments(
+        self, remote_rsync: str, folder: str, ssh_options: Sequence[str]
+    ) -> list[str]:
         """Return rsync's arguments that copy the files named on its input into a remote folder."""
+        ssh = ["ssh", *ssh_options, *self._ssh_options, "-oClearAllForwardings=yes"]
+        # rsync splits this command by its own rule, in which a quote is escaped by doubling it.
+        quoted = ("'" + word.replace("'", "''") + "'" for word in ssh)
         return [
             *("--times", "--perms", "--copy-links", "--partial", "--progress"),
+            "--ignore-times",  # the agent has compared the files, and rsync would compare seconds
             *("--from0", "--files-from=-"),
             f"--timeout={SILENCE_S:.0f}",  # also ends the remote rsync when the link is cut
-            f"--rsh={' '.join(['ssh', *self._ssh_options, '-oClearAllForwardings=yes'])}",
+            f"--rsh={' '.join(quoted)}",
             # Versions of rsync differ in how they quote a remote path, so it is given none.
             f"--rsync-path=cd {shlex.quote(folder)} && {shlex.quote(remote_rsync)}",
             "./",

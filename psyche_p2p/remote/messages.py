@@ -36,7 +36,9 @@ class Listing:
     """What a guest's working directory is to hold. All paths are relative to it."""
 
     files: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """Each file's bytes, and the second of its last change."""
+    """Each file's size, and its modification time in nanoseconds."""
+    digests: dict[str, str] = field(default_factory=dict)
+    """The hash of each file that is in the host's snapshot."""
     folders: list[str] = field(default_factory=list)
     withheld: list[str] = field(default_factory=list)
     """What the host has and does not copy, other than outputs. A guest may have its own."""
@@ -51,19 +53,19 @@ class Job:
     variables: dict[str, str]
     folder: str
     """The name of its folder, which is the same for every experiment in one directory."""
-    stamp: str
-    """Differs between the host's commands, so that a retry keeps the files of the first try."""
     listing: Listing
     required: list[str] = field(default_factory=list)
     """The paths outside the working directory that the arguments name."""
     source: str | None = None
     """On the host's own PC: the directory whose files are linked, and not copied."""
+    snapshot: str | None = None
+    """With `source`: the directory that has its small files as they were at launch."""
     needs_gpu: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """The files that the agent lacks."""
+    """The files that the agent lacks. On the host's own PC, those that it has only linked."""
 
     indices: list[int]
     """Positions in the listing, so that another machine cannot ask for any other file."""

@@ -13,14 +13,15 @@ from asyncio.subprocess import PIPE, Process
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 from pydantic import TypeAdapter
 
 from psyche_p2p.common.child import module_command
-from psyche_p2p.common.errors import ConfigError, ExitCode, LocalError, Unavailable
-from psyche_p2p.common.text import show_bytes, show_some
+from psyche_p2p.common.errors import ConfigError, ExitCode, LocalError, PsycheError, Unavailable
+from psyche_p2p.common.text import show_bytes
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.remote import messages, probe
@@ -35,15 +36,18 @@ from psyche_p2p.remote.machines import (
     explain_ssh_failure,
 )
 from psyche_p2p.remote.messages import Message
+from psyche_p2p.remote.multiplexing import read_multiplexing
+from psyche_p2p.remote.output import WorkerLog, read_lines
+from psyche_p2p.remote.snapshot import Snapshot
 
 _TUNNEL_PORTS = range(20_000, 32_768)
 """Below the ports that kernels hand out. Each try draws anew: a dead session may hold the last."""
 _KEPT_LINES = 200
-_READ_BYTES = 1 << 16
-_MESSAGE_BYTES = 1 << 26
+_MESSAGE_BYTES = 1 << 16
+_INDEX_BYTES = 10
+"""An agent's longest message is `Wanted`, which needs so much more for each listed file."""
 _PROGRESS_S = 5.0
 _EXIT_S = 3.0
-_RSYNC_VANISHED = 24
 _INSTALLATION = TypeAdapter(dict[str, str])
 
 
@@ -61,7 +65,8 @@ class Session:
         plan: Plan,
         host: HostNode,
         say: Callable[[str], None],
-        log: BinaryIO,
+        log: WorkerLog,
+        snapshot: Snapshot,
     ) -> None:
         self.output = deque[str](maxlen=_KEPT_LINES)
         self.has_connected = False
@@ -73,6 +78,8 @@ class Session:
         self._host = host
         self._say = say
         self._log = log
+        self._snapshot = snapshot
+        self._ssh_options: list[str] = []
         self._tunnel_port = random.choice(_TUNNEL_PORTS) if isinstance(machine, Remote) else None
         self._tunnel_end = host.address
         self._wanted = asyncio.Queue[messages.Wanted]()
@@ -87,7 +94,8 @@ class Session:
             Unavailable: Another try may succeed.
             PsycheError: The user must mend something first.
         """
-        async with _open_process(self._make_command()) as agent:
+        limit = _MESSAGE_BYTES + _INDEX_BYTES * len(self._job.listing.files)
+        async with _open_process(await self._make_command(), limit=limit) as agent:
             assert agent.stdin is not None
             reading = asyncio.create_task(self._keep_output(agent))
             try:
@@ -95,7 +103,7 @@ class Session:
                     await self._compare(agent, self._machine, reading)
                 self.has_connected = True
                 return await self._converse(agent)
-            except (ValueError, IndexError) as error:
+            except (ValueError, IndexError, RecursionError) as error:
                 cure = "install the same psyche-p2p on both machines"
                 raise ConfigError("its answer is not understood", cure) from error
             finally:
@@ -105,19 +113,22 @@ class Session:
                     await asyncio.wait([reading], timeout=messages.LEAVE_S + _EXIT_S)
                 await cancel_all([reading])
 
-    def _make_command(self) -> list[str]:
+    async def _make_command(self) -> list[str]:
         if not isinstance(self._machine, Remote):
             return list(module_command(probe.AGENT))
         assert self._tunnel_port is not None
         node = self._tunnel_end
-        arguments = self._machine.list_ssh_arguments(self._tunnel_port, node.host, node.port)
-        return [_find_program("ssh", "openssh-client"), *arguments]
+        forward = f"127.0.0.1:{self._tunnel_port}:[{node.host}]:{node.port}"
+        ssh = _find_program("ssh", "openssh-client")
+        arguments = self._machine.list_ssh_arguments()
+        multiplexing = await read_multiplexing(ssh, arguments)
+        self._ssh_options = multiplexing.options
+        return multiplexing.format_tunnel(ssh, forward, arguments)
 
     async def _keep_output(self, agent: Process) -> None:
-        async for line in _read_lines(agent.stderr):
-            self.output.append(line)
-            with suppress(OSError):
-                self._log.write(f"{line}\n".encode())
+        async for lines in read_lines(agent.stderr):
+            self.output.extend(lines)
+            self._log.write(lines)
 
     async def _compare(self, agent: Process, machine: Remote, reading: asyncio.Task[None]) -> None:
         _write(agent, format_finder(machine).encode())
@@ -181,51 +192,66 @@ class Session:
         raise Unavailable("the connection is lost")
 
     async def _start_guest(self, agent: Process) -> None:
-        _send(agent, self._job)
-        wanted = await self._wanted.get()
-        if isinstance(self._machine, Remote) and wanted.indices:
-            await self._copy(self._machine, wanted)
-        _send(agent, messages.Copied())
+        await self._provide_files(agent)
         self._say("loads")
         invitation = await self._host.invite(self._machine.name, self._tunnel_port)
         if self._host.address != self._tunnel_end:
             raise Unavailable("this machine's port was taken while it loaded")
         _send(agent, invitation)
 
-    async def _copy(self, machine: Remote, wanted: messages.Wanted) -> None:
+    async def _provide_files(self, agent: Process) -> None:
+        job = self._job
+        if job.source is not None and self._snapshot.folder is not None:
+            job = replace(job, snapshot=str(self._snapshot.folder))
+        _send(agent, job)
+        wanted = await self._wanted.get()
+        listed = list(job.listing.files)
+        names = [listed[index] for index in sorted(set(wanted.indices))]
+        # In a thread, since heartbeats must go on while a network disk answers for a million files.
+        await asyncio.to_thread(self._snapshot.require_unchanged, names)
+        if isinstance(self._machine, Remote) and names:
+            failure = await self._copy(self._machine, wanted, names)
+            # A file may also change while it is sent, which explains a failure best.
+            await asyncio.to_thread(self._snapshot.require_unchanged, names)
+            if failure is not None:
+                raise failure
+        _send(agent, messages.Copied())
+
+    async def _copy(
+        self, machine: Remote, wanted: messages.Wanted, names: Sequence[str]
+    ) -> PsycheError | None:
+        """Send files from the snapshot and from the working directory. Return rsync's failure."""
         if wanted.rsync is None:
             install = shlex.quote(format_apt("rsync", self._installation))
             cure = f"install it, on Debian or Ubuntu with: ssh -t {machine.login} {install}"
             raise ConfigError("it has no rsync", cure)
-        selection = self._selection
-        listed = list(selection.listing.files)
-        names = [listed[index] for index in wanted.indices]
-        names = [name for name in names if (selection.root / name).exists()]
-        total_bytes = sum(selection.listing.files[name][0] for name in names)
-        arguments = machine.list_rsync_arguments(wanted.rsync, wanted.folder)
+        arguments = machine.list_rsync_arguments(wanted.rsync, wanted.folder, self._ssh_options)
         command = with_parent_death_signal([_find_program("rsync", "rsync"), *arguments])
-        self._say(f"copies {selection.describe(names)}")
-        async with _open_process(command, selection.root) as rsync:
-            assert rsync.stdin is not None
-            assert rsync.stderr is not None
-            # Without the dot, rsync would take a name that begins with # for a comment.
-            _write(rsync, b"".join(os.fsencode(f"./{name}\0") for name in names))
-            rsync.stdin.close()
-            errors, _ = await asyncio.gather(
-                rsync.stderr.read(), self._show_progress(rsync, total_bytes)
-            )
-            code = await rsync.wait()
-        if code not in (0, _RSYNC_VANISHED):
-            raise explain_rsync_failure(code, errors.decode(errors="replace"))
-        if edited := selection.list_edited(names):
-            self._say(f"warning: it has a newer {show_some(edited, 3)} than the host began with")
+        self._say(f"copies {self._selection.describe(names)}")
+        by_source: dict[Path, list[str]] = {}
+        for name in names:
+            by_source.setdefault(self._snapshot.find_source(name), []).append(name)
+        for source, part in by_source.items():
+            total_bytes = sum(self._job.listing.files[name][0] for name in part)
+            async with _open_process(command, source) as rsync:
+                assert rsync.stdin is not None
+                # Without the dot, rsync would take a name that begins with # for a comment.
+                _write(rsync, b"".join(os.fsencode(f"./{name}\0") for name in part))
+                rsync.stdin.close()
+                errors, _ = await asyncio.gather(
+                    _read_first_errors(rsync), self._show_progress(rsync, total_bytes)
+                )
+                if code := await rsync.wait():
+                    return explain_rsync_failure(code, errors)
+        return None
 
     async def _show_progress(self, rsync: Process, total_bytes: int) -> None:
         progress = CopyProgress()
         began_s = time.monotonic()
         due_s = _PROGRESS_S
-        async for line in _read_lines(rsync.stdout):
-            progress.on_line(line)
+        async for lines in read_lines(rsync.stdout):
+            for line in lines:
+                progress.on_line(line)
             if (elapsed_s := time.monotonic() - began_s) >= due_s:
                 due_s = 1.2 * elapsed_s + _PROGRESS_S  # a long copy must not bury the host's lines
                 share = f"{show_bytes(progress.done_bytes)} of {show_bytes(total_bytes)}"
@@ -241,14 +267,16 @@ def _find_program(name: str, package: str) -> str:
 
 
 @asynccontextmanager
-async def _open_process(command: Sequence[str], cwd: Path | None = None) -> AsyncIterator[Process]:
+async def _open_process(
+    command: Sequence[str], cwd: Path | None = None, limit: int = _MESSAGE_BYTES
+) -> AsyncIterator[Process]:
     process = await asyncio.create_subprocess_exec(
         *command,
         cwd=cwd,
         stdin=PIPE,
         stdout=PIPE,
         stderr=PIPE,
-        limit=_MESSAGE_BYTES,
+        limit=limit,
         start_new_session=True,  # Ctrl-C must not close a tunnel before its guest has left
     )
     try:
@@ -262,16 +290,11 @@ async def _open_process(command: Sequence[str], cwd: Path | None = None) -> Asyn
             await asyncio.wait_for(process.wait(), _EXIT_S)
 
 
-async def _read_lines(stream: asyncio.StreamReader | None) -> AsyncIterator[str]:
-    """Yield the lines that are not empty. A progress bar's carriage return ends one too."""
-    assert stream is not None, "piped"
-    rest = b""
-    while data := await stream.read(_READ_BYTES):
-        *lines, rest = (rest[-_READ_BYTES:] + data).replace(b"\r", b"\n").split(b"\n")
-        for line in filter(bytes.strip, lines):
-            yield line.decode(errors="replace")
-    if rest.strip():
-        yield rest.decode(errors="replace")
+async def _read_first_errors(process: Process) -> str:
+    kept: list[str] = []
+    async for lines in read_lines(process.stderr):
+        kept += lines[: _KEPT_LINES - len(kept)]
+    return "\n".join(kept)
 
 
 async def _beat(agent: Process) -> None:

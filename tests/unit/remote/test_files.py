@@ -11,6 +11,7 @@ import pytest
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.remote.arguments import read_arguments
 from psyche_p2p.remote.folder import GuestFolder
+from psyche_p2p.remote.messages import Listing
 from psyche_p2p.remote.selection import Selection, select_files
 from psyche_p2p.script.environment import OWN_FOLDER_VARIABLE
 from psyche_p2p.script.second_device import OWN_OUTPUT, redirect_checkpoints
@@ -52,7 +53,12 @@ def test_named_inputs_travel_without_their_neighbours_and_keys(root: Path) -> No
     write(root, "out/checkpoint-5/model out/checkpoint-9/model out/model .rows")
     write(root, "out/_psyche-run/run.toml out/owner.key out/.env")
     assert list_copied(root, "--from out/checkpoint-5") == {"out/checkpoint-5/model"}
-    assert list_copied(root, "--from=out data.path=.rows") == {"out/model", ".rows"}
+    assert list_copied(root, "--from=out data.path=.rows") == {
+        "out/model",
+        "out/checkpoint-5/model",
+        "out/checkpoint-9/model",
+        ".rows",
+    }
 
 
 @pytest.mark.parametrize(
@@ -99,18 +105,12 @@ def test_only_paths_that_would_mean_something_else_change(root: Path) -> None:
     assert found.outside == outside
 
 
-def test_edit_during_the_copy_is_noticed(root: Path) -> None:
-    selection = select(root)
-    assert selection.list_edited(["train.py"]) == []
-    (root / "train.py").write_text("")
-    assert selection.list_edited(["train.py"]) == ["train.py"]
-
-
 def test_folder_wants_what_has_changed_and_deletes_only_its_own(root: Path) -> None:
     write(root, "data/rows .cache/hosts out/model ../precious/rows ../precious/more")
     folder = GuestFolder("name")
     write(folder.work, "removed.py out/checkpoint-5/model .cache/own")
     shutil.copy2(root / "train.py", folder.work)
+    folder.confirm_copy(Listing({"train.py": select(root).listing.files["train.py"]}))
     (folder.work / "data").symlink_to(root.parent / "precious")
     listing = select(root).listing
     assert [list(listing.files)[index] for index in folder.prepare_copy(listing)] == ["data/rows"]
@@ -125,7 +125,7 @@ def test_second_device_reads_all_but_outputs(root: Path, monkeypatch: pytest.Mon
     assert folder.try_lock()
     assert not folder.try_lock()
     for _ in range(2):
-        folder.link(select(root).listing, root)
+        folder.link(select(root).listing, root, None)
     assert (folder.work / ".cache" / "rows").samefile(root / ".cache" / "rows")
     assert list((folder.work / "out").iterdir()) == []
     args = SimpleNamespace(output_dir=str(root / "out"))
