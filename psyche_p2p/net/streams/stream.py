@@ -59,12 +59,12 @@ class Stream:
 
     async def read_exactly(self, size_bytes: int) -> bytes:
         """Read this many bytes; raise OSError if the stream ends first."""
-        data = b""
+        data = bytearray()  # appending to `bytes` would take quadratic time
         while len(data) < size_bytes:
             if not (more := await self.read(size_bytes - len(data))):
                 raise ConnectionResetError("the stream was closed")
             data += more
-        return data
+        return bytes(data)
 
     async def send(self, message: object) -> None:
         """Write one length-prefixed message."""
@@ -81,6 +81,9 @@ class Stream:
         with suppress(asyncio.TimeoutError), Watchdog(timeout_s):
             while await self.read():
                 pass
+
+    def fileno(self) -> int:
+        return self._socket.fileno()
 
     def abort(self) -> None:
         """End the stream from outside the task that reads it."""
