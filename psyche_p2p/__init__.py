@@ -5,6 +5,7 @@ use, so that importing the package loads neither torch nor the network. `__init_
 """
 
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 __version__ = "0.4.0.dev0"
@@ -26,7 +27,17 @@ __all__ = list(_MODULES)
 def __getattr__(name: str) -> Any:
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+    try:
+        module = import_module(f"{__name__}.{_MODULES[name]}")
+    except ImportError as error:
+        is_injected = Path(__file__).parent.is_symlink()  # see launcher/interpreter.py
+        if not is_injected or _MODULES[name].startswith("script."):
+            raise
+        raise ImportError(
+            f"psyche_p2p.{name} needs the environment in which psyche-p2p is installed; "
+            "this one has only psyche_p2p.attach and psyche_p2p.distribute"
+        ) from error
+    return getattr(module, name)
 
 
 def __dir__() -> list[str]:

@@ -1,51 +1,52 @@
-"""`psyche-peer launch`: run a training script as a peer."""
+"""`psyche-peer launch`: run a training script as a host or as a worker."""
 
 from __future__ import annotations
 
-import os
+import asyncio
+import json
+import re
 import shlex
-import sys
+import signal
+import socket
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, fields
+from functools import partial
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from psyche_p2p.cli.command import Command
-from psyche_p2p.cli.options import guest_options, with_options
+from psyche_p2p.cli.options import PATH, guest_options
 from psyche_p2p.common.errors import ConfigError
-from psyche_p2p.node.joining.invite_code import SCHEME, parse_invite_code
-from psyche_p2p.node.storage.home_version import open_home
-from psyche_p2p.script import launch as launcher
+from psyche_p2p.launcher.admission import load_machine_key, lock_state
+from psyche_p2p.launcher.codes import parse_code
+from psyche_p2p.launcher.host import Host, Reachability
+from psyche_p2p.launcher.interpreter import find_interpreter, prepare_injection
+from psyche_p2p.launcher.process import ChildScript, ParentScript, Script, end_like_script
+from psyche_p2p.launcher.worker import Worker
+from psyche_p2p.node.options import PeerOptions, find_host_name, parse_listen, parse_name
+from psyche_p2p.node.storage.home import DEFAULT_HOME
 from psyche_p2p.script.environment import (
-    EXCHANGE_VARIABLE,
-    HASH_SEED_VARIABLE,
-    HOST_COMMAND_VARIABLE,
+    HOST_OPTIONS_VARIABLE,
     JOIN_VARIABLE,
-    MACHINES_VARIABLE,
-    OMITTED_VALUE,
-    OPTIONS_VARIABLE,
-    OWN_DATA_VARIABLE,
+    PYTHON_VARIABLE,
+    RESUME_COMMAND_VARIABLE,
     SEED_VARIABLE,
-    ExchangeName,
     parse_code_file,
-    parse_home,
 )
+from psyche_p2p.script.session import HostOptions, say
 
-_NODE_OPTIONS = {
-    "--home": ("DIR", "The directory for this peer's key and log. One per peer."),
-    "--name": ("TEXT", "A display name for this peer.  [default: the host name]"),
-    "--listen": ("HOST[:PORT]", "The listen address.  [default: 0.0.0.0]"),
-    "--announce": ("HOST[:PORT]", "The public address that is forwarded to that of --listen."),
-}
-"""The options that are passed on to the node unchecked, each with its metavar and help. The node
-validates them, and takes any other option of `start` from $PSYCHE_OPTIONS.
-"""
+_SECRET = re.compile(r"(token|key|secret|password)(=|$)|^hf_\w{20}", re.IGNORECASE)
+"""Matches arguments such as --hub_token, whose values must not be repeated into a log."""
 
 
 @click.command(
     context_settings={"allow_interspersed_args": False},
     cls=Command,
-    groups={"Options": ("--on", "--join", "--machines", "--exchange", "--own-data", "-m")},
+    groups={"Options": ("--on", "--join", "--resume", "--local-sgd", "--python", "-m")},
+    renamed={"--exchange": "--local-sgd"},
     epilog="Example: psyche-peer launch --on pc2 train.py --output_dir out",
 )
 @guest_options
@@ -54,28 +55,45 @@ validates them, and takes any other option of `start` from $PSYCHE_OPTIONS.
     "code",
     metavar="CODE",
     envvar=JOIN_VARIABLE,
-    help="The code that the host has printed. Without it, this machine hosts.",
+    show_envvar=True,
+    help="Be a worker of the host that has printed this code. Without it, this machine hosts.",
 )
+@click.option(
+    "--resume",
+    is_flag=True,
+    help="Continue from the Trainer's newest complete checkpoint, and keep the workers' code.",
+)
+@click.option(
+    "--local-sgd",
+    is_flag=True,
+    help="Let each machine take whole steps, and merge the weights periodically. This suits short "
+    "steps and slow connections, and costs some quality.",
+)
+@click.option(
+    "--python",
+    metavar="PATH",
+    envvar=PYTHON_VARIABLE,
+    help="The script's interpreter or environment, which does not need psyche-p2p.  [default: the "
+    "active one if it has torch, or else that of psyche-peer]",
+)
+@click.option("-m", "is_module", is_flag=True, help="SCRIPT is a module, as for python -m.")
 @click.option(
     "--machines",
     type=click.IntRange(1, 256),
     default=1,
     show_default=True,
-    help="On the host: the number of machines that the first step waits for. With "
-    "--exchange weights also the number that train at once, which is at least 2.",
+    help="The number of machines, with the host, that the first step waits for.",
 )
 @click.option(
-    "--exchange",
-    type=click.Choice(get_args(ExchangeName)),
-    help="On the host of a new run: gradients divide each batch and keep the recipe. With weights, "
-    "each machine takes whole steps with the script's optimizer, which suits short steps and slow "
-    "links, and costs some quality.  [default: gradients]",
+    "--bits",
+    type=click.Choice(["4", "8", "32"]),
+    callback=lambda _context, _option, text: None if text is None else int(text),
+    help="The bits per transferred value; 32 is lossless.  [default: 8 or 4, by the bandwidth]",
 )
 @click.option(
-    "--own-data",
+    "--allow-divergence",
     is_flag=True,
-    help="Join with other rows than the host's, which then come on top of its batches. Every "
-    "member can recover a row's tokens from the gradients.",
+    help="Keep using workers even if they may compute other gradients than the host.",
 )
 @click.option(
     "--seed",
@@ -85,95 +103,138 @@ validates them, and takes any other option of `start` from $PSYCHE_OPTIONS.
     help="The seed of random, numpy, torch and string hashes, until the script sets its own. "
     "All machines need the same.",
 )
-@click.option("-m", "is_module", is_flag=True, help="SCRIPT is a module, as for python -m.")
-@with_options(
-    *(
-        click.option(name, metavar=metavar, help=text)
-        for name, (metavar, text) in _NODE_OPTIONS.items()
-    )
+@click.option("--name", help="A worker's name in the host's output.  [default: its host name]")
+@click.option(
+    "--listen",
+    metavar="HOST[:PORT]",
+    default="0.0.0.0",
+    show_default=True,
+    help="The host's listen address, with one port for TCP and QUIC.",
 )
 @click.option(
-    "--serve",
-    is_flag=True,
-    help="On the host: serve the result of its finished run to a guest that missed the end, "
-    "until Ctrl-C.",
+    "--announce",
+    metavar="HOST[:PORT]",
+    help="The public address that is forwarded to that of --listen. TCP suffices.",
 )
-@click.argument("script")
+@click.option(
+    "--upnp/--no-upnp",
+    default=None,
+    envvar="PSYCHE_UPNP",
+    help="Ask the home router to forward the host's port.  [default: unless --on is given]",
+)
+@click.option(
+    "--home",
+    type=PATH,
+    default=DEFAULT_HOME,
+    show_default=True,
+    help="The state directory, for keys and codes. Launches can share one.",
+)
+@click.option(
+    "--notebook",
+    is_flag=True,
+    help="Only print the line with which a notebook in another environment imports psyche_p2p.",
+)
+@click.option("--channel", type=int, hidden=True, help="The socket to a caller of `attach`.")
+@click.argument("script", required=False, metavar="SCRIPT")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
-def launch(
-    script: str, arguments: tuple[str, ...], code: str | None, machines: int, **args: Any
-) -> int:
+def launch(script: str | None, arguments: tuple[str, ...], **args: Any) -> int:
     """Run a training script unchanged, with its work divided among several machines.
 
-    SCRIPT trains a transformers or TRL Trainer, or has a loop with psyche_p2p.Sampler. It gets all
+    SCRIPT trains a transformers or TRL Trainer, or calls psyche_p2p.distribute. It gets all
     arguments after its name. This machine, the host, trains at once. --on copies the working
-    directory to your other machines, and runs the script there. Others run their own copy with the
-    code that the host prints, and join whenever they like. Ctrl-C on the host pauses the run, and
-    on a guest leaves it. The same command resumes.
+    directory to your other machines, and runs the script there as workers. Other workers run their
+    own copy with the code that the host prints, and join and leave at any time. Ctrl-C on the host
+    saves a Trainer's checkpoint, and --resume continues from it.
 
-    The exit code is the script's own, or as for `psyche-peer start` if the run refuses it.
+    The exit code is the script's own. A worker exits with 3 if the host refuses it, and with 6 if
+    the host finishes without it.
     """
-    if not (args["is_module"] or Path(script).exists()):
+    args["home"] = args["home"].expanduser()
+    if args["notebook"]:
+        click.echo(f"import sys; sys.path.insert(0, {str(prepare_injection(args['home']))!r})")
+        return 0
+    if script is None:
+        raise click.UsageError("Missing argument 'SCRIPT'.")
+    if not (args["is_module"] or args["channel"] or Path(script).exists()):
         raise ConfigError(f"there is no script {script!r}", "for a module, write: -m NAME")
-    if args["guests"] and (code is not None or args["serve"]):
-        cure = f"leave out --join, --serve and ${JOIN_VARIABLE}"
-        raise ConfigError("--on is for the host of a run that trains", cure)
+    if args["guests"] and args["code"] is not None:
+        raise ConfigError("--on is for the host", f"leave out --join and ${JOIN_VARIABLE}")
     if args["variables"] and not args["guests"]:
         raise click.UsageError("--env is for the machines of --on")
-    if code is not None and parse_code_file(code) is None:
-        if args["serve"]:
-            raise ConfigError(
-                "--serve is for the host, which has every result", "leave it out here"
-            )
-        # Called only to refuse a bad code now, and not after the script has loaded its model.
-        parse_invite_code(code)
-    options = shlex.split(os.environ.get(OPTIONS_VARIABLE, ""))
-    for name in _NODE_OPTIONS:
-        if (value := args[name.removeprefix("--")]) is not None:
-            options += [name, value]
-    if args["serve"]:
-        options.append("--serve")
-    open_home(parse_home(options))  # like the code, before the script loads its model
-    target = ["-m", script] if args["is_module"] else [script]
-    environment = os.environ | {
-        HOST_COMMAND_VARIABLE: _format_host_command([*target, *arguments], args) or "",
-        EXCHANGE_VARIABLE: args["exchange"] or "",
-        JOIN_VARIABLE: code or "",
-        MACHINES_VARIABLE: str(machines),
-        OPTIONS_VARIABLE: shlex.join(options),
-        OWN_DATA_VARIABLE: "1" if args["own_data"] else "",
-        SEED_VARIABLE: str(args["seed"]),
-        HASH_SEED_VARIABLE: str(args["seed"]),  # it orders `list(set(labels))`
+    words = ["-m", script, *arguments] if args["is_module"] else [script, *arguments]
+    options = HostOptions(**{field.name: args[field.name] for field in fields(HostOptions)})
+    run = _run_host if args["code"] is None else _run_worker
+    try:
+        code = run(words, options, args)
+    except KeyboardInterrupt:  # before the script's start, or after its end
+        code = -signal.SIGINT
+    return end_like_script(code)
+
+
+def _run_worker(words: Sequence[str], options: HostOptions, args: Mapping[str, Any]) -> int:
+    code = parse_code_file(args["code"]) or parse_code(args["code"])
+    name = parse_name(args["name"] or find_host_name())
+    if options != HostOptions():  # no error, so that the host's command also works with --join
+        say("a worker follows the host's options for training, and ignores its own")
+    worker = Worker(_make_script(words, {}, args), name, load_machine_key(args["home"]))
+    return asyncio.run(worker.run(code))
+
+
+def _run_host(words: Sequence[str], options: HostOptions, args: Mapping[str, Any]) -> int:
+    listen = parse_listen(args["listen"])
+    announced = PeerOptions(listen=listen, announce=args["announce"]).announced
+    uses_upnp = not args["guests"] if args["upnp"] is None else args["upnp"]
+    reachability = Reachability(listen.multiaddrs, announced, uses_upnp and not listen.is_loopback)
+    variables = {
+        HOST_OPTIONS_VARIABLE: json.dumps(asdict(options)),
+        RESUME_COMMAND_VARIABLE: _advise_resuming(words, args),
     }
-    # A new interpreter, so that the script finds none of our imports, handlers and log settings.
-    command = [sys.executable, launcher.__file__, *target, *arguments]
-    if not args["guests"]:
-        os.execve(sys.executable, command, environment)
-    from psyche_p2p.cli.guests import host_script  # late, for a quick start without guests
+    script = _make_script(words, variables, args)
+    with lock_state(args["home"], words) as file:
+        host = Host(script, options, file, partial(_advise_joining, words, args))
+        if not args["guests"]:
+            return asyncio.run(host.run(reachability))
+        if not isinstance(script, ChildScript):
+            raise ConfigError("--on needs a script to copy", "use it with: psyche-peer launch")
+        from psyche_p2p.cli.guests import host_script  # late, for a quick start without --on
 
-    return host_script(command, environment, [script, *arguments], args)
+        return host_script(host, script, reachability, args)
 
 
-def _format_host_command(script_words: list[str], args: dict[str, Any]) -> str | None:
-    """Return this command as a host would give it, for `run continue` to print.
+def _make_script(
+    words: Sequence[str], variables: Mapping[str, str], args: Mapping[str, Any]
+) -> Script:
+    if args["channel"]:
+        return ParentScript(socket.socket(fileno=args["channel"]))
+    python = find_interpreter(args["python"])
+    say(f"the script runs in {python}")
+    # The hash seed decides the order of `list(set(labels))`.
+    seeds = dict.fromkeys((SEED_VARIABLE, "PYTHONHASHSEED"), str(args["seed"]))
+    return ChildScript(python, words, {**variables, **seeds}, args["home"])
 
-    Returns None if an invite code remains in it, which is a secret and must not be stored.
-    """
-    words = ["psyche-peer", "launch"]
-    for name in (*_NODE_OPTIONS, "--seed"):
-        if value := args[name.removeprefix("--")]:
-            words += [name, str(value)]
-    for guest in args["guests"]:
-        words += ["--on", guest]
-    for variable in args["variables"]:
-        # The name alone would give guests this machine's value in place of theirs.
-        name, equals, _ = variable.partition("=")
-        words += ["--env", f"{name}={OMITTED_VALUE}" if equals else name]
-    if args["guests"] and args["own_data"]:
-        words.append("--own-data")
-    command = shlex.join([*words, *script_words])
-    if options := os.environ.get(OPTIONS_VARIABLE):
-        command = f"{OPTIONS_VARIABLE}={shlex.quote(options)} {command}"
-    if os.environ.get(JOIN_VARIABLE):  # the user's shell may still have it
-        command = f"{JOIN_VARIABLE}= {command}"
-    return None if SCHEME in command else f"cd {shlex.quote(str(Path.cwd()))} && {command}"
+
+def _advise_joining(words: Sequence[str], args: Mapping[str, Any], code: str) -> str:
+    if args["channel"]:
+        return f'psyche_p2p.attach(trainer, join="{code}")'
+    seed = ["--seed", str(args["seed"])] if args["seed"] else []
+    if any(map(_SECRET.search, words)):
+        words = ["SCRIPT", "ARGUMENTS"]
+    return shlex.join(["psyche-peer", "launch", "--join", code, *seed, *words])
+
+
+def _advise_resuming(words: Sequence[str], args: Mapping[str, Any]) -> str:
+    if any(map(_SECRET.search, words)) or any("=" in text for text in args["variables"]):
+        return "the same command, and --resume after the word launch"
+    context = click.get_current_context()
+    command = ["psyche-peer", "launch", "--resume"]
+    for option in context.command.params:
+        name = str(option.name)
+        is_typed = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        if not is_typed or not isinstance(option, click.Option) or name in ("resume", "is_module"):
+            continue
+        if option.is_flag:
+            command += option.opts if args[name] else option.secondary_opts
+        else:
+            for value in args[name] if option.multiple else [args[name]]:
+                command += [option.opts[0], str(value)]
+    return shlex.join([*command, *words])

@@ -28,6 +28,7 @@ from torch import Tensor
 from tqdm import tqdm
 
 from psyche_p2p.codec import Quantized
+from psyche_p2p.common.awake import keep_awake
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import ExitCode, LocalError, PsycheError, local_error
 from psyche_p2p.common.ids import PeerId
@@ -35,7 +36,6 @@ from psyche_p2p.common.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER
 from psyche_p2p.config import RunConfig, decode_run_config
 from psyche_p2p.script.environment import HASH_SEED_VARIABLE
 from psyche_p2p.script.recipe import Recipe
-from psyche_p2p.training.devices.awake import keep_awake
 from psyche_p2p.training.dispatcher import respond
 from psyche_p2p.training.ipc.messages import (
     Apply,

@@ -1,49 +1,41 @@
-"""How `psyche-peer launch` tells a script its place in a run, and learns that it took part.
+"""The variables and files through which a script, its launcher and an agent of `--on` meet.
 
-The launcher imports this before the script, so it must load only the standard library.
+This module is imported before the script, so it must load only the standard library.
 """
 
 from __future__ import annotations
 
-import argparse
-import threading
-from collections.abc import Sequence
+import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-ExchangeName = Literal["gradients", "weights"]
-RUN_FOLDER = "_psyche-run"
-"""It is emptied at the run's end. The underscore keeps it out of a Trainer's uploads to the hub."""
 CODE_FILE_PREFIX = "awaited-in:"
-OMITTED_VALUE = "..."
-"""Stands for a value of `--env` in the stored command of a host, since it may be a secret."""
-EXCHANGE_VARIABLE = "PSYCHE_EXCHANGE"
-HOST_COMMAND_VARIABLE = "PSYCHE_HOST_COMMAND"
-"""The line for the shell with which this script would host."""
+LAUNCHER_PYTHON_FILE = "launcher-python"
+"""Beside an injected package: a file with the path of the Python that has our dependencies."""
+CHANNEL_VARIABLE = "PSYCHE_CHANNEL"
+"""The file descriptor of the script's channel to its launcher."""
+HOST_OPTIONS_VARIABLE = "PSYCHE_HOST_OPTIONS"
+"""The `HostOptions` as JSON. A worker has none."""
 JOIN_VARIABLE = "PSYCHE_JOIN"
-MACHINES_VARIABLE = "PSYCHE_MACHINES"
-OPTIONS_VARIABLE = "PSYCHE_OPTIONS"
-OWN_DATA_VARIABLE = "PSYCHE_OWN_DATA"
 OWN_FOLDER_VARIABLE = "PSYCHE_OWN_FOLDER"
-"""The working directory of a guest on its host's own PC."""
+"""The working directory of a worker on its host's own PC."""
+PYTHON_VARIABLE = "PSYCHE_PYTHON"
+RESUME_COMMAND_VARIABLE = "PSYCHE_RESUME_COMMAND"
 SEED_VARIABLE = "PSYCHE_SEED"
-HASH_SEED_VARIABLE = "PYTHONHASHSEED"
-became_peer = threading.Event()
-"""Set once this process has started a node."""
+STAGE_FILE_VARIABLE = "PSYCHE_STAGE_FILE"
 
 
 def parse_code_file(code: str) -> Path | None:
-    """Return the file that an agent names in place of an invite code, which it writes there later.
+    """Return the file that an agent names in place of a code, which it writes there later.
 
-    So a guest of `--on` loads before its host has a run, and no command line shows the secret.
+    So a machine of `--on` loads while its route is chosen, and no command line shows the secret.
     """
     return Path(code.removeprefix(CODE_FILE_PREFIX)) if code.startswith(CODE_FILE_PREFIX) else None
 
 
-def parse_home(options: Sequence[str]) -> Path:
-    """Return the home that the node will use, given the arguments of its command."""
-    from psyche_p2p.node.storage.home import DEFAULT_HOME
-
-    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    parser.add_argument("--home", type=Path, default=DEFAULT_HOME)
-    return Path(parser.parse_known_args(options)[0].home).expanduser()
+def report_stage(stage: Literal["trains", "finished"]) -> None:
+    """Tell a worker's agent, if it has one, whether a crash from now on is worth a restart."""
+    if path := os.environ.get(STAGE_FILE_VARIABLE):
+        with suppress(OSError):  # the agent notices a full disk by itself
+            Path(path).write_text(stage)

@@ -1,10 +1,11 @@
-"""Run an unchanged script, and make the first Trainer that it trains a peer.
+"""Run an unchanged script, and distribute every Trainer that it trains.
 
     python launch.py script.py [ARGUMENT ...]
     python launch.py -m module [ARGUMENT ...]
 
-`psyche-peer launch` becomes this program. It imports only the standard library before the script
-runs, because scripts set environment variables first, and Unsloth must precede transformers.
+`psyche-peer launch` starts this program in the script's Python. It imports only the standard
+library before the script runs, because scripts set environment variables first, and Unsloth must
+precede transformers.
 """
 
 from __future__ import annotations
@@ -13,19 +14,21 @@ import os
 import random
 import runpy
 import sys
-import time
 from collections.abc import Callable, Sequence
 from functools import wraps
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from pathlib import Path
 from traceback import print_exception
-from types import ModuleType, TracebackType
+from types import MethodType, ModuleType, TracebackType
 from typing import Any
 
-from psyche_p2p.script.environment import JOIN_VARIABLE, SEED_VARIABLE, became_peer
-from psyche_p2p.script.publishing import GUEST_PATCHES
+from psyche_p2p.common.errors import PsycheError
+from psyche_p2p.script.channel import find_session, inherit_session
+from psyche_p2p.script.environment import SEED_VARIABLE, report_stage
+from psyche_p2p.script.publishing import WORKER_PATCHES
 from psyche_p2p.script.second_device import copy_on_write, is_second_device
+from psyche_p2p.script.session import WorkerSession, say
 
 
 class _AfterImport:
@@ -56,27 +59,21 @@ class _AfterImport:
         return spec
 
 
-def _attach_first_trainer(module: ModuleType) -> None:
-    train_alone = module.Trainer.train
-    has_trained = False
+def _distribute_trainers(module: ModuleType) -> None:
+    original = module.Trainer.train
 
-    @wraps(train_alone)
-    def train(trainer: Any, resume_from_checkpoint: object = None, *more: Any, **named: Any) -> Any:
-        nonlocal has_trained
-        began_s = time.monotonic()  # these imports take seconds, which the script alone is spared
-        from psyche_p2p.script.placement import find_placement
-        from psyche_p2p.script.trainer import attached, is_attached
+    @wraps(original)
+    def train(trainer: Any, *arguments: Any, **named: Any) -> Any:
+        session = find_session()
+        if session is None:  # in a process that the script has forked
+            return original(trainer, *arguments, **named)
+        from psyche_p2p.script.trainer import train_in
 
-        is_first = not has_trained
-        has_trained = True
-        if is_attached(trainer):  # the script has called `attach` itself
-            return train_alone(trainer, resume_from_checkpoint, *more, **named)
-        if not is_first:
-            _warn("an invite code is for one training, so each machine does this further one alone")
-            return train_alone(trainer, resume_from_checkpoint, *more, **named)
-        placement = find_placement(None, None, trainer.args.output_dir, None)
-        with attached(trainer, placement, resume_from_checkpoint, began_s):
-            return train_alone(trainer, None, *more, **named)
+        begun = session.trainings
+        result = train_in(session, trainer, MethodType(original, trainer), *arguments, **named)
+        if session.trainings > begun:  # else this call was nested in another
+            report_stage("finished")
+        return result
 
     module.Trainer.train = train
 
@@ -91,17 +88,19 @@ def _after_import(name: str, on_import: Callable[[ModuleType], None]) -> None:
 def _seed_generators(seed: int) -> None:
     """Make a script without seeds split and shuffle alike on all machines, and after a restart."""
     option = f"all machines need launch --seed {seed}" if seed else "launch --seed changes it"
-    _say(f"random, numpy, torch and string hashes start from the seed {seed}; {option}")
+    say(f"random, numpy, torch and string hashes start from the seed {seed}; {option}")
     random.seed(seed)
     _after_import("numpy.random", lambda module: module.seed(seed))
     _after_import("torch", lambda module: module.manual_seed(seed))
 
 
-def _warn_if_alone() -> None:
-    if not became_peer.is_set():
-        _warn(
-            "the script has trained no Trainer in its own process, so launch has shared nothing; "
-            "if it starts another program, launch that one, and give a loop psyche_p2p.Sampler"
+def _warn_if_unused() -> None:
+    session = find_session()
+    if session is not None and not session.trainings:
+        say(
+            "warning: the script has trained no Trainer in its own process, so launch has "
+            "distributed nothing; if it starts another program, launch that one, and in a loop of "
+            "its own, call psyche_p2p.distribute"
         )
 
 
@@ -111,18 +110,10 @@ def _warn_before(execute: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(execute)
     def warn_and_execute(path: Any, *arguments: Any, **named: Any) -> Any:
         if isinstance(path, int) or os.access(path, os.X_OK):  # `execvp` tries all of $PATH
-            _warn_if_alone()
+            _warn_if_unused()
         return execute(path, *arguments, **named)
 
     return warn_and_execute
-
-
-def _say(line: str) -> None:
-    print(f"psyche: {line}", file=sys.stderr, flush=True)  # noqa: T201
-
-
-def _warn(line: str) -> None:
-    _say(f"warning: {line}")
 
 
 def _run(arguments: Sequence[str]) -> None:
@@ -156,10 +147,11 @@ def _show_interrupt(
 def _main() -> int:
     if not getattr(sys.flags, "safe_path", False):
         del sys.path[0]  # this directory, whose modules must not shadow the script's
+    session = inherit_session()
     _seed_generators(int(os.environ[SEED_VARIABLE]))
-    _after_import("transformers.trainer", _attach_first_trainer)
-    if os.environ.get(JOIN_VARIABLE):
-        for name, patch in GUEST_PATCHES.items():
+    _after_import("transformers.trainer", _distribute_trainers)
+    if isinstance(session, WorkerSession):
+        for name, patch in WORKER_PATCHES.items():
             _after_import(name, patch)
     if is_second_device():
         for name, wrap_saving in copy_on_write().items():
@@ -169,15 +161,13 @@ def _main() -> int:
     try:
         _run(sys.argv[1:])
     except SystemExit:
-        _warn_if_alone()
+        _warn_if_unused()
         raise
     except KeyboardInterrupt:
-        if became_peer.is_set():
+        if session.trainings:
             sys.excepthook = _show_interrupt
         raise  # so that the process dies of SIGINT, which also ends a shell's loop
     except Exception as error:  # noqa: BLE001 - shown as the interpreter would show it
-        from psyche_p2p.common.errors import PsycheError
-
         sys.last_value = error
         if isinstance(error, PsycheError):
             print(f"error: {error}", file=sys.stderr)  # noqa: T201
@@ -185,7 +175,7 @@ def _main() -> int:
         traceback = _skip_launcher(error.__traceback__)
         sys.excepthook(type(error), error.with_traceback(traceback), traceback)
         return 1
-    _warn_if_alone()
+    _warn_if_unused()
     return 0
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 
 def mute_trainer(trainer: Any) -> None:
-    """Mute a guest's trainer that exists already, as in a notebook."""
+    """Mute a worker's trainer that exists already, as in a notebook."""
     from transformers.integrations import get_reporting_integration_callbacks
 
     for tracker in get_reporting_integration_callbacks(trainer.args.report_to):
@@ -75,9 +75,9 @@ def _mute_plain_models(module: ModuleType) -> None:
     module.ModelHubMixin.push_to_hub = _skip_push
 
 
-GUEST_PATCHES = {
+WORKER_PATCHES = {
     "transformers.trainer": _mute_trainers,
     "transformers.utils.hub": _mute_pretrained,
     "huggingface_hub.hub_mixin": _mute_plain_models,
 }
-"""What a guest's launcher does to each of these modules, as soon as the script imports it."""
+"""What a worker's launcher does to each of these modules, as soon as the script imports it."""

@@ -1,4 +1,4 @@
-"""A guest on its host's own PC (`launch --on cuda:1`), which must not write the host's outputs.
+"""A worker on its host's own PC (`launch --on cuda:1`), which must not write the host's outputs.
 
 It works in a folder of links to the host's files, so its new files are its own. The functions here
 cover the rest: files that exist already, and paths that lead out of that folder.
@@ -70,7 +70,7 @@ def _is_own(path: Path) -> bool:
 
 
 def redirect_checkpoints(args: Any) -> None:
-    """Keep a Trainer's checkpoints in the guest's folder, wherever its script has put them."""
+    """Keep a Trainer's checkpoints in the worker's folder, wherever its script has put them."""
     if is_second_device() and not _is_own(Path(args.output_dir)):
         own = Path(os.environ[OWN_FOLDER_VARIABLE], OWN_OUTPUT)
         own.mkdir(exist_ok=True)
@@ -78,6 +78,6 @@ def redirect_checkpoints(args: Any) -> None:
 
 
 def exit_after_training() -> None:
-    """End such a guest before its script saves the result, which the host's script does too."""
+    """End such a worker before its script saves the result, which the host's script does too."""
     if is_second_device():
         sys.exit(0)

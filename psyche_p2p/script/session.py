@@ -8,7 +8,6 @@ from __future__ import annotations
 import socket
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import NoReturn
@@ -58,18 +57,6 @@ class WorkerSession(ABC):
     @abstractmethod
     def restart(self) -> NoReturn:
         """Start this worker's script from scratch, because the host's script was restarted."""
-
-
-def find_session() -> HostSession | WorkerSession | None:
-    """Return this process's session if `psyche-peer launch` has started it."""
-    raise NotImplementedError
-
-
-def start_session(
-    join: str | None, options: HostOptions, launcher_options: Sequence[str]
-) -> HostSession | WorkerSession:
-    """Start a launcher beside this process, such as a notebook's, or reuse the one that it has."""
-    raise NotImplementedError
 
 
 def say(line: str) -> None:

@@ -21,10 +21,10 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import NoReturn
 
+from psyche_p2p.common.awake import keep_awake
 from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.common.log import configure_logging
 from psyche_p2p.training.audits.replay import AuditExecutor
-from psyche_p2p.training.devices.awake import keep_awake
 from psyche_p2p.training.devices.memory import share_one_heap, unmap_freed_tensors
 from psyche_p2p.training.devices.select import choose_devices, find_device_problem
 from psyche_p2p.training.dispatcher import CommandDispatcher, respond

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 
 from psyche_p2p.common.errors import ConfigError, ResourceError
@@ -19,6 +20,10 @@ _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL)
 """The errors of `bind` that mean that this machine lacks the address, or its address family."""
 _PORT_DRAWS = 20
 """The retries with which to find a port number that is free for all transports and addresses."""
+_MAX_ADDRESSES = 4
+"""The most addresses that a code lists for one peer: public IPv4 and IPv6, LAN and VPN."""
+_PRIVATE_IPV4_A_TURN = 3
+"""Enough for a LAN and two VPNs, such as an employer's and Tailscale."""
 # multistream-select 1.0: both sides begin with this (length-prefixed) line
 _MULTISTREAM_HEADER = b"\x13/multistream/1.0.0\n"
 _LISTEN_EVERYWHERE = " or ".join(str(address) for address in EVERY_ADDRESS)
@@ -100,6 +105,32 @@ def expand_wildcards(listen: Sequence[Multiaddr]) -> tuple[Multiaddr, ...]:
                 host = (f"ip{ip.version}", str(ip))
                 expanded.append(Multiaddr((host, *address.parts[1:])))
     return tuple(sorted(expanded, key=lambda address: bool(address.ip and address.ip.is_loopback)))
+
+
+def choose_addresses(
+    addresses: Iterable[Multiaddr], limit: int = _MAX_ADDRESSES
+) -> list[Multiaddr]:
+    """Select addresses of each kind in turn: public before private, and loopback only if alone.
+
+    A machine's many IPv6 addresses must not crowd out its IPv4 ones. Private IPv4 addresses get
+    several places in each turn, because each leads to another network. Within a kind the given
+    order decides, in which a peer has put its LAN and its VPNs before any bridge.
+    """
+    counts = Counter[tuple[bool, bool]]()
+    ranks: dict[Multiaddr, tuple[int, bool, bool]] = {}
+    loopback = []
+    for address in dict.fromkeys(addresses):
+        if address.ip is not None and address.ip.is_loopback:
+            loopback.append(address)
+            continue
+        is_private = not address.is_public
+        is_ipv6 = address.parts[0][0] == "ip6"
+        places = _PRIVATE_IPV4_A_TURN if is_private and not is_ipv6 else 1
+        turn = counts[is_private, is_ipv6] // places
+        counts[is_private, is_ipv6] += 1
+        ranks[address] = (turn, is_private, is_ipv6)
+    chosen = sorted(ranks, key=lambda address: ranks[address]) or loopback
+    return sorted(chosen[:limit], key=lambda address: not address.is_public)
 
 
 async def is_libp2p_at(address: Multiaddr, timeout_s: float) -> bool:

@@ -10,7 +10,6 @@ inviter need not know the joiner, and the public log holds nothing that could be
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Iterable
 from datetime import datetime, timezone
 from random import Random
@@ -19,11 +18,17 @@ from psyche_p2p.common.clock import SYSTEM_ENTROPY
 from psyche_p2p.common.errors import ConfigError, Unavailable, VersionError, WireError
 from psyche_p2p.common.ids import PeerId, RunId, base58_decode, base58_encode, short_id
 from psyche_p2p.common.log import get_logger
-from psyche_p2p.common.version import PROTOCOL_VERSION, VERSION_PATTERN, require_protocol_version
+from psyche_p2p.common.version import (
+    LAUNCH_CODE_PREFIX,
+    PROTOCOL_VERSION,
+    VERSION_PATTERN,
+    require_protocol_version,
+)
 from psyche_p2p.coordinator.state.invitations import ANY_RUN, sign_invitation
 from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, decode_multiaddr
+from psyche_p2p.net.libp2p.ports import choose_addresses
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.wire import decode, encode
 from psyche_p2p.wire.messages import Endpoint, Invitation, InviteCode, SignedInvitation, Voucher
@@ -38,10 +43,6 @@ _SECRET_BYTES = 16
 _CHECK_BYTES = 4
 _MAX_CHARACTERS = 1500
 """The longest base58 text that is decoded: enough for a message of 1 KiB."""
-_MAX_ADDRESSES = 4
-"""The most addresses that a code lists for one peer: public IPv4 and IPv6, LAN and VPN."""
-_PRIVATE_IPV4_A_TURN = 3
-"""Enough for a LAN and two VPNs, such as an employer's and Tailscale."""
 _MAX_ENDPOINTS = 4
 """The most peers that a code lists."""
 _HUB_BYTES = 300
@@ -122,6 +123,9 @@ def parse_invite_code(text: str) -> InviteCode:
     """Decode the text of an invite code; a ConfigError says how any other text differs."""
     if not text.startswith(SCHEME):
         raise ConfigError(f"{text[:40]!r} is no invitation: it does not begin with psyche:", _CURE)
+    if text.startswith(LAUNCH_CODE_PREFIX):
+        cure = "run the host's script with it: psyche-peer launch --join CODE SCRIPT"
+        raise ConfigError("this code is for a script, and not for a run of the network", cure)
     prefix = _PREFIX.match(text)
     if prefix is None:
         raise ConfigError("this invitation is damaged: it states no protocol version", _CURE)
@@ -194,32 +198,6 @@ def trusted_block_of(invitation: InviteCode) -> TrustedBlock | None:
     if invitation.height is None or invitation.block_hash is None:
         return None
     return TrustedBlock(invitation.height, invitation.block_hash)
-
-
-def choose_addresses(
-    addresses: Iterable[Multiaddr], limit: int = _MAX_ADDRESSES
-) -> list[Multiaddr]:
-    """Select addresses of each kind in turn: public before private, and loopback only if alone.
-
-    A machine's many IPv6 addresses must not crowd out its IPv4 ones. Private IPv4 addresses get
-    several places in each turn, because each leads to another network. Within a kind the given
-    order decides, in which a peer has put its LAN and its VPNs before any bridge.
-    """
-    counts = Counter[tuple[bool, bool]]()
-    ranks: dict[Multiaddr, tuple[int, bool, bool]] = {}
-    loopback = []
-    for address in dict.fromkeys(addresses):
-        if address.ip is not None and address.ip.is_loopback:
-            loopback.append(address)
-            continue
-        is_private = not address.is_public
-        is_ipv6 = address.parts[0][0] == "ip6"
-        places = _PRIVATE_IPV4_A_TURN if is_private and not is_ipv6 else 1
-        turn = counts[is_private, is_ipv6] // places
-        counts[is_private, is_ipv6] += 1
-        ranks[address] = (turn, is_private, is_ipv6)
-    chosen = sorted(ranks, key=lambda address: ranks[address]) or loopback
-    return sorted(chosen[:limit], key=lambda address: not address.is_public)
 
 
 def _derive_key(secret: bytes) -> Identity:

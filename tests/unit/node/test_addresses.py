@@ -13,12 +13,11 @@ from psyche_p2p.common.errors import RemoteError
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.net.libp2p import interfaces
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
-from psyche_p2p.net.libp2p.ports import EVERY_ADDRESS, expand_wildcards
+from psyche_p2p.net.libp2p.ports import EVERY_ADDRESS, choose_addresses, expand_wildcards
 from psyche_p2p.net.network import Location
 from psyche_p2p.net.streams.host import PeerStream, rank_addresses
 from psyche_p2p.net.streams.hub import require_observable
 from psyche_p2p.net.streams.paths import MAX_ADDRESSES
-from psyche_p2p.node.joining.invite_code import choose_addresses
 from psyche_p2p.node.options import Listen
 from psyche_p2p.node.services import Advertiser
 from tests.support.coordinator.world import identity

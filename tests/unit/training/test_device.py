@@ -13,9 +13,10 @@ import psutil
 import pytest
 import torch
 
+from psyche_p2p.common import awake
 from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.model.nn.precision import Precision
-from psyche_p2p.training.devices import awake, health, select
+from psyche_p2p.training.devices import health, select
 from psyche_p2p.training.devices.select import (
     available_cores,
     choose_device,

@@ -9,16 +9,20 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 from lab.localnet.plan import PSYCHE_PEER
 
 PATIENCE_S = 500.0
 WATCHED = Path(__file__).with_name("watched.py")
+LAUNCHER_OPTIONS = ("--home", "home", "--listen", "127.0.0.1")
 _POLL_S = 0.1
+_LEAVE_S = 5.0
 
 
 @dataclass
@@ -34,7 +38,13 @@ class Script:
 
     @property
     def code(self) -> str:
-        return self.read(r"join (psyche:\w+:\w+)")
+        return self.read(r"join\W+(psyche:\w+:\w+)")
+
+    @property
+    def script_process(self) -> psutil.Process:
+        """The process of a launched script; `process` is its launcher."""
+        children = psutil.Process(self.process.pid).children()
+        return next(child for child in children if "script/launch.py" in " ".join(child.cmdline()))
 
     @property
     def claimed_speedup(self) -> float | None:
@@ -106,21 +116,19 @@ class Machines:
         return self._start(machine, (*prefix, sys.executable, *words))
 
     def launch(self, machine: str, *words: object, prefix: Sequence[str] = ()) -> Script:
-        """Start `psyche-peer launch WORDS`."""
-        return self._start(machine, (*prefix, *PSYCHE_PEER, "launch", "--name", machine, *words))
+        """Start `psyche-peer launch WORDS`, whose options override the defaults here."""
+        options = ("--name", machine, *LAUNCHER_OPTIONS, "--python", sys.executable)
+        return self._start(machine, (*prefix, *PSYCHE_PEER, "launch", *options, *words))
 
     def shell(self, machine: str, line: str) -> Script:
         """Start a line for the shell, such as one that a message advises."""
         path = os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"]))
-        return self._start(
-            machine, ("env", "-u", "PSYCHE_OPTIONS", f"PATH={path}", "bash", "-c", line)
-        )
+        return self._start(machine, ("env", f"PATH={path}", "bash", "-c", line))
 
     def _start(self, machine: str, command: Sequence[object]) -> Script:
         folder = self._root / machine
         folder.mkdir(parents=True, exist_ok=True)
         variables = {
-            "PSYCHE_OPTIONS": "--home home --listen 127.0.0.1 --dashboard-port off",
             "HF_DATASETS_CACHE": str(folder / "cache"),
             "HF_HUB_OFFLINE": "1",
             "OMP_NUM_THREADS": "1",
@@ -133,10 +141,18 @@ class Machines:
                 env=os.environ | variables,
                 stdout=log,
                 stderr=log,
+                start_new_session=True,  # at a terminal, a launcher does not pass SIGINT on
             )
         self._stack.enter_context(process)
-        self._stack.callback(process.terminate)
+        self._stack.callback(_end, process)
         return Script(process, folder)
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    process.terminate()
+    with suppress(subprocess.TimeoutExpired):  # a host finishes its step first, and may be held
+        process.wait(_LEAVE_S)
+    process.kill()
 
 
 @contextmanager

@@ -1,0 +1,210 @@
+"""A worker's launcher: it stays connected to the host, and opens streams for its script."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from contextlib import closing, suppress
+from itertools import compress
+from pathlib import Path
+
+from psyche_p2p.common.errors import ConfigError, LocalError, PsycheError, RemoteError, Unavailable
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.crypto.identity import Identity
+from psyche_p2p.launcher.codes import Code, parse_code
+from psyche_p2p.launcher.process import ChildScript, Script
+from psyche_p2p.launcher.protocol import CONTROL, DATA, MACHINE_BYTES, Ending, Hello, Verdict
+from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
+from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
+from psyche_p2p.net.libp2p.ports import is_libp2p_at
+from psyche_p2p.net.streams.host import StreamHost
+from psyche_p2p.net.streams.stream import ANSWER_TIMEOUT_S, STREAM_ERRORS
+from psyche_p2p.net.tasks import Watchdog, cancel_all, report_bug, spawn
+from psyche_p2p.script.channel import ACCEPTED, CONNECT, RESTART
+from psyche_p2p.script.session import say
+
+_OUTBOUND_ONLY = (parse_multiaddr("/ip4/127.0.0.1/tcp/0"),)
+_DIAL_S = 3
+_RETRY_S = 1.0
+_POLL_S = 0.1
+_LONG_ROUND_TRIP_S = 0.015
+"""From here on QUIC is preferred, since TCP repeats its slow start after the pause in every step.
+
+On a LAN, TCP is faster, and takes about a third of the CPU time.
+"""
+_NEW_CODE = "join with the code that the host has printed last"
+_REFUSALS = {
+    Verdict.UNKNOWN.value: "the host does not know this code, which may be of an earlier launch",
+    Verdict.EXPIRED.value: "this code has expired",
+    Verdict.USED_UP.value: "this code has admitted as many machines as it may",
+}
+
+
+class Worker:
+    """Runs a worker's script, and supplies it with connections to the host."""
+
+    def __init__(self, script: Script, name: str, machine_key: Identity) -> None:
+        self._script = script
+        self._name = name
+        self._machine_key = machine_key
+        self._link: tuple[StreamHost, PeerId] | None = None
+        """The connection on which the host has admitted this worker."""
+        self._absence: str | None = None
+        """Why there is no such connection, until the user has been told."""
+        self._failure: PsycheError | None = None
+        """Why there will never be one again."""
+        self._has_joined = False
+        """True once the running script has had a stream, and so may have the final weights."""
+        self._must_restart = False
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def run(self, code: Code | Path) -> int:
+        """Return the script's exit code. A path names a file in which the code will appear.
+
+        Raises:
+            PsycheError: The host has refused this worker, or has finished before it joined.
+        """
+        spawn(self._tasks, self._follow(code)).add_done_callback(report_bug)
+        try:
+            exit_code = await self._script.run(self._on_request)
+            while self._must_restart and self._failure is None:
+                self._must_restart = False
+                exit_code = await self._script.run(self._on_request)
+        finally:
+            await cancel_all(self._tasks)
+        if self._failure is not None and not self._has_joined:
+            raise self._failure
+        return exit_code
+
+    def _on_request(self, request: bytes) -> None:
+        if request == CONNECT:
+            spawn(self._tasks, self._supply_stream()).add_done_callback(report_bug)
+        elif request == RESTART:
+            self._must_restart = True
+            self._has_joined = False
+
+    async def _supply_stream(self) -> None:
+        channel = self._script.channel
+        assert channel is not None, "the request came through it"
+        while self._failure is None:
+            self._tell_absence()
+            if self._link is not None:
+                streams, host = self._link
+                with suppress(*STREAM_ERRORS), closing(await streams.open(host, DATA)) as stream:
+                    if await stream.read(1) == ACCEPTED:
+                        self._has_joined = True
+                        await channel.send({}, stream)
+                        return
+            await asyncio.sleep(_POLL_S)
+        is_refused = isinstance(self._failure, ConfigError)
+        await channel.send({"error": str(self._failure), "is_refused": is_refused})
+
+    def _tell_absence(self) -> None:
+        if self._absence is not None:
+            say(self._absence)
+            self._absence = None
+
+    async def _follow(self, code: Code | Path) -> None:
+        """Stay connected until the host finishes or refuses, and then end a script that waits."""
+        try:
+            await self._stay_connected(await _await_code(code))
+            self._failure = Unavailable(
+                "the host has finished without this worker", "the result is on the host"
+            )
+        except LocalError as error:
+            self._failure = error
+        if not self._has_joined and isinstance(self._script, ChildScript):
+            self._script.send_signal(signal.SIGTERM)
+
+    async def _stay_connected(self, code: Code) -> None:
+        is_first_try = True
+        while True:
+            for address in await _find_answering(code):
+                try:
+                    if await self._visit(code, address):
+                        return
+                except (Unavailable, RemoteError, OSError, asyncio.TimeoutError):
+                    continue
+                break
+            else:
+                if is_first_try:
+                    self._absence = _describe_silence(code)
+            is_first_try = False
+            if not self._has_joined:  # else the script may no longer need the host
+                self._tell_absence()
+            await asyncio.sleep(_RETRY_S)
+
+    async def _visit(self, code: Code, address: Multiaddr) -> bool:
+        """Hold one connection until it ends, and return True if the host has finished."""
+        # A daemon of its own, since libp2p backs off for minutes from an address that has failed.
+        config = DaemonConfig(Identity.generate(), _OUTBOUND_ONLY, is_private=True)
+        async with Daemon(config) as daemon:
+            await _dial(daemon, code.host, address)
+            streams = StreamHost(daemon)
+            with closing(await streams.open(code.host, CONTROL)) as stream:
+                machine = self._machine_key.derive_secret(f"worker of {code.host}", MACHINE_BYTES)
+                with Watchdog(ANSWER_TIMEOUT_S):
+                    await stream.write(Hello(code.secret, machine, self._name).encode())
+                    verdict = await stream.read_exactly(1)
+                if verdict != Verdict.ADMITTED.value:
+                    raise ConfigError(_REFUSALS.get(verdict, "the host refuses"), _NEW_CODE)
+                transport = "QUIC" if stream.remote.is_quic else "TCP"
+                say(f"connected to the host at {address.host} over {transport}")
+                self._absence = None
+                self._link = streams, code.host
+                ending = await stream.read(1)
+                self._link = None
+            if ending == Ending.STOPPED.value:
+                self._absence = "the host has stopped; waiting for it to resume"
+            elif ending != Ending.FINISHED.value:
+                self._absence = "the connection to the host is lost; waiting for it to come back"
+        return ending == Ending.FINISHED.value
+
+
+def _describe_silence(code: Code) -> str:
+    places = ", ".join(f"{address.host} port {address.port}" for address in code.addresses)
+    return (
+        f"the host does not answer at {places}; waiting for it. Check that it is running, and "
+        "that its firewall allows that port. From another network, use a VPN or --announce"
+    )
+
+
+async def _await_code(code: Code | Path) -> Code:
+    while isinstance(code, Path):
+        try:
+            code = parse_code(code.read_text())
+        except FileNotFoundError:
+            await asyncio.sleep(_POLL_S)
+    return code
+
+
+async def _find_answering(code: Code) -> list[Multiaddr]:
+    """Return the addresses at which libp2p answers, those of a LAN or VPN first."""
+    addresses = sorted(code.addresses, key=lambda address: address.is_public)
+    answers = await asyncio.gather(*(is_libp2p_at(address, _DIAL_S) for address in addresses))
+    return list(compress(addresses, answers))
+
+
+async def _dial(daemon: Daemon, host: PeerId, address: Multiaddr) -> None:
+    try:
+        if await _is_distant(address):
+            with suppress(Unavailable):  # often only TCP is forwarded
+                await daemon.control.connect(host, [address.as_quic], _DIAL_S)
+                return
+        await daemon.control.connect(host, [address])
+    except ConfigError as error:
+        cause = f"the machine at {address.host} does not have the key that this code names"
+        raise ConfigError(cause, _NEW_CODE) from error
+
+
+async def _is_distant(address: Multiaddr) -> bool:
+    """Time a few TCP handshakes: the address alone does not tell a LAN from a VPN."""
+    for _ in range(3):
+        began_s = time.monotonic()
+        with Watchdog(_DIAL_S):
+            _, writer = await asyncio.open_connection(address.host, address.port)
+        writer.close()
+        if time.monotonic() - began_s < _LONG_ROUND_TRIP_S:
+            return False
+    return True
