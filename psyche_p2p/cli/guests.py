@@ -2,34 +2,27 @@
 
 from __future__ import annotations
 
-import argparse
-import os
-import shlex
-import signal
-import subprocess
-import sys
+import asyncio
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import click
-
-from psyche_p2p.cli.activity import CLEAR_LINE, show_activity
+from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.common.log import get_logger
-from psyche_p2p.common.text import make_printable
 from psyche_p2p.config import load_run_config
-from psyche_p2p.net.libp2p.launch import with_parent_death_signal
+from psyche_p2p.launcher.host import Host, Reachability
+from psyche_p2p.launcher.process import ChildScript
+from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.node.founding import let_owner_decide, records_founding
-from psyche_p2p.node.options import Listen, PeerOptions, parse_listen
+from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.remote.fleet import Fleet
-from psyche_p2p.remote.host import HostNode
+from psyche_p2p.remote.host import HostNode, HostScript
 from psyche_p2p.remote.jobs import Plan, choose_hosts_card, plan_peer, plan_script, read_variables
 from psyche_p2p.remote.machines import Remote, parse_machines
 from psyche_p2p.runs.request import OWNER_DECIDES_KEY, OWNER_DECIDES_PRICE
-from psyche_p2p.script.environment import OPTIONS_VARIABLE, parse_home
+from psyche_p2p.script.session import say
 
-_ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _log = get_logger(__name__)
 
 
@@ -60,47 +53,27 @@ def _claim_new_run(run_file: Path) -> None:
         )
 
 
-def _find_listen(options: Sequence[str]) -> Listen:
-    """Return the address on which a script's node will listen, given its arguments."""
-    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    parser.add_argument("--listen", default="0.0.0.0")
-    return parse_listen(parser.parse_known_args(options)[0].listen)
-
-
 def host_script(
-    command: list[str], environment: dict[str, str], words: Sequence[str], args: Mapping[str, Any]
+    host: Host, script: ChildScript, reachability: Reachability, args: Mapping[str, Any]
 ) -> int:
-    """Run the host's script beside its guests, and end as the script has ended.
-
-    Args:
-        command: With `environment`, what `launch` would become without guests.
-        words: The script's name and arguments.
-        args: The options of `launch`.
-    """
+    """Run the host's script beside the workers of `--on`, given the options of `launch`."""
     machines = parse_machines(args["guests"])
-    options = ["--with-guests", "--no-upnp", *shlex.split(environment[OPTIONS_VARIABLE])]
-    environment = environment | choose_hosts_card(machines)
-    environment[OPTIONS_VARIABLE] = shlex.join(options)
-    home = parse_home(options)
-    listen = _find_listen(options)
-    shared = [f"--seed={args['seed']}", *(["-m"] if args["is_module"] else [])]
-    if args["own_data"]:  # a path outside the working directory may hold other rows there
-        shared.append("--own-data")
+    variables = read_variables(args["variables"])
+    script.variables |= choose_hosts_card(machines)
+    shared = [f"--seed={args['seed']}"]
+    words = list(script.words)
+    if args["is_module"]:
+        shared.append(words.pop(0))
     with show_activity("listing this directory"):
-        plan = plan_script(machines, shared, words, read_variables(args["variables"]), home, listen)
-    host = HostNode(home, listen)
-    with host.home.locked():  # refuse a busy home now, and not once all machines have loaded
-        pass
+        plan = plan_script(machines, shared, words, variables, args["home"], script.python)
     _tell_of_files(plan)
-    try:
-        with Fleet(plan, host, _say):
-            code = _run_child(command, environment)
-    except KeyboardInterrupt:
-        code = -signal.SIGINT
-    if -code in _ENDING_SIGNALS:  # a shell's loop stops only if its command dies of the signal
-        signal.signal(-code, signal.SIG_DFL)
-        signal.raise_signal(-code)
-    return code if code >= 0 else 128 - code
+    # The fleet needs the launcher's port, and outlasts its network while workers save the result.
+    with ExitStack() as stack:
+
+        def start_fleet(daemon: Daemon) -> None:
+            stack.enter_context(Fleet(plan, HostScript(args["home"], host, script, daemon), say))
+
+        return asyncio.run(host.run(reachability, start_fleet))
 
 
 def _tell_of_files(plan: Plan) -> None:
@@ -108,39 +81,6 @@ def _tell_of_files(plan: Plan) -> None:
     if job is None:
         return
     for notice in plan.selection.list_notices():
-        _say(notice)
+        say(notice)
     if job.required:
-        _say(f"outside this directory, so each machine needs its own: {', '.join(job.required)}")
-
-
-def _run_child(command: list[str], environment: Mapping[str, str]) -> int:
-    """Run a command that gets each of this process's signals once: a second Ctrl-C means more."""
-    shares_terminal = _is_in_foreground()
-    child = subprocess.Popen(
-        with_parent_death_signal(command), env=environment, start_new_session=not shares_terminal
-    )
-
-    def pass_on(number: int, _frame: object) -> None:
-        if not (shares_terminal and number == signal.SIGINT):
-            child.send_signal(number)
-
-    former = {number: signal.signal(number, pass_on) for number in _ENDING_SIGNALS}
-    try:
-        return child.wait()
-    finally:
-        for number, handler in former.items():
-            signal.signal(number, handler)
-
-
-def _is_in_foreground() -> bool:
-    """Return True if a terminal sends Ctrl-C to this job, whatever is redirected."""
-    with suppress(OSError), Path("/dev/tty").open("rb", buffering=0) as terminal:
-        return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
-    return False
-
-
-def _say(line: str) -> None:
-    # The script's progress bar may be on this line, and draws itself again on the next.
-    erase = CLEAR_LINE if sys.stderr.isatty() else ""
-    with suppress(OSError):  # the terminal is closed
-        click.echo(f"{erase}psyche: {make_printable(line)}", err=True)
+        say(f"outside this directory, so each machine needs its own: {', '.join(job.required)}")

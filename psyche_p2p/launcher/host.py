@@ -121,7 +121,7 @@ class Host:
         return daemon
 
     async def _map_port(self, own: OwnAddress) -> None:
-        """Ask the router while the script loads: it takes seconds, and the code needs the answer."""
+        """Ask the router while the script loads, since the code must wait seconds for it."""
         from psyche_p2p.net.port_mapping import keep_port_mapped  # aiohttp is slow to load
 
         async with keep_port_mapped(own) as has_tried:

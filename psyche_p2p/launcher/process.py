@@ -54,12 +54,19 @@ class ChildScript:
                 start_new_session=not shares_terminal,
             )
             theirs.close()
+            if self.was_interrupted:
+                self.terminate()
             with self._passing_signals(shares_terminal=shares_terminal):
                 async for request in self.channel.read_requests():
                     on_request(request)
                 return await self._process.wait()
 
-    def send_signal(self, number: int) -> None:
+    def terminate(self) -> None:
+        """End the script, also if it is only just starting."""
+        self.was_interrupted = True
+        self._send_signal(signal.SIGTERM)
+
+    def _send_signal(self, number: int) -> None:
         if self._process is not None and self._process.returncode is None:
             # Not `Process.send_signal`, which may reap the child and lose its exit code.
             with suppress(ProcessLookupError):
@@ -83,7 +90,7 @@ class ChildScript:
         def pass_on(number: int) -> None:
             self.was_interrupted |= number in _ENDING_SIGNALS
             if not (shares_terminal and number == signal.SIGINT):
-                self.send_signal(number)
+                self._send_signal(number)
 
         loop = asyncio.get_running_loop()
         # What is ignored, as under nohup, must also be ignored by a restarted script.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import time
 from contextlib import closing, suppress
 from itertools import compress
@@ -115,7 +114,7 @@ class Worker:
         except LocalError as error:
             self._failure = error
         if not self._has_joined and isinstance(self._script, ChildScript):
-            self._script.send_signal(signal.SIGTERM)
+            self._script.terminate()
 
     async def _stay_connected(self, code: Code) -> None:
         is_first_try = True
@@ -171,12 +170,11 @@ def _describe_silence(code: Code) -> str:
 
 
 async def _await_code(code: Code | Path) -> Code:
-    while isinstance(code, Path):
-        try:
-            code = parse_code(code.read_text())
-        except FileNotFoundError:
-            await asyncio.sleep(_POLL_S)
-    return code
+    if isinstance(code, Code):
+        return code
+    while not code.exists():  # noqa: ASYNC110, ASYNC240
+        await asyncio.sleep(_POLL_S)
+    return parse_code(code.read_text())  # noqa: ASYNC240
 
 
 async def _find_answering(code: Code) -> list[Multiaddr]:
@@ -200,6 +198,8 @@ async def _dial(daemon: Daemon, host: PeerId, address: Multiaddr) -> None:
 
 async def _is_distant(address: Multiaddr) -> bool:
     """Time a few TCP handshakes: the address alone does not tell a LAN from a VPN."""
+    if address.ip is not None and address.ip.is_loopback:  # also ssh's tunnel, which is only TCP
+        return False
     for _ in range(3):
         began_s = time.monotonic()
         with Watchdog(_DIAL_S):

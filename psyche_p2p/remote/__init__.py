@@ -12,7 +12,7 @@ The host starts an *agent* on each machine, which runs one guest for as long as 
     jobs.py          what a guest of `launch` or `start` runs
     installation.py  finds this package there, and compares what `probe.py` reports
     messages.py      what host and agent say to each other
-    host.py          the host's node, as guests see it: its port and invitations
+    host.py          the host's node or launcher, as guests see it: its port and invitations
     session.py       one connection to one agent, from ssh's start to the guest's exit
     fleet.py         all machines: status lines, retries and the end
     agent.py         the other side, which keeps its files in `folder.py`

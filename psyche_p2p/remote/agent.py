@@ -26,17 +26,16 @@ from psyche_p2p.common import events
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import ConfigError, DiskFull, PsycheError, Unavailable
 from psyche_p2p.common.files import storage_error, write_atomically
-from psyche_p2p.common.ids import RunId
 from psyche_p2p.common.text import show_bytes
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.libp2p.ports import is_libp2p_at
-from psyche_p2p.node.storage.home import EVENTS, Home
+from psyche_p2p.node.storage.home import EVENTS
 from psyche_p2p.observe.event_log import EventTail
 from psyche_p2p.remote import messages
 from psyche_p2p.remote.folder import GuestFolder
 from psyche_p2p.remote.messages import FREE_THE_DISK, Job, Message, Status
-from psyche_p2p.script.environment import CODE_FILE_PREFIX, OWN_FOLDER_VARIABLE
+from psyche_p2p.script.environment import CODE_FILE_PREFIX, OWN_FOLDER_VARIABLE, STAGE_FILE_VARIABLE
 
 _MARK_VARIABLE = "PSYCHE_GUEST_OF"
 """All of a guest's processes inherit it, also those that leave its session or outlive it."""
@@ -46,6 +45,11 @@ _DIRECT_DIAL_S = 1.5
 _TUNNEL_DIAL_S = 10.0
 _LEAST_FREE_BYTES = 50_000_000
 _READ_BYTES = 1 << 16
+_STAGES = {
+    "trains": Status("is ready", "trains"),
+    "finished": Status("has finished training", "finished"),
+}
+"""What a script reports through `report_stage`, in place of a node's events."""
 
 
 class _HostGone(Exception):
@@ -117,15 +121,12 @@ class Progress:
     """Turns a guest's events into the few lines that the host shows."""
 
     def __init__(self) -> None:
-        self.finished_run: RunId | None = None
-        self._run: RunId | None = None
         self._is_training = False
         self._is_relayed = False
 
     def on_event(self, event: events.Event) -> Status | None:
         match event:
             case events.RunFound():
-                self._run = RunId(bytes.fromhex(event.run_id))
                 self._is_training = False
             case events.Trained() if not self._is_training:
                 self._is_training = True
@@ -138,7 +139,6 @@ class Progress:
                 self._is_relayed = True
                 return Status("cannot dial another machine, so this one relays between them")
             case events.Finished():
-                self.finished_run = self._run
                 return Status("has the final weights", "finished")
         return None
 
@@ -150,6 +150,7 @@ class _Agent:
         self._folder = GuestFolder(job.folder)
         self._environment = {"PYTHONUNBUFFERED": "1", **os.environ, **job.variables}
         self._environment[_MARK_VARIABLE] = str(self._folder.root)
+        self._environment[STAGE_FILE_VARIABLE] = str(self._folder.stage)
         if job.source is not None:
             self._environment[OWN_FOLDER_VARIABLE] = str(self._folder.work)
 
@@ -230,6 +231,7 @@ class _Agent:
     def _watch(self, guest: subprocess.Popen[bytes], tail: EventTail) -> int:
         progress = Progress()
         code = None
+        told = None
         while code is None:
             if isinstance(message := self._link.poll(), messages.Invitation):
                 self._accept(message)
@@ -238,11 +240,16 @@ class _Agent:
             for recorded in tail.follow():
                 if (status := progress.on_event(recorded.event)) is not None:
                     self._link.send(status)
-        if progress.finished_run is not None and self._job.command == "launch":
-            # A sweep would fill the disk. A built-in run's downloads may serve its successor.
-            run = Home(self._folder.home).locate_run(progress.finished_run)
-            shutil.rmtree(run.root, ignore_errors=True)
+            if (stage := self._read_stage(code)) is not None and stage != told:
+                self._link.send(stage)
+                told = stage
         return code
+
+    def _read_stage(self, exit_code: int | None) -> Status | None:
+        if not self._folder.stage.exists():
+            return None
+        # A second device and a plain loop exit at the training's end, without a report.
+        return _STAGES.get("finished" if exit_code == 0 else self._folder.stage.read_text())
 
     def _accept(self, invitation: messages.Invitation) -> None:
         address = asyncio.run(choose_route(invitation))
@@ -256,6 +263,7 @@ class _Agent:
                 if process.environ().get(_MARK_VARIABLE) == str(self._folder.root):
                     process.kill()
         self._folder.code.unlink(missing_ok=True)
+        self._folder.stage.unlink(missing_ok=True)
 
 
 async def choose_route(invitation: messages.Invitation) -> str:

@@ -22,7 +22,7 @@ from psyche_p2p.common.errors import (
 )
 from psyche_p2p.common.text import make_printable
 from psyche_p2p.net.tasks import report_bug
-from psyche_p2p.remote.host import HostNode
+from psyche_p2p.remote.host import HostView
 from psyche_p2p.remote.jobs import Plan
 from psyche_p2p.remote.machines import Device, Machine
 from psyche_p2p.remote.output import MAX_LINE_CHARACTERS, LineLimit, WorkerLog
@@ -63,8 +63,9 @@ class Retries:
         """A script that fails by itself before its first step would only fail again."""
         self._was_reached = True
         self._crashes = 1 if lasted_s > _HEALTHY_S else self._crashes + 1
+        is_refused = code == ExitCode.CONFIG  # such as a worker that the host has excluded
         may_pass = has_trained or code < 0 or code in _PASSING_CODES
-        return may_pass and self._crashes < _MOST_CRASHES
+        return may_pass and not is_refused and self._crashes < _MOST_CRASHES
 
     def take_pause_s(self, *, has_trained: bool) -> float:
         pause_s = _FIRST_PAUSE_S if has_trained else self._pause_s
@@ -86,7 +87,7 @@ class _Guest:
     """Keeps one machine in the run."""
 
     def __init__(
-        self, machine: Machine, plan: Plan, host: HostNode, say: Callable[[str], None]
+        self, machine: Machine, plan: Plan, host: HostView, say: Callable[[str], None]
     ) -> None:
         self.session: Session | None = None
         """None between two tries, and after the last."""
@@ -138,6 +139,9 @@ class _Guest:
         else:
             if session.has_finished and not code:
                 return None
+            if self._host.is_finished and code == ExitCode.NETWORK:
+                self.say("is stopped, because the host has finished")
+                return None
             for line in find_last_words(session.output) if code > 0 else ():
                 if self._limit.allows(time.monotonic()):
                     self.say(line)
@@ -163,7 +167,7 @@ class Fleet:
     Leaving the block raises ConfigError if the host was stopped for want of a failed guest.
     """
 
-    def __init__(self, plan: Plan, host: HostNode, say: Callable[[str], None]) -> None:
+    def __init__(self, plan: Plan, host: HostView, say: Callable[[str], None]) -> None:
         self._host = host
         self._say = say
         self._guests = [_Guest(machine, plan, host, say) for machine in plan.jobs]
@@ -227,7 +231,7 @@ class Fleet:
         if named - failed < awaited <= named:
             self._failure = ConfigError(
                 f"the first step waits for {awaited} machines, and {failed} of {named} failed",
-                "mend the failure above and repeat this, or begin a run with fewer --machines",
+                "fix the failure above and repeat this, or start with fewer --machines",
             )
             self._host.interrupt()
 

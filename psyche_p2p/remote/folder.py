@@ -5,6 +5,7 @@
     home-N/    the peer's home, by protocol version, since a home of another one is refused
     copied     the files in work/ that came from the host, and their versions
     code       the invite code, while a guest runs
+    stage      how far a running script has come
     lock
 """
 
@@ -33,6 +34,7 @@ class GuestFolder:
         self.home = self.root / f"home-{PROTOCOL_VERSION}"
         self._record = self.root / "copied"
         self.code = self.root / "code"
+        self.stage = self.root / "stage"
 
     def try_lock(self) -> bool:
         """Create the folder, and lock it until this process ends. False if another has it."""

@@ -1,19 +1,26 @@
-"""The host's node as its guests see it: a port for their tunnels, and invitations to its run."""
+"""The host as the machines of `--on` see it: a port for their tunnels, and invitations."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import signal
+from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import TypeAlias
 
 from psyche_p2p.common import events
 from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.errors import ConfigError, PsycheError
 from psyche_p2p.common.ids import RunId
 from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.launcher.codes import Code, format_code
+from psyche_p2p.launcher.host import Host
+from psyche_p2p.launcher.process import ChildScript
+from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.libp2p.ports import can_listen, reserve_ports
 from psyche_p2p.node.founding import find_founding, find_owner_key
@@ -36,7 +43,7 @@ _LOOPBACKS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 class HostNode:
-    """A view of the host's node through its home, since a script's node is another process."""
+    """The host of `start`, seen through its home, since the node runs in another thread."""
 
     def __init__(self, home: Path, listen: Listen) -> None:
         self.home = Home(home)
@@ -101,14 +108,8 @@ class HostNode:
         await self._has_run.wait()
         assert self._started is not None
         assert self._invited is not None
-        tunnel = None
-        if tunnel_port is None:
-            addresses = [self.address]
-        else:
-            tunnel = f"/ip4/127.0.0.1/tcp/{tunnel_port}"
-            own = (parse_multiaddr(text).without_peer for text in self._started.addresses)
-            addresses = [address for address in own if not (address.ip and address.ip.is_loopback)]
-            addresses.append(parse_multiaddr(tunnel))
+        own = [parse_multiaddr(text).without_peer for text in self._started.addresses]
+        addresses, tunnel = _list_routes(self.address, own, tunnel_port)
         code = parse_invite_code(self._invited.invitation)
         # With a voucher for each try, a machine could feign failures to admit further keys.
         invitee = (code.run_id, name)
@@ -144,3 +145,58 @@ class HostNode:
             if founded is not None:
                 return founded
         return read_log_head(folder.log).config
+
+
+class HostScript:
+    """The host of `launch`, whose launcher listens already. It has the methods of `HostNode`."""
+
+    def __init__(self, home: Path, launcher: Host, script: ChildScript, daemon: Daemon) -> None:
+        self.home = Home(home)
+        listen = daemon.listen[0]
+        self.address = Listen(_LOOPBACKS.get(listen.host, listen.host), listen.port).multiaddrs[0]
+        self._launcher = launcher
+        self._script = script
+        self._daemon = daemon
+        self._codes = defaultdict[str, Code](launcher.issue_single_code)
+        """One for each machine, however often it fails."""
+
+    @property
+    def is_finished(self) -> bool:
+        return self._launcher.is_finished
+
+    @property
+    def awaited_machines(self) -> int | None:
+        machines = self._launcher.options.machines
+        return machines if 1 + len(self._launcher.joined) < machines else None
+
+    def open(self) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+    def read_events(self) -> None:
+        pass
+
+    def interrupt(self) -> None:
+        self._script.terminate()
+
+    async def invite(self, name: str, tunnel_port: int | None) -> Invitation:
+        addresses, tunnel = _list_routes(self.address, self._daemon.addresses(), tunnel_port)
+        code = self._codes[name]
+        codes = {str(each): format_code(replace(code, addresses=(each,))) for each in addresses}
+        return Invitation(codes, tunnel)
+
+
+HostView: TypeAlias = HostNode | HostScript
+
+
+def _list_routes(
+    local: Multiaddr, own: Sequence[Multiaddr], tunnel_port: int | None
+) -> tuple[list[Multiaddr], str | None]:
+    """Return the addresses at which a machine may reach the host, and its tunnel among them."""
+    if tunnel_port is None:
+        return [local], None
+    tunnel = f"/ip4/127.0.0.1/tcp/{tunnel_port}"
+    direct = [address for address in own if not (address.ip and address.ip.is_loopback)]
+    return [*direct, parse_multiaddr(tunnel)], tunnel

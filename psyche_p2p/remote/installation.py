@@ -6,7 +6,7 @@ import inspect
 import json
 import shlex
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
@@ -14,6 +14,7 @@ from pathlib import Path
 from psyche_p2p import __version__
 from psyche_p2p.common.errors import ConfigError, VersionError
 from psyche_p2p.common.version import PROTOCOL_VERSION
+from psyche_p2p.launcher.interpreter import Interpreter
 from psyche_p2p.remote import probe
 from psyche_p2p.remote.machines import Remote
 
@@ -35,7 +36,7 @@ peer=$(readlink -f "$(command -v psyche-peer)" 2>/dev/null)
 for python in {places}; do
     [ -d "$python" ] && python=$python/bin/python
     if "$python" -c 'import psyche_p2p.common.version' </dev/null >/dev/null 2>&1; then
-        exec "$python" -c {probe} {protocol}
+        exec "$python" -c {probe} {protocol} {script_places}
     fi
 done
 echo; echo '{greeting}{{}}'
@@ -47,17 +48,27 @@ _ACTIVATION = """named={named}
 if [ -d "$named" ]; then PATH=$named/bin:$PATH; else PATH=${{named%/*}}:$PATH; fi"""
 
 
-def format_finder(machine: Remote) -> str:
-    """Return the shell script that finds the installation, and runs `probe.py` with it."""
+def format_finder(machine: Remote, script: Interpreter | None) -> str:
+    """Return the shell script that finds the installation, and runs `probe.py` with it.
+
+    Args:
+        script: The Python of the host's script, whose counterpart must be found as well.
+    """
     places = _USUAL_PLACES
+    if Path(sys.prefix).is_relative_to(Path.home()):
+        places += " " + _quote_counterpart(sys.prefix)
     activation = ""
+    named = _quote_path(machine.python or "")
     if machine.python is not None:
-        places = _quote_path(machine.python)
-        activation = _ACTIVATION.format(named=places)
-    elif Path(sys.prefix).is_relative_to(Path.home()):  # one's machines are often set up alike
-        places += " " + _quote_path(f"~/{Path(sys.prefix).relative_to(Path.home())}")
+        activation = _ACTIVATION.format(named=named)
+        places = named if script is None else f"{named} {places}"
+    script_places = ""
+    if script is not None:
+        guess = '"$python"' if script.prefix == sys.prefix else _quote_counterpart(script.prefix)
+        script_places = f"{named} {guess}"
     return _FINDER.format(
         places=places,
+        script_places=script_places,
         activation=activation,
         probe=shlex.quote(inspect.getsource(probe)),
         protocol=PROTOCOL_VERSION,
@@ -65,20 +76,28 @@ def format_finder(machine: Remote) -> str:
     )
 
 
+def _quote_counterpart(prefix: str) -> str:
+    """Return where an environment would be on a machine that is set up like this one."""
+    if Path(prefix).is_relative_to(Path.home()):
+        prefix = f"~/{Path(prefix).relative_to(Path.home())}"
+    return _quote_path(prefix)
+
+
 def _quote_path(path: str) -> str:
     return f'"$HOME"{shlex.quote(path[1:])}' if path.startswith("~") else shlex.quote(path)
 
 
 def compare_installations(
-    machine: Remote, here: Mapping[str, str], there: Mapping[str, str], *, is_script: bool
+    machine: Remote, here: Mapping[str, str], there: Mapping[str, str]
 ) -> list[str]:
     """Return the warnings about another machine's installation.
 
     Raises:
         ConfigError: No guest can run there. The remedy is a command to type on this machine.
     """
+    is_script = bool(_select_script(here))
     if "executable" not in there:
-        if machine.python is not None:
+        if machine.python is not None and not is_script:
             cure = "correct that path, or leave it out"
             raise ConfigError(f"{machine.python} is no Python with psyche-p2p there", cure)
         install = "python3 -m venv psyche && psyche/bin/pip install"
@@ -92,13 +111,36 @@ def compare_installations(
         command = _advise_installing(machine, here, f"{pip} uninstall -y psyche-p2p && {install}")
         cause = f"its psyche-p2p {there.get('psyche-p2p')} speaks another protocol than this one"
         raise VersionError(cause, f"replace it with: {command}")
-    libraries = (*probe.OWN_LIBRARIES, *(probe.SCRIPT_LIBRARIES if is_script else ()))
+    if not is_script:
+        return _compare_libraries(machine, here, there, required=probe.OWN_LIBRARIES)
+    if "executable" not in _select_script(there):
+        cure = "correct that path, or leave it out"
+        raise ConfigError(f"{machine.python} is not Python 3.10 or later there", cure)
+    ours, theirs = (
+        _select_script(each) | {"psyche-p2p": each.get("psyche-p2p", "")} for each in (here, there)
+    )
+    return _compare_libraries(machine, ours, theirs, required=("torch",))
+
+
+def _select_script(installation: Mapping[str, str]) -> dict[str, str]:
+    return {
+        key.removeprefix(probe.SCRIPT): value
+        for key, value in installation.items()
+        if key.startswith(probe.SCRIPT)
+    }
+
+
+def _compare_libraries(
+    machine: Remote, here: Mapping[str, str], there: Mapping[str, str], required: Sequence[str]
+) -> list[str]:
+    libraries = (*probe.OWN_LIBRARIES, "peft", "trl")
+    pip = _format_pip(there)
     warnings = []
     if missing := [name for name in libraries if name in here and name not in there]:
         pins = " ".join(f"{name}=={here[name]}" for name in missing)
         command = f"ssh {machine.login} {shlex.quote(f'{pip} install {pins}')}"
         cause = f"it lacks {', '.join(missing)}"
-        if any(name in probe.OWN_LIBRARIES for name in missing):
+        if any(name in required for name in missing):
             raise ConfigError(cause, f"install that with: {command}")
         warnings.append(f"{cause}; if the script needs that: {command}")
     differences = [
@@ -107,7 +149,8 @@ def compare_installations(
         if name in here and there.get(name, here[name]) != here[name]
     ]
     if differences:
-        warnings.append(", ".join(differences))
+        other = f"--on {machine.name}:PATH names another environment than {there['executable']}"
+        warnings.append(f"{', '.join(differences)}; {other}")
     return warnings
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-import shlex
 import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -13,12 +12,13 @@ from pathlib import Path
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.coordinator.state.rules import MAX_NAME_CHARACTERS
+from psyche_p2p.launcher.interpreter import Interpreter
 from psyche_p2p.node.options import Listen, PeerOptions
 from psyche_p2p.remote.arguments import read_arguments
 from psyche_p2p.remote.machines import Device, Machine
 from psyche_p2p.remote.messages import Job
 from psyche_p2p.remote.selection import Selection, select_files, select_module
-from psyche_p2p.script.environment import OMITTED_VALUE, OPTIONS_VARIABLE
+from psyche_p2p.script.environment import PYTHON_VARIABLE
 
 _VISIBLE_CARDS = "CUDA_VISIBLE_DEVICES"
 
@@ -29,6 +29,8 @@ class Plan:
 
     jobs: dict[Machine, Job]
     selection: Selection
+    python: Interpreter | None = None
+    """The Python of the host's script; None under `start`."""
 
 
 def read_variables(texts: Sequence[str]) -> dict[str, str]:
@@ -40,9 +42,6 @@ def read_variables(texts: Sequence[str]) -> dict[str, str]:
             # The text is not repeated: `--env $HF_TOKEN` is an easy mistake.
             cure = "write --env NAME for an exported variable, or --env NAME=VALUE"
             raise ConfigError("--env names a variable that is not set", cure)
-        if value == OMITTED_VALUE:
-            cause = f"the value of --env {name} was not stored, since it may be a secret"
-            raise ConfigError(cause, "write it in place of the dots")
         variables[name] = value if equals else os.environ[name]
     return variables
 
@@ -53,7 +52,7 @@ def plan_script(
     words: Sequence[str],
     variables: Mapping[str, str],
     home: Path,
-    listen: Listen,
+    python: Interpreter,
 ) -> Plan:
     """Plan the guests of `launch OPTIONS WORDS`, of which the first word is the script."""
     root = Path.cwd()
@@ -61,21 +60,20 @@ def plan_script(
     selection = select_files(root, arguments, home)
     jobs = {}
     for machine in machines:
-        named = shlex.split(variables.get(OPTIONS_VARIABLE, ""))
-        node_options = shlex.join([*_list_node_options(machine, listen), *named])
         job = Job(
             "launch",
-            [*options, "--", *arguments.words],
-            {**variables, OPTIONS_VARIABLE: node_options},
+            [*options, f"--name={_name_machine(machine)}", "--", *arguments.words],
+            dict(variables),
             _name_folder(root.name, root, home, machine),
             selection.listing,
             arguments.outside,
         )
         if isinstance(machine, Device):
+            job.variables[PYTHON_VARIABLE] = python.executable
             job.variables.update(_show_only(machine.card))
             job = replace(job, source=str(root), needs_gpu=machine.card is not None)
         jobs[machine] = job
-    return Plan(jobs, selection)
+    return Plan(jobs, selection, python)
 
 
 def choose_hosts_card(machines: Sequence[Machine]) -> dict[str, str]:
@@ -141,11 +139,15 @@ def _list_local_files(options: PeerOptions) -> list[str]:
 
 
 def _list_node_options(machine: Machine, listen: Listen) -> list[str]:
-    name = machine.name.rpartition("@")[2][:MAX_NAME_CHARACTERS]
+    name = _name_machine(machine)
     options = [f"--name={name}", "--as-guest", "--no-upnp", "--no-lan", "--dashboard-port=off"]
     if isinstance(machine, Device):
         options.append(f"--listen={listen.host}")
     return options
+
+
+def _name_machine(machine: Machine) -> str:
+    return machine.name.rpartition("@")[2][:MAX_NAME_CHARACTERS]
 
 
 def _name_folder(label: str, root: Path, home: Path, machine: Machine) -> str:

@@ -22,13 +22,12 @@ from psyche_p2p.common.text import show_bytes, show_some
 from psyche_p2p.remote.arguments import Arguments
 from psyche_p2p.remote.credentials import Credential, find_credential
 from psyche_p2p.remote.messages import Listing
-from psyche_p2p.script.environment import RUN_FOLDER
 
 IGNORE_FILE = ".psycheignore"
 CODE_SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin", ".jinja")
 _KEYS = (
     *("*.key", "*.p12", "*.pfx", "*.ppk", "*privatekey", ".ssh", ".gnupg"),
-    *(".psyche-p2p*", f"{RUN_FOLDER}*"),
+    ".psyche-p2p*",
 )
 _DOTENV = ("*.env", ".env.*", ".envrc")
 _LOGINS = (".netrc", ".git-credentials", ".pypirc", ".pgpass", ".aws", ".azure", ".kube", ".docker")
@@ -44,7 +43,7 @@ _OUTPUT_FOLDERS = (
     *("trainer_output", "wandb", "mlruns", "lightning_logs"),
 )
 _OUTPUT_FILES = ("*.log", "nohup.out", "slurm-*.out")
-_OUTPUT_MARKERS = (RUN_FOLDER, "training_args.bin")
+_OUTPUT_MARKERS = ("training_args.bin",)
 _ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
 _CACHES = ("__pycache__", "node_modules")
 _BINARY_SUFFIXES = (

@@ -25,7 +25,7 @@ from psyche_p2p.common.text import show_bytes
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.remote import messages, probe
-from psyche_p2p.remote.host import HostNode
+from psyche_p2p.remote.host import HostView
 from psyche_p2p.remote.installation import compare_installations, format_apt, format_finder
 from psyche_p2p.remote.jobs import Plan
 from psyche_p2p.remote.machines import (
@@ -63,7 +63,7 @@ class Session:
         self,
         machine: Machine,
         plan: Plan,
-        host: HostNode,
+        host: HostView,
         say: Callable[[str], None],
         log: WorkerLog,
         snapshot: Snapshot,
@@ -75,6 +75,7 @@ class Session:
         self._machine = machine
         self._job = plan.jobs[machine]
         self._selection = plan.selection
+        self._python = plan.python
         self._host = host
         self._say = say
         self._log = log
@@ -131,7 +132,7 @@ class Session:
             self._log.write(lines)
 
     async def _compare(self, agent: Process, machine: Remote, reading: asyncio.Task[None]) -> None:
-        _write(agent, format_finder(machine).encode())
+        _write(agent, format_finder(machine, self._python).encode())
         greeting = probe.GREETING.encode()
         while not (line := await self._read_line(agent)).startswith(greeting):
             if not line:
@@ -140,9 +141,8 @@ class Session:
         self.has_connected = True
         there = _INSTALLATION.validate_json(line.removeprefix(greeting))
         self._installation = there
-        here = probe.read_installation()
-        is_script = self._job.command == "launch"
-        for warning in compare_installations(machine, here, there, is_script=is_script):
+        here = probe.read_installation(self._python)
+        for warning in compare_installations(machine, here, there):
             self._say(f"warning: {warning}")
 
     async def _read_line(self, agent: Process) -> bytes:
@@ -179,7 +179,8 @@ class Session:
                     self._wanted.put_nowait(wanted)
                 case messages.Status(text, stage):
                     self.has_trained |= stage == "trains"
-                    self.has_finished |= stage == "finished"
+                    if stage is not None:  # a script may train again after it has finished
+                        self.has_finished = stage == "finished"
                     self._say(text)
                 case messages.Failed(cause, cure, may_pass):
                     raise Unavailable(cause, cure) if may_pass else LocalError(cause, cure)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import signal
+import socket
+import venv
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -12,34 +14,9 @@ import pytest
 from lab.scripts.machines import PATIENCE_S, Machines, Script, open_machines
 
 from psyche_p2p.common.errors import ExitCode
-from psyche_p2p.common.ids import RunId
 from psyche_p2p.crypto.identity import Identity
-from psyche_p2p.net.libp2p.multiaddr import require_peer_address
-from psyche_p2p.node.joining.invite_code import format_invite_code, make_invite_code
-
-_LOOP = """
-import os, sys, time, torch
-from torch import nn
-import psyche_p2p
-
-layers = 560 if sys.argv[1:] else 1
-model = nn.Sequential(nn.BatchNorm1d(1), *(nn.Linear(1, 1) for _ in range(layers)))
-sampler = psyche_p2p.Sampler(range(64), 4)
-optimizer = psyche_p2p.Optimizer(model, torch.optim.AdamW(model.parameters()), sampler, steps=16)
-scaler = torch.amp.GradScaler("cpu", init_scale=2.0)
-for rows in sampler:
-    overflow = float("inf") if optimizer.steps_done == 1 else 1.0
-    scaler.scale(overflow * model(torch.rand(len(rows) + 1, 1)).sum()).backward()
-    scaler.step(optimizer)
-    scaler.update()
-    optimizer.zero_grad()
-    if optimizer.steps_done == 3:
-        is_finite = bool(model(torch.rand(2, 1)).isfinite().all())
-        print("finite:", is_finite, scaler.get_scale(), flush=True)
-        while not os.path.exists("go"):
-            time.sleep(0.1)
-        raise KeyError("the script's own")
-"""
+from psyche_p2p.launcher.codes import Code, format_code
+from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 
 
 @pytest.fixture
@@ -67,35 +44,19 @@ def test_script_gets_its_arguments_path_and_exit_code(machines: Machines, tmp_pa
     assert lines == ["__main__ ['--join', 'x', '-m', '--help'] beside the script", "set()"]
 
 
-def test_only_a_host_serves(machines: Machines) -> None:
-    machines.launch("guest", "--join", "CODE", "--serve", __file__).read("--serve is for the host")
-
-
-def test_guest_publishes_nothing(machines: Machines, tmp_path: Path) -> None:
+def test_worker_publishes_nothing(machines: Machines, tmp_path: Path) -> None:
     """The hub is offline, so any push would fail. The script ends before it needs a host."""
     (path := tmp_path / "train.py").write_text(
         "from tests.support.habits.scripts import hub\nhub().log({'loss': 1.0})"
     )
-    host = Identity.generate(Random(0)).peer_id
-    address = require_peer_address(f"/ip4/127.0.0.1/tcp/1/p2p/{host}")
-    code = make_invite_code(RunId(bytes(32)), (address,), None)
-    assert code is not None
-    guest = machines.launch("guest", "--join", format_invite_code(code), path)
-    guest.finish()
-    guest.read("only the host pushes to the hub")
-    assert not list(guest.folder.rglob("*tfevents*"))
-    assert (guest.folder / "copy" / "model.safetensors").exists()
-
-
-def test_command_for_a_successor_has_the_seed_and_no_invite_code(
-    machines: Machines, tmp_path: Path
-) -> None:
-    (path := tmp_path / "train.py").write_text(
-        "import os; print([os.environ['PSYCHE_HOST_COMMAND']])"
-    )
-    plain = machines.launch("a", "--seed", 3, "--machines", 2, path, "x")
-    plain.read(f"psyche-peer launch --name a --seed 3 {path} x")
-    machines.launch("b", path, "psyche:11:secret").read(r"\[''\]")
+    nowhere = (parse_multiaddr("/ip4/127.0.0.1/tcp/1"),)
+    code = Code(Identity.generate(Random(0)).peer_id, bytes(16), nowhere)
+    worker = machines.launch("worker", "--join", format_code(code), path)
+    worker.read("the host does not answer at 127.0.0.1 port 1; waiting for it")
+    worker.finish()
+    worker.read("only the host pushes to the hub")
+    assert not list(worker.folder.rglob("*tfevents*"))
+    assert (worker.folder / "copy" / "model.safetensors").exists()
 
 
 def test_script_without_seeds_draws_alike_everywhere(machines: Machines, tmp_path: Path) -> None:
@@ -129,14 +90,15 @@ def test_traceback_is_the_scripts_own(machines: Machines, tmp_path: Path) -> Non
     assert script.process.wait(PATIENCE_S) == 1
     direct = machines.run("direct", tmp_path / "train.py")
     assert direct.process.wait(PATIENCE_S) == 1
-    assert script.output.splitlines()[1:] == direct.output.splitlines()  # after the seed
+    lines = [line for line in script.output.splitlines() if not line.startswith("psyche: ")]
+    assert lines == direct.output.splitlines()
 
 
-def test_ctrl_c_of_a_peer_shows_only_the_scripts_line(machines: Machines, tmp_path: Path) -> None:
+def test_ctrl_c_in_training_shows_only_the_scripts_line(machines: Machines, tmp_path: Path) -> None:
     text = (
-        "from psyche_p2p.script.environment import became_peer\n"
+        "from psyche_p2p.script.channel import find_session\n"
         "def forward():\n    raise KeyboardInterrupt\n"
-        "became_peer.set()\nforward()"
+        "find_session().trainings = 1\nforward()"
     )
     script = launch(machines, tmp_path, text)
     assert script.process.wait(PATIENCE_S) == -signal.SIGINT
@@ -144,7 +106,10 @@ def test_ctrl_c_of_a_peer_shows_only_the_scripts_line(machines: Machines, tmp_pa
     assert 'train.py", line 5' in frame
 
 
-@pytest.mark.parametrize("words", [("missing.py",), ("--join", "psyche:x", __file__)])
+@pytest.mark.parametrize(
+    "words",
+    [("missing.py",), ("--python", "/bin/true", __file__), ("--join", "psyche:x", __file__)],
+)
 def test_bad_command_gives_one_line(machines: Machines, words: tuple[str, ...]) -> None:
     script = machines.launch("host", *words)
     assert script.process.wait(PATIENCE_S) == ExitCode.CONFIG
@@ -152,24 +117,51 @@ def test_bad_command_gives_one_line(machines: Machines, words: tuple[str, ...]) 
     assert script.output.count("\n") == 1
 
 
-@pytest.mark.ci_cases("True")
-@pytest.mark.parametrize("is_killed", [False, True])
-def test_script_that_dies_in_training_leaves_no_process(
-    machines: Machines, tmp_path: Path, is_killed: bool
-) -> None:
-    """On the way it skips a gradient that overflowed. One of the two trains 1,122 tensors."""
-    script = launch(machines, tmp_path, _LOOP, *(["deep"] if is_killed else []))
-    assert script.read("finite: (.*)") == "True 1.0"
-    script.read("training changes 3 buffers, such as 0.running_mean")
+def test_killed_launcher_leaves_no_process(machines: Machines, tmp_path: Path) -> None:
+    script = launch(machines, tmp_path, "import time; print('loads', flush=True); time.sleep(600)")
+    script.read("loads")
     children = psutil.Process(script.process.pid).children(recursive=True)
     assert len(children) >= 2
-    node = next(child for child in children if child.name().lower().startswith("python"))
-    assert "PYTHONHASHSEED" not in node.environ()
-    if is_killed:
-        script.process.kill()
-    else:
-        (script.folder / "go").touch()
-        assert script.process.wait(PATIENCE_S) == 1
-        script.read('KeyError: "the script\'s own"')
+    script.process.kill()
     _, alive = psutil.wait_procs(children, timeout=60)
     assert [child for child in alive if child.status() != psutil.STATUS_ZOMBIE] == []
+
+
+def test_host_without_a_network_runs_unless_it_must_wait(machines: Machines) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        words = ("--listen", f"127.0.0.1:{other.getsockname()[1]}", "-m", "this")
+        script = machines.launch("host", *words)
+        script.finish()
+        script.read("(?s)no worker can join.*is taken.*The Zen of Python")
+        waiting = machines.launch("host", "--machines", 2, *words)
+        assert waiting.process.wait(PATIENCE_S) == ExitCode.RESOURCES
+
+
+def test_advice_repeats_the_command_but_no_secret(machines: Machines, tmp_path: Path) -> None:
+    (path := tmp_path / "t.py").write_text("import os; print(os.environ['PSYCHE_RESUME_COMMAND'])")
+    plain = machines.launch("a", "--seed", 3, "--bits", 4, "--no-upnp", path, "x y")
+    plain.read(f"--join psyche:launch.* --seed 3 {path} 'x y'")
+    plain.read(f"launch --resume .*--bits 4 --seed 3 .*--no-upnp --home home {path} 'x y'")
+    private = machines.launch("b", path, "--hub_token", "hunter2")
+    private.finish()
+    assert "hunter2" not in private.output
+
+
+def test_active_environment_gets_this_package_and_nothing_else(
+    machines: Machines, tmp_path: Path
+) -> None:
+    venv.create(active := tmp_path / "active", symlinks=True)
+    (tmp_path / "train.py").write_text(
+        "import importlib.util, psyche_p2p, sys\n"
+        "print('in', sys.prefix, importlib.util.find_spec('click'), flush=True)\n"
+        "psyche_p2p.train"
+    )
+    line = f". {active}/bin/activate; psyche-peer launch --home h --listen 127.0.0.1 "
+    machines.shell("host", f"{line} -m this").read(f"the script runs in (?!{active})")
+    (packages,) = active.glob("lib/*/site-packages")
+    (packages / "torch-2.4.dist-info").mkdir()
+    (packages / "torch-2.4.dist-info" / "METADATA").write_text("Name: torch\nVersion: 2.4")
+    script = machines.shell("host", f"{line} ../train.py")
+    script.read(rf"the script runs in {active}/bin/python \(Python .*, torch 2.4\)")
+    script.read(f"in {active} None")
+    script.read("ImportError: psyche_p2p.train needs the environment in which")

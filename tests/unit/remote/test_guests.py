@@ -11,8 +11,9 @@ import pytest
 
 from psyche_p2p.common.errors import ConfigError, DiskFull, ExitCode, Unavailable
 from psyche_p2p.config import load_run_config
+from psyche_p2p.launcher.interpreter import Interpreter
 from psyche_p2p.node.founding import let_owner_decide
-from psyche_p2p.node.options import Listen, PeerOptions
+from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.remote.agent import choose_route
 from psyche_p2p.remote.fleet import Retries, find_last_words
 from psyche_p2p.remote.installation import compare_installations, format_apt
@@ -28,6 +29,7 @@ from psyche_p2p.remote.messages import Invitation, decode_message, encode_messag
 from tests.support.cli.shell import run
 from tests.support.paths import ROOT
 
+PYTHON = Interpreter("/env/py", "/env", {})
 PC2 = Remote("pc2")
 HERE = {
     "executable": "/py",
@@ -65,11 +67,12 @@ def test_each_script_sees_one_card(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5,3")
     machines = parse_machines(["cuda:1", "pc2"])
-    plan = plan_script(machines, [], ["not utf-8 \udcff"], {}, tmp_path / "h", Listen("0.0.0.0", 0))
+    plan = plan_script(machines, [], ["not utf-8 \udcff"], {}, tmp_path / "h", PYTHON)
     card, remote = plan.jobs.values()
     assert choose_hosts_card(machines) == {"CUDA_VISIBLE_DEVICES": "5"}
     assert card.variables["CUDA_VISIBLE_DEVICES"] == "3"
-    assert list(remote.variables) == ["PSYCHE_OPTIONS"]
+    assert card.variables["PSYCHE_PYTHON"] == "/env/py"
+    assert not remote.variables
     assert card.folder != remote.folder
     assert decode_message(encode_message(card)) == card
     with pytest.raises(ConfigError, match="the host's script"):
@@ -96,16 +99,25 @@ def test_template_gets_a_deciding_owner(tmp_path: Path, more: str) -> None:
 def test_installations_are_compared() -> None:
     def compare(**changes: str) -> list[str]:
         there = {name: value for name, value in (HERE | changes).items() if value}
-        return compare_installations(PC2, HERE, there, is_script=True)
+        return compare_installations(PC2, HERE, there)
 
     assert compare() == []
-    assert compare(torch="2.8") == ["torch is 2.8 there and 2.9 here"]
+    assert compare(torch="2.8")[0].startswith("torch is 2.8 there and 2.9 here;")
     assert compare(trl="")[0].endswith("ssh pc2 '/py -m pip install trl==1.0'")
     with pytest.raises(ConfigError, match=r"pip install torch==2\.9"):
         compare(torch="")
     with pytest.raises(ConfigError, match=r"another protocol.*pip wheel.*ssh pc2.*/py -m pip"):
         compare(protocol="10")
     assert "'/py -m ensurepip && /py -m pip install" in compare(trl="", pip="")[0]
+
+
+def test_under_launch_only_the_scripts_libraries_are_compared() -> None:
+    script = {"script's executable": "/env/py", "script's torch": "2.4", "script's pip": "26"}
+    assert compare_installations(PC2, HERE | script, HERE | script | {"torch": "2.8"}) == []
+    (warning,) = compare_installations(PC2, HERE | script | {"script's trl": "0.9"}, HERE | script)
+    assert warning.endswith("'/env/py -m pip install trl==0.9'")
+    with pytest.raises(ConfigError, match="/typo is not Python"):
+        compare_installations(Remote("pc2", python="/typo"), HERE | script, HERE)
 
 
 def test_root_installs_without_sudo() -> None:
@@ -161,6 +173,7 @@ def test_only_what_may_pass_is_tried_again() -> None:
     assert retries.allows_after_error(Unavailable("lost"), has_connected=True)
     assert retries.allows_after_error(unknown, has_connected=False), "its name sleeps with it"
     assert not Retries().allows_after_exit(1, 5, has_trained=False)
+    assert not Retries().allows_after_exit(ExitCode.CONFIG, 5, has_trained=True), "excluded"
     tries = [
         retries.allows_after_exit(1, lasted_s, has_trained=True) for lasted_s in (5, 5, 5, 999)
     ]
