@@ -32,8 +32,8 @@ Row = tuple[str, str, str, str]
 _LARGEST_SHOWN_BOUND = 1 << 40  # larger ones only keep a number representable
 _RECORDS = (
     *("run.protocol_version", "run.founder", "run.nonce", "run.signature", "run.revoked"),
-    *("resume", "script", "network.max_blob_bytes"),
-    *("model.pretrained", "model.lora.files", "model.lora.multimodal", "model.frozen_hash"),
+    *("resume", "network.max_blob_bytes"),
+    *("model.pretrained", "model.lora.files", "model.lora.multimodal"),
     *("data.title", "data.manifest", "data.size_bytes", "data.bos_token_id"),
     *("objective.reward_hash", "objective.stop_tokens"),
 )

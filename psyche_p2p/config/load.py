@@ -26,7 +26,7 @@ from psyche_p2p.common.version import (
 )
 from psyche_p2p.config.rules import InvalidConfigError, Problem, find_contradictions, show_value
 from psyche_p2p.config.schema import ConfigSection, RunConfig
-from psyche_p2p.config.upgrade import EARLIER_RUN_FILES, EarlierRun, advise_run_directory
+from psyche_p2p.config.upgrade import EARLIER_RUN_FILE, EarlierRun, advise_run_directory
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -92,13 +92,6 @@ def read_run_values(path: Path, *, without_model: bool = False) -> dict[str, Any
             values["model"] = {"max_tier": model["max_tier"]}
     _require_valid_values(values, str(path))
     return values
-
-
-def refuse_earlier_run_directory(folder: Path) -> None:
-    """Raise VersionError with advice if a directory holds a run of an earlier release."""
-    for name in EARLIER_RUN_FILES:
-        if (folder / name).is_file():
-            _refuse_earlier_run_file(folder / name)
 
 
 def parse_run_config(data: bytes, source: str) -> RunConfig:
@@ -203,7 +196,7 @@ def _is_built_in(path: Path) -> bool:
 
 def _refuse_earlier_run_file(path: Path) -> None:
     """Raise VersionError with advice if an earlier release wrote this file into a run directory."""
-    if path.name not in EARLIER_RUN_FILES:
+    if path.name != EARLIER_RUN_FILE:
         return
     values = _parse(_read(path), str(path))
     stated = _find_stated_version(values)

@@ -19,7 +19,7 @@ _RELEASES = {9: "0.1", 10: "0.2", 11: "0.3"}
 """The release that spoke each earlier protocol version."""
 
 # The layout of their run directories, which stays what it was if today's changes.
-EARLIER_RUN_FILES = ("run.toml", "finished.toml")  # a script's finished run has only the latter
+EARLIER_RUN_FILE = "run.toml"
 RESULT_FOLDERS = ("model", "adapter")  # a LoRA run has `model` only if its adapter was merged
 _INITIAL_FOLDERS = ("checkpoint", "base")
 
@@ -87,8 +87,7 @@ def _get(value: Any, *keys: str) -> Any:
 def advise_run_directory(run: EarlierRun, folder: Path, presets: Collection[str]) -> str:
     """Say how to go on from an earlier release's run directory."""
     if run.is_of_script:
-        move = shlex.join(["mv", str(folder.absolute()), str(run.choose_backup_path(folder))])
-        return f"move it aside, and the script starts a new run: {move}"
+        return "it holds a script's run, and `psyche-peer launch` needs no run directory"
     if (result := find_folder(folder, RESULT_FOLDERS)) is not None:
         command = format_create_command(run.values, result, presets)
         return f"start a new run from its model: {command}"

@@ -10,7 +10,7 @@ from psyche_p2p.coordinator.audits import undo_work
 from psyche_p2p.coordinator.full_model import drop_full_model
 from psyche_p2p.coordinator.membership import ban, invite, with_applicants
 from psyche_p2p.coordinator.rewinds import order_rewind
-from psyche_p2p.coordinator.state.amendments import amend, finish_early
+from psyche_p2p.coordinator.state.amendments import amend
 from psyche_p2p.coordinator.state.payouts import mark_paid
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_phase
@@ -45,8 +45,6 @@ def _execute(state: State, order: OwnerOrder) -> State:
             return _pause(state)
         case OwnerAction.RESUME, None:
             return _resume(state)
-        case OwnerAction.FINISH, None:
-            return finish_early(state)
         case OwnerAction.DROP_FULL_MODEL, None:
             return drop_full_model(state)
         case OwnerAction.BAN, str(peer):

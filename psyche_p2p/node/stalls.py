@@ -175,10 +175,8 @@ def _advise_new_run(config: RunConfig, state: State, me: PeerId | None, home: Pa
 def _explain_absent_decider(state: State, name: str, other_way: str) -> Stalled:
     if state.closed_count:
         remedy = f"it goes on when {name} is back (with --serve, if it has finished); {other_way}"
-    else:  # nothing is worth continuing, and a script's host discards such a run
-        remedy = (
-            f"nothing is trained yet: start {name} again, and join with the code that it prints"
-        )
+    else:  # nothing is worth continuing
+        remedy = f"nothing is trained yet, and the run begins when {name} is back"
     return Stalled(f"waiting for {name}, which decides this run", remedy, "decider away")
 
 

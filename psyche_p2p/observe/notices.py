@@ -19,11 +19,15 @@ from psyche_p2p.common.events import (
     Restarted,
     Resynced,
     RoundResized,
-    RunFound,
     Stopped,
 )
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.common.text import round_off
+
+CATCH_UP_REMEDY = (
+    "a faster link, or a run with a larger batch (--batch-size) or fewer trained parameters"
+)
+"""What a trainer needs that cannot catch up with its run."""
 
 
 @dataclass(slots=True)
@@ -51,22 +55,7 @@ def advise_ban(peer: PeerId, failed_round: int) -> str:
     return f"psyche-peer run ban {peer} --failed-round {failed_round}"
 
 
-def advise_catching_up(run: RunFound | None) -> str:
-    """Say what a trainer needs that cannot catch up with this run."""
-    is_of_script = run is not None and run.unit == "steps"
-    if not is_of_script:
-        return (
-            "a faster link, or a run with a larger batch (--batch-size) or fewer trained parameters"
-        )
-    # The host's command would resume the unfinished run, and `--machines` counts only in a new one.
-    # That run waits for the same link in every step, so it need not be faster.
-    return (
-        "a faster link, or a new run that waits for it and may be slower than the host alone: "
-        "stop the host, delete its _psyche-run directory, and launch it with --machines 2"
-    )
-
-
-def make_notice(time_ms: int, event: Event, peer: PeerId, run: RunFound | None) -> Notice | None:
+def make_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
     """Return the notice for an event of `peer`; None if the event is an ordinary one."""
     match event:
         case MemberChanged():
@@ -80,7 +69,7 @@ def make_notice(time_ms: int, event: Event, peer: PeerId, run: RunFound | None) 
             )
         case JoinerHelped(what="has not caught up"):
             return Notice(
-                time_ms, event.what, event.peer, f"it needs {advise_catching_up(run)}", is_own=False
+                time_ms, event.what, event.peer, f"it needs {CATCH_UP_REMEDY}", is_own=False
             )
         case JoinRefused():
             return Notice(time_ms, "was refused admission", event.peer, event.reason, is_own=False)

@@ -260,7 +260,7 @@ def _warn_of_slow_host(config: RunConfig, measured: Measurement) -> Iterator[tup
     )
     yield "warning", f"{slower}: the CPU handles every trained weight in every {name_round(config)}"
     remedy = LORA_OPTIONS if _could_use_lora(config.model) else "a larger --batch-size"
-    yield "", f"give {remedy}, or run a script with psyche-peer launch --exchange weights"
+    yield "", f"give {remedy}, or run a script with psyche-peer launch --local-sgd"
 
 
 def _warn_of_open_run(config: RunConfig) -> Iterator[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""Storing an update while the next one is computed, for a run's trainer and for a script.
+"""Storing an update while the next one is computed.
 
     device:   passes r | quantize r | look ahead | passes r + 1 ...
     storing:                                     | compress, hash, write r | Trained

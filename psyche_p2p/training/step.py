@@ -2,7 +2,6 @@
 
     trainer:   `compute_update`, then `clip_and_quantize`
     auditor:   `compute_update` again, `clip`, and the distance from the published update
-    script:    a gradient of its own, then `clip_and_quantize`
     everyone:  `apply_round`
 
 With overlap, round r trains while round r - 1 is exchanged. The trainer then *looks ahead*: it

@@ -66,7 +66,6 @@ class OwnerAction(IntEnum):
     REWIND = 5
     AMEND = 25
     MARK_PAID = 26
-    FINISH = 27
     DROP_FULL_MODEL = 28
 
 
@@ -290,8 +289,6 @@ class Capabilities:
     """The upload bandwidth in Mbit/s; 0 if unknown."""
     environment: str = ""
     """The model of the device, and the library versions. This text is only displayed."""
-    own_samples: int | None = None
-    """For a script with private data: how many of its own samples it wants to train per round."""
 
 
 @dataclass(frozen=True, slots=True)

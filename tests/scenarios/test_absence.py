@@ -21,12 +21,22 @@ from lab.virtual.scenes import list_dropped
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
+from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.member.inputs import BlobHeld
 from psyche_p2p.member.rounds import Rounds
+from psyche_p2p.model.spec.schema import count_parameters
 
 
-@pytest.mark.ci_cases("built-in-two", "script-two")
+def add_pair_with_one_sample(world: World, speed: float) -> RunConfig:
+    """Add a deciding owner and a faster friend, and return a run whose rounds cannot be divided."""
+    planned = add_machines(world, "owner decides", speed)
+    for machine in world.machines:
+        machine.device.tokens_per_s /= planned.rounds.global_batch_size
+    return with_changes(planned, {"rounds.global_batch_size": 1, "rounds.max_batch_growth": 1})
+
+
+@pytest.mark.ci_cases("built-in-two", "owner decides-two")
 @pytest.mark.parametrize(
     ("speeds", "vanish"),
     [((30,), Machine.kill), ((20, 1), Machine.close_lid), ((30, 1, 1), Machine.kill)],
@@ -44,7 +54,7 @@ def test_owner_goes_on_without_a_friend_that_had_all_samples(
 
 
 def test_host_takes_over_an_indivisible_step_until_its_guest_wakes(world: World) -> None:
-    run = add_machines(world, "script", 1.5, parts=1)
+    run = add_pair_with_one_sample(world, 1.5)
     _, guest = gather(world, run)
     guest.close_lid()
     assert measure_lost_s(world, run) <= MOST_LOST_S
@@ -55,7 +65,7 @@ def test_host_takes_over_an_indivisible_step_until_its_guest_wakes(world: World)
 
 @pytest.mark.quick
 def test_guest_that_dies_as_it_enters_gets_no_allowance(world: World) -> None:
-    run = add_machines(world, "script", 30)
+    run = add_machines(world, "owner decides", 30)
     host, guest = world.machines
     host.device.tokens_per_s /= 4
     world.create_run(run, host)
@@ -69,14 +79,14 @@ def test_guest_that_dies_as_it_enters_gets_no_allowance(world: World) -> None:
 
 
 def test_first_round_needs_no_measured_pace(world: World) -> None:
-    world.start_run(add_machines(world, "script", 1.5, parts=1))
+    world.start_run(add_pair_with_one_sample(world, 1.5))
     host, guest = world.machines
     world.until(lambda: host.seen(events.PhaseEntered, phase="TRAIN"))
     guest.close_lid()
     world.until(lambda: host.seen(events.Trained), within_s=MOST_LOST_S)
 
 
-@pytest.mark.ci_cases("owner decides-night", "local steps-nap")
+@pytest.mark.ci_cases("owner decides-night", "built-in-nap")
 @pytest.mark.parametrize("scene", ["nap", "night"])
 def test_both_sleep_and_the_owner_wakes_first(world: World, kind: str, scene: str) -> None:
     assert play_absence(world, kind, scene, [1]) <= MOST_LOST_S
@@ -96,12 +106,11 @@ def test_nap_of_a_quorum_is_no_slow_round(world: World, pauses_uptime: bool) -> 
     assert list_dropped(world) == [gone]
 
 
-@pytest.mark.ci_cases("offline-2-script")
-@pytest.mark.parametrize("kind", ["owner decides", "script"])
+@pytest.mark.ci_cases("offline-2")
 @pytest.mark.parametrize(("scene", "friends"), [("two off", 3), ("offline", 2), ("ctrl-c", 2)])
-def test_deciding_owner_needs_no_quorum(world: World, kind: str, scene: str, friends: int) -> None:
+def test_deciding_owner_needs_no_quorum(world: World, scene: str, friends: int) -> None:
     """`tools/bench home absences` plays all scenes and sizes."""
-    assert play_absence(world, kind, scene, [1] * friends) <= MOST_LOST_S
+    assert play_absence(world, "owner decides", scene, [1] * friends) <= MOST_LOST_S
 
 
 @pytest.mark.nightly
@@ -113,7 +122,7 @@ def test_single_authority_decides_as_an_owner_does(world: World) -> None:
     assert measure_lost_s(world, run) <= MOST_LOST_S
 
 
-@pytest.mark.ci_cases("built-in-ctrl-c", "script-lid")
+@pytest.mark.ci_cases("built-in-ctrl-c", "owner decides-lid")
 @pytest.mark.parametrize("stop", [Machine.interrupt, Machine.close_lid], ids=["ctrl-c", "lid"])
 def test_friends_go_on_without_the_owner_unless_it_decides(
     world: World, kind: str, stop: Callable[[Machine], None]
@@ -131,16 +140,12 @@ def test_friends_go_on_without_the_owner_unless_it_decides(
         owner.start()
     else:
         owner.open_lid()
-    if kind == "local steps":  # one of the three stands by
-        world.pass_rounds(3)
-        world.until(lambda: len(world.rounds[world.last_round].trainers) == 2)
-    else:
-        world.until_training(owner, *friends)
+    world.until_training(owner, *friends)
     world.expect_one_root()
 
 
-def test_pause_beyond_the_deadline_costs_a_script_no_step(world: World) -> None:
-    world.start_run(add_machines(world, "script"))
+def test_pause_beyond_the_deadline_costs_no_round(world: World) -> None:
+    world.start_run(add_machines(world, "owner decides"))
     (host,) = world.machines
     world.until_round(2)
     host.interrupt()
@@ -195,7 +200,8 @@ def test_sleepers_attestation_of_its_own_update_vetoes_nothing(
 @pytest.mark.ci_cases("busy")
 @pytest.mark.parametrize("trouble", ["busy", "congested", "busy after a sleep"])
 def test_guest_that_is_only_slow_is_awaited(world: World, trouble: str) -> None:
-    _, guest = gather(world, add_machines(world, "script", 4, parts=1, width=768))
+    run = add_pair_with_one_sample(world, 4)
+    _, guest = gather(world, run)
     if trouble == "busy after a sleep":
         guest.close_lid()
         world.wait(120)
@@ -204,7 +210,8 @@ def test_guest_that_is_only_slow_is_awaited(world: World, trouble: str) -> None:
         world.pass_rounds(4)
     first = world.last_round
     if trouble == "congested":
-        guest.link.mbit = 0.5  # two open rounds' updates take 10 s, and a step 2 s
+        update_mbit = 4e-6 * count_parameters(run.model)
+        guest.link.mbit = update_mbit / 5  # two open rounds' updates take 10 s, and a step 2 s
     else:
         guest.device.tokens_per_s /= 20
     world.pass_rounds(3)

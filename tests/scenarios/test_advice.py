@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 
 import pytest
-from lab.virtual.scenes import ROUND_TOKENS, find_log, lasting, script_run
+from lab.virtual.scenes import ROUND_TOKENS, find_log, lasting
 from lab.virtual.world import World
 
 from psyche_p2p.common.errors import StorageError
@@ -107,14 +107,3 @@ def test_failed_export_is_repeated_at_a_terminal(world: World) -> None:
     owner.enter(f"{START} {owner.home} {option}")
     assert "Done after 2 " in owner.finish()
     assert Path("my run/model/model.safetensors").exists()
-
-
-def test_invitation_to_a_scripts_run_names_launch(world: World) -> None:
-    host = add(world)
-    template = script_run(world, host.machine, 9, width=8)
-    host.machine.device.tokens_per_s = template.round_tokens
-    world.start_run(template)
-    world.until_round(0)
-    own = host.read("launch")
-    printed = find_command(host.enter(f"run invite --key owner.key {host.home}"))
-    assert len({re.sub(r"psyche:\S+", "CODE", command) for command in (own, printed)}) == 1

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import ADAMW, script_run, tiny_run
+from lab.virtual.scenes import ADAMW, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
@@ -127,8 +127,9 @@ def test_small_weights_arrive_over_a_slow_link(world: World) -> None:
     """They are one chunk, which takes 16 s: longer than a first call waits."""
     host = world.add()
     guest = world.add()
-    host.link.mbit = 0.05
-    run = script_run(world, host, steps=100, exchange="weights")
+    run = tiny_run()
+    snapshot_mbit = 64e-6 * count_parameters(run.model)  # weights and momentum
+    host.link.mbit = snapshot_mbit / 16
     for machine in (host, guest):
         machine.device.tokens_per_s = run.round_tokens / 4
     world.create_run(run, host)

@@ -279,7 +279,7 @@ def _require_consecutive_rounds(machine: Machine) -> None:
                 last = rounds
 
 
-@pytest.mark.ci_cases("1-built-in", "1-local steps")
+@pytest.mark.ci_cases("1-built-in", "1-owner decides")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("home", range(3))
 def test_random_home_keeps_its_promises(world: World, kind: str, home: int) -> None:

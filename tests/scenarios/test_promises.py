@@ -41,7 +41,7 @@ def test_owner_that_waits_for_a_sleeper_is_found(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Rounds, "_is_deserted", lambda *_: False)
-    _, guest = gather(world, add_machines(world, "script", 30))
+    _, guest = gather(world, add_machines(world, "owner decides", 30))
     guest.close_lid()
     with pytest.raises(AssertionError, match="the owner could train"):
         world.until(OwnerWatch(world, {guest: "sleep"}).check, 65)

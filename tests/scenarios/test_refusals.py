@@ -16,7 +16,6 @@ from lab.virtual.scenes import (
 )
 from lab.virtual.world import World
 
-from psyche_p2p.cli.start import join
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import (
     ConfigError,
@@ -38,7 +37,6 @@ from psyche_p2p.node.joining.invite_code import (
     parse_invite_code,
     trusted_block_of,
 )
-from psyche_p2p.script.placement import Placement
 
 
 def test_bad_invitations_are_refused_and_nothing_is_written(world: World) -> None:
@@ -68,25 +66,6 @@ def test_bad_invitations_are_refused_and_nothing_is_written(world: World) -> Non
     with pytest.raises(Rejected, match="is for another run"):
         world.until_exit(joiner)
     assert not (joiner.options.home / "runs").exists()
-
-
-@pytest.mark.quick
-def test_script_does_not_consent_to_an_ordinary_run(world: World) -> None:
-    start_run(world, [0])
-    code = world.invite()
-    _, *arguments = Placement("CODE", machines=1, folder=Path(), options=()).command
-    flags = join.make_context("join", arguments).params
-    guest = world.add(assume_yes=flags["assume_yes"], is_script_only=flags["is_script_only"])
-    world.join(guest, code)
-    with pytest.raises(ConfigError, match="trains no script's model") as refusal:
-        world.until_training(guest)
-    assert str(refusal.value).endswith(f"psyche-peer join CODE --home {guest.options.home}")
-    assert not (guest.options.home / "runs").exists()
-    guest.kill()
-    guest.start(assume_yes=False, is_script_only=False)  # the advised command
-    with pytest.raises(ConfigError, match="needs your consent"):
-        world.until_exit(guest)
-    world.until_training(world.join(world.add(), code))  # the code's one use is left
 
 
 def test_joining_peer_serves_nothing_before_it_knows_the_revocations(

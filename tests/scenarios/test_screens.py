@@ -35,7 +35,7 @@ def start_pair(
     """Start a founder, and then a friend that is awaited or joins the running run."""
     founder = world.add()
     friend = world.add()
-    run = plan_run(world, kind, rounds, round_s, parts=16, width=32)
+    run = plan_run(kind, rounds, round_s)
     for machine in (founder, friend):
         machine.device.tokens_per_s = run.round_tokens / round_s
     world.create_run(with_changes(run, {"members.init_min_members": 1 if is_late else 2}), founder)
@@ -45,7 +45,7 @@ def start_pair(
     return founder, friend
 
 
-@pytest.mark.ci_cases("built-in", "script")
+@pytest.mark.ci_cases("built-in")
 def test_run_with_a_late_friend_shows_no_alarm_and_no_protocol(world: World, kind: str) -> None:
     machines = start_pair(world, kind, 24, 4, is_late=True)
     world.until_training(*machines)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from lab.virtual.scenes import script_run, start_run, tiny_run
+from lab.virtual.scenes import start_run, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
@@ -74,17 +74,20 @@ def test_friend_of_a_deciding_owner_says_so_and_is_offered_no_successor(world: W
 
 
 @pytest.mark.quick
-def test_guest_of_a_host_without_a_step_is_sent_for_a_new_code(world: World) -> None:
+def test_run_without_a_step_begins_when_its_decider_is_back(world: World) -> None:
+    changes = {"committee.owner_decides": True, "members.init_min_members": 3}
     host = world.add()
-    world.create_run(
-        with_changes(script_run(world, host, 9), {"members.init_min_members": 3}), host
-    )
+    world.create_run(with_changes(tiny_run(), changes), host)
     host.start()
     guest = world.join(world.add())
     world.until(lambda: guest.has_logged("waiting for 1 more machine"))
     host.interrupt()
-    world.until(lambda: guest.has_logged("join with the code that it prints"), 30)
+    world.until(lambda: guest.has_logged("nothing is trained yet"), 30)
     assert not guest.has_logged(_COMMAND)
+    world.until_exit(host)
+    host.start()
+    world.wait(5)
+    world.until_training(host, guest, world.join(world.add()))
 
 
 @pytest.mark.nightly

@@ -64,7 +64,6 @@ def amend(**args: Any) -> None:
     create` wrote; the default is the run of this machine's peer.
 
     The run must be up. A finished run cannot be amended: use `psyche-peer run continue`.
-    A script's run can only be paused.
 
     Exit codes: 3: the budget cannot be computed. 6: the run is not up, or the order was not
     committed in time. 7: the key is not the owner's, or the run is finished or cannot take this

@@ -43,20 +43,6 @@ def amend(state: State, amendment: Amendment) -> State:
     return noted if has_begun else enact_amendments(noted)
 
 
-def finish_early(state: State) -> State:
-    """End a run after its open rounds, by cutting the budget to what is trained.
-
-    An audited run ends only by its budget, because its last audits must know which rounds are last.
-    """
-    if state.rules.audit_permille:
-        raise Rejected("a run with audits cannot be finished early", "amend its budget instead")
-    if state.phase not in (Phase.TRAIN, Phase.COOLDOWN) or not state.trained_tokens:
-        raise Rejected("the run is between membership periods, or has not trained yet")
-    cut = Amendment(EpochIndex(state.epoch + 1), state.trained_tokens)
-    current = tuple(entry for entry in state.amendments if (entry.epoch or 0) <= state.epoch)
-    return replace(state, amendments=(*current, cut), is_ending=True)
-
-
 def enact_amendments(state: State) -> State:
     """Between epochs: put the amendments that are due into the rules.
 

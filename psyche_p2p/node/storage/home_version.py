@@ -11,11 +11,11 @@ import shlex
 from contextlib import suppress
 from pathlib import Path
 
-from psyche_p2p.common.errors import ConfigError, StorageError, VersionError
+from psyche_p2p.common.errors import StorageError, VersionError
 from psyche_p2p.common.files import find_folder
 from psyche_p2p.common.version import PROTOCOL_VERSION, require_protocol_version
 from psyche_p2p.config.canonical import read_config_version
-from psyche_p2p.config.load import refuse_earlier_run_directory, shipped_names
+from psyche_p2p.config.load import shipped_names
 from psyche_p2p.config.upgrade import RESULT_FOLDERS, EarlierRun, format_create_command
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.node.storage.block_log import read_config_frame
@@ -62,15 +62,8 @@ def _advise(run: EarlierRun, folder: RunFolder) -> str:
     aside = run.choose_backup_path(home)
     move = shlex.join(["mv", str(home), str(aside)])
     cure = f"move it aside, which gives this machine new keys: {move}"
-    if run.is_of_script:
-        place = _locate_results(folder)
-        if place.is_relative_to(home) or not _is_of_earlier_release(place):
-            return cure
-        # The script would refuse its run directory next, but only once it has loaded its model.
-        move = shlex.join(["mv", str(place), str(run.choose_backup_path(place))])
-        return f"{cure}; also move its script's run, which then begins anew: {move}"
     model = _find_newest_model(folder)
-    if model is None:
+    if model is None or run.is_of_script:
         return cure
     if model.is_relative_to(home):
         model = aside / model.relative_to(home)
@@ -83,14 +76,6 @@ def _locate_results(folder: RunFolder) -> Path:
     with suppress(OSError, ValueError, LookupError, TypeError):
         return Path(json.loads(folder.options.read_text())["result_dir"])
     return folder.root
-
-
-def _is_of_earlier_release(run_directory: Path) -> bool:
-    try:
-        refuse_earlier_run_directory(run_directory)
-    except (ConfigError, OSError) as error:  # a damaged directory must not hide the home's error
-        return isinstance(error, VersionError)
-    return False
 
 
 def _find_newest_model(folder: RunFolder) -> Path | None:

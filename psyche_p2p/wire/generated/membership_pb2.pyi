@@ -38,7 +38,6 @@ class OwnerAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     OWNER_ACTION_REWIND: _ClassVar[OwnerAction]
     OWNER_ACTION_AMEND: _ClassVar[OwnerAction]
     OWNER_ACTION_MARK_PAID: _ClassVar[OwnerAction]
-    OWNER_ACTION_FINISH: _ClassVar[OwnerAction]
     OWNER_ACTION_DROP_FULL_MODEL: _ClassVar[OwnerAction]
 
 class Phase(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
@@ -72,7 +71,6 @@ OWNER_ACTION_INVITE: OwnerAction
 OWNER_ACTION_REWIND: OwnerAction
 OWNER_ACTION_AMEND: OwnerAction
 OWNER_ACTION_MARK_PAID: OwnerAction
-OWNER_ACTION_FINISH: OwnerAction
 OWNER_ACTION_DROP_FULL_MODEL: OwnerAction
 PHASE_UNSPECIFIED: Phase
 PHASE_WAITING_FOR_MEMBERS: Phase
@@ -83,22 +81,20 @@ PHASE_PAUSED: Phase
 PHASE_FINISHED: Phase
 
 class Capabilities(_message.Message):
-    __slots__ = ("tokens_per_s", "memory_bytes", "device", "step_ms", "uplink_mbps", "environment", "own_samples")
+    __slots__ = ("tokens_per_s", "memory_bytes", "device", "step_ms", "uplink_mbps", "environment")
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     STEP_MS_FIELD_NUMBER: _ClassVar[int]
     UPLINK_MBPS_FIELD_NUMBER: _ClassVar[int]
     ENVIRONMENT_FIELD_NUMBER: _ClassVar[int]
-    OWN_SAMPLES_FIELD_NUMBER: _ClassVar[int]
     tokens_per_s: int
     memory_bytes: int
     device: str
     step_ms: int
     uplink_mbps: int
     environment: str
-    own_samples: int
-    def __init__(self, tokens_per_s: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., device: _Optional[str] = ..., step_ms: _Optional[int] = ..., uplink_mbps: _Optional[int] = ..., environment: _Optional[str] = ..., own_samples: _Optional[int] = ...) -> None: ...
+    def __init__(self, tokens_per_s: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., device: _Optional[str] = ..., step_ms: _Optional[int] = ..., uplink_mbps: _Optional[int] = ..., environment: _Optional[str] = ...) -> None: ...
 
 class Invitation(_message.Message):
     __slots__ = ("run_id", "inviter", "key", "expires_ms", "uses")

@@ -15,7 +15,7 @@ from unittest.mock import patch
 import pytest
 import torch
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import ADAMW, ROUND_TOKENS, find_log, lasting, script_run, tiny_run
+from lab.virtual.scenes import ADAMW, ROUND_TOKENS, find_log, lasting, tiny_run
 from lab.virtual.world import World, open_world
 
 from psyche_p2p.common import events
@@ -23,12 +23,9 @@ from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import load_run_config
 from psyche_p2p.model.spec.memory import estimate_bytes
-from psyche_p2p.node.run_directory import add_files_beside
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.capacity import DIRECTORY_BYTES
 from psyche_p2p.node.storage.home import RunFolder
-from psyche_p2p.node.storage.records import write_record
-from psyche_p2p.runs.scripts import ScriptRecord
 from psyche_p2p.training.devices import memory
 from tests.support.cli.terminal import (
     START,
@@ -42,7 +39,6 @@ from tests.support.cli.terminal import (
     until_trained,
 )
 from tests.support.model.chat_model import write_chat_model
-from tests.support.paths import ROOT
 
 
 @pytest.fixture
@@ -246,14 +242,6 @@ def test_diverged_run_is_created_again(world: World) -> None:
     until_trained(world, owner)
 
 
-def test_script_with_the_code_of_a_built_in_run(world: World) -> None:
-    code = found(world).read("join").split()[-1]
-    guest = add(world)
-    command = find_command(refuse(guest, f"join {code} --script-only {guest.home}"))
-    guest.enter(command.replace("CODE", code))
-    until_trained(world, guest)
-
-
 def test_joiner_of_a_private_lora_run_is_led_to_its_result(world: World) -> None:
     write_chat_model(Path("my model"))
     Path("a.txt").write_text("".join(f"Line {number}.\n" for number in range(900)))
@@ -403,29 +391,6 @@ def test_pause(world: World) -> None:
     owner.enter(f"run amend --pause {owner.home}")
     owner.enter(f"{owner.read('run amend --resume')} {owner.home}")
     until_trained(world, owner)
-
-
-@pytest.mark.parametrize("output", ["paused", "finished"])
-def test_guest_continues_where_it_has_hosted_with_0_2(world: World, output: str) -> None:
-    archive = ROOT / "tests" / "support" / "cli" / "release-0.2.tar.xz"
-    subprocess.run(["tar", "-xf", archive, output], check=True)
-    folder = world.folder / output / "_psyche-run"
-    host = world.add()
-    guest = add(world)
-    machine = guest.machine
-    template = script_run(world, host, 99, width=8)
-    host.device.tokens_per_s = machine.device.tokens_per_s = template.round_tokens
-    config = world.start_run(template)
-    world.until_training(machine)
-    record = ScriptRecord(folder, None, config.script.data_hash)  # as a real script leaves it
-    write_record(RunFolder(find_log(machine).parent).script, record)
-    host.kill()
-    command = guest.read("run continue")
-    move_as_advised(refuse(guest, command))
-    assert "this machine is its host" in guest.enter(command)
-    machine.options = add_files_beside(machine.options, folder / "run.toml")
-    machine.start(run_file=folder / "run.toml", run=None, bootstrap=(), invite_code=None)
-    until_trained(world, guest)
 
 
 def test_tier_that_fits_the_memory(world: World) -> None:

@@ -1,4 +1,4 @@
-"""A script keeps its accuracy at the fewest bits that the planner may take.
+"""A model keeps its accuracy at the bits that the planner takes on a slow link.
 
 A CNN of 8k parameters learns noisy patterns from scratch, at a high rate and without clipping,
 which makes it sensitive to rounding. Two machines are played in one process, with the shipped
@@ -12,17 +12,17 @@ from functools import cache
 from statistics import fmean
 
 import torch
-from lab.virtual.script import make_recipe
 from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, cross_entropy
 
-from psyche_p2p.config import RunConfig
+from psyche_p2p.config import ModelConfig
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import Step, Vector
 from psyche_p2p.optim.replica import Means, Replica
 from psyche_p2p.training.quantizing import quantize_update
+from tests.support.coordinator.world import make_config
 
 MAX_LOST_POINTS = 1.5
 SEEDS = range(5)
@@ -34,6 +34,7 @@ BATCH = 32
 CLASSES = 10
 ROWS = 40_000
 HELD_OUT = 4000
+RUN = make_config(optimizer={"name": "adamw", "bits": 0, "max_grad_norm": 0.0, "adam_beta2": 0.999})
 
 
 @cache
@@ -53,7 +54,7 @@ def compute_rate(step: int) -> float:
     return PEAK_RATE * min((step + 1) / WARMUP_STEPS, (STEPS - step) / (STEPS - WARMUP_STEPS))
 
 
-class Script:
+class Task:
     """The model, the optimizer and the batches of one seed."""
 
     def __init__(self, seed: int) -> None:
@@ -70,9 +71,11 @@ class Script:
         self.optimizer = torch.optim.AdamW(self.model.parameters(), PEAK_RATE, weight_decay=0)
         order = HELD_OUT + torch.randperm(ROWS - HELD_OUT)
         self.batches = order[: STEPS * BATCH].view(STEPS, BATCH)
-        recipe = make_recipe(self.model, self.optimizer, STEPS, BATCH)
-        self.parameters = recipe.parameters
-        self.config = recipe.configure(STEPS)
+        self.parameters = dict(self.model.named_parameters())
+        # The optimizer and the codec need only the tensors' names and shapes.
+        lines = [" ".join([name, *map(str, each.shape)]) for name, each in self.parameters.items()]
+        listed = {"architecture": "transformers", "max_tier": 0, "pretrained": {"tensors": lines}}
+        self.config = ModelConfig.model_validate(RUN.model.model_dump() | listed)
 
     def compute_gradient(self, rows: Tensor) -> dict[str, Tensor]:
         images, labels = draw_images()
@@ -95,45 +98,45 @@ class Script:
 
 @cache
 def train_alone(seed: int) -> float:
-    script = Script(seed)
-    for index, rows in enumerate(script.batches):
-        for name, gradient in script.compute_gradient(rows).items():
-            script.parameters[name].grad = gradient
-        script.optimizer.param_groups[0]["lr"] = compute_rate(index)
-        script.optimizer.step()
-    return script.measure_accuracy()
+    task = Task(seed)
+    for index, rows in enumerate(task.batches):
+        for name, gradient in task.compute_gradient(rows).items():
+            task.parameters[name].grad = gradient
+        task.optimizer.param_groups[0]["lr"] = compute_rate(index)
+        task.optimizer.step()
+    return task.measure_accuracy()
 
 
-def average(config: RunConfig, updates: Sequence[PeerUpdate]) -> Means:
-    mean = WeightedMean(config.model, updates)
-    return [(stripe, mean.compute(stripe, UNIVERSAL)) for stripe in list_stripes(config.model)]
+def average(config: ModelConfig, updates: Sequence[PeerUpdate]) -> Means:
+    mean = WeightedMean(config, updates)
+    return [(stripe, mean.compute(stripe, UNIVERSAL)) for stripe in list_stripes(config)]
 
 
 def train_together(seed: int, bits: int) -> float:
-    script = Script(seed)
-    config = script.config
-    replica = Replica(config.optimizer, config.model, UNIVERSAL)
-    for name, parameter in script.parameters.items():
+    task = Task(seed)
+    config = task.config
+    replica = Replica(RUN.optimizer, config, UNIVERSAL)
+    for name, parameter in task.parameters.items():
         replica.weights[name][...] = parameter.detach().numpy()
-    stripes = list_stripes(config.model)
+    stripes = list_stripes(config)
     bound = replica.optimizer.compute_norm_bound(local_steps=1)
     starts = [replica.weights] * MACHINES
-    for index, rows in enumerate(script.batches):
+    for index, rows in enumerate(task.batches):
         updates = []
         for start, share in zip(starts, rows.chunk(MACHINES), strict=True):
-            script.load(start)
-            parts = quantize_update(script.compute_gradient(share), stripes, UNIVERSAL, bits, bound)
+            task.load(start)
+            parts = quantize_update(task.compute_gradient(share), stripes, UNIVERSAL, bits, bound)
             updates.append(PeerUpdate(UNIVERSAL, dict(enumerate(part.encode() for part in parts))))
         step = Step(compute_rate(index))
         # Rounds overlap, so a machine begins the next one knowing only its own update.
         starts = [replica.look_ahead(average(config, [own]), step) for own in updates]
         replica.step(average(config, updates), step)
-    script.load(replica.weights)
-    return script.measure_accuracy()
+    task.load(replica.weights)
+    return task.measure_accuracy()
 
 
 def measure_lost_points(bits: int) -> float:
-    """Return the accuracy that two machines lose against the script alone, as a mean over seeds."""
+    """Return the accuracy that two machines lose against a single machine, as a mean over seeds."""
     alone = [train_alone(seed) for seed in SEEDS]
     together = [train_together(seed, bits) for seed in SEEDS]
     print(f"alone: {fmean(alone):.1f}%, {bits}-bit: {fmean(together):.1f}%")  # noqa: T201
@@ -141,8 +144,8 @@ def measure_lost_points(bits: int) -> float:
     return fmean(alone) - fmean(together)
 
 
-def test_fewest_bits_of_a_script_keep_its_accuracy() -> None:
-    assert measure_lost_points(rules_of(Script(0).config).min_bits) <= MAX_LOST_POINTS
+def test_bits_of_a_slow_link_keep_the_accuracy() -> None:
+    assert measure_lost_points(rules_of(RUN).slow_link_bits) <= MAX_LOST_POINTS
 
 
 def test_one_bit_would_not() -> None:

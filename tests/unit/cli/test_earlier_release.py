@@ -30,7 +30,6 @@ from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.config import load_run_config
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.runs.infer import find_checkpoint
-from psyche_p2p.script.placement import find_placement
 from tests.support.cli import shell
 from tests.support.coordinator.world import identity
 from tests.support.model.chat_model import as_chats, make_pairs, write_chat_model, write_rows
@@ -49,8 +48,6 @@ WITH_HOME = (
     "join --unfollow",
     "join --follow --service",
     "witness",
-    "launch train.py",
-    "launch --on pc2 train.py",
     "start my-run --on pc2",
     "run status",
     "run invite",
@@ -106,10 +103,8 @@ def user(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     subprocess.run(["tar", "-xf", archive, "-C", tmp_path], check=True)
     for options in tmp_path.rglob("options.json"):
         options.write_text(options.read_text().replace("/home/ada", str(tmp_path)))
-    (tmp_path / "train.py").touch()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.delattr(os, "execve")  # with which `launch` would replace pytest by the script
     return tmp_path
 
 
@@ -188,7 +183,6 @@ def test_no_command_with_a_home_is_missing_above() -> None:
         lambda: psyche_p2p.Run(Path("my-run"), home=Path("other")).status(),
         lambda: psyche_p2p.load_model("my-run"),
         lambda: psyche_p2p.load_model(HOME),
-        lambda: find_placement(None, None, "out", None),  # of `attach` and `Optimizer`
     ],
 )
 def test_python_api_refuses(call: Callable[[], object], user: Path) -> None:
@@ -233,38 +227,8 @@ def test_old_home_does_not_keep_a_model_from_being_used(user: Path) -> None:
 def test_advice_fits_the_homes_last_run(user: Path, capsys: pytest.CaptureFixture[str]) -> None:
     error = read_refusal("join --home full-home", capsys)
     assert error.endswith(f"--from {user}/full-run/model --data YOUR_DATA --full --out new-run")
-    error = read_refusal("launch --home script-home train.py", capsys)
+    error = read_refusal("join --home script-home", capsys)
     assert error.endswith(f"{OF_0_2}; {MOVE} {user}/script-home {user}/script-home-0.2")
-
-
-@pytest.mark.parametrize("release", ["0.2"])
-@pytest.mark.parametrize("output", ["paused", "finished"])
-def test_a_script_hosts_once_its_old_run_is_moved_aside(output: str, user: Path) -> None:
-    options = ["--home", "other"]
-    before = read_tree(user)
-    find_placement("a code", None, output, options)  # a guest does not use the directory
-    with pytest.raises(VersionError, match=re.escape(OF_0_2)) as raised:
-        find_placement(None, None, output, options)
-    assert read_tree(user) == before
-    subprocess.run(shlex.split(raised.value.cure.partition(": ")[2]), check=True)
-    assert not find_placement(None, None, output, options).folder.exists()
-    assert Path(output, "_psyche-run-0.2").is_dir()
-
-
-@pytest.mark.parametrize("release", ["0.2"])
-@pytest.mark.parametrize("output", ["paused", "finished"])
-def test_a_scripts_host_is_refused_only_once(
-    output: str, user: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    options = {"result_dir": str(user / output / "_psyche-run")}
-    for run in Path("script-home/runs").iterdir():  # the archive has only their logs
-        (run / "options.json").write_text(json.dumps(options))
-    for move in re.findall(
-        ": (mv [^;]*)", read_refusal("launch --home script-home train.py", capsys)
-    ):
-        subprocess.run(shlex.split(move), check=True)
-    assert not find_placement(None, None, output, ["--home", "script-home"]).folder.exists()
-    assert "also move" not in read_refusal("launch --home script-home-0.2 train.py", capsys)
 
 
 def advise_home() -> str:
@@ -314,7 +278,7 @@ def test_a_damaged_version_in_a_log_is_left_for_the_peer_to_mend() -> None:
         ('name = "nano"', "checkpoint", "its initial model: .* --from checkpoint"),
         ('[model.pretrained]\nconfig = "{}"', "model", "--data YOUR_DATA --full --out new-run"),
         ("", "", "it holds no model"),
-        ('[model]\narchitecture = "custom"', "model", "move it aside, and the script starts"),
+        ('[model]\narchitecture = "custom"', "model", "needs no run directory"),
     ],
 )
 def test_advice_fits_the_kind_of_run(

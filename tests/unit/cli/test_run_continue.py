@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import pytest
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import ADAMW, ROUND_TOKENS, find_log, lasting, script_run, tiny_run
+from lab.virtual.scenes import ADAMW, ROUND_TOKENS, lasting, tiny_run
 from lab.virtual.trainer import Device
 from lab.virtual.world import World, open_world
 
@@ -21,10 +21,7 @@ from psyche_p2p.common import events
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.node.run_directory import add_files_beside, write_run_file
-from psyche_p2p.node.storage.home import RunFolder
-from psyche_p2p.node.storage.records import write_record
-from psyche_p2p.runs.scripts import ScriptRecord
+from psyche_p2p.node.run_directory import add_files_beside
 from tests.support.cli import shell
 
 run = partial(shell.run, "run", "continue")
@@ -89,36 +86,6 @@ def test_successor_can_let_its_owner_decide(
     assert run("--home", founder.options.home, "--out", out, "--owner-decides", "--no-start") == 0
     assert "friends wait" in capsys.readouterr().out
     assert load_run_config(out / "run.toml").committee.owner_decides
-
-
-def test_script_that_stopped_after_its_last_step_gets_no_second_budget(
-    world: World, capsys: pytest.CaptureFixture[str]
-) -> None:
-    host = world.add()
-    template = with_changes(script_run(world, host, 4), {"rounds.cooldown_s": 30.0})
-    host.device.tokens_per_s = template.round_tokens
-    earlier = world.start_run(template)
-    world.until_round(3)
-    host.kill()
-    home = ("--home", host.options.home)
-    folder = world.folder / "script"
-    folder.mkdir()
-    record = ScriptRecord(folder, "the command", earlier.script.data_hash)
-    write_record(RunFolder(find_log(host).parent).script, record)
-    write_run_file(folder, template)
-    assert run(*home) == ExitCode.STORAGE, "another run's directory is not overwritten"
-    write_run_file(folder, earlier)
-    assert run(*home, "--more-tokens", 1) == ExitCode.CONFIG
-    assert run(*home) == ExitCode.OK
-    assert "resume it with: the command" in capsys.readouterr().out
-    config = load_run_config(folder / "run.toml")
-    assert (config.resume.round, config.resume.sample) == (3, 3 * 16)
-    assert config.run.total_tokens == earlier.run.total_tokens
-    host.options = add_files_beside(replace(host.options, checkpoint=None), folder / "run.toml")
-    host.start(run_file=folder / "run.toml")
-    assert world.until_exit(host).rounds == 4
-    assert run(*home) == ExitCode.CONFIG
-    assert "this script's run is finished" in capsys.readouterr().err
 
 
 def test_what_cannot_go_on_is_refused_with_a_remedy(

@@ -160,8 +160,6 @@ def _with_other_value(config: RunConfig, key: str) -> RunConfig:
         "objective.reward_weights",
         "objective.stop_tokens",
         "model.lora.eos_tokens",
-        "optimizer.tensor_decays",
-        "script.sync_steps",
     ):
         other = (1,)
     else:

@@ -26,6 +26,7 @@ from psyche_p2p.member.inputs import (
     BlobMissing,
     BlobRefused,
     BlocksReceived,
+    CallFailed,
     HeightReported,
     UpdateTrained,
 )
@@ -35,7 +36,7 @@ from psyche_p2p.wire import Attestation, Commitment
 from psyche_p2p.wire.records import OpenRound, Slot
 from tests.support.coordinator.closing import head
 from tests.support.coordinator.recorded import certify_last
-from tests.support.coordinator.world import make_commitment, make_config
+from tests.support.coordinator.world import identity, make_commitment, make_config
 from tests.support.member.follower import Follower, in_training, of_kind, published, repeated
 
 CONFIG = make_config(run={"total_rounds": 40})
@@ -422,3 +423,19 @@ def test_witness_without_any_update_attests_an_empty_set() -> None:
     }
     assert {attestation.blobs for attestation in attestations} == {()}
     assert published(Attestation, bench.member.wait(2 * ATTEST_TIMEOUT_MS)) == [], "once"
+
+
+def test_machine_that_was_never_called_has_not_deserted() -> None:
+    config = make_config(
+        members={"allowlist": [identity(index).peer_id for index in TIERS]},
+        rounds={"max_round_train_s": 3600.0, "epoch_s": 14400.0},
+    )
+    world = in_training(config, {1: 0, 2: 0, 3: 0})
+    mine, *others = head(world).slots
+    member = Follower(world, config, mine.trainer)
+    member.start()
+    member.handle(UpdateTrained(make_commitment(world.state, head(world), mine)))
+    for other in others:
+        assert not any(said.is_deserted for said in published(Attestation, member.wait(60_000)))
+        member.handle(CallFailed(other.trainer))
+    assert published(Attestation, member.wait(60_000))[-1].is_deserted

@@ -17,12 +17,13 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
 from psyche_p2p.model.spec.memory import estimate_bytes
-from psyche_p2p.node.consent import is_agreed, obtain_consent, require_script_run
+from psyche_p2p.node.consent import is_agreed, obtain_consent
 from psyche_p2p.node.following import Following, write_following
 from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.founding import sign_run
 from psyche_p2p.node.options import Limits, PeerOptions
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.storage.records import write_record
 from psyche_p2p.node.terms import Consent
 from psyche_p2p.wire.messages import InviteCode
 from tests.support.coordinator.world import identity
@@ -299,16 +300,13 @@ async def test_consent_carries_over_to_no_other_run(options: PeerOptions) -> Non
             await obtain_consent(other, options, None, 0)
 
 
-async def test_scripts_consent_carries_over_only_to_a_scripts_run(options: PeerOptions) -> None:
-    tensors = {"tensors": ("custom.layers.weight 50000000",)}  # so that no size is exceeded
-    model = {"architecture": "custom", "max_tier": 0, "pretrained": tensors}
-    first = make_owned(model=model, data={"provider": "custom"})
-    require_script_run(first, Home(options.home))
-    await obtain_consent(first, replace(options, assume_yes=True), None, 0)
-    await obtain_consent(succeed(first, {}), options, None, 0)
-    ordinary = succeed(make_owned(), {"resume.first_run": run_id(first).hex()}, number=2)
+async def test_consent_that_0_3_recorded_unasked_covers_no_successor(options: PeerOptions) -> None:
+    first = make_owned()
+    footprint = await obtain_consent(first, replace(options, assume_yes=True), None, 0)
+    unasked = replace(Consent.of(first, options, footprint), terms=frozenset({"join", "train"}))
+    write_record(Home(options.home).locate_run(run_id(first)).consent, unasked)
     with pytest.raises(ConfigError, match="needs your consent"):
-        await obtain_consent(ordinary, options, None, 0)
+        await obtain_consent(succeed(first, {}), options, None, 0)
 
 
 async def follow(config: RunConfig, options: PeerOptions) -> Following:

@@ -27,7 +27,6 @@ from tests.unit.coordinator.test_round_size import start
         (RoundTiming(3000, 500, 50, 1000), {}, "training takes only 0.50 s", "free CPU cores"),
         (RoundTiming(1100, 950, 50, 1000), {}, "other machines are too slow", "faster machines"),
         (RoundTiming(3000, 0, 50, 1000), {"has_equal_batches": True}, "as many", "equal_batches"),
-        (RoundTiming(3000, 500, 50, 1000), {"has_fixed_batch": True}, "", "gradient_accumulation"),
     ],
 )
 def test_cause_has_its_remedy(

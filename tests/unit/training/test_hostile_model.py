@@ -158,27 +158,6 @@ def test_run_that_exceeds_host_memory_is_refused(
         (open_replica_state if only_applies else open_training_state)(setup)
 
 
-@pytest.mark.parametrize(
-    ("tensor", "message"),
-    [
-        ("custom.layers.*.weight 4", "name one tensor"),
-        ("model.layers.0.mlp.down_proj.weight 4", "must begin with custom.layers."),
-    ],
-)
-def test_custom_model_with_impossible_tensors_is_refused(
-    tmp_path: Path, tensor: str, message: str
-) -> None:
-    model = {
-        "architecture": "custom",
-        "max_tier": 0,
-        "pretrained": {"tensors": ["custom.layers.a 1"]},
-    }
-    config = make_config(model=model, data={"provider": "custom"}, members={"open": False})
-    config = with_model(config, "pretrained", tensors=(tensor,))
-    with pytest.raises((ConfigError, ModelError), match=message):
-        open_replica_state(make_setup(tmp_path, config, 0, only_applies=True))
-
-
 def test_too_many_experts_are_refused_before_their_tensors_are_listed() -> None:
     with pytest.raises(ConfigError, match="num_experts = 256: must be at most 32 with so many"):
         make_config(model={"num_experts": 256, "num_layers": 1024})

@@ -16,12 +16,10 @@ ROUND_S = 8.0
 MOST_LOST_S = 60
 
 
-def add_machines(
-    world: World, kind: str, *speeds: float, parts: int = 8, width: int = 160
-) -> RunConfig:
+def add_machines(world: World, kind: str, *speeds: float) -> RunConfig:
     """Add an owner, and friends that are so many times as fast. Return their run's template."""
     owner = world.add()
-    run = plan_run(world, kind, 2000, ROUND_S, parts, width)
+    run = plan_run(kind, 2000, ROUND_S)
     owner.device.tokens_per_s = run.round_tokens / ROUND_S
     for speed in speeds:
         world.add().device.tokens_per_s = speed * owner.device.tokens_per_s
@@ -101,11 +99,9 @@ SCENES: dict[str, Callable[[World], None]] = {
 """After each of these the owner's machine is up, and those that went away stay away."""
 
 
-def play_absence(
-    world: World, kind: str, scene: str, speeds: Sequence[float], parts: int = 8
-) -> float:
+def play_absence(world: World, kind: str, scene: str, speeds: Sequence[float]) -> float:
     """Return the seconds that an owner loses in one of `SCENES`, with friends of these speeds."""
-    run = add_machines(world, kind, *speeds, parts=parts)
+    run = add_machines(world, kind, *speeds)
     gather(world, run)
     SCENES[scene](world)
     return measure_lost_s(world, run)

@@ -40,7 +40,7 @@ from tests.support.coordinator.world import identity, make_config
 
 TOKENS = bytes(byte for token in range(600) for byte in (token % 251, 0))
 """The content of every token file, on mirrors and in the operator's data directory."""
-MODELS = ("scratch", "experts", "nanogpt", "custom", "plain", *FAMILIES, "lora", "lora", "lora")
+MODELS = ("scratch", "experts", "nanogpt", "plain", *FAMILIES, "lora", "lora", "lora")
 DATA = ("builtin", "http", "http", "peers", "local", "mixture")
 CODE = {"AutoConfig": "founder/code--theirs.Config", "AutoTokenizer": ["theirs.Tokenizer", None]}
 DANGEROUS_KEYS: dict[str, Any] = {
@@ -90,9 +90,9 @@ _WORDS = (
     identity(1).peer_id,
 )
 _TENSORS = (
-    *("custom.layers.a 4", "custom.layers.a.b 4", "custom.layers.forward 4", "custom.layers. 4"),
-    *("custom.layers.training.a 4", "custom.layers.*.*.* 1", "a..b 4", "model.norm.weight 8"),
-    *("custom.layers.z 999999999999 999999999999", "model.layers.*.mlp.down_proj.weight 4"),
+    *("model.layers.a 4", "model.layers.a.b 4", "model.layers.forward 4", "model.layers. 4"),
+    *("model.layers.training.a 4", "model.layers.*.*.* 1", "a..b 4", "model.norm.weight 8"),
+    *("model.layers.z 999999999999 999999999999", "model.layers.*.mlp.down_proj.weight 4"),
 )
 _LARGEST = {
     **dict.fromkeys(("num_layers", "num_hidden_layers", "n_layer", "head_dim"), 1024),
@@ -208,18 +208,13 @@ def _draft(model: str, data: str) -> dict[str, Any]:
         "local": local,
         "mixture": {"provider": "mixture", "parts": copy.deepcopy(parts)},
     }[data]
-    if data != "builtin" and model != "custom":
+    if data != "builtin":
         draft["tokenizer"] = {
             "generation_config.json": {"eos_token_id": [1], "temperature": 0.5},
             "special_tokens_map.json": {"eos_token": {"content": "</s>", "lstrip": False}},
             "tokenizer_config.json": {"tokenizer_class": "GPT2Tokenizer", "chat_template": "a"},
         }
-    if model == "custom":
-        config["model"]["architecture"] = config["data"]["provider"] = "custom"
-        config["model"]["pretrained"]["tensors"] = ["custom.layers.a.weight 4 4"]
-        config["members"]["open"] = False
-        config["data"] |= {"files": [], "mirrors": [], "parts": [], "serve_to_peers": False}
-    elif model == "lora" or (model in FAMILIES and FAMILIES[model].needs_lora):
+    if model == "lora" or (model in FAMILIES and FAMILIES[model].needs_lora):
         family = draft["family"] = "qwen3" if model == "lora" else model
         draft["pretrained"] = json.loads(import_pretrained(_pretrained(family)))
         draft["base"] = _pretrained(family) | {"intermediate_size": 16}
@@ -305,12 +300,13 @@ def _enlarge(rng: random.Random, draft: dict[str, Any]) -> None:
 
 def _add_tensors(rng: random.Random, draft: dict[str, Any]) -> None:
     model = draft["config"]["model"]
-    if model["architecture"] != "custom":
-        draft.update(_draft("custom", "builtin"))
-        draft.pop("pretrained", None)
+    if model["architecture"] != "transformers":
+        draft.update(_draft("qwen3", "builtin"))
         model = draft["config"]["model"]
+    # A repair would derive the true tensors again.
+    model["pretrained"]["config"] = json.dumps(draft.pop("pretrained"))
     model["num_layers"] = rng.choice((1, 1024))
-    many = [f"custom.layers.*.{'a' * 200}{number} 1" for number in range(1000)]
+    many = [f"model.layers.*.{'a' * 200}{number} 1" for number in range(1000)]
     model["pretrained"]["tensors"] += rng.choice((many, *([line] for line in _TENSORS)))
 
 
@@ -389,7 +385,7 @@ def _publish(draft: dict[str, Any], *, repairs: bool) -> HostileRun:
 
 
 def _pin_data(data: dict[str, Any], listed: dict[str, Any], web: dict[str, bytes]) -> None:
-    if data["provider"] in ("builtin", "custom"):
+    if data["provider"] == "builtin":
         return
     hasher = BlockHasher()
     hasher.update(TOKENS)

@@ -112,7 +112,7 @@ class Machine:
         needs_data = (
             b'"provider":"tokens"' in run.config and b'"serve_to_peers":true' not in run.config
         )
-        is_witness = seed % 6 == 1 or b'"architecture":"custom"' in run.config
+        is_witness = seed % 6 == 1
         return options_of(
             self.home,
             tier=None if is_witness else Tier(int(seed % 29 == 1)),

@@ -19,34 +19,32 @@ from lab.virtual.world import World, open_world
 
 def measure_absences(seed: int) -> Iterator[Figure]:
     """Yield the seconds that the owner loses in each scene, against training alone."""
-    for kind, scene, speeds, parts in _list_absences():
+    for kind, scene, speeds in _list_absences():
         with open_world(seed) as world:
             try:
-                lost_s = play_absence(world, kind, scene, speeds, parts)
+                lost_s = play_absence(world, kind, scene, speeds)
             except TimeoutError:
                 lost_s = math.inf
         ratio = ":".join(f"{speed:g}" for speed in (1, *speeds))
         yield Figure(f"{kind}, speeds {ratio}, {scene}: s lost", lost_s, most=MOST_LOST_S)
 
 
-def _list_absences() -> Iterator[tuple[str, str, list[float], int]]:
-    """Yield the kind of run, the scene, the friends' speeds and the parts of a script's step."""
+def _list_absences() -> Iterator[tuple[str, str, list[float]]]:
+    """Yield the kind of run, the scene and the friends' speeds."""
     for scene in ("one sleeps", "slow link", "offline", "nap", "night", "ctrl-c"):
-        yield "script", scene, [1], 8
+        yield "owner decides", scene, [1]
     for scene in ("slow link", "two off", "offline", "one by one", "night", "ctrl-c"):
-        yield "script", scene, [1, 1], 8
+        yield "owner decides", scene, [1, 1]
     for scene in ("one sleeps", "one is killed", "one leaves"):
-        yield "script", scene, [10], 8
-    yield "script", "one sleeps", [5], 8
-    yield "script", "one sleeps", [1.5], 1
-    for kind in ("script", "built-in"):
-        yield kind, "one sleeps", [20, 1], 8
+        yield "owner decides", scene, [10]
+    yield "owner decides", "one sleeps", [5]
+    for kind in ("owner decides", "built-in"):
+        yield kind, "one sleeps", [20, 1]
     for scene in ("nap", "night"):
-        yield "built-in", scene, [1], 8
+        yield "built-in", scene, [1]
     for scene in ("two off", "offline"):
-        yield "script", scene, [1] * 5, 8
-        for machines in range(3, 7):
-            yield "owner decides", scene, [1] * (machines - 1), 8
+        for machines in range(4, 7):
+            yield "owner decides", scene, [1] * (machines - 1)
 
 
 def play_homes(first_seed: int, count: int, jobs: int) -> Iterator[Figure]:
