@@ -1,0 +1,224 @@
+"""The workers of one training: they join, leave or are excluded, and get the final weights."""
+
+from __future__ import annotations
+
+import queue
+import secrets
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+
+from torch import nn
+
+from psyche_p2p import __version__
+from psyche_p2p.script.checks import are_alike, take_fingerprint
+from psyche_p2p.script.exchange.buckets import Layout
+from psyche_p2p.script.exchange.frames import Channel
+from psyche_p2p.script.exchange.messages import Dismiss, Fingerprint, Finish, Hello, Welcome
+from psyche_p2p.script.host.connection import Connection, Copy, Snapshot
+from psyche_p2p.script.host.report import Report
+from psyche_p2p.script.mirror import name_path
+from psyche_p2p.script.passes import Passes
+from psyche_p2p.script.session import HostSession, say
+
+SAME_SCRIPT = "run the same script with the same model, arguments and seed on every machine"
+_OVERRIDE = "if this is harmless, start the host with --allow-divergence"
+_INSTANCE = secrets.randbits(63)
+_POLL_S = 0.05
+_FAREWELL_S = 15.0
+"""At the end, the host gives up on a worker that has taken no frame for this long."""
+
+
+class Pool:
+    """The connected workers. Only the script's thread calls it, and none of its steps waits."""
+
+    def __init__(self, session: HostSession, passes: Passes) -> None:
+        self.options = session.options
+        self.report = Report()
+        self.workers: list[Connection] = []
+        """Those whose settings and frozen weights are the host's."""
+        self.stop_reason: str | None = None
+        """Why the rest of this training has no workers."""
+        self._session = session
+        self._passes = passes
+        self._settings: dict[str, str] = {}
+        self._fingerprints: dict[str, Fingerprint] = {}
+        self._copies: dict[str, Copy] = {}
+        self._accepted = queue.SimpleQueue[Connection]()
+        self._joining: list[Connection] = []
+        self._leaving: list[Connection] = []
+        self._warned: set[object] = set()
+        self._is_closing = threading.Event()
+        self._acceptor = threading.Thread(target=self._accept, name="accept", daemon=True)
+
+    def open(self) -> None:
+        """Take note of the script's state before the training, and let workers connect."""
+        self._acceptor.start()
+        with self.report.overhead():
+            self._passes.mirror.start()
+
+    def _accept(self) -> None:
+        welcome = Welcome(__version__, _INSTANCE, self._session.trainings, self.options.local_sgd)
+        while not self._is_closing.is_set():
+            if (arrival := self._session.accept(_POLL_S)) is not None:
+                name, socket = arrival
+                connection = Connection(name, Channel(socket))
+                connection.start(welcome)
+                self._accepted.put(connection)
+
+    def on_first_step(self) -> None:
+        """Wait for `--machines`. A worker's script stops at this point too."""
+        with self.report.overhead():
+            self._passes.mirror.on_first_step()
+            self._settings = self._passes.list_settings()
+            wanted = self.options.machines - 1 if self._session.trainings == 1 else 0
+            self.refresh()
+            if len(self.workers) < wanted:
+                say(f"the first step waits until {wanted + 1} machines are here (--machines)")
+            while len(self.workers) < wanted and self.stop_reason is None:
+                time.sleep(_POLL_S)
+                self.refresh()
+
+    def refresh(self) -> None:
+        """Admit the workers that have introduced themselves, and drop those that are gone."""
+        while not self._accepted.empty():
+            self._joining.append(self._accepted.get())
+        for worker in [each for each in self._leaving if each.is_idle]:
+            self._leaving.remove(worker)
+            worker.close()
+        for worker in [each for each in self._joining if each.is_idle]:
+            self._joining.remove(worker)
+            self.workers.append(worker)
+            if worker.hello is not None and worker.error is None:
+                with self.report.overhead():
+                    self._admit(worker, worker.hello)
+        for worker in [each for each in self.workers if each.error is not None]:
+            self.workers.remove(worker)
+            worker.close()
+            cause = "" if isinstance(worker.error, OSError) else f" ({worker.error})"
+            say(f"{worker.name} has left{cause}; the training continues")
+
+    def _admit(self, worker: Connection, hello: Hello) -> None:
+        if self.stop_reason is not None:
+            self._dismiss(worker, self.stop_reason)
+            return
+        difference = next(self._compare(hello), None)
+        if difference is None or self.on_mismatch(worker, f"{difference}; {SAME_SCRIPT}"):
+            say(f"{worker.name} has joined")
+
+    def _compare(self, hello: Hello) -> Iterator[str]:
+        for key, ours in self._settings.items():
+            if (theirs := hello.settings.get(key)) != ours:
+                yield f"its {key} is {theirs!s:.100}, and the host's is {ours}"
+        mirror = self._passes.mirror
+        mirror.poll()
+        mirror.hash_changed(self._passes.find_layout().tensors)
+        for path in mirror.unchanged:  # the others are sent
+            fingerprint = hello.frozen.get(name_path(path))
+            if fingerprint is None:
+                if isinstance(mirror.tensors[path], nn.Parameter):
+                    yield f"it lacks the frozen tensor {path}"
+                continue
+            if path not in self._fingerprints:
+                self._fingerprints[path] = take_fingerprint(mirror.tensors[path])
+            if not are_alike(self._fingerprints[path], fingerprint):
+                yield f"its frozen tensor {path} differs from the host's"
+
+    # Divergence
+
+    def warn_once(self, topic: object, line: str) -> None:
+        if topic not in self._warned:
+            self._warned.add(topic)
+            say(f"warning: {line}")
+
+    def on_mismatch(self, worker: Connection, cause: str) -> bool:
+        """Exclude a worker that differs at joining. Returns True if the user has allowed that."""
+        if self.options.allow_divergence:
+            self.warn_once(worker.name, f"--allow-divergence admits {worker.name}, though {cause}")
+            return True
+        say(f"warning: {worker.name} is excluded, because {cause}; {_OVERRIDE}")
+        self._dismiss(worker, f"{cause}; {_OVERRIDE}")
+        return False
+
+    def on_divergence(self, cause: str) -> None:
+        """Continue without workers, since they would compute something else, unless allowed."""
+        if self.options.allow_divergence:
+            self.warn_once("divergence", f"--allow-divergence keeps the workers, though {cause}")
+        else:
+            self.stop(f"{cause}; {_OVERRIDE}")
+
+    def stop(self, reason: str) -> None:
+        """Do the rest of the training without workers."""
+        if self.stop_reason is None:
+            self.stop_reason = reason
+            say(f"warning: this machine continues without workers, because {reason}")
+            for worker in list(self.workers):
+                self._dismiss(worker, reason)
+
+    def _dismiss(self, worker: Connection, reason: str) -> None:
+        if worker in self.workers:
+            self.workers.remove(worker)
+            self._leaving.append(worker)
+            # The reason may name a variable, and a path can hold any of the script's strings.
+            told = reason if self.stop_reason is None else "the host's output says why"
+            worker.submit(worker.confirm, Dismiss(told))
+
+    # The host's state
+
+    def take_snapshot(self, step: int, layout: Layout | None) -> Snapshot:
+        """Copy the state as of the mirror's last poll. Without a layout, all weights are exact."""
+        mirror = self._passes.mirror
+        device = self._passes.device
+        copies = {}
+        for path, checksum in mirror.hash_changed(layout.tensors if layout else ()).items():
+            copy = self._copies.get(name_path(path))
+            if copy is None or copy.checksum != checksum:
+                tensor = mirror.tensors[path].detach()
+                is_on_device = tensor.device.type == device.type
+                copy = Copy(tensor.to("cpu", copy=True), checksum, is_on_device)
+            copies[name_path(path)] = copy
+        self._copies = copies
+        weights = [bucket.read_weights().cpu() for bucket in layout.buckets] if layout else []
+        return Snapshot(step, dict(mirror.numbers), copies, layout, weights)
+
+    # The end
+
+    def finish(self, finish: Finish) -> None:
+        """Begin to send the final weights. The script need not wait for that, but `close` does."""
+        self._is_closing.set()
+        self.refresh()
+        snapshot = None
+        for worker in self.workers:
+            message = finish
+            if worker.hello is not None and worker.hello.wants_weights:
+                if snapshot is None:
+                    self._passes.mirror.poll()
+                    snapshot = self.take_snapshot(finish.steps, None)
+                worker.submit(worker.send_state, snapshot)
+                message = replace(finish, required=self._name_parameters())
+            worker.submit(worker.confirm, message)
+        self._leaving += self.workers
+        self.workers = []
+        say(self.report.describe(finish.steps))
+
+    def _name_parameters(self) -> list[str]:
+        own = set(map(id, self._passes.model.parameters()))
+        tensors = self._passes.mirror.tensors
+        return [name_path(path) for path, tensor in tensors.items() if id(tensor) in own]
+
+    def close(self, *, waits: bool) -> None:
+        """End all connections, if `waits` after their last messages. Any thread may call this."""
+        self._is_closing.set()
+        self._acceptor.join()
+        began_s = time.monotonic()
+        for worker in self._leaving if waits else ():
+            while not worker.is_idle:
+                if time.monotonic() > max(began_s, worker.channel.active_s) + _FAREWELL_S:
+                    say(f"{worker.name} does not answer, so it does not get the result")
+                    break
+                time.sleep(_POLL_S)
+        while not self._accepted.empty():
+            self._joining.append(self._accepted.get())
+        for worker in (*self._joining, *self.workers, *self._leaving):
+            worker.close()

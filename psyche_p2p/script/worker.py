@@ -1,0 +1,292 @@
+"""A worker: it takes the host's weights and state, and answers with gradients or rollouts.
+
+It serves from inside its script's first training step, where the model has been prepared exactly
+as it would be for training. Nothing that it holds is needed by the host.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from psyche_p2p import __version__
+from psyche_p2p.common.errors import ConfigError, ModelError, VersionError, WireError
+from psyche_p2p.script.checks import measure_gradient, take_fingerprint
+from psyche_p2p.script.exchange.buckets import Layout
+from psyche_p2p.script.exchange.frames import Channel, require
+from psyche_p2p.script.exchange.messages import (
+    Answer,
+    Dismiss,
+    Failed,
+    Finish,
+    Hello,
+    Probe,
+    Slice,
+    State,
+    Task,
+    Welcome,
+)
+from psyche_p2p.script.exchange.quantize import Quantized, quantize
+from psyche_p2p.script.mirror import is_number, name_path
+from psyche_p2p.script.passes import Passes
+from psyche_p2p.script.session import WorkerSession, say
+
+_PROGRESS_EVERY_S = 60.0
+
+
+class Replica:
+    """This machine's copy of the host's weights and mirrored state."""
+
+    def __init__(self, passes: Passes) -> None:
+        self._passes = passes
+        self._mirror = passes.mirror
+        self._paths = self._mirror.list_paths()
+        self._numbers: dict[str, Any] = {}
+        self._slices: list[Tensor] = []
+        self.layout = Layout({})
+        self._weights: list[Tensor] = []
+        """The sum of the received deltas in fp32, where small ones do not round away."""
+        self._deltas = 0
+        self.missing: set[str] = set()
+        """The names that this script has no variable for."""
+        self.rounded: set[str] = set()
+        """The tensors whose dtype here cannot hold the host's values."""
+
+    def on_state(self, state: State) -> None:
+        require(all(map(is_number, state.numbers.values())), "a mirrored value is no number")
+        for path in self._mirror.poll():  # a pass may have created variables
+            self._paths[name_path(path)] = path
+        self._numbers |= state.numbers
+        for name in state.dropped:
+            self._numbers.pop(name, None)
+        for name, value in self._numbers.items():  # all of them, since passes write some
+            self._note(name, is_set=self._mirror.assign(self._paths.get(name, ""), value))
+        if state.trained is not None:
+            self._set_trained(state.trained)
+
+    def _note(self, name: str, *, is_set: bool) -> None:
+        if is_set:
+            self.missing.discard(name)
+        else:
+            self.missing.add(name)
+
+    def _set_trained(self, shapes: dict[str, list[int]]) -> None:
+        tensors = {}
+        for name, shape in shapes.items():
+            tensor = self._mirror.tensors.get(self._paths.get(name, ""))
+            if tensor is None or list(tensor.shape) != shape or not tensor.is_floating_point():
+                raise ModelError(
+                    f"the host trains {self._paths.get(name, 'a tensor')} with shape {shape}, "
+                    "which this machine's model does not have",
+                    "run the same script with the same arguments and library versions",
+                )
+            tensors[name] = tensor
+        for tensor in self._passes.list_trained().values():
+            tensor.requires_grad = False
+        for tensor in tensors.values():
+            tensor.requires_grad = True
+        self.layout = Layout(tensors)
+        self._weights.clear()
+        self._weights += (bucket.make_zeros(bucket.device) for bucket in self.layout.buckets)
+        self._deltas = 0
+
+    def on_delta(self, delta: Quantized) -> None:
+        """Apply the next bucket's weight delta. The buckets take turns."""
+        require(self._weights, "a weight delta before any trained tensor")
+        index = self._deltas % len(self._weights)
+        self._deltas += 1
+        delta.add_to(self._weights[index])
+        self.layout.buckets[index].write_weights(self._weights[index])
+
+    def on_slice(self, piece: Slice) -> None:
+        values = piece.values
+        fits = values.ndim == len(piece.shape) and list(values.shape[1:]) == piece.shape[1:]
+        first = self._slices[0] if self._slices else values
+        require(fits and first.dtype == values.dtype, "a slice does not fit its tensor")
+        self._slices.append(values.reshape(-1))
+        lacking = math.prod(piece.shape) - sum(map(len, self._slices))
+        require(lacking >= 0, "a tensor has too many values")
+        if not lacking:
+            require(values.numel() or list(values.shape) == piece.shape, "an impossible shape")
+            whole = torch.cat(self._slices).view(piece.shape)
+            self._slices.clear()
+            self._note(piece.name, is_set=self._set_tensor(piece, whole))
+
+    def _set_tensor(self, piece: Slice, values: Tensor) -> bool:
+        path = self._paths.get(piece.name, "")
+        own = self._mirror.tensors.get(path)
+        if own is None:
+            device = self._passes.device if piece.is_on_device else "cpu"
+            return self._mirror.assign(path, values.to(device))
+        is_same_kind = own.is_floating_point() == values.is_floating_point()
+        cast = values.to(own.dtype) if is_same_kind and not values.is_complex() else values
+        self.rounded.discard(piece.name)
+        if cast is not values and not torch.equal(cast.to(values.dtype), values):
+            self.rounded.add(piece.name)
+        # Writing to a view would also change its base, where the host may have taken another view.
+        if (own.shape, own.dtype) == (cast.shape, cast.dtype) and own._base is None:
+            own.detach().copy_(cast)
+            return True
+        is_plain = self._mirror.get_value(path) is own and not isinstance(own, nn.Parameter)
+        return is_plain and self._mirror.assign(path, cast.to(own.device))
+
+
+class Worker:
+    """Answers the host's messages on one connection."""
+
+    def __init__(self, passes: Passes, channel: Channel) -> None:
+        self.passes = passes
+        self.channel = channel
+        self.replica = Replica(passes)
+        self.handlers: dict[type, Callable[[Any], None]] = {
+            Probe: channel.send,
+            State: self.replica.on_state,
+            Slice: self.replica.on_slice,
+            Quantized: self.replica.on_delta,
+            Task: self._on_task,
+        }
+        self._steps = 0
+        self._told_s = -math.inf
+        self._last_failure = ""
+
+    def serve(self) -> Finish:
+        """Work until the host's training is complete."""
+        while True:
+            message = self.channel.receive_any(Finish, Dismiss, *self.handlers)
+            if type(message) in self.handlers:
+                self.handlers[type(message)](message)
+                continue
+            self.channel.send(Probe())
+            if isinstance(message, Finish):
+                self._require_final_weights(message.required)
+                return message
+            raise ConfigError(f"the host continues without this worker: {message.reason}")
+
+    def _require_final_weights(self, required: list[str]) -> None:
+        if self.replica.missing.intersection(required):
+            raise ModelError("the final weights do not fit this machine's model", "use the host's")
+        if self.replica.rounded.intersection(required):
+            say(
+                "the training is complete. This machine's precision cannot hold the exact final "
+                "weights, so its script ends here; the host has the result"
+            )
+            raise SystemExit(0)
+
+    def _on_task(self, task: Task) -> None:
+        layout = self.replica.layout
+        try:
+            answer = self._compute(task)
+            if task.parts:
+                self._send_gradient(task.bits)
+        except (ConnectionError, WireError):
+            raise
+        except Exception as error:  # noqa: BLE001 - whatever the script raises, the host takes over
+            self.channel.send(Failed(self._explain(error)))
+        else:
+            self.channel.send(answer)
+            self._show_progress(task)
+        finally:
+            layout.swap_gradients({})
+
+    def _compute(self, task: Task) -> Answer:
+        passes = self.passes
+        layout = self.replica.layout
+        began_s = time.monotonic()
+        if task.loss_scale != 1:
+            passes.set_loss_scale(task.loss_scale)
+        sketch = None
+        if task.check is not None:
+            sketch = measure_gradient(passes, layout, [passes.adopt(task.check)]).sketch
+            self._require_finite(is_finite=bool(sketch.isfinite().all()))
+        checked_s = time.monotonic()
+        passes.seed(task.seed)
+        rollouts = None if task.prompts is None else passes.generate(task.prompts).cpu()
+        outcomes = [passes.compute(passes.adopt(part)) for part in task.parts]
+        return Answer(
+            outcomes=outcomes,
+            unused=[name for name, tensor in layout.tensors.items() if tensor.grad is None],
+            missing=list(self.replica.missing),
+            sketch=sketch,
+            rollouts=rollouts,
+            compute_s=time.monotonic() - checked_s,
+            check_s=checked_s - began_s,
+        )
+
+    def _send_gradient(self, bits: int) -> None:
+        scale = self.passes.get_loss_scale()
+        for bucket in self.replica.layout.buckets:
+            gradient = quantize(bucket.read_gradient(), bits)
+            self._require_finite(is_finite=gradient.is_finite())
+            gradient.scales.div_(scale)
+            self.channel.send(gradient)
+
+    def _require_finite(self, *, is_finite: bool) -> None:
+        if not is_finite:
+            # A host without fp16 has no scale to follow. It retries rarely, so back off quickly.
+            self.passes.set_loss_scale(max(1.0, self.passes.get_loss_scale() / 8))
+            raise FloatingPointError("the gradient is not finite")
+
+    def _explain(self, error: Exception) -> str:
+        first_line = str(error).partition("\n")[0]
+        reason = f"{type(error).__name__}: {first_line:.200}"
+        if reason != self._last_failure:
+            say(f"warning: {reason}; the host does this work itself, and tries again later")
+        self._last_failure = reason
+        return reason
+
+    def _show_progress(self, task: Task) -> None:
+        self._steps += bool(task.parts)
+        if self._steps and time.monotonic() > self._told_s + _PROGRESS_EVERY_S:
+            self._told_s = time.monotonic()
+            say(f"computing gradients for the host; steps so far: {self._steps:,}")
+
+
+def work_for_host(
+    session: WorkerSession,
+    passes: Passes,
+    make_worker: Callable[[Welcome, Channel], Worker],
+    *,
+    wants_weights: bool,
+) -> Finish:
+    """Serve one training of the host, reconnecting as often as necessary."""
+    passes.mirror.poll()
+    trained = passes.list_trained()
+    frozen = {
+        name_path(path): take_fingerprint(tensor)
+        for path, tensor in passes.mirror.tensors.items()
+        if path not in trained
+    }
+    hello = Hello(passes.list_settings(), frozen, wants_weights)
+    while True:
+        with closing(Channel(session.connect())) as channel:
+            try:
+                welcome = channel.receive(Welcome)
+                _require_same_training(session, welcome)
+                channel.send(hello)
+                say("joined the host's training; the host logs, evaluates and saves checkpoints")
+                return make_worker(welcome, channel).serve()
+            except OSError:
+                say("the connection to the host is lost; reconnecting")
+
+
+def _require_same_training(session: WorkerSession, welcome: Welcome) -> None:
+    if welcome.version != __version__:
+        raise VersionError(
+            f"the host has psyche-p2p {welcome.version!r:.40}, and this machine {__version__}",
+            "install the same version on both",
+        )
+    if session.host_instance not in (None, welcome.instance):
+        session.restart()  # the new host does not know what its predecessor has changed here
+    session.host_instance = welcome.instance
+    if welcome.training != session.trainings:
+        raise ConfigError(
+            f"the host is in its script's training number {welcome.training}, and this worker "
+            f"lacks the result of number {session.trainings}",
+            "start workers during the script's first training",
+        )
