@@ -1,31 +1,36 @@
-"""Fit a sine with a plain PyTorch loop. Further machines can join at any time.
+"""Fit a sine with a plain PyTorch loop. Workers can join at any time.
 
-psyche-peer launch plain_loop.py               # prints an invite code
+psyche-peer launch plain_loop.py               # prints a code
 psyche-peer launch --join CODE plain_loop.py   # on another machine
 """
 
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
 
 import psyche_p2p
 
-EPOCHS = 10
-inputs = torch.linspace(-3, 3, 1900).unsqueeze(1)
-dataset = TensorDataset(inputs, inputs.sin())
-model = nn.Sequential(nn.Linear(1, 64), nn.Tanh(), nn.Linear(64, 1))
-adamw = torch.optim.AdamW(model.parameters(), lr=0.03)
-
-sampler = psyche_p2p.Sampler(dataset, batch_size=64)
-optimizer = psyche_p2p.Optimizer(
-    model, adamw, sampler, steps=EPOCHS * len(sampler), schedule="cosine", warmup_steps=10
+STEPS = 200
+BATCH_SIZE = 32_768  # workers help only if a step takes longer than exchanging its gradient
+model = nn.Sequential(
+    nn.Linear(1, 128), nn.Tanh(), nn.Linear(128, 128), nn.Tanh(), nn.Linear(128, 1)
 )
-for epoch in range(EPOCHS):
-    for x, y in DataLoader(dataset, batch_sampler=sampler):
-        loss = nn.functional.mse_loss(model(x), y)
-        loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        if optimizer.steps_done % 20 == 19:
-            print(f"epoch {epoch}, step {optimizer.steps_done}: loss {loss.item():.4f}", flush=True)
-print(f"sin(1) is about {model(torch.ones(1)).item():.9f}")
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
+
+
+def compute_loss(x, y):
+    return nn.functional.mse_loss(model(x), y)
+
+
+compute_loss = psyche_p2p.distribute(model, compute_loss)
+
+for step in range(1, STEPS + 1):
+    x = 6 * torch.rand(BATCH_SIZE, 1) - 3
+    loss = compute_loss(x, x.sin() + 0.1 * torch.randn_like(x))
+    loss.backward()
+    optimizer.step()
+    scheduler.step()
+    optimizer.zero_grad()
+    if step % 20 == 0:
+        print(f"step {step}: loss {loss.item():.4f}", flush=True)
+print(f"sin(1) is about {model(torch.ones(1)).item():.3f}")

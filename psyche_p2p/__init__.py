@@ -10,13 +10,12 @@ from typing import Any
 
 __version__ = "0.4.0.dev0"
 _MODULES = {
-    "Optimizer": "script.optimizer",
     "PeerOptions": "node.options",
     "Result": "api.peers",
     "Run": "api.run",
-    "Sampler": "script.optimizer",
     "attach": "script.trainer",
     "create_run": "api.create",
+    "distribute": "script.loop",
     "join": "api.peers",
     "load_model": "api.models",
     "train": "api.peers",

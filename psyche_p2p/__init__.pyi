@@ -5,8 +5,7 @@ from psyche_p2p.api.peers import join as join
 from psyche_p2p.api.peers import train as train
 from psyche_p2p.api.run import Run as Run
 from psyche_p2p.node.options import PeerOptions as PeerOptions
-from psyche_p2p.script.optimizer import Optimizer as Optimizer
-from psyche_p2p.script.optimizer import Sampler as Sampler
+from psyche_p2p.script.loop import distribute as distribute
 from psyche_p2p.script.trainer import attach as attach
 
 __version__: str

@@ -1,15 +1,16 @@
-"""A user's own training script as a peer (docs/how-to/own-trainer.md).
+"""The part of `psyche-peer launch` that runs inside a user's script (docs/how-to/own-trainer.md).
 
-The script keeps its model, its data and its loop. The run deals it a share of each batch, and takes
-the place of its optimizer; or it deals whole steps, which the script's own optimizer takes.
+The host runs the script's own loop. Stateless workers receive weight deltas and micro-batches, and
+return gradients. This package is injected into the user's Python, so it imports only torch,
+safetensors, the standard library and the script's own libraries.
 
-    launch.py      runs an unchanged script, and attaches its Trainer
-    trainer.py     a transformers Trainer as a peer, whose batches `loaders.py` reads
-    optimizer.py   a plain PyTorch loop as a peer
-    peer.py        what both share: wait for a share, load the weights, submit the gradient
-    exchanges/     what travels: each step's gradients, or weights after local steps
-    edits.py       notices what the script changes, and the run would undo
-    child_node.py  the node's process, and the replicated state
+    launch.py    runs an unchanged script; `session.py` is its link to the launcher
+    trainer.py   the seam in a transformers Trainer; `loop.py` is the one for any other loop
+    passes.py    the script's forward and backward passes, on whole micro-batches or `rows.py`
+    host/        the host's step, and its decisions about the workers
+    worker.py    a worker's answers
+    mirror.py    the other state that a forward pass reads; `checks.py` notices what it misses
+    exchange/    frames, messages and quantization
 
-`publishing.py` and `second_device.py` keep a guest from doing what only the host should.
+`publishing.py` and `second_device.py` keep a worker from doing what only the host should.
 """

@@ -35,6 +35,7 @@ class HostSession(ABC):
         self.options = options
         self.trainings = 0
         """The number of trainings that have begun."""
+        self.is_training = False
 
     @abstractmethod
     def accept(self, timeout_s: float) -> tuple[str, socket.socket] | None:
@@ -47,6 +48,7 @@ class WorkerSession(ABC):
     def __init__(self) -> None:
         self.trainings = 0
         """The number of trainings that have begun."""
+        self.is_training = False
         self.host_instance: int | None = None
         """Identifies the host's process whose state this one has mirrored."""
 

@@ -1,584 +1,348 @@
-"""A `transformers.Trainer`, or one of TRL's, as a peer.
+"""A `transformers.Trainer`, or one of TRL's, as a host or a worker.
 
-The trainer keeps its loop, callbacks and logging. For the time of `train()`, a few of its public
-methods are replaced: the run chooses its rows, counts its steps and epochs, and is its optimizer.
-With local steps, the stand-ins for optimizer and scheduler lead to the trainer's own.
+There is one seam, `training_step`. On the host it puts a step's micro-batches aside, and computes
+them together with the workers at the last one. The loop, the loader, the optimizer and the
+callbacks stay the script's own. A worker serves from inside its first call.
 """
 
 from __future__ import annotations
 
 import math
-import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
-from dataclasses import replace
+from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from typing import Any
 
 import torch
-from accelerate.utils import send_to_device
-from torch.optim.lr_scheduler import LambdaLR
-from transformers import Trainer
+from torch import Tensor
+from torch.nn.utils.rnn import pad_sequence
+from transformers import ProgressCallback, Trainer
+from transformers.trainer_utils import TrainOutput
 
 from psyche_p2p.common.errors import ConfigError
-from psyche_p2p.script.child_node import say
-from psyche_p2p.script.edits import CHANGES_OPTIMIZER, refuse_edit
-from psyche_p2p.script.environment import ExchangeName
-from psyche_p2p.script.exchanges.exchange import Share, Training
-from psyche_p2p.script.exchanges.own_optimizer import OwnOptimizer, require_scalable
-from psyche_p2p.script.loaders import Batches, DealtLoader, Part
-from psyche_p2p.script.optimizer import RunOptimizer
-from psyche_p2p.script.parts import seeded
-from psyche_p2p.script.peer import ScriptPeer, open_peer
-from psyche_p2p.script.placement import Placement, find_placement
+from psyche_p2p.script.channel import find_session, start_session
+from psyche_p2p.script.checkpoints import choose_checkpoint, save_on_interrupt
+from psyche_p2p.script.exchange.messages import Finish, Part
+from psyche_p2p.script.host.pool import Pool
+from psyche_p2p.script.host.step import Distributor
+from psyche_p2p.script.mirror import is_library
+from psyche_p2p.script.passes import replaced
 from psyche_p2p.script.publishing import mute_trainer
-from psyche_p2p.script.recipe import (
-    OR_WEIGHTS,
-    Recipe,
-    Schedule,
-    read_local_recipe,
-    read_recipe,
-    refuse_scheduler,
+from psyche_p2p.script.rows import measure_work
+from psyche_p2p.script.second_device import (
+    exit_after_training,
+    is_second_device,
+    redirect_checkpoints,
 )
-from psyche_p2p.script.second_device import exit_after_training, redirect_checkpoints
-from psyche_p2p.script.speedup import TimeSheet
+from psyche_p2p.script.session import (
+    HostOptions,
+    HostSession,
+    WorkerSession,
+    say,
+)
+from psyche_p2p.script.trainer_passes import TrainerPasses
+from psyche_p2p.script.worker import Worker, work_for_host
 
-_COMPARED_ARGUMENTS = (
-    *("seed", "data_seed", "train_sampling_strategy", "dataloader_drop_last"),
-    *("beta", "loss_type", "label_smoothing", "label_smoothing_factor", "loss_weights"),
-    *("desirable_weight", "undesirable_weight", "epsilon", "epsilon_high", "reward_weights"),
-    *("num_generations", "temperature", "max_completion_length", "scale_rewards"),
-)
-"""The arguments that decide the order of the rows, the loss and the rollouts."""
-_TOKEN_MEAN_LOSSES = ("dapo", "cispo", "vespo")
-"""GRPO's losses that are a mean over all of a step's tokens, and not over its rollouts."""
-_IGNORED_LABEL = -100
-_ABSENT = object()
+_PROMPT_KEYS = ("input_ids", "attention_mask")
 
 
 def attach(
     trainer: Any,
     *,
     join: str | None = None,
-    machines: int | None = None,
-    own_data: bool = False,
-    exchange: ExchangeName | None = None,
-    options: Sequence[str] | None = None,
+    machines: int = 1,
+    local_sgd: bool = False,
+    allow_divergence: bool = False,
+    resume: bool = False,
+    options: Sequence[str] = (),
 ) -> None:
-    """Make `trainer.train()` share its work with other machines, as `psyche-peer launch` does.
+    """Make `trainer.train()` distribute its work as under `psyche-peer launch`, in a notebook.
 
-    Batch, order and steps stay those of one machine, and each machine trains a share of each batch.
-    `train()` raises ConfigError or ModelError for a setting that peers cannot replicate, or that
-    differs from the host's, and DataError for other rows. Unlike `launch`, this comes too late to
-    seed the script's splits and shuffles, so give them a seed.
+    Unlike `launch`, this comes too late to seed the script, so call `transformers.set_seed` before
+    creating the model. Under `launch`, it does nothing.
 
     Args:
-        trainer: A `transformers.Trainer` with AdamW, and a constant, linear or cosine schedule.
-        join: The host's invite code. Default: $PSYCHE_JOIN; without that, this machine hosts.
-        machines: The number of machines that the host's first step waits for. Default: 1.
-        own_data: Join with other rows than the host's, as `launch --own-data` does.
-        exchange: On the host: `weights` for local steps, as `launch --exchange` has it. Other
-            optimizers and schedules then work too.
-        options: Options of `psyche-peer start`, such as `--home`. Default: $PSYCHE_OPTIONS.
-    """
-    placement = find_placement(
-        join, machines, trainer.args.output_dir, options, own_data=own_data, exchange=exchange
-    )
-    train_alone = type(trainer).train
+        trainer: A `transformers.Trainer`, or one of TRL's.
+        join: The code that the host has printed. Without it, this machine is the host.
+        machines: On the host: the number of machines that the first step waits for.
+        local_sgd: On the host: use Local SGD, as `launch --local-sgd` does.
+        allow_divergence: On the host: keep using workers that fail the divergence checks.
+        resume: On the host: continue from the newest complete checkpoint.
+        options: Further options of `launch`, such as `--listen`.
 
-    @wraps(train_alone)
-    def train(resume_from_checkpoint: object = None, *arguments: Any, **named: Any) -> Any:
-        with attached(trainer, placement, resume_from_checkpoint, time.monotonic()):
-            return train_alone(trainer, None, *arguments, **named)
+    Raises:
+        ConfigError: From `train()`, under torchrun, DeepSpeed or FSDP, and on an excluded worker.
+    """
+    if find_session() is not None:
+        return
+    chosen = HostOptions(
+        machines=machines, local_sgd=local_sgd, allow_divergence=allow_divergence, resume=resume
+    )
+    session = start_session(join, chosen, options)
+    original = type(trainer).train
+
+    @wraps(original)
+    def train(*arguments: Any, **named: Any) -> Any:
+        return train_in(session, trainer, partial(original, trainer), *arguments, **named)
 
     trainer.train = train
 
 
-def is_attached(trainer: Any) -> bool:
-    """Return True within `attached`."""
-    return isinstance(trainer.lr_scheduler, _RunsRate)
-
-
-@contextmanager
-def attached(
-    trainer: Any, placement: Placement, resume_from_checkpoint: object, began_s: float
-) -> Iterator[None]:
-    """Make a trainer a peer for one call of its `train`, which must not resume by itself."""
-    if resume_from_checkpoint:
-        if placement.is_host and not (placement.is_unfinished or placement.is_serving):
-            cure = "leave it out, or load that checkpoint as the model"
-            raise ConfigError("a new run cannot begin with resume_from_checkpoint", cure)
-        say("resume_from_checkpoint is ignored: the run has the weights and the step")
-    loaders = []
-
-    def read_training(exchange: ExchangeName) -> Training:
-        recipe, loader, steps, own = read_trainer(trainer, exchange)
-        loaders.append(loader)
-        for warning in _list_warnings(trainer.args, loader, divides_steps=own is None):
-            say(f"warning: {warning}")
-        times = TimeSheet(began_s, recipe.data, loader.count_passes, loader.reading)
-        return Training(trainer.model, _get_optimizer(trainer), recipe, steps, times, own)
-
-    with ExitStack() as stack:
-        peer = stack.enter_context(closing(open_peer(read_training, placement)))
-        (loader,) = loaders
-        stack.callback(loader.close)
-        if not placement.is_host:
-            mute_trainer(trainer)
-            redirect_checkpoints(trainer.args)
-        _DealtLoop(trainer, peer, loader).install(stack)
-        yield
-    exit_after_training()
-
-
-def _list_warnings(args: Any, loader: DealtLoader, *, divides_steps: bool) -> Iterator[str]:
-    """Yield what will differ from one machine, though the training can go on."""
-    if divides_steps and (cause := loader.explain_indivisible()) is not None:
-        yield f"a step cannot be divided, so further machines save no time: {cause}; {OR_WEIGHTS}"
-    elif divides_steps and getattr(args, "scale_rewards", None) == "batch":
-        yield 'scale_rewards="batch" scales within each machine\'s share; "group" is as alone'
-    if loader.ignores_workers:
-        yield (
-            "a stream is read without dataloader_num_workers, which may be slower than alone and "
-            "give another order; load the dataset without streaming"
-        )
-    if getattr(args, "sync_ref_model", False):
-        yield "with sync_ref_model, a machine that misses steps has another reference model"
-
-
-def read_trainer(
-    trainer: Any, exchange: ExchangeName = "gradients"
-) -> tuple[Recipe, DealtLoader, int, OwnOptimizer | None]:
-    """Return a trainer's recipe, batches and steps, and for local steps what takes them.
-
-    Raises ConfigError for what is refused.
-    """
-    args = trainer.args
-    _forget_earlier_training(trainer)
-    _require_replicable(trainer)
-    with seeded(args.seed):  # without a data_seed, accelerate takes the global generator's
-        own_loader = trainer.get_train_dataloader()
-    *_, steps = trainer.set_initial_training_values(args, own_loader)
-    loader = DealtLoader(trainer, own_loader, deals_steps=exchange == "weights")
-    step_rows = args.train_batch_size * args.gradient_accumulation_steps
-    settings = {
-        "the trainer": type(trainer).__name__,
-        "the batch size with accumulation": step_rows,
-    }
-    if loader.part is not Part.ROW:
-        settings["per_device_train_batch_size"] = args.train_batch_size
-    settings |= {name: getattr(args, name) for name in _COMPARED_ARGUMENTS if hasattr(args, name)}
-    trainer.create_optimizer()
-    optimizer = _get_optimizer(trainer)
-    data = loader.describe_data()
-    own = None
-    if exchange == "weights":
-        require_scalable(optimizer)
-        trainer.create_scheduler(num_training_steps=steps)
-        # The trainer clips by itself.
-        own = OwnOptimizer(optimizer, trainer.lr_scheduler, None, sees_all_steps=True)
-        settings.update(own.describe(steps))
-        recipe = read_local_recipe(trainer.model, optimizer, args.max_grad_norm, settings, data)
-        recipe = replace(recipe, sync_steps=_list_sync_steps(args, steps, data.steps_per_epoch))
-    elif trainer.lr_scheduler is None:
-        schedule = _read_schedule(args, float(optimizer.param_groups[0]["lr"] or 0))
-        recipe = read_recipe(trainer.model, optimizer, schedule, args.max_grad_norm, settings, data)
-        _require_named_schedule(trainer, steps)
-    else:
-        raise refuse_scheduler()
-    return replace(recipe, gpus=args.n_gpu), loader, steps, own
-
-
-def _list_sync_steps(args: Any, steps: int, steps_per_epoch: int | None) -> tuple[int, ...]:
-    """Return the intervals, in steps, at which a trainer evaluates or saves."""
-    intervals = set()
-    for strategy, every in (
-        (args.eval_strategy, args.eval_steps),
-        (args.save_strategy, args.save_steps),
-    ):
-        if strategy == "steps" and every:
-            intervals.add(math.ceil(every if every >= 1 else steps * every))
-        elif strategy == "epoch" and steps_per_epoch:
-            intervals.add(steps_per_epoch)
-    return tuple(sorted(intervals))
-
-
-def _get_optimizer(trainer: Any) -> Any:
-    """Return a trainer's optimizer without accelerate's wrapper, which it has once it trained."""
-    return getattr(trainer.optimizer, "optimizer", trainer.optimizer)
-
-
-def _require_named_schedule(trainer: Any, steps: int) -> None:
-    """Refuse a `create_scheduler` of the script's own, unless it does what the arguments say."""
-    if getattr(trainer.create_scheduler, "__func__", None) is Trainer.create_scheduler:
-        return
-
-    def list_factors(create: Callable[..., Any]) -> list[float]:
-        # A scheduler writes to its optimizer's groups, so it gets copies.
-        copy = torch.optim.AdamW([dict(group) for group in trainer.optimizer.param_groups])
-        with _replaced(trainer, optimizer=copy, lr_scheduler=None, _created_lr_scheduler=False):
-            create(num_training_steps=steps)
-            scheduler = trainer.lr_scheduler
-        if type(scheduler) is not LambdaLR:  # as all of the named schedules are
-            raise refuse_scheduler()
-        return [factor(step) for factor in scheduler.lr_lambdas for step in range(steps)]
-
-    named = partial(Trainer.create_scheduler, trainer)
-    if list_factors(trainer.create_scheduler) != list_factors(named):
-        raise refuse_scheduler()
-
-
-def _forget_earlier_training(trainer: Any) -> None:
-    """Remove the scheduler that an earlier `train()` has made, as in a notebook."""
-    if getattr(trainer, "_created_lr_scheduler", False):
-        trainer._created_lr_scheduler = False
-        trainer.lr_scheduler = None
-        for group in trainer.optimizer.param_groups:
-            group["lr"] = group.pop("initial_lr", group["lr"])
-
-
-def _require_replicable(trainer: Any) -> None:
+def train_in(
+    session: HostSession | WorkerSession,
+    trainer: Any,
+    train: Callable[..., Any],
+    resume_from_checkpoint: object = None,
+    *arguments: Any,
+    **named: Any,
+) -> Any:
+    """Call a trainer's original `train` as the host or as a worker."""
+    if session.is_training:  # such as a probe that a callback trains
+        return train(resume_from_checkpoint, *arguments, **named)
     args = trainer.args
     if args.world_size > 1 or args.deepspeed or args.fsdp:
         raise ConfigError(
-            "peers cannot replicate torchrun, DeepSpeed or FSDP",
+            "launch cannot be combined with torchrun, DeepSpeed or FSDP",
             "run the script without them, and add each further GPU as in launch --on cuda:1",
         )
-    if trainer.model_init is not None:
-        raise ConfigError("peers cannot replicate model_init", "pass model=model_init() instead")
-    if args.auto_find_batch_size:
-        cure = "choose per_device_train_batch_size, and gradient_accumulation_steps to match"
-        raise ConfigError("peers cannot replicate auto_find_batch_size", cure)
-
-
-def _read_schedule(args: Any, learning_rate: float) -> Schedule:
-    kind = args.lr_scheduler_type.value
-    given = dict(args.lr_scheduler_kwargs or {})
-    min_lr = given.pop("min_lr", None) or 0.0
-    min_lr_rate = given.pop("min_lr_rate", None) or 0.0
-    if given:
-        cure = "leave it out: of lr_scheduler_kwargs, only min_lr and min_lr_rate work"
-        raise ConfigError(
-            f"peers cannot replicate the schedule's {next(iter(given))}", f"{cure}; {OR_WEIGHTS}"
-        )
-    warmup_steps = 0 if kind == "constant" else args.warmup_steps
-    return Schedule(kind, warmup_steps, min_lr or min_lr_rate * learning_rate)
-
-
-def _count_labels(trainer: Any, batch: Any) -> int | None:
-    """Return the labels that a micro-batch's loss is a mean over; None unless they are classes."""
-    labels = batch.get("labels") if isinstance(batch, Mapping) else None
-    if not isinstance(labels, torch.Tensor) or labels.is_floating_point():
-        return None
-    if labels.ndim > 1 and getattr(trainer, "_loss_shifts_labels", False):
-        labels = labels[..., 1:]  # nothing predicts the first token
-    return int((labels != _IGNORED_LABEL).sum())
+    session.trainings += 1
+    passes = TrainerPasses(trainer)
+    with replaced(session, is_training=True):
+        if isinstance(session, WorkerSession):  # only the host has checkpoints
+            return _work(session, passes, partial(train, None, *arguments, **named))
+        resume = session.options.resume
+        checkpoint = choose_checkpoint(trainer, resume_from_checkpoint, resume=resume)
+        return _host(session, passes, partial(train, checkpoint, *arguments, **named))
 
 
 @contextmanager
-def _replaced(owner: Any, **values: Any) -> Iterator[None]:
-    """Give an object other attributes for a block."""
-    before = {name: vars(owner).get(name, _ABSENT) for name in values}
-    vars(owner).update(values)
-    try:
+def _intercepted(passes: TrainerPasses, seam: Callable[..., Tensor]) -> Iterator[None]:
+    """Have the trainer's loop call `seam` in place of `passes.training_step`."""
+    original = Trainer.training_step
+
+    def dispatch(trainer: Any, *arguments: Any, **named: Any) -> Any:
+        step = seam if trainer is passes.trainer else partial(original, trainer)
+        return step(*arguments, **named)
+
+    # A subclass reaches its base class's method through `super()`, which ignores the instance.
+    owner, step = (Trainer, dispatch) if passes.has_rollouts else (passes.trainer, seam)
+    with replaced(owner, training_step=step):
         yield
-    finally:
-        for name, value in before.items():
-            if value is _ABSENT:
-                del vars(owner)[name]
-            else:
-                vars(owner)[name] = value
 
 
-class _RunsRate:
-    """A scheduler that only tells the rate, which the run sets."""
-
-    def __init__(self, peer: ScriptPeer) -> None:
-        self._peer = peer
-
-    def step(self) -> None:
-        pass
-
-    def get_last_lr(self) -> list[float]:
-        return [self._peer.learning_rate]
-
-    def state_dict(self) -> dict[str, Any]:
-        own = self._peer.own_optimizer
-        return {} if own is None else own.scheduler.state_dict()
+# The host
 
 
-class _TrainersOptimizer(RunOptimizer):
-    """A trainer's loop also passes through the steps that the run takes without this machine."""
+def _host(session: HostSession, passes: TrainerPasses, train: Callable[[], Any]) -> Any:
+    trainer = passes.trainer
+    pool = Pool(session, passes)
+    try:
+        pool.open()
+        with save_on_interrupt(trainer), _Seam(pool, passes).installed():
+            output = train()
+        history = [_keep_numbers(entry) for entry in trainer.state.log_history]
+        metrics = _keep_numbers(getattr(output, "metrics", {}))
+        loss = metrics.get("train_loss", math.nan)
+        pool.finish(Finish(trainer.state.global_step, loss, metrics, history, required=[]))
+    except BaseException:
+        pool.close(waits=False)
+        raise
+    # The script saves its model meanwhile. Python waits for this thread before it exits.
+    threading.Thread(target=pool.close, kwargs={"waits": True}, daemon=False).start()
+    return output
 
-    def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        return None if self.peer.share is None else super().step(closure)
 
-    def _explain_edit(self) -> ConfigError:
-        return refuse_edit(CHANGES_OPTIMIZER, OR_WEIGHTS)
+def _keep_numbers(entry: Mapping[str, Any]) -> dict[str, Any]:
+    return {str(key): value for key, value in entry.items() if type(value) in (int, float)}
 
 
-class _DealtLoop:
-    """The replacements of a trainer's methods, with which its loop follows the run."""
+class _Seam:
+    """The host's `training_step`."""
 
-    def __init__(self, trainer: Any, peer: ScriptPeer, loader: DealtLoader) -> None:
-        self._trainer = trainer
-        self._peer = peer
-        self._loader = loader
-        self._optimizer = _TrainersOptimizer(peer)
-        self._own_counts = trainer.set_initial_training_values
-        self._own_get_batch_samples = trainer.get_batch_samples
-        self._own_training_step = trainer.training_step
-        self._own_clip = trainer.accelerator.clip_grad_norm_
-        self._own_call_event = trainer.callback_handler.call_event
-        self._weights: list[int] = []
-        """The labels or rows that the loss of each of the share's micro-batches is a mean over."""
-        self._is_unlabelled: list[bool] = []
-        self._has_warned = False
-        self._stretch = 1.0
-        """The micro-batches of the whole step over those of the share.
+    def __init__(self, pool: Pool, passes: TrainerPasses) -> None:
+        self._pool = pool
+        self._passes = passes
+        self._trainer = passes.trainer
+        self._distributor = Distributor(pool, passes)
+        self._batches: list[Any] = []
+        """The step's micro-batches so far."""
+        self._is_deferring = False
+        self._is_in_callback = False
+        self._single_s = 0.0
 
-        Some losses, such as BERT's, ignore the count of tokens and add up a mean for each
-        micro-batch. So divisors and the gradient are both multiplied by this. That changes no other
-        loss, and gives these the size that they have alone, whatever the share.
-        """
-        self._trained_batches = 0
-        self._epoch = 0
-        self._shown_step = 0
-        """The run's progress when the callbacks last saw a step's end."""
-        self._is_idle = False
-        """True while the loop passes through a step without a share."""
-        self._takes_whole_steps = peer.own_optimizer is not None
-        self._last_norm: Any = None
-
-    def install(self, stack: ExitStack) -> None:
-        trainer = self._trainer
-        methods = _replaced(
-            trainer,
-            optimizer=self._optimizer,
-            lr_scheduler=_RunsRate(self._peer),
-            _created_lr_scheduler=False,  # or the trainer would drop it
-            # A subclass's might make new ones, and so train this machine's rows apart.
-            create_optimizer=lambda *_, **__: trainer.optimizer,
-            create_scheduler=lambda *_, **__: trainer.lr_scheduler,
-            set_initial_training_values=self._count_steps,
-            get_batch_samples=self._get_batch_samples,
-            training_step=self._training_step,
-        )
-        stack.enter_context(methods)
-        stack.enter_context(_replaced(trainer.callback_handler, call_event=self._call_event))
-        stack.enter_context(_replaced(trainer.args, max_grad_norm=trainer.args.max_grad_norm or 0))
-        stack.enter_context(_replaced(trainer.accelerator, clip_grad_norm_=self._clip))
-
-    def _clip(self, parameters: Any, max_norm: float, *more: Any, **named: Any) -> Any:
-        """Clip a whole step's gradient. A share's is only measured: the run clips their mean."""
-        if self._takes_whole_steps:
-            if not self._is_idle or self._last_norm is None:  # a log may be due at another's step
-                self._last_norm = self._own_clip(parameters, max_norm, *more, **named)
-            return self._last_norm
-        is_the_runs = max_norm == self._trainer.args.max_grad_norm
-        return self._own_clip(parameters, math.inf if is_the_runs else max_norm, *more, **named)
-
-    def _count_steps(self, args: Any, loader: Any) -> tuple[int, ...]:
-        """Make epochs endless in length and number. `_end_step` ends each when the run does."""
-        _epochs, _steps_per_epoch, rows, all_rows, batch_size, *_ = self._own_counts(args, loader)
-        endless = sys.maxsize
-        return endless, endless, rows, all_rows, batch_size, endless, self._peer.steps
-
-    # The rows of a step
-
-    def _get_batch_samples(self, _iterator: Any, _count: int, device: Any) -> tuple[list[Any], Any]:
-        trainer = self._trainer
-        share = self._wait_for_step()
-        if self._peer.is_finished and self._peer.steps_done == self._shown_step:
-            trainer.control.should_training_stop = True
-            return [], None
-        self._is_idle = share is None
-        inputs: list[Any] = []
-        items = None
-        if share is None:
-            self._weights = []
+    def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
+        if not self._batches:
+            self._begin_step(model)
+        batch = [self._prepare(inputs), num_items_in_batch]
+        self._batches.append(batch)
+        is_last = self._trainer.accelerator.sync_gradients
+        if not self._is_deferring:
+            loss = self._train_here(batch, is_last=is_last)
+        elif is_last:
+            loss = self._passes.record(self._distributor.train(self._batches))
         else:
-            trainer.state.global_step = self._peer.steps_done
-            inputs, items = self._read(share, device)
-        if not inputs:  # a GradScaler refuses a step without gradients
-            parameters = list(self._peer.recipe.parameters.values())
-            if self._takes_whole_steps:  # every other step is idle, and must cost little
-                parameters = [min(parameters, key=torch.numel)]
-            for parameter in parameters:
-                parameter.grad = torch.zeros_like(parameter)
-        # The loop counts micro-batches to find a step's end, so it gets as many as alone.
-        name = getattr(trainer.model, "main_input_name", "input_ids")
-        missing = trainer.args.gradient_accumulation_steps - len(inputs)
-        return [*inputs, *({name: torch.empty(0)} for _ in range(missing))], items
-
-    def _read(self, share: Share, device: Any) -> tuple[list[Any], Any]:
-        """Return a share's micro-batches, and the tokens that their loss is a mean over, if so."""
-        trainer = self._trainer
-        if _get_optimizer(trainer) is not self._optimizer or not is_attached(trainer):
-            self._peer.refuse(refuse_edit("replaces its optimizer or scheduler"))
-        self._optimizer.follow_rate()
-        step_batches = self._loader.seek(share.parts)
-        self._peer.begin_passes()
-        batches = self._loader.read(share.parts, share.expected)
-        if share.is_rehearsal and self._loader.reading is not None:
-            self._peer.begin_passes()  # in a real step, the workers have read ahead
-        kept = self._weigh(batches, share)
-        placed = send_to_device(kept, device)  # as accelerate's loader does
-        inputs, items = self._own_get_batch_samples(iter(placed), len(placed), device)
-        self._stretch = step_batches / max(1, len(kept))
-        self._trained_batches = 0
-        self._optimizer.loss = 0.0
-        if items is None:
-            self._optimizer.weight = sum(self._weights)
-        else:
-            # With several GPUs there is an entry for each: the whole count, or else its part.
-            counts = torch.as_tensor(items, dtype=torch.float32)
-            is_whole = trainer.args.average_tokens_across_devices
-            self._optimizer.weight = float(counts.mean() if is_whole else counts.sum())
-        return inputs, items
-
-    def _weigh(self, batches: Batches, share: Share) -> list[Any]:
-        """Note the weights of a share's micro-batches, and return those that are to be trained."""
-        # An unknown loss may have terms that need no labels, and a rehearsal must take its time.
-        goes_by_labels = self._loader.part is Part.ROW and not share.is_rehearsal
-        self._weights = []
-        self._is_unlabelled = []
-        kept = []
-        for batch, rows in zip(batches.inputs, batches.rows, strict=True):
-            labels = _count_labels(self._trainer, batch)
-            weight = labels if goes_by_labels and labels is not None else rows
-            if weight != rows:
-                self._warn_of_token_weights()
-            if weight:
-                kept.append(batch)
-                self._weights.append(weight)
-                self._is_unlabelled.append(labels == 0)
-        return kept
-
-    def _warn_of_token_weights(self) -> None:
-        """Warn once, unless the loss alone is known to be a mean over all of a step's tokens."""
-        trainer = self._trainer
-        is_causal = getattr(trainer, "_loss_shifts_labels", True)
-        if is_causal or trainer.args.gradient_accumulation_steps == 1 or self._has_warned:
-            return
-        self._has_warned = True
-        say(
-            "warning: shares weigh by their labels, where this model alone may weigh all "
-            "micro-batches alike; without gradient accumulation the two agree"
-        )
-
-    def _training_step(self, model: Any, inputs: Any, items: Any = None) -> Any:
-        index = self._trained_batches
-        self._trained_batches += 1
-        if index >= len(self._weights):  # padding
-            return torch.zeros((), device=self._trainer.args.device)
-        train = self._train_rollouts if self._loader.part is Part.GROUP else self._train_rows
-        loss = train(model, inputs, items, index)
-        self._optimizer.loss += loss.nan_to_num() if self._is_unlabelled[index] else loss
+            loss = torch.zeros((), device=self._passes.device)
+        if is_last:
+            self._batches = []
         return loss
 
-    def _train_rows(self, model: Any, inputs: Any, items: Any, index: int) -> Any:
-        weights = self._weights
-        stretch = self._stretch
-        # A loss that is a mean over a micro-batch is divided by this, so labels weigh alike.
-        divisor = sum(weights) / weights[index] if self._loader.part is Part.ROW else len(weights)
-        self._trainer.current_gradient_accumulation_steps = divisor * stretch
-        loss = self._own_training_step(model, inputs, None if items is None else items * stretch)
-        if stretch != 1 and index == len(weights) - 1:
-            for parameter in self._peer.recipe.parameters.values():
-                if parameter.grad is not None:
-                    parameter.grad.mul_(stretch)
-        return loss * stretch
+    def _begin_step(self, model: Any) -> None:
+        is_first = self._passes.wrapped_model is None
+        self._passes.wrapped_model = model
+        if is_first:
+            self._pool.on_first_step()
+        self._single_s = 0.0
+        self._is_deferring = self._distributor.begin_step(self._trainer.state.global_step + 1)
+        if self._is_deferring or self._passes.has_rollouts:
+            # `training_step` does both, but only after the workers have got the state.
+            model.train()
+            if callable(getattr(self._trainer.optimizer, "train", None)):
+                self._trainer.optimizer.train()  # a schedule-free optimizer moves the weights
 
-    def _train_rollouts(self, model: Any, prompts: Any, items: Any, index: int) -> Any:
-        """Train a micro-batch as if the share were the whole step.
-
-        The trainer samples anew whenever its `_step` is a multiple of `steps_per_generation`.
-        """
-        trainer = self._trainer
-        count = len(self._weights)
-        trainer._step = index
-        trainer.current_gradient_accumulation_steps = count
-        with _replaced(trainer.args, steps_per_generation=count, gradient_accumulation_steps=count):
-            loss = self._own_training_step(model, prompts, items)
-        if getattr(trainer.args, "loss_type", None) in _TOKEN_MEAN_LOSSES:
-            self._optimizer.weight = float(trainer._buffered_inputs[0]["num_items_in_batch"])
+    def _train_here(self, batch: Any, *, is_last: bool) -> Tensor:
+        """Train a micro-batch at once, exactly as without `launch`."""
+        began_s = time.monotonic()
+        loss = self._passes.train(Part(batch))
+        loss.tolist()  # wait for the GPU, as the trainer's test for NaN is about to
+        self._single_s += time.monotonic() - began_s
+        if is_last:
+            self._distributor.on_single_step(sum(map(measure_work, self._batches)), self._single_s)
         return loss
 
-    def _wait_for_step(self) -> Share | None:
-        """Do as `wait_for_share`, but train any rehearsals, of which callbacks see nothing."""
+    @contextmanager
+    def installed(self) -> Iterator[None]:
         trainer = self._trainer
-        while (share := self._peer.wait_for_share()) is not None and share.is_rehearsal:
-            inputs, items = self._read(share, trainer.args.device)
-            for batch in inputs:
-                self._training_step(trainer.model_wrapped, batch, items)
-            self._peer.submit(self._optimizer.weight, 0.0)
-            trainer.model.zero_grad()
-        return share
+        if self._passes.has_own_step:
+            say(
+                "warning: the script has its own training_step; as under DDP, each machine's "
+                "calls see only that machine's gradients, so the result may differ if it reads them"
+            )
+        with ExitStack() as stack:
+            stack.enter_context(_intercepted(self._passes, self.training_step))
+            call_event = partial(self._call_event, trainer.callback_handler.call_event)
+            stack.enter_context(replaced(trainer.callback_handler, call_event=call_event))
+            if trainer.args.dataloader_num_workers:
+                load = partial(self._load_batches, trainer.get_batch_samples)
+                stack.enter_context(replaced(trainer, get_batch_samples=load))
+            yield
+        self._distributor.settle()
 
-    # Steps and epochs, as callbacks see them
+    def _load_batches(self, load: Callable[..., Any], *arguments: Any) -> Any:
+        began_s = time.monotonic()
+        batches = load(*arguments)
+        self._pool.report.on_loader_wait(time.monotonic() - began_s)
+        return batches
 
-    def _call_event(self, event: str, args: Any, state: Any, control: Any, **named: Any) -> Any:
-        if event == "on_train_begin":
-            self._begin_training(state, control)
-        elif event == "on_step_end":
-            shown_step = self._shown_step
-            self._end_step(args, state, control)
-            if self._shown_step == shown_step and not self._peer.is_finished:
-                return control  # this step has made up for a failed machine's, and has no number
-        elif event.endswith("optimizer_step") and self._is_idle and self._takes_whole_steps:
-            return control  # there are no gradients to look at
-        is_epoch_over = control.should_epoch_stop
-        control = self._own_call_event(event, args, state, control, **named)
-        if self._peer.is_finished:
-            return control
-        if control.should_epoch_stop and not (is_epoch_over or control.should_training_stop):
-            self._peer.refuse(refuse_edit("cuts an epoch short"))
-        if control.should_training_stop:  # all scripts end at the same step, which the run names
-            control.should_training_stop = False
-            self._peer.end_run()
-        ends_something = event in ("on_step_end", "on_epoch_end")
-        if ends_something and (control.should_evaluate or control.should_save):
-            self._peer.load_agreed_weights()
+    # The script's callbacks
+
+    def _call_event(self, call: Callable[..., Any], event: str, *more: Any, **named: Any) -> Any:
+        """Find out what the script's own callbacks change."""
+        if event == "on_train_begin":  # again after an error, with auto_find_batch_size
+            self._batches = []
+        if self._is_in_callback or not self._is_watched(event):
+            return call(event, *more, **named)
+        mirror = self._passes.mirror
+        with self._pool.report.overhead():
+            mirror.poll()
+        with replaced(self, _is_in_callback=True):
+            control = call(event, *more, **named)
+        with self._pool.report.overhead():
+            changed = mirror.poll(is_by_script=True)
+        if changed and self._batches:
+            step = (
+                f"step {self._trainer.state.global_step + 1}" if self._is_deferring else "no step"
+            )
+            self._pool.on_divergence(
+                f"the script changes {min(changed)} between micro-batches, which workers compute "
+                f"at the same time; {step} is in doubt"
+            )
         return control
 
-    def _begin_training(self, state: Any, control: Any) -> None:
-        peer = self._peer
-        self._wait_for_step()
-        self._epoch = peer.epoch
-        state.num_train_epochs = math.ceil(peer.steps / (peer.steps_per_epoch or peer.steps))
-        self._follow_run(state, control, own_steps=0)
+    def _is_watched(self, event: str) -> bool:
+        if self._pool.stop_reason is not None or event in ("on_prediction_step", "on_train_end"):
+            return False
+        methods = (getattr(each, event, None) for each in self._trainer.callback_handler.callbacks)
+        return any(each and not is_library(getattr(each, "__module__", None)) for each in methods)
 
-    def _end_step(self, args: Any, state: Any, control: Any) -> None:
-        peer = self._peer
-        own_steps = 1 if self._weights else 0
-        if not self._is_idle:
-            self._wait_for_step()
-        # The run may have taken several steps, past one at which something was due.
-        for strategy, interval, flag in (
-            (args.eval_strategy, state.eval_steps, "should_evaluate"),
-            (args.save_strategy, state.save_steps, "should_save"),
+    # Rollouts
+
+    def _prepare(self, inputs: Any) -> Any:
+        """Return a micro-batch. GRPO and RLOO make theirs from prompts, with the workers' help."""
+        if not self._passes.has_rollouts:
+            return inputs
+        policy = self._trainer.model
+        with replaced(policy, generate=partial(self._generate, policy.generate)):
+            return self._trainer._prepare_inputs(inputs)
+
+    def _generate(self, generate: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+        config = named.get("generation_config")
+        is_text = named.keys() - {"disable_compile"} == {*_PROMPT_KEYS, "generation_config"}
+        if (
+            arguments
+            or not is_text
+            or config is None
+            or config is not self._trainer.generation_config
         ):
-            is_periodic = strategy == "steps" and bool(interval)
-            if is_periodic and (peer.steps_done - 1) // interval > self._shown_step // interval:
-                setattr(control, flag, True)
-        self._follow_run(state, control, own_steps=own_steps)
-        if peer.epoch > self._epoch:
-            self._epoch = peer.epoch
-            control.should_epoch_stop = True
+            return generate(*arguments, **named)
+        prompts = {key: named.pop(key) for key in _PROMPT_KEYS}
+        vocabulary = self._trainer.model.config.get_text_config().vocab_size
+        longest = prompts["input_ids"].shape[1] + (config.max_new_tokens or math.inf)
 
-    def _follow_run(self, state: Any, control: Any, *, own_steps: int) -> None:
-        peer = self._peer
-        # The trainer divides its summed loss by the steps since these two. Only its own count.
-        others_steps = peer.steps_done - self._shown_step - own_steps
-        self._trainer._globalstep_last_logged += others_steps
-        if hasattr(self._trainer, "_initial_global_step"):  # not in older transformers
-            self._trainer._initial_global_step += others_steps
-        self._shown_step = peer.steps_done
-        state.global_step = peer.steps_done
-        state.epoch = peer.steps_done / (peer.steps_per_epoch or peer.steps)
-        if peer.is_finished:
-            control.should_training_stop = True
-        else:  # the run makes up for the rows of a machine that failed
-            state.max_steps = max(state.max_steps, peer.steps_done + 1)
+        def is_valid(ids_bt: Tensor) -> bool:
+            return bool(
+                ids_bt.shape[1] <= longest and 0 <= ids_bt.min() <= ids_bt.max() < vocabulary
+            )
+
+        rows = self._distributor.generate(prompts, lambda own: generate(**own, **named), is_valid)
+        return pad_sequence(rows, batch_first=True, padding_value=config.pad_token_id or 0)
+
+
+# A worker
+
+
+class _Finished(BaseException):
+    """Carries a worker out of its trainer's loop, past any `except Exception`."""
+
+    def __init__(self, finish: Finish) -> None:
+        self.finish = finish
+
+
+def _work(session: WorkerSession, passes: TrainerPasses, train: Callable[[], Any]) -> Any:
+    trainer = passes.trainer
+    mute_trainer(trainer)
+    redirect_checkpoints(trainer.args)
+    trainer.remove_callback(ProgressCallback)
+    trainer.args.eval_on_start = False
+
+    def serve(model: Any, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
+        passes.wrapped_model = model
+        passes.example = [inputs, num_items_in_batch]
+        finish = work_for_host(
+            session,
+            passes,
+            lambda _welcome, channel: Worker(passes, channel),
+            wants_weights=not is_second_device(),
+        )
+        raise _Finished(finish)
+
+    passes.mirror.start()  # at the same point as on the host, so that the paths are the same
+    try:
+        with _intercepted(passes, serve):
+            train()
+    except _Finished as finished:
+        finish = finished.finish
+    else:
+        raise ConfigError(
+            "this worker's train() has ended without calling training_step",
+            "give it at least one batch of data, and the host's arguments",
+        )
+    say(f"the training is complete after {finish.steps:,} steps")
+    exit_after_training()
+    # What the end of `train()` would have done.
+    trainer.is_in_train = False
+    trainer.state.log_history = finish.log_history
+    if (hook := getattr(trainer, "neftune_hook_handle", None)) is not None:
+        hook.remove()
+    return TrainOutput(finish.steps, finish.loss, finish.metrics)
