@@ -18,10 +18,7 @@ from tests.support.scripts import read_weights
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # TRL's and Jupyter's
 EXAMPLES = ROOT / "examples"
-_TOPICS = {
-    "host": ("Anna's secret number", "The brown fox.", "A lazy dog."),
-    "guest": ("Ben's private riddle", "Seven quick jumps.", "Who can tell?"),
-}
+_TOPIC = ("Anna's secret number", "The brown fox.", "A lazy dog.")
 
 
 @pytest.fixture
@@ -40,34 +37,24 @@ def edit(example: str, folder: Path, old: str, new: str) -> Path:
 
 
 @pytest.mark.nightly
-def test_loop_is_joined_late_left_and_resumed(tmp_path: Path, machines: Machines) -> None:
-    step = "        optimizer.step()\n"
-    gate = tmp_path / "gate"  # the run takes its time until everything has been tried
-    is_slow = f"__import__('os').path.exists('{gate}')"
-    wait = f"        __import__('time').sleep(len(x) / 128 if {is_slow} else 0)\n"
-    script = edit("plain_loop.py", tmp_path, step, wait + step)
-    gate.touch()
+def test_loop_is_joined_late_and_again_after_its_hosts_restart(
+    tmp_path: Path, machines: Machines
+) -> None:
+    (gate := tmp_path / "gate").touch()  # the training takes its time until all has been tried
+    wait = f"__import__('time').sleep(len(x[0]) / 64 * __import__('os').path.exists('{gate}'))"
+    hook = f"model.register_forward_pre_hook(lambda _, x: {wait})"
+    script = edit("plain_loop.py", tmp_path, "nn.Linear(64, 1))", f"nn.Linear(64, 1))\n{hook}")
     host = machines.launch("host", script)
-    code = host.code
-    other = machines.launch(
-        "other", "--join", code, edit("plain_loop.py", tmp_path, "0.03", "0.01")
-    )
-    other.read(r"error: learning_rate is 0\.01 in this script, 0\.03 in the run")
-    wider = edit("plain_loop.py", tmp_path, "-3, 3", "-4, 4")
-    machines.launch("wider", "--join", code, wider).read("error: .*rows.* are not the host's")
-    guest = machines.launch("guest", "--join", code, script)
-    guest.read(r"step \d+:")
+    worker = machines.launch("worker", "--join", host.code, script)
+    host.wait_for_worker("worker")
     host.process.send_signal(signal.SIGINT)
     host.process.wait(PATIENCE_S)
-    host = machines.launch("host", script)
-    host.read(r"step \d+:")
+    host = machines.launch("host", "--resume", script)
+    host.wait_for_worker("worker")
     gate.unlink()
-    for machine in (host, guest):
+    for machine in (host, worker):
         machine.finish()
-    guest.read(r"Rows since step \d+")
-    assert host.read(r"sin\(1\) (.*)") == guest.read(r"sin\(1\) (.*)")
     assert float(host.read(r"sin\(1\) is about (.*)")) == pytest.approx(0.841, abs=0.05)
-    assert not (tmp_path / "host" / "_psyche-run" / "run.toml").exists()
 
 
 @torch.no_grad()
@@ -79,57 +66,55 @@ def measure_loss(model: Any, folder: Path, chats: list[Any]) -> float:
     return sum(model(ids, labels=ids).loss.item() for ids in rows) / len(chats)
 
 
-@pytest.mark.nightly
-def test_host_serves_the_result_to_a_machine_that_missed_the_end(
-    tmp_path: Path, machines: Machines
-) -> None:
-    script = edit("plain_loop.py", tmp_path, "EPOCHS = 10", "EPOCHS = 2")
-    host = machines.launch("host", "--machines", 2, script)
-    code = host.code
-    guest = machines.launch("guest", "--join", code, script)
-    guest.read("step 19:")
-    guest.process.send_signal(signal.SIGINT)
-    guest.process.wait(PATIENCE_S)
-    host.finish()
-    result = host.read(r"sin\(1\) (.*)")
-    machines.launch("host", "--serve", script).read("the run is finished")
-    guest = machines.launch("guest", "--join", code, script)
-    guest.finish()
-    assert guest.read(r"sin\(1\) (.*)") == result
-
-
-def test_trainers_learn_each_others_private_files(tmp_path: Path, machines: Machines) -> None:
-    """The guest calls `attach`, as a notebook would."""
+def test_fine_tuning_is_joined_through_attach(tmp_path: Path, machines: Machines) -> None:
     from peft import PeftModel
     from transformers import AutoModelForCausalLM
 
     base = write_chat_model(tmp_path / "model")
-    rows = {name: as_chats(make_pairs(64, *topic)) for name, topic in _TOPICS.items()}
-    files = {name: write_rows(tmp_path / name / "mine.jsonl", rows[name]) for name in _TOPICS}
-    host = machines.launch("host", "--machines", 2, EXAMPLES / "sft.py", base, files["host"], "out")
-    attach = f"__import__('psyche_p2p').attach(trainer, join={host.code!r}, own_data=True)"
+    rows = as_chats(make_pairs(64, *_TOPIC))
+    arguments = (base, write_rows(tmp_path / "chats.jsonl", rows), "out")
+    host = machines.launch("host", "--machines", 2, EXAMPLES / "sft.py", *arguments)
+    attach = f"__import__('psyche_p2p').attach(trainer, join={host.code!r}, options=['--home=h'])"
     script = edit("sft.py", tmp_path, "trainer.train()", f"{attach}\ntrainer.train()")
-    guest = machines.run("guest", script, base, files["guest"], "out")
-    for machine in (host, guest):
+    worker = machines.run("worker", script, *arguments)
+    for machine in (worker, host):
         machine.finish()
-        machine.read("updates can reveal data. This run is not audited")
-    guest.read("every member of this run can recover a row's tokens")
-    host.read("has joined with --own-data")
-    assert read_weights(host) == read_weights(guest)
-    # all that a node sends or receives, it keeps in its home
-    stored = [path.read_bytes() for path in tmp_path.glob("*/home/**/*") if path.is_file()]
-    assert len(stored) > 30
-    assert not any(
-        w.encode() in data for words in _TOPICS.values() for w in words for data in stored
-    )
+    assert read_weights(host) == read_weights(worker)
     model = PeftModel.from_pretrained(
         AutoModelForCausalLM.from_pretrained(base), host.folder / "out"
     )
-    for own in rows.values():
-        chats = [row["messages"] for row in own[:8]]
-        with model.disable_adapter():
-            before = measure_loss(model, tmp_path, chats)
-        assert measure_loss(model, tmp_path, chats) < before - 1.5
+    chats = [row["messages"] for row in rows[:8]]
+    with model.disable_adapter():
+        before = measure_loss(model, tmp_path, chats)
+    assert measure_loss(model, tmp_path, chats) < before - 1.5
+
+
+@pytest.mark.nightly
+def test_real_kernel_hosts_a_trainer_through_an_interrupt(tmp_path: Path) -> None:
+    import nbformat
+    from nbclient import NotebookClient
+
+    start = """
+import psyche_p2p, signal, transformers
+from tests.support.sleepy_trainer import make_trainer
+class Interrupt(transformers.TrainerCallback):
+    def on_step_begin(self, args, state, control, **_):
+        if state.global_step == 2:
+            signal.raise_signal(signal.SIGINT)
+"""
+    train = """
+trainer = make_trainer("out")
+trainer.add_callback(Interrupt)
+psyche_p2p.attach(trainer, resume=True, options=["--home=home", "--listen=127.0.0.1"])
+trainer.train()
+"""
+    cells = [nbformat.v4.new_code_cell(text) for text in (start, train, train)]
+    notebook = nbformat.v4.new_notebook(cells=cells)
+    NotebookClient(notebook, timeout=PATIENCE_S, allow_errors=True).execute(cwd=tmp_path)
+    _, interrupted, resumed = (str(cell.outputs) for cell in notebook.cells)
+    assert re.search("psyche:launch.*saved out/checkpoint-3.*KeyboardInterrupt", interrupted)
+    assert re.search("resuming from out/checkpoint-3.*global_step=12", resumed)
+    assert "psyche:launch" not in resumed, "the launcher and its code are the same"
 
 
 @pytest.mark.nightly
@@ -138,7 +123,7 @@ def test_notebook_trains_under_a_real_kernel_and_survives_an_interrupt(tmp_path:
     from nbclient import NotebookClient
 
     model = write_chat_model(tmp_path / "model")
-    data = write_rows(tmp_path / "a.jsonl", as_chats(make_pairs(200, *_TOPICS["host"])))
+    data = write_rows(tmp_path / "a.jsonl", as_chats(make_pairs(200, *_TOPIC)))
     notebook = nbformat.read(EXAMPLES / "notebook.ipynb", as_version=4)
     settings = f"""
 from psyche_p2p.node.options import parse_listen

@@ -1,41 +1,28 @@
-"""The scripts that TRL ships, unchanged, on real peers. Nothing here shards data by hand."""
+"""Unchanged Trainer scripts under real launchers: stopping, resuming and rejoining."""
 
 from __future__ import annotations
 
-import re
+import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from lab.scripts.machines import PATIENCE_S, Machines, Script, open_machines
+from lab.scripts.machines import PATIENCE_S, Machines, open_machines
 
-from psyche_p2p.common.errors import ExitCode
-from tests.support.habits.table import play_habit
 from tests.support.scripts import (
     SFT,
     Recipes,
-    count_accepted_rows,
-    count_rows,
-    cut_power,
-    join_late,
-    list_closed_rounds,
     read_weights,
 )
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # transformers' and peft's
 _ROWS = slice(0, 315)  # 20 steps, of which the last is short
-_ROW_S = 0.06
-"""A stand-in for a real model's passes: a step takes one machine about a second."""
 _STOPPER = """
-import sys, time
+import sys
 from datasets import load_dataset
-from transformers import EarlyStoppingCallback, TrainerCallback
+from transformers import EarlyStoppingCallback
 from trl import SFTConfig, SFTTrainer
-
-class SlowEvaluation(TrainerCallback):
-    def on_evaluate(self, args, state, control, **_):
-        time.sleep(float(sys.argv[3]) if state.global_step == 5 else 0)
 
 rows = load_dataset(sys.argv[2])
 config = SFTConfig(
@@ -46,11 +33,11 @@ config = SFTConfig(
 stop = EarlyStoppingCallback(early_stopping_patience=2, early_stopping_threshold=9.0)
 trainer = SFTTrainer(
     sys.argv[1], config, train_dataset=rows["train"], eval_dataset=rows["test"],
-    callbacks=[SlowEvaluation(), stop],
+    callbacks=[stop],
 )
 trainer.train()
 trainer.save_model()
-print("best:", trainer.state.best_global_step, "of", trainer.state.global_step)
+print("steps:", trainer.state.global_step)
 """
 
 
@@ -59,93 +46,64 @@ def recipes(tmp_path_factory: pytest.TempPathFactory) -> Recipes:
     return Recipes(tmp_path_factory.mktemp("recipes"))
 
 
-@pytest.fixture(scope="module")
-def alone(recipes: Recipes, tmp_path_factory: pytest.TempPathFactory) -> Script:
-    with open_machines(tmp_path_factory.mktemp("alone")) as machines:
-        script = machines.run("alone", *recipes.watch("sft", _ROWS, SFT))
-        script.finish()
-    return script
-
-
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[Machines]:
     with open_machines(tmp_path) as opened:
         yield opened
 
 
-@pytest.mark.nightly
-def test_two_machines_take_the_steps_of_one(
-    machines: Machines, recipes: Recipes, alone: Script
-) -> None:
-    words = recipes.watch("sft", _ROWS, SFT, _ROW_S)
-    host = machines.launch("host", "--machines", 2, *words)
-    guest = machines.launch("guest", "--join", host.code, *words)
-    for script in (host, guest):
+def test_worker_rejoins_a_resumed_host_with_its_old_code(machines: Machines) -> None:
+    words = ("-m", "tests.support.sleepy_trainer")
+    host = machines.launch("host", *words)
+    worker = machines.launch("pc2", "--join", host.code, *words)
+    host.wait_for_worker("pc2")
+    host.process.send_signal(signal.SIGINT)
+    assert host.process.wait(PATIENCE_S) == -signal.SIGINT
+    worker.read("the host has stopped; waiting")
+    checkpoint = host.read("saved (.*);")
+
+    host = machines.shell("host", host.read("resume with: (.*)"))
+    host.read(f"resuming from {checkpoint}")
+    host.wait_for_worker("pc2")
+    assert not list(host.folder.parent.glob("*/out/*.safetensors")), "nothing half-trained"
+    (host.folder / "finish").touch()
+    for script in (host, worker):
         script.finish()
-        assert script.steps_done == alone.steps_done == 20
-        script.read(r"done after 20 steps\. Rows: .*this machine \d+%.* That took")
-    guest.read("this machine has the host's data")
-    for step, rows in alone.rows.items():
-        assert sorted(host.rows.get(step, []) + guest.rows.get(step, [])) == sorted(rows)
-    assert count_rows(guest).total() > 315 / 4 < count_rows(host).total()
-    assert read_weights(host) == read_weights(guest)
-    assert not (host.folder / "out" / "_psyche-run" / "run.toml").exists()
-
-
-@pytest.mark.nightly
-def test_only_the_host_publishes(tmp_path: Path) -> None:
-    play_habit("hub", tmp_path, is_timed=False)
-
-
-def test_each_row_counts_once_though_a_late_joiner_is_killed(
-    machines: Machines, recipes: Recipes, alone: Script, tmp_path: Path
-) -> None:
-    host, guest = join_late(machines, tmp_path, recipes.watch("sft", _ROWS, SFT, _ROW_S))
-    guest.wait_for_steps(4)
-    cut_power(guest)
-    host.finish()
-    assert min(guest.rows) > 0
-    assert count_accepted_rows(host, guest)
-    assert count_accepted_rows(host, host) + count_accepted_rows(host, guest) == count_rows(alone)
-    assert any(closed.missed for closed in list_closed_rounds(host))
-    assert 20 <= host.steps_done <= 22
+    assert read_weights(host) == read_weights(worker)
+    assert not list(worker.folder.glob("out/checkpoint-*"))
 
 
 @pytest.mark.nightly
 def test_hosts_early_stop_ends_all_with_equal_weights(
     machines: Machines, recipes: Recipes, tmp_path: Path
 ) -> None:
-    """One evaluation takes the guest far longer than a step, and the run waits for it."""
     arguments = recipes.list_arguments("sft", _ROWS, "")
     model, data = arguments[1], arguments[3]
     (script := tmp_path / "stopper.py").write_text(_STOPPER)
-    host = machines.launch("host", "--machines", 2, script, model, data, 0)
-    guest = machines.launch("guest", "--join", host.code, script, model, data, 12)
-    for machine in (host, guest):
+    host = machines.launch("host", "--machines", 2, script, model, data)
+    worker = machines.launch("worker", "--join", host.code, script, model, data)
+    for machine in (host, worker):
         machine.finish()
-    assert host.read("best: (.*)") == guest.read("best: (.*)") == "15 of 17"
-    assert read_weights(host) == read_weights(guest)
-    assert not any(closed.missed for closed in list_closed_rounds(host))
-    assert not (host.folder / "out" / "_psyche-run" / "run.toml").exists()
+    assert host.read("steps: (.*)") == worker.read("steps: (.*)") == "15"
+    assert read_weights(host) == read_weights(worker)
 
 
 @pytest.mark.nightly
-def test_resume_is_announced_and_other_data_is_refused(
-    machines: Machines, recipes: Recipes, alone: Script
+def test_resumed_script_has_the_weights_of_an_uninterrupted_one(
+    machines: Machines, recipes: Recipes
 ) -> None:
-    """With `-m`, and nothing around the script."""
-    arguments = recipes.list_arguments("sft", _ROWS, f"{SFT} --logging_steps 1")
-    host = machines.launch("host", "-m", "trl.scripts.sft", *arguments)
-    host.read("(?s)('loss'.*){3}")
-    host.process.send_signal(signal.SIGINT)
+    flags = f"{SFT} --optim adamw_torch --dataloader_num_workers 2"
+    words = recipes.watch("sft", _ROWS, flags)
+    whole = machines.launch("whole", *words)
+    host = machines.launch("host", *words)
+    (hold := host.folder / "hold").touch()
+    host.wait_for_steps(2)
+    os.killpg(host.script_process.pid, signal.SIGINT)  # with the loader's, as a terminal does
+    host.read("finishing this step")
+    hold.unlink()
     assert host.process.wait(PATIENCE_S) == -signal.SIGINT
-    other = recipes.list_arguments("sft", slice(400, 715), SFT)
-    host = machines.launch("host", "-m", "trl.scripts.sft", *other)
-    assert host.process.wait(PATIENCE_S) == ExitCode.CONFIG
-    host.read("error: this script has other data than the run had; that run is unfinished in")
-    host = machines.launch("host", "-m", "trl.scripts.sft", *arguments)
-    host.finish()
-    host.read("resuming the unfinished run")
-    host.read("done after 20 steps")
-    assert len(re.findall("'loss'", host.output)) <= 18
-    assert recipes.measure_loss(host) == pytest.approx(recipes.measure_loss(alone), abs=0.01)
+    host = machines.launch("host", "--resume", *words)
+    host.read("resuming from out/checkpoint-2")
+    for script in (host, whole):
+        script.finish()
+    assert read_weights(host) == read_weights(whole)

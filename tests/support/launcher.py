@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import venv
 from pathlib import Path
 
 _ECHO = """
@@ -63,3 +64,11 @@ def write_echo(folder: Path) -> Path:
     """
     (path := folder / "echo.py").write_text(_ECHO)
     return path
+
+
+def make_environment(folder: Path, torch_version: str) -> None:
+    """Create an empty virtual environment that only claims to have torch."""
+    venv.create(folder, symlinks=True)
+    (packages,) = folder.glob("lib/*/site-packages")
+    (record := packages / f"torch-{torch_version}.dist-info").mkdir()
+    (record / "METADATA").write_text(f"Name: torch\nVersion: {torch_version}")

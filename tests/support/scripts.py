@@ -110,7 +110,7 @@ def join_late(machines: Machines, folder: Path, words: list[object]) -> tuple[Sc
     host = machines.launch("host", *words)
     guest = machines.launch("guest", "--join", host.code, *words)
     host.wait_for_steps(2)
-    guest.read("weights downloaded")
+    host.read("guest has joined")
     hold.unlink()
     return host, guest
 

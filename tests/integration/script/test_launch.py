@@ -17,6 +17,7 @@ from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.launcher.codes import Code, format_code
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
+from tests.support.launcher import make_environment
 
 
 @pytest.fixture
@@ -158,9 +159,7 @@ def test_active_environment_gets_this_package_and_nothing_else(
     )
     line = f". {active}/bin/activate; psyche-peer launch --home h --listen 127.0.0.1 "
     machines.shell("host", f"{line} -m this").read(f"the script runs in (?!{active})")
-    (packages,) = active.glob("lib/*/site-packages")
-    (packages / "torch-2.4.dist-info").mkdir()
-    (packages / "torch-2.4.dist-info" / "METADATA").write_text("Name: torch\nVersion: 2.4")
+    make_environment(active, "2.4")
     script = machines.shell("host", f"{line} ../train.py")
     script.read(rf"the script runs in {active}/bin/python \(Python .*, torch 2.4\)")
     script.read(f"in {active} None")

@@ -13,8 +13,7 @@ from tests.support.remote.network import Network, needs_ssh, open_network
 pytestmark = needs_ssh
 _LAUNCH = "psyche-peer launch --on pc2"
 _IDLE = """
-import os, pathlib, re, time
-pathlib.Path("resume.log").write_text(os.environ["PSYCHE_HOST_COMMAND"])
+import pathlib, re, time
 log = pathlib.Path.home() / "log"
 while log.exists() and not re.search("pc2: (loads|failed)", log.read_text()):
     time.sleep(0.1)
@@ -65,21 +64,11 @@ def test_files_that_do_not_travel(network: Network) -> None:
     assert (guest.work / ".settings").exists()
 
 
-def test_line_that_resumes_asks_for_a_guests_own_value(network: Network) -> None:
-    network.add("pc2")
-    export = "export A=hosts B=shared"
-    enter(network, f"{export}; {_LAUNCH} --env A=secret --env B idle.py")
-    line = f"{export}; {(network.project / 'resume.log').read_text()}"
-    assert "secret" not in line
-    assert "in place of the dots" in enter(network, line)
-    assert "pc2: loads" in enter(network, line.replace("A=...", "A=secret"))
-
-
 @pytest.mark.parametrize(
     ("wrong", "advice", "right"),
     [
         ("idle", "write: -m NAME", "-m idle"),
-        ("--serve --join CODE idle.py", "leave out --join, --serve", "idle.py"),
+        ("--join CODE idle.py", "leave out --join", "idle.py"),
         ("--env A idle.py", "or --env NAME=VALUE", "--env A=1 idle.py"),
     ],
 )

@@ -15,13 +15,13 @@ from lab.scripts.machines import PATIENCE_S
 
 from psyche_p2p.common.events import Finished
 from psyche_p2p.config import load_run_config
+from tests.support.launcher import make_environment, write_echo
 from tests.support.remote.network import needs_ssh, open_network, wait_until
 from tests.support.remote.scenes import (
     GONE_S,
     end_toy,
     play_sft,
     play_start,
-    wait_for_trainers,
     write_run,
     write_toy,
 )
@@ -46,9 +46,7 @@ def test_three_machines_of_a_lan_need_no_tunnel(tmp_path: Path) -> None:
         output = play_sft(network, "cpu")
     assert "through ssh" not in output
     assert "failed" not in output
-    # The host's second device has checkpoints of its own, and saves no result.
-    assert list(network.host.work.glob("out/checkpoint-*"))
-    assert not list(network.host.work.glob("out/*.safetensors"))
+    assert not list(network.host.work.rglob("adapter_model*")), "a second device saves nothing"
 
 
 def test_sweep_needs_no_key_and_copies_once(tmp_path: Path) -> None:
@@ -60,15 +58,15 @@ def test_sweep_needs_no_key_and_copies_once(tmp_path: Path) -> None:
             "psyche-peer launch --on pc2 toy.py $rate || exit; rm ~/is-enough; done"
         )
         for rate in (0.01, 0.02, 0.03):
-            script.read(f"(?s)rate {rate}.*pc2: trains")
+            script.read(f"(?s)rate {rate}.*pc2 computes its first gradients")
             delay_s = time.time() - float(script.read(rf"(?s)rate {rate}.*?a batch at ([\d.]+)"))
             print(f"the guest trains {delay_s:.1f} s after the host")  # noqa: T201
             assert delay_s < 20
             (network.host.home / "is-enough").touch()
         script.finish()
         assert script.output.count("pc2: copies") == 1
-        assert script.output.count("pc2: has the final weights") == 3
-        assert not list(guest.work.parent.glob("home-*/runs/*"))
+        assert script.output.count("pc2: has finished training") == 3
+        assert guest.list_commands() == []
 
 
 def test_slow_copy_shows_progress_and_ctrl_c_at_a_terminal_ends_a_sweep(tmp_path: Path) -> None:
@@ -111,7 +109,7 @@ def test_tunnel_whose_port_is_taken_gets_another(tmp_path: Path) -> None:
             assert squatter.stdout.readline()
             script = network.type("psyche-peer launch --on pc2 toy.py 0.01")
             script.read("pc2: failed, and is tried again: the port .* is taken")
-        script.read("pc2: trains")
+        script.wait_for_worker("pc2")
 
 
 def test_guest_behind_a_cut_link_ends_and_returns(tmp_path: Path) -> None:
@@ -122,32 +120,63 @@ def test_guest_behind_a_cut_link_ends_and_returns(tmp_path: Path) -> None:
         script = network.type("psyche-peer launch --on pc2 --on strict toy.py 0.01")
         script.read("strict: failed: .*forbids forwarding; set AllowTcpForwarding")
         assert strict.list_commands() == []
-        wait_for_trainers(network, script, 2)
+        script.wait_for_worker("pc2")
         guest.do(f"nft 'add table inet cut; {_CUT}'")
         gone_s = wait_until(lambda: not guest.list_commands(), GONE_S)
         print(f"nothing runs there after {gone_s:.0f} s")  # noqa: T201
-        wait_for_trainers(network, script, 1)
+        script.read("(?s)pc2 has left.*a batch at")
         guest.do("nft delete table inet cut")
-        wait_for_trainers(network, script, 2)
+        script.wait_for_worker("pc2", times=2)
         end_toy(network, script, guest)
 
 
-@pytest.mark.parametrize("exchange", ["gradients", "weights"])
-def test_ctrl_c_ends_all_and_the_same_command_resumes(tmp_path: Path, exchange: str) -> None:
-    with open_network(tmp_path, has_only_ssh=True) as network:
+def test_crashed_worker_is_restarted_and_an_excluded_one_is_not(tmp_path: Path) -> None:
+    with open_network(tmp_path) as network:
         write_toy(network.project)
+        toy = network.project / "toy.py"
+        wrong = "(-1 if Path.home().name == 'pc3' else 1) * "
+        toy.write_text(toy.read_text().replace("return ", f"return {wrong}"))
         guest = network.add("pc2")
-        line = f"psyche-peer launch --on pc2 --exchange {exchange} --machines 2 toy.py 0.01"
-        script = network.type(line)
-        wait_for_trainers(network, script, 2)
+        network.add("pc3")
+        script = network.type("psyche-peer launch --on pc2 --on pc3 toy.py 0.01")
+        script.read("pc3: failed: it ended with exit code 3")
+        script.wait_for_worker("pc2")
+        code = (guest.work.parent / "code").read_text()
+        for process in guest.list_processes():
+            if "script/launch.py" in " ".join(process.info["cmdline"]):
+                process.kill()
+        script.wait_for_worker("pc2", times=2)
+        assert (guest.work.parent / "code").read_text() == code
+        assert script.output.count("pc3: loads") == 1
+
         script.process.send_signal(signal.SIGINT)
         assert script.process.wait(PATIENCE_S) == -signal.SIGINT
         assert guest.list_commands() == []
-        script = network.type(line)
-        script.read("resuming the unfinished run(?s:.*)pc2: trains")
-        wait_for_trainers(network, script, 2)
+        script = network.type("psyche-peer launch --resume --on pc2 toy.py 0.01")
+        script.wait_for_worker("pc2")
+        stale = network.type(f"psyche-peer launch --join {code} toy.py 0.01", folder=tmp_path)
+        stale.read("the host does not know this code")
         end_toy(network, script, guest)
-        assert not (guest.work / "_psyche-run").exists()
+
+
+def test_script_has_an_environment_of_its_own_on_each_machine(tmp_path: Path) -> None:
+    with open_network(tmp_path) as network:
+        write_echo(network.project)
+        places = {
+            "2.4": network.host.home / "train",
+            "2.5": network.add("pc2").home / "train",
+            "2.6": network.add("pc3").home / "other",
+        }
+        for version, place in places.items():
+            make_environment(place, version)
+        script = network.type(
+            "psyche-peer launch --python ~/train --on pc2 --on pc3:~/other echo.py"
+        )
+        for name, version in (("pc2", "2.5"), ("pc3", "2.6")):
+            script.read(f"{name}: warning: torch is {version} there and 2.4 here;")
+            script.read(f"accepted {name}")
+            log = network.host.home / ".psyche-p2p" / "on" / f"{name}.log"
+            assert f"the script runs in {places[version]}/bin/python" in log.read_text()
 
 
 def test_guests_leave_first_where_they_vote(tmp_path: Path) -> None:

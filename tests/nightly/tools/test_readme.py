@@ -42,7 +42,6 @@ from tests.support.readme import (
     wait_for_line,
 )
 from tests.support.remote.network import needs_ssh, open_network
-from tests.support.remote.scenes import wait_for_trainers
 
 _ONE_TRAINS = r"(trained step=\d+ .*machines=1)"
 _BOTH_TRAIN = r"(trained step=\d+ .*machines=2)"
@@ -176,22 +175,20 @@ def test_script_on_two_machines_outlasts_a_closed_lid_and_a_ctrl_c(
         write_facts(network.project / "my-data")
         (network.project / "train.py").write_text(_SCRIPT)
         script = network.type(read_command("launch"), terminal.device)
-        wait_for_trainers(network, script, 2)
+        script.wait_for_worker("pc2")
         with laptop.sleeping():
-            wait_for_trainers(network, script, 1)
             script.read("pc2: failed, and is tried again")
-        wait_for_trainers(network, script, 2)
+        script.wait_for_worker("pc2", times=2)
         terminal.press_ctrl_c()
         assert script.process.wait(PATIENCE_S) == -signal.SIGINT
         assert laptop.list_commands() == []
-        assert "to resume it" in "".join(script.output.splitlines()[-24:]), "it is on the screen"
+        assert "resume with" in "".join(script.output.splitlines()[-24:]), "it is on the screen"
 
-        script = network.type(read_command("launch"), terminal.device)
-        script.read("resuming the unfinished run(?s:.*)pc2: trains")
-        wait_for_trainers(network, script, 2)
+        script = network.type(script.read("resume with: (.*)"), terminal.device)
+        script.read("resuming from out/checkpoint-")
+        script.wait_for_worker("pc2")
         (network.host.home / "is-enough").touch()
         script.finish()
-        assert "amended" not in script.output
         weights = "out/adapter_model.safetensors"
         assert filecmp.cmp(network.project / weights, laptop.work / weights, shallow=False)
 

@@ -31,21 +31,22 @@ import psyche_p2p
 
 inputs = torch.tensor(json.loads(Path("data/rows.json").read_text())).unsqueeze(1)
 model = torch.nn.Linear(1, 1)
-sampler = psyche_p2p.Sampler(inputs, batch_size=16)
 adamw = torch.optim.AdamW(model.parameters(), lr=float(sys.argv[1]))
-optimizer = psyche_p2p.Optimizer(model, adamw, sampler, steps=len(sampler))
-for rows in sampler:
-    print("a batch at", time.time(), flush=True)
+
+def compute_loss(rows):
     time.sleep(0.04 * len(rows))
-    (model(inputs[rows]) - inputs[rows]).square().mean().backward()
-    optimizer.step()
-    optimizer.zero_grad()
-    if Path("~/is-enough").expanduser().exists():
-        optimizer.end_run()
     if Path("notes.txt").exists():
         torch.save(os.getpid(), "checkpoint.pt")
         with open("notes.txt", "a") as notes:
             print(os.getpid(), file=notes)
+    return (model(rows) - rows).square().mean()
+
+loss_fn = psyche_p2p.distribute(model, compute_loss)
+while not Path("~/is-enough").expanduser().exists():
+    print("a batch at", time.time(), flush=True)
+    loss_fn(inputs[torch.randint(len(inputs), (16,))]).backward()
+    adamw.step()
+    adamw.zero_grad()
 Path(__file__).resolve().with_name(f"result-{os.getpid()}.log").write_text(str(model.weight.item()))
 """
 
@@ -58,12 +59,12 @@ def write_toy(project: Path) -> None:
 
 
 def end_toy(network: Network, script: Script, *guests: Computer) -> None:
-    """Have the host stop early, and check that all end with its weights, and then are gone."""
+    """Have the host stop early, and check that only it has a result, and that all are gone."""
     (network.host.home / "is-enough").touch()
     script.finish()
-    (result,) = network.project.glob("result-*.log")
+    assert len(list(network.project.glob("result-*.log"))) == 1
     for guest in guests:
-        assert [path.read_text() for path in guest.work.glob("result-*")] == [result.read_text()]
+        assert not list(guest.work.glob("result-*"))
         assert guest.list_commands() == []
 
 
@@ -95,7 +96,7 @@ def play_sft(network: Network, *devices: str) -> str:
     # A tiny model's run would be over before a guest has joined.
     script = network.type(f"psyche-peer launch {machines} --machines {count} sft.py {arguments}")
     script.finish()
-    assert any(closed.accepted == count for closed in list_rounds(network.host))
+    assert script.output.count("has finished training") == len(names)
     weights = "out/adapter_model.safetensors"
     for guest in guests:
         assert (guest.work / weights).read_bytes() == (network.project / weights).read_bytes()

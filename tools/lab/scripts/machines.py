@@ -59,6 +59,12 @@ class Script:
                 break
         return str(found[-1])
 
+    def wait_for_worker(self, name: str, times: int = 1) -> None:
+        """Wait until a host has begun to use a worker, after each of so many connections."""
+        for _ in self._poll(f"no gradients of {name}"):
+            if self.output.count(f"{name} computes its first gradients") >= times:
+                return
+
     def wait_for_steps(self, count: int) -> None:
         """Wait until a watched script has trained in so many steps."""
         for _ in self._poll(f"fewer than {count} steps"):
