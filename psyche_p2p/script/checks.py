@@ -27,6 +27,7 @@ from psyche_p2p.script.passes import Passes
 from psyche_p2p.script.rows import map_tensors
 
 _DROPOUT = re.compile(r"dropout|pdrop|layerdrop|drop_(path|prob|rate)|neftune_noise|jitter_noise")
+_LOOP_SETTINGS = ("trainer.args.", "trainer.state.", "trainer.optimizer", "trainer.lr_scheduler.")
 _NORM_TOLERANCE = 0.01
 """bf16 rounds a value by up to 0.4%."""
 _CHUNK_VALUES = 1 << 20
@@ -48,6 +49,12 @@ def take_fingerprint(tensor: Tensor) -> Fingerprint:
 def are_alike(ours: Fingerprint, theirs: Fingerprint) -> bool:
     has_same_norm = math.isclose(ours.norm, theirs.norm, rel_tol=_NORM_TOLERANCE, abs_tol=1e-6)
     return has_same_norm and (ours.shape, ours.signs) == (theirs.shape, theirs.signs)
+
+
+def list_constants(mirror: Mirror) -> dict[str, float]:
+    """Return the real numbers that a loss might depend on, by path."""
+    values = mirror.list_values(float).items()
+    return {k: v for k, v in values if math.isfinite(v) and not k.startswith(_LOOP_SETTINGS)}
 
 
 def list_dropout(mirror: Mirror) -> dict[str, float]:

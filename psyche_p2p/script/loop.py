@@ -115,10 +115,6 @@ class _LossPasses(Passes):
     def list_settings(self) -> dict[str, str]:
         return {"dropout": str(sorted(set(list_dropout(self.mirror).values())))}
 
-    def uses_autocast(self) -> bool:
-        is_by_accelerate = hasattr(self._model, "_original_forward")
-        return is_by_accelerate or self._is_in_autocast()
-
     def _is_in_autocast(self) -> bool:
         kind = self.device.type
         return torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
@@ -181,23 +177,18 @@ class _Host:
         self._steps += 1
         if self._steps == 1:
             pool.on_first_step()
-        self._poll(is_by_script=True)  # all that happens between two calls is the script's loop
+        pool.poll(is_by_script=True)  # all that happens between two calls is the script's loop
         self._distributor.begin_step(self._steps)
         loss = self._distribute(batch) if pool.workers and self._can_precompute(batch) else None
         if loss is None:
             loss = self._passes.call(batch)
             pool.report.work[HOST] += measure_work(batch)
-        self._poll(is_by_script=False)
+        pool.poll()
         if not (isinstance(loss, Tensor) and loss.numel() == 1):
             pool.stop("the function of distribute must return only the loss, as a scalar tensor")
         elif loss.requires_grad:
             loss.register_hook(self._on_backward)  # type: ignore[no-untyped-call]
         return loss
-
-    def _poll(self, *, is_by_script: bool) -> None:
-        if self._pool.stop_reason is None:
-            with self._pool.report.overhead():
-                self._passes.mirror.poll(is_by_script=is_by_script)
 
     def _on_backward(self, factor: Tensor) -> None:
         self._factor = factor.detach()

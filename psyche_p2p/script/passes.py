@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -67,9 +67,6 @@ class Passes(ABC):
     def set_loss_scale(self, scale: float) -> None:
         """Change the loss scale, if this machine computes in fp16."""
 
-    @abstractmethod
-    def uses_autocast(self) -> bool: ...
-
     def compute(self, part: Part) -> Outcome:
         """Train a part, wait for the GPU, and keep the part's metrics out of the script's log."""
         earlier = self.take_metrics()
@@ -83,6 +80,18 @@ class Passes(ABC):
             for key, values in recorded.items()
         }
         return Outcome(part.weight, loss, metrics)
+
+    def compute_share(self, parts: Sequence[Part], *, ends_step: bool) -> list[Outcome]:
+        """Compute parts on the host, where a script may expect one last micro-batch per step."""
+        outcomes = []
+        for part in parts:
+            self.mark_last(is_last=ends_step and part is parts[-1])
+            outcomes.append(self.compute(part))
+        self.mark_last(is_last=True)
+        return outcomes
+
+    def mark_last(self, *, is_last: bool) -> None:  # noqa: B027
+        """Tell the script whether the next micro-batch is its step's last."""
 
     def is_known_to_split(self, _batch: Any) -> bool:
         """Return True if `split` is right without a test."""

@@ -194,7 +194,9 @@ class _Seam:
         if is_first:
             self._pool.on_first_step()
         self._single_s = 0.0
-        self._is_deferring = self._distributor.begin_step(self._trainer.state.global_step + 1)
+        step = self._trainer.state.global_step + 1
+        is_final = step == self._trainer.state.max_steps
+        self._is_deferring = self._distributor.begin_step(step, is_final=is_final)
         if self._is_deferring or self._passes.has_rollouts:
             # `training_step` does both, but only after the workers have got the state.
             model.train()
@@ -243,13 +245,10 @@ class _Seam:
             self._batches = []
         if self._is_in_callback or not self._is_watched(event):
             return call(event, *more, **named)
-        mirror = self._passes.mirror
-        with self._pool.report.overhead():
-            mirror.poll()
+        self._pool.poll()
         with replaced(self, _is_in_callback=True):
             control = call(event, *more, **named)
-        with self._pool.report.overhead():
-            changed = mirror.poll(is_by_script=True)
+        changed = self._pool.poll(is_by_script=True)
         if changed and self._batches:
             step = (
                 f"step {self._trainer.state.global_step + 1}" if self._is_deferring else "no step"

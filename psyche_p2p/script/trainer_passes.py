@@ -101,6 +101,9 @@ class TrainerPasses(Passes):
             stack.enter_context(replaced(trainer.accelerator, backward=weigh))
             return self.training_step(self.wrapped_model, inputs, *counts) * weight
 
+    def mark_last(self, *, is_last: bool) -> None:
+        self.trainer.accelerator.sync_gradients = is_last
+
     def list_trained(self) -> dict[str, Tensor]:
         """Leave out tensors that only seem to be trained, such as DPO's reference model."""
         candidates = super().list_trained()
@@ -202,9 +205,6 @@ class TrainerPasses(Passes):
         return is_padded and is_stock and self._is_causal()
 
     # Precision
-
-    def uses_autocast(self) -> bool:
-        return bool(self.trainer.args.bf16 or self.trainer.args.fp16 or self.trainer.args.tf32)
 
     def get_loss_scale(self) -> float:
         scaler = self.trainer.accelerator.scaler

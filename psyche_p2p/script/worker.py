@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from psyche_p2p import __version__
 from psyche_p2p.common.errors import ConfigError, ModelError, VersionError, WireError
-from psyche_p2p.script.checks import measure_gradient, take_fingerprint
+from psyche_p2p.script.checks import list_constants, measure_gradient, take_fingerprint
 from psyche_p2p.script.exchange.buckets import Layout
 from psyche_p2p.script.exchange.frames import Channel, require
 from psyche_p2p.script.exchange.messages import (
@@ -262,7 +262,8 @@ def work_for_host(
         for path, tensor in passes.mirror.tensors.items()
         if path not in trained
     }
-    hello = Hello(passes.list_settings(), frozen, wants_weights)
+    constants = {name_path(path): value for path, value in list_constants(passes.mirror).items()}
+    hello = Hello(passes.list_settings(), constants, frozen, wants_weights)
     while True:
         with closing(Channel(session.connect())) as channel:
             try:

@@ -47,6 +47,7 @@ class Hello:
     """What must be equal on both machines, because the host does not send it."""
 
     settings: dict[str, str]
+    constants: dict[str, float]
     frozen: dict[str, Fingerprint]
     wants_weights: bool
     """False if this worker exits at the end of the training."""

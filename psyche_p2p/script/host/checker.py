@@ -19,7 +19,7 @@ from psyche_p2p.script.rows import Units
 
 _TOLERANCE = 0.1
 """In bf16, two GPUs differ by about 0.03 on SmolLM2. Label smoothing of 0.1 makes it 0.24."""
-_FP32_SPLIT_TOLERANCE = 0.003
+_FP32_TOLERANCE = 0.005
 _TIME_SHARE = 0.02
 _FIRST_INTERVAL_STEPS = 8
 _SPLIT_TEST_ROWS = 16
@@ -63,6 +63,10 @@ class Checker:
         is_time = step >= self._next_step or self._checked_step[worker] < self._due_step
         return is_time and worker.name in self._first_unchecked
 
+    def on_final_step(self, step: int) -> None:
+        """Check once more, or a difference since the last check would never be reported."""
+        self._next_step = step
+
     def on_used(self, worker: Connection, step: int) -> None:
         self._first_unchecked.setdefault(worker.name, step)
 
@@ -73,14 +77,14 @@ class Checker:
         (part,) = units.cut(slice(max(1, int(_CHECKED_ROWS_SHARE * len(units)))))
         return Check(step, self._passes.make_check(part))
 
-    def measure(self, check: Check, step_s: float) -> None:
+    def measure(self, check: Check, step_s: float, transfer_s: float) -> None:
         """Compute the host's side of a check, and draw the step of the next."""
         report = self._pool.report
         before_s = report.overhead_s
         with report.overhead():
             check.own = self._measure([check.part])
         # Random steps, because a script's state may change with a period.
-        affordable_steps = (report.overhead_s - before_s) / (_TIME_SHARE * step_s)
+        affordable_steps = (report.overhead_s - before_s + transfer_s) / (_TIME_SHARE * step_s)
         if check.step >= self._next_step:
             steps = min(self._interval_steps, max(_FIRST_INTERVAL_STEPS, affordable_steps))
             self._interval_steps = round(2 * steps)
@@ -128,7 +132,7 @@ class Checker:
                 return
         # Rounding differs from batch to batch, so a worker in another precision needs a margin.
         # Equal devices draw equal noise, so their checks stay sharp even for a random loss.
-        noise = (self._noise or 0) if distance > _FP32_SPLIT_TOLERANCE else 0
+        noise = (self._noise or 0) if distance > _FP32_TOLERANCE else 0
         self._tolerances.setdefault(worker, max(_TOLERANCE, 3 * distance, 3 * noise))
         self._checked_step[worker] = check.step
 
@@ -155,7 +159,15 @@ class Checker:
         count = min(len(units), _SPLIT_TEST_ROWS)
         if count < 2:
             return None
-        whole = self._measure([passes.make_check(part) for part in units.cut(slice(count))])
+        dtypes = set()
+
+        def note_dtype(activation: Tensor) -> Tensor:
+            dtypes.add(activation.dtype)
+            return activation.detach()
+
+        # Only the activations show the precision, since autocast may be anywhere in the script.
+        with torch.autograd.graph.saved_tensors_hooks(note_dtype, lambda activation: activation):
+            whole = self._measure([passes.make_check(part) for part in units.cut(slice(count))])
         if not whole.is_conclusive:
             return None
         # Unequal parts also show a wrong weighting, and a single row must work too.
@@ -167,8 +179,7 @@ class Checker:
         except Exception as error:  # noqa: BLE001 - the script has no duty to accept these inputs
             distance = float("inf")
             outcome = f"raises {type(error).__name__}"
-        has_halves = any(p.dtype != torch.float32 for p in passes.model.parameters())
-        tolerance = _TOLERANCE if has_halves or passes.uses_autocast() else _FP32_SPLIT_TOLERANCE
+        tolerance = _TOLERANCE if dtypes & {torch.float16, torch.bfloat16} else _FP32_TOLERANCE
         if distance <= tolerance + 2 * (self._noise or 0):
             return True
         self._pool.warn_once(

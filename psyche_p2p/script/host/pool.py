@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import math
 import queue
 import secrets
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
+from itertools import chain, count
 
 from torch import nn
 
 from psyche_p2p import __version__
-from psyche_p2p.script.checks import are_alike, take_fingerprint
+from psyche_p2p.script.checks import are_alike, list_constants, take_fingerprint
 from psyche_p2p.script.exchange.buckets import Layout
 from psyche_p2p.script.exchange.frames import Channel
 from psyche_p2p.script.exchange.messages import Dismiss, Fingerprint, Finish, Hello, Welcome
@@ -55,8 +58,23 @@ class Pool:
     def open(self) -> None:
         """Take note of the script's state before the training, and let workers connect."""
         self._acceptor.start()
-        with self.report.overhead():
+        with self.report.overhead(), self.supervised():
             self._passes.mirror.start()
+
+    @contextmanager
+    def supervised(self) -> Iterator[None]:
+        """Run a block that only the workers need. Its failure must not end the user's training."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - a full GPU, or an object that resists inspection
+            self.stop(f"preparing their work has failed with {error!r:.300}")
+
+    def poll(self, *, is_by_script: bool = False) -> Collection[str]:
+        """Update the mirror while it has a use, and return the paths that have changed."""
+        if self.stop_reason is None:
+            with self.report.overhead(), self.supervised():
+                return self._passes.mirror.poll(is_by_script=is_by_script)
+        return ()
 
     def _accept(self) -> None:
         welcome = Welcome(__version__, _INSTANCE, self._session.trainings, self.options.local_sgd)
@@ -69,7 +87,7 @@ class Pool:
 
     def on_first_step(self) -> None:
         """Wait for `--machines`. A worker's script stops at this point too."""
-        with self.report.overhead():
+        with self.report.overhead(), self.supervised():
             self._passes.mirror.on_first_step()
             self._settings = self._passes.list_settings()
             wanted = self.options.machines - 1 if self._session.trainings == 1 else 0
@@ -91,7 +109,7 @@ class Pool:
             self._joining.remove(worker)
             self.workers.append(worker)
             if worker.hello is not None and worker.error is None:
-                with self.report.overhead():
+                with self.report.overhead(), self.supervised():
                     self._admit(worker, worker.hello)
         for worker in [each for each in self.workers if each.error is not None]:
             self.workers.remove(worker)
@@ -103,9 +121,27 @@ class Pool:
         if self.stop_reason is not None:
             self._dismiss(worker, self.stop_reason)
             return
+        taken = {each.name for each in self.workers if each is not worker and each.error is None}
+        names = chain([worker.name], (f"{worker.name}-{number}" for number in count(2)))
+        worker.name = next(name for name in names if name not in taken)
         difference = next(self._compare(hello), None)
         if difference is None or self.on_mismatch(worker, f"{difference}; {SAME_SCRIPT}"):
             say(f"{worker.name} has joined")
+            self._compare_constants(worker.name, hello)
+
+    def _compare_constants(self, name: str, hello: Hello) -> None:
+        """Name a difference too small for the gradient check. It may be harmless, like a time."""
+        mirror = self._passes.mirror
+        for path, ours in list_constants(mirror).items():
+            theirs = hello.constants.get(name_path(path), ours)
+            if name_path(path) not in mirror.numbers and not math.isclose(
+                ours, theirs, rel_tol=1e-4
+            ):
+                self.warn_once(
+                    (name, "constant"),
+                    f"{path} is {ours:g} here and {theirs:g} on {name}; if the loss depends on "
+                    f"it, {SAME_SCRIPT}",
+                )
 
     def _compare(self, hello: Hello) -> Iterator[str]:
         for key, ours in self._settings.items():
@@ -188,15 +224,17 @@ class Pool:
         """Begin to send the final weights. The script need not wait for that, but `close` does."""
         self._is_closing.set()
         self.refresh()
-        snapshot = None
+        keepers = [each for each in self.workers if each.hello and each.hello.wants_weights]
+        required = []
+        if keepers:
+            with self.report.overhead(), self.supervised():
+                self._passes.mirror.poll()
+                snapshot = self.take_snapshot(finish.steps, None)
+                required = self._name_parameters()
+                for worker in keepers:
+                    worker.submit(worker.send_state, snapshot)
         for worker in self.workers:
-            message = finish
-            if worker.hello is not None and worker.hello.wants_weights:
-                if snapshot is None:
-                    self._passes.mirror.poll()
-                    snapshot = self.take_snapshot(finish.steps, None)
-                worker.submit(worker.send_state, snapshot)
-                message = replace(finish, required=self._name_parameters())
+            message = replace(finish, required=required) if worker in keepers else finish
             worker.submit(worker.confirm, message)
         self._leaving += self.workers
         self.workers = []

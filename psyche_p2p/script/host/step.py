@@ -64,7 +64,7 @@ class Distributor:
         plan = self._send(self._training, plan, tasks, check)
 
         sent_s = self._now()
-        outcomes = [self._passes.compute(part) for part in units.cut(plan.own)]
+        outcomes = self._passes.compute_share(units.cut(plan.own), ends_step=True)
         own_s = self._now() - sent_s
 
         replies = self._collect(plan)
@@ -73,7 +73,7 @@ class Distributor:
                 self._add_gradient(worker, replies[worker])
                 outcomes += replies[worker].answer.outcomes
             else:  # it is late, lost or wrong
-                outcomes += [self._passes.compute(part) for part in units.cut(share)]
+                outcomes += self._passes.compute_share(units.cut(share), ends_step=False)
             self._report.work[worker.name if worker in replies else HOST] += plan.count(share)
 
         self._report.work[HOST] += plan.count(plan.own)
@@ -116,9 +116,11 @@ class Distributor:
         self._learn(self._sampling, plan, own_s, self._now() - began_s)
         return rollouts
 
-    def begin_step(self, step: int) -> bool:
+    def begin_step(self, step: int, *, is_final: bool = False) -> bool:
         """Return True if this step should go through `train`, since a worker might help."""
         self._step = step
+        if is_final:
+            self._checker.on_final_step(step)
         self.settle()
         self._pool.refresh()
         if self._pool.workers:
@@ -132,7 +134,7 @@ class Distributor:
         self._training.on_step(Plan([work], slice(None)), seconds, seconds)
         if not self._has_trained:
             self._has_trained = True
-            self._passes.mirror.poll()  # lazy modules have their parameters only now
+            self._pool.poll()  # lazy modules have their parameters only now
             if (obstacle := self._passes.find_obstacle()) is not None:
                 self._pool.stop(obstacle)
 
@@ -156,14 +158,16 @@ class Distributor:
             return units, Plan(units.works, slice(None))
         transfers_s = self._estimate_transfers(self._list_free())
         plan = self._training.plan(units.works, transfers_s)
-        rows = units
-        if self._checker.can_split is not False:
+        self._is_indivisible = len(units) == 1
+        if self._checker.can_split is False:
+            return units, plan
+        with self._pool.supervised():
             rows = Units(batches, [self._passes.split(batch) for batch in batches])
+            self._is_indivisible = len(rows) == 1
             finer = self._training.plan(rows.works, transfers_s)
             if finer.due_s < _SPLIT_GAIN * plan.due_s and self._checker.test_splitting(batches[0]):
                 return rows, finer
-        self._is_indivisible = len(rows) == 1
-        return units, plan
+        return units, plan if self._pool.stop_reason is None else Plan(units.works, slice(None))
 
     def _make_task(self, parts: list[Part], prompts: dict[str, Tensor] | None = None) -> Task:
         # Equally seeded scripts would otherwise draw equal dropout masks and rollouts.
@@ -196,34 +200,34 @@ class Distributor:
         if not tasks:
             return plan
         single_s = planner.estimate_single_s(sum(plan.works))
-        try:
+        with self._pool.supervised():
             self._passes.mirror.poll()
             layout = self._passes.find_layout()
-            frames = {}
             for worker, task in tasks.items():
                 # The workers share the host's bandwidth.
                 transfer_s = len(tasks) * worker.estimate_transfer_s(layout.values, 8)
                 if self._pool.options.bits is None and transfer_s > _8_BIT_SHARE * single_s:
                     tasks[worker] = replace(task, bits=4)
-                frames[worker] = encode(tasks[worker])
+            try:
+                frames = {worker: encode(task) for worker, task in tasks.items()}
+            except Unsendable as error:
+                self._pool.warn_once(
+                    "unsendable", f"this machine trains a batch by itself: {error}"
+                )
+                for worker in tasks:
+                    planner.on_failure(worker)
+                return Plan(plan.works, slice(None))
             snapshot = self._pool.take_snapshot(self._step, layout)
-            for worker, task in tasks.items():
+            for worker, frame in frames.items():
                 reply = worker.submit(
-                    worker.exchange, snapshot, _without_data(task), frames[worker]
+                    worker.exchange, snapshot, _without_data(tasks[worker]), frame
                 )
                 work = plan.count(plan.shares.get(worker, slice(0)))
                 self._jobs[worker] = _Job(reply, planner, work, check)
-            if check is not None:
-                self._checker.measure(check, min(plan.due_s, single_s))
-        except Unsendable as error:
-            self._pool.warn_once("unsendable", f"this machine trains a batch by itself: {error}")
-            for worker in tasks:
-                planner.on_failure(worker)
-        except torch.cuda.OutOfMemoryError:
-            self._pool.stop("its GPU has no memory left for the exchange")
-        else:
-            return plan
-        return Plan(plan.works, slice(None))
+            if check is not None:  # it may need a second weight delta
+                delta_s = max(self._estimate_transfers(list(tasks)).values()) / 2
+                self._checker.measure(check, min(plan.due_s, single_s), delta_s)
+        return plan if self._pool.stop_reason is None else Plan(plan.works, slice(None))
 
     def _collect(self, plan: Plan[Connection]) -> dict[Connection, Reply]:
         """Return the replies that arrive in time and can be used."""
