@@ -21,6 +21,7 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import ProgressCallback, Trainer
 from transformers.trainer_utils import TrainOutput
 
+from psyche_p2p.common.awake import keep_awake
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.script.channel import find_session, start_session
 from psyche_p2p.script.checkpoints import choose_checkpoint, save_on_interrupt
@@ -85,7 +86,8 @@ def attach(
 
     @wraps(original)
     def train(*arguments: Any, **named: Any) -> Any:
-        return train_in(session, trainer, partial(original, trainer), *arguments, **named)
+        with keep_awake():  # not for as long as the launcher lives, which is as long as the kernel
+            return train_in(session, trainer, partial(original, trainer), *arguments, **named)
 
     trainer.train = train
 
