@@ -187,7 +187,7 @@ def make_run(request: Request, progress: Progress = SILENT) -> CreatedRun:
     return CreatedRun(config, run_file, param_root, samples.manifest.digest, summary)
 
 
-def _pin_initial_weights(config: RunConfig, checkpoint: Checkpoint) -> RunConfig:
+def pin_initial_weights(config: RunConfig, checkpoint: Checkpoint) -> RunConfig:
     """Pin the checkpoint's param root in `[resume]`, so the run starts from these weights."""
     # Roots run from the smallest model to the full one, so the last is the full model's.
     root = {"param_root": checkpoint.compute_roots(config.model)[-1].hex()}
@@ -384,7 +384,7 @@ def _write_weights(
     options = WriteOptions(tokenizer_files=checkpoint.tokenizer_files)
     root = write_checkpoint(folder, config.model, checkpoint.state, options=options).param_root
     if is_downloaded:
-        config = _pin_initial_weights(config, open_checkpoint(folder))
+        config = pin_initial_weights(config, open_checkpoint(folder))
     return config, root
 
 

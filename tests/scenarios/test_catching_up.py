@@ -14,7 +14,11 @@ from lab.virtual.world import World
 from psyche_p2p.common import events
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.writer import write_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.runs.create import pin_initial_weights
 
 BATCHES = 256
 BATCH_TOKENS = 16 * 2
@@ -125,11 +129,14 @@ def test_friend_fetches_no_new_update_before_the_old_ones(world: World) -> None:
 @pytest.mark.quick
 def test_small_weights_arrive_over_a_slow_link(world: World) -> None:
     """They are one chunk, which takes 16 s: longer than a first call waits."""
-    host = world.add()
+    initial = world.folder / "initial"  # a joiner would draw seeded weights itself
+    host = world.add(checkpoint=initial)
     guest = world.add()
-    run = tiny_run()
-    snapshot_mbit = 64e-6 * count_parameters(run.model)  # weights and momentum
-    host.link.mbit = snapshot_mbit / 16
+    model = tiny_run().model
+    write_checkpoint(initial, model, initial_state(model, 1))
+    run = pin_initial_weights(tiny_run(), open_checkpoint(initial))
+    weights_mbit = 32e-6 * count_parameters(model)
+    host.link.mbit = weights_mbit / 16
     for machine in (host, guest):
         machine.device.tokens_per_s = run.round_tokens / 4
     world.create_run(run, host)
