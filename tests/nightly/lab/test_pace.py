@@ -4,12 +4,26 @@ from __future__ import annotations
 
 import subprocess
 
+import pytest
+from lab.wan.cable import why_unavailable
+
 from psyche_p2p.common.child import module_command
 
 
-def test_quick_size_measures_a_run_and_a_script() -> None:
-    command = (*module_command("lab.bench"), "pace", "--quick")
+def run_pace(*flags: str) -> str:
+    command = (*module_command("lab.bench"), "pace", *flags)
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert "| run | 1B, 0.4 s | loopback | **" in done.stdout
-    assert "| script | 1B, 0.4 s | loopback | **" in done.stdout
+    return done.stdout
+
+
+def test_quick_size_measures_a_run() -> None:
+    assert "| 1B, 0.4 s | loopback | **" in run_pace("--quick")
+
+
+def test_script_uses_its_worker_and_outlives_the_faults() -> None:
+    if reason := why_unavailable():
+        pytest.skip(reason)
+    output = run_pace("--script", "1.3s", "--script", "faults")
+    assert "1.3s: the host's claim" in output  # there is none without a worker
+    assert output.count("worker: longest step") == 3

@@ -38,7 +38,7 @@ def make_records(missed_round: int | None = None) -> list[PeerRecord]:
 def make_cell(link: str, alone_s: float, ddp_s: float = 1.0) -> Cell:
     """Return a cell whose peers take 1 s a round, or 1.5 s with audits."""
     steady = Steady(time_rounds(make_records(), range(4)), Usage(0, 0, 0, 0), (4,), 4, 1.0)
-    return Cell("run", WORKLOADS["1b-1.3"], link, steady, alone_s, ddp_s, None, None)
+    return Cell(WORKLOADS["1b-1.3"], link, steady, alone_s, ddp_s, None, None)
 
 
 def is_met(cell: Cell) -> bool:
@@ -81,7 +81,7 @@ def test_a_speedup_names_the_bits_of_all_its_rounds() -> None:
 
 
 def test_tables_are_markdown() -> None:
-    row = "| run | 1B, 1.3 s | 100 | **1.50** | 0.75 | 1.00 |  |  | 4 |"
+    row = "| 1B, 1.3 s | 100 | **1.50** | 0.75 | 1.00 |  |  | 4 |"
     assert row in format_tables([make_cell("100", alone_s=1.5, ddp_s=2.0)]).splitlines()
 
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -91,11 +92,14 @@ class Script:
     @property
     def rows(self) -> dict[int, list[str]]:
         """The rows that a watched script has trained, by step."""
-        return {note["step"]: note["rows"] for note in self._read_notes("rows") if note["rows"]}
+        rows: dict[int, list[str]] = {}
+        for note in self._read_notes("rows"):
+            rows.setdefault(note["step"], []).extend(note["rows"])
+        return rows
 
     @property
     def steps_done(self) -> int:
-        """The last step count that a watched script's callbacks have seen."""
+        """The last step count that a watched script has seen."""
         return int(self._read_notes("steps_done")[-1]["steps_done"])
 
     @property
@@ -106,8 +110,14 @@ class Script:
     @property
     def training_s(self) -> float:
         """The time from a watched script's first step until it had the last step's weights."""
-        began_s = self._read_notes("began_s")[0]["began_s"]
-        return float(self._read_notes("ended_s")[-1]["ended_s"] - began_s)
+        return sum(self.steps_s)
+
+    @property
+    def steps_s(self) -> list[float]:
+        """The time of each step that a watched script has finished."""
+        times_s = [self._read_notes("began_s")[0]["began_s"]]
+        times_s += (note["ended_s"] for note in self._read_notes("ended_s"))
+        return [after_s - before_s for before_s, after_s in pairwise(times_s)]
 
 
 class Machines:

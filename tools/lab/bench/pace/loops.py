@@ -1,17 +1,14 @@
-"""A plain PyTorch loop with a GPU's passes: as a peer, alone, and with DDP.
+"""A plain PyTorch loop with simulated compute, on a single machine and with DDP.
 
-    python -m lab.bench.pace.loops peer WORKLOAD TRACE SEED CODE [OPTION ...]
-    python -m lab.bench.pace.loops rival RANK STORE
+    python -m lab.bench.pace.loops RANK WORLD_SIZE STORE
 
-A peer hosts if its CODE is empty. A rival answers each line `WORKLOAD MACHINES STEPS` of its input
-with the seconds of a step.
+It answers each line `ADAPTER MACHINES STEPS PASSES_S` of its input with the seconds of a step.
 """
 
 from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -22,11 +19,7 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 
-import psyche_p2p
-from lab.bench.pace.trace import record
-from lab.bench.pace.trainer import draw_noise, draw_scales, record_quantizing
-from lab.bench.pace.workloads import BATCH, ROUNDS, WORKLOADS, Adapter, Workload
-from psyche_p2p.model.spec.memory import FLOAT_BYTES
+from lab.bench.pace.workloads import ADAPTERS, Adapter
 
 _FORWARD_SHARE = 1 / 3
 """The forward pass's share of the time. DDP can exchange gradients during the rest."""
@@ -34,21 +27,26 @@ _WARM_UP_STEPS = 2
 """DDP sorts its buckets in the second step, by the order of the first one's gradients."""
 
 
+@cache
+def _draw_noise(shape: torch.Size) -> Tensor:
+    """Return the direction of a tensor's gradients. Drawing it each time would cost too much."""
+    return torch.randn(shape, generator=torch.Generator().manual_seed(0))
+
+
 class _PacedLayer(torch.autograd.Function):
-    """A layer whose gradients are noise, and are ready at a given time."""
+    """A layer whose gradients are multiples of fixed noise, and are ready at a given time."""
 
     @staticmethod
-    def forward(context: Any, x: Tensor, number: int, due_s: float, *weights: Tensor) -> Tensor:
-        context.first_index = number * len(weights)
+    def forward(context: Any, x: Tensor, scales: Tensor, due_s: float, *weights: Tensor) -> Tensor:
+        context.scales = scales[: len(weights)]
         context.due_s = due_s
         context.shapes = [weight.shape for weight in weights]
         return x.clone()
 
     @staticmethod
     def backward(context: Any, gradient: Tensor) -> Any:
-        scales = draw_scales(int(torch.randint(1 << 31, ())), len(context.shapes)).tolist()
-        noises = (draw_noise(*tensor) for tensor in enumerate(context.shapes, context.first_index))
-        gradients = [noise * scale for noise, scale in zip(noises, scales, strict=True)]
+        pairs = zip(context.shapes, (gradient * context.scales).tolist(), strict=True)
+        gradients = [_draw_noise(shape) * scale for shape, scale in pairs]
         time.sleep(max(0.0, context.due_s - time.monotonic()))
         return gradient, None, None, *gradients
 
@@ -65,53 +63,30 @@ class PacedModel(nn.Module):
         self.layers = nn.ModuleList(
             nn.ParameterList(torch.randn(shape) for shape in shapes) for _ in range(adapter.layers)
         )
+        self._idle_layers = adapter.idle_layers
 
-    def forward(self, passes_s: float) -> Tensor:
-        """Return a loss whose backward pass ends `passes_s` from now."""
+    def forward(self, passes_s: float, scales: Tensor) -> Tensor:
+        """Return a loss whose backward pass ends `passes_s` from now, with a scale per tensor."""
         ends_s = time.monotonic() + passes_s
         layer_s = (1 - _FORWARD_SHARE) * passes_s / len(self.layers)
         x = torch.zeros(())
-        for number, layer in enumerate(self.layers):
-            x = _PacedLayer.apply(x, number, ends_s - number * layer_s, *layer.parameters())  # type: ignore[no-untyped-call]
+        for number, layer in enumerate(list(self.layers)[self._idle_layers :]):
+            x = _PacedLayer.apply(x, scales, ends_s - number * layer_s, *layer.parameters())  # type: ignore[no-untyped-call]
         return x
-
-
-def train_as_peer(
-    workload: Workload, trace: Path, seed: int, code: str | None, options: Sequence[str]
-) -> None:
-    record_quantizing(trace)
-    torch.manual_seed(seed)
-    model = PacedModel(workload.adapter)
-    sampler = psyche_p2p.Sampler(range(ROUNDS * BATCH), BATCH, seed=seed)
-    optimizer = psyche_p2p.Optimizer(
-        model,
-        torch.optim.AdamW(model.parameters()),
-        sampler,
-        steps=ROUNDS,
-        max_grad_norm=1.0,
-        join=code,
-        folder=trace.parent,
-        options=options,
-    )
-    for rows in sampler:
-        with record(trace, "passes", optimizer.steps_done):
-            model(len(rows) * workload.sample_s).backward()
-        optimizer.step()
-        optimizer.zero_grad()
 
 
 class _Rival:
     """The loop on one machine, or with DDP on several."""
 
     def __init__(self, adapter: Adapter, machines: int) -> None:
-        self._machines = machines
+        self._scales = torch.ones(len(adapter.list_layer_shapes()))
         self._model = PacedModel(adapter) if machines == 1 else _distribute(adapter)
         self._optimizer = torch.optim.AdamW(self._model.parameters(), fused=True)
 
     def time_step(self, passes_s: float, steps: int) -> float:
         began_s = time.monotonic()
         for _ in range(steps):
-            self._model(passes_s / self._machines).backward()
+            self._model(passes_s, self._scales).backward()
             self._optimizer.step()
             self._optimizer.zero_grad()
         return (time.monotonic() - began_s) / steps
@@ -120,9 +95,13 @@ class _Rival:
 def _distribute(adapter: Adapter) -> nn.Module:
     # A bucket for each layer. The default of 25 MiB would hold all of the smaller adapter, whose
     # exchange would then begin only after the backward pass.
-    bucket_mb = FLOAT_BYTES * adapter.count_layer_parameters() // (1 << 20)
+    bucket_mb = torch.float32.itemsize * adapter.count_layer_parameters() // (1 << 20)
     model = DistributedDataParallel(
-        PacedModel(adapter), bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True, init_sync=False
+        PacedModel(adapter),
+        bucket_cap_mb=bucket_mb,
+        gradient_as_bucket_view=True,
+        init_sync=False,
+        find_unused_parameters=adapter.idle_layers > 0,
     )
     model.register_comm_hook(None, fp16_compress_hook)
     return model
@@ -135,23 +114,16 @@ def _warm_up(adapter: Adapter, machines: int) -> _Rival:
     return rival
 
 
-def serve_as_rival(rank: int, store: Path) -> None:
-    dist.init_process_group("gloo", store.as_uri(), rank=rank, world_size=2)
+def main(rank: str, world_size: str, store: str) -> None:
+    dist.init_process_group(
+        "gloo", Path(store).as_uri(), rank=int(rank), world_size=int(world_size)
+    )
     for line in sys.stdin:
-        name, machines, steps = line.split()
-        workload = WORKLOADS[name]
-        rival = _warm_up(workload.adapter, int(machines))
+        adapter, machines, steps, passes_s = line.split()
+        rival = _warm_up(ADAPTERS[adapter], int(machines))
         if int(machines) > 1:
             dist.barrier()
-        print(rival.time_step(workload.passes_s, int(steps)), flush=True)
-
-
-def main(role: str, *words: str) -> None:
-    if role == "rival":
-        serve_as_rival(int(words[0]), Path(words[1]))
-    else:
-        name, trace, seed, code, *options = words
-        train_as_peer(WORKLOADS[name], Path(trace), int(seed), code or None, options)
+        print(rival.time_step(float(passes_s), int(steps)), flush=True)
 
 
 if __name__ == "__main__":

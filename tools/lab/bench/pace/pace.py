@@ -1,12 +1,16 @@
 """Compare two real peers with one machine and with DDP, at the pace of an RTX 4090.
 
 The adapters are as large as LoRA of rank 8 on Llama's 1B and 8B. A workload's name ends with the
-seconds of one machine's passes, which are a sleep. The peers train a run of `run create`, or a
-script's loop. The friend starts once the founder trains, and joins on the fastest link; the links
+seconds of one machine's passes, which are a sleep. The peers train a run of `run create`.
+The friend starts once the founder trains, and joins on the fastest link; the links
 then change under the running peers.
 
 Each machine has half of the cores, so this one must be idle. Links other than loopback need root.
-One cell takes about a minute, and all take a quarter of an hour.
+One cell takes about a minute, and all take ten.
+
+--script measures a Trainer under psyche-peer launch instead, with 5.6M trained parameters at
+1 Gbit/s unless the row's name differs. Steady steps are all but the first quarter. A row takes
+about a minute, and all take ten.
 
 --weights measures a Trainer with launch --exchange weights instead: alone, on one peer and on two.
 A row names its trained parameters and the seconds of a step; 5.6m-0.1 has 20 Mbit/s. The small
@@ -25,9 +29,9 @@ import click
 
 from lab.bench.figures import print_figures, remember, seed_option
 from lab.bench.network import bench_folder
-from lab.bench.pace import weights
+from lab.bench.pace import launched, weights
 from lab.bench.pace.narrow_run import NarrowRun, create_run
-from lab.bench.pace.peers import launch_run, launch_script, open_pair
+from lab.bench.pace.peers import launch_run, open_pair
 from lab.bench.pace.report import Cell, format_line, format_tables
 from lab.bench.pace.rivals import Rivals, open_rivals
 from lab.bench.pace.workloads import (
@@ -45,7 +49,6 @@ from lab.wan.cable import Plug, lay_cable
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import ExitCode, LocalError
 
-_KINDS = ("run", "script")
 _QUICK_WORKLOAD = "1b-0.4"
 _QUICK_ROUNDS = 8
 
@@ -75,29 +78,25 @@ class Contest:
             steps_s |= remember(self.folder, key, partial(time_step, name))
         return steps_s
 
-    def play(self, kind: str, steps_s: dict[str, float], problems: list[str]) -> Iterator[Cell]:
+    def play(self, steps_s: dict[str, float], problems: list[str]) -> Iterator[Cell]:
         """Yield a cell for each link as it ends, and add to `problems` what went wrong."""
         workload = self.workload
-        run = self._create_run() if kind == "run" else None
-        if run is None:
-            launch = launch_script(workload, self.seed)
-        else:
-            launch = launch_run(workload, run.folder, run.base)
-        with open_pair(self.machines, launch, self.folder / f"{kind}-{workload.name}") as pair:
+        run = self._create_run()
+        launch = launch_run(workload, run.folder, run.base)
+        with open_pair(self.machines, launch, self.folder / f"run-{workload.name}") as pair:
             joining_s = pair.assemble(self.links[0])
             for link in self.links:
                 yield Cell(
-                    kind=kind,
                     workload=workload,
                     link=link,
                     steady=pair.measure(link, self.rounds),
                     alone_s=steps_s["alone"],
                     ddp_s=steps_s[link],
                     joining_s=joining_s if link == self.links[0] else None,
-                    plan=None if run is None else run.predict(workload, LINKS[link]),
+                    plan=run.predict(workload, LINKS[link]),
                 )
-            click.echo(f"{kind} {workload.name}: {pair.count_audits()} audits have ended", err=True)
-            problems += (f"{kind} {workload.name}: {each}" for each in pair.list_problems())
+            click.echo(f"{workload.name}: {pair.count_audits()} audits have ended", err=True)
+            problems += (f"{workload.name}: {each}" for each in pair.list_problems())
 
     def _create_run(self) -> NarrowRun:
         adapter = self.workload.adapter
@@ -127,10 +126,16 @@ def _measure_weights(rows: Sequence[str], keep: Path | None, *, check: bool) -> 
         return print_figures("pace", figures, as_json=False, check=check)
 
 
-@click.command(
-    help=__doc__, epilog="Example: tools/bench pace --kind run --workload 1b-1.3 --link loopback"
-)
-@click.option("--kind", "kinds", multiple=True, type=click.Choice(_KINDS), default=_KINDS)
+def _measure_scripts(rows: Sequence[str], keep: Path | None, *, check: bool) -> ExitCode:
+    with bench_folder(keep) as folder, lay_cable() as plugs, ExitStack() as stack:
+        comparison = launched.Comparison(split_cores(plugs), folder.absolute(), stack)
+        names = launched.ROWS if "all" in rows else rows
+        figures = (each for name in names for each in comparison.list_figures(name))
+        return print_figures("pace", figures, as_json=False, check=check)
+
+
+@click.command(help=__doc__, epilog="Example: tools/bench pace --workload 1b-1.3 --link loopback")
+@click.option("--script", "scripts", multiple=True, type=click.Choice(["all", *launched.ROWS]))
 @click.option("--workload", "names", multiple=True, type=click.Choice(list(WORKLOADS)))
 @click.option(
     "--link",
@@ -150,7 +155,7 @@ def _measure_weights(rows: Sequence[str], keep: Path | None, *, check: bool) -> 
 @seed_option
 @check_option
 def bench(
-    kinds: tuple[str, ...],
+    scripts: tuple[str, ...],
     names: tuple[str, ...],
     links: tuple[str, ...],
     rows: tuple[str, ...],
@@ -162,6 +167,8 @@ def bench(
     if len(list_cores()) < 2:
         raise LocalError("pinning two peers takes Linux and two cores", "use another machine")
     stop_on_signals()
+    if scripts:
+        return _measure_scripts(scripts, keep, check=flags["check"])
     if rows:
         return _measure_weights(rows, keep, check=flags["check"])
     if flags["quick"]:
@@ -182,10 +189,9 @@ def bench(
             count = rounds or workload.steady_rounds
             contest = Contest(workload, chosen, count, seed, machines, folder)
             steps_s = contest.time_rivals(rivals)
-            for kind in kinds:
-                for cell in contest.play(kind, steps_s, problems):
-                    click.echo(format_line(cell), err=True)
-                    cells.append(cell)
+            for cell in contest.play(steps_s, problems):
+                click.echo(format_line(cell), err=True)
+                cells.append(cell)
     click.echo(format_tables(cells))
     figures = (figure for cell in cells for figure in cell.list_bounded())
     code = print_figures("pace", figures, as_json=False, check=flags["check"])

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 import shutil
-import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,7 +17,7 @@ from lab.bench.pace.trace import read_trace
 from lab.bench.pace.workloads import LINKS, MICRO_BATCH, Machine, Workload
 from lab.localnet.peer import Peer, Tally
 from lab.localnet.plan import PSYCHE_PEER
-from lab.processes import Usage, list_descendants, measure_usage
+from lab.processes import Usage, measure_usage
 from lab.wan.cable import limit_rate
 from psyche_p2p.common import events
 from psyche_p2p.common.child import module_command
@@ -63,16 +61,6 @@ def launch_run(workload: Workload, run: Path, base: Path) -> Launcher:
         copy = trace.with_name("run")
         shutil.copytree(run, copy)
         return (*PSYCHE_PEER, "start", copy, *paced, *options)
-
-    return launch
-
-
-def launch_script(workload: Workload, seed: int) -> Launcher:
-    """Return the launcher of a plain loop with `psyche_p2p.Optimizer`."""
-
-    def launch(trace: Path, code: str | None, options: Sequence[str]) -> Sequence[object]:
-        loop = module_command("lab.bench.pace.loops")
-        return (*loop, "peer", workload.name, trace, seed, code or "", *options)
 
     return launch
 
@@ -160,11 +148,6 @@ class Pair:
     def kill(self) -> None:
         """Kill both, which is seconds faster than their leaving in order."""
         for peer in self._peers:
-            # A script's node has a session of its own, and so would outlive the script's group.
-            below = list_descendants(peer.pid) if peer.is_up else {}
-            for pid in (pid for pid, role in below.items() if role == "node"):
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
             peer.kill()
             peer.close()
 

@@ -28,9 +28,8 @@ _MOST_PREDICTED = {("1b-0.4", "1000"): 1.31}
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """Two peers of one kind, with one workload on one link, and their rivals."""
+    """Two peers with one workload on one link, and their rivals."""
 
-    kind: str
     workload: Workload
     link: str
     steady: Steady
@@ -39,11 +38,10 @@ class Cell:
     joining_s: float | None
     """The time until the friend's first update; None if it has joined on another link."""
     plan: Plan | None
-    """None for a script."""
 
     @property
     def name(self) -> str:
-        return f"{self.kind} {self.workload.name} {self.link}"
+        return f"{self.workload.name} {self.link}"
 
     @property
     def bits(self) -> str:
@@ -122,7 +120,7 @@ def format_tables(cells: Sequence[Cell]) -> str:
 def _name_cell(cell: Cell) -> dict[str, str]:
     workload = cell.workload
     passes = f"{workload.adapter.name.upper()}, {workload.passes_s:g} s"
-    return {"": cell.kind, "workload": passes, "Mbit/s": cell.link}
+    return {"workload": passes, "Mbit/s": cell.link}
 
 
 def _format_table(rows: Sequence[Mapping[str, str]]) -> str:

@@ -1,4 +1,4 @@
-"""The rivals' seconds a step: a plain loop on one machine, and DDP on two."""
+"""The rivals' seconds a step: a plain loop on one machine, and DDP on several."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from lab.bench.pace.workloads import LINKS, Machine, Workload
+from lab.bench.pace.workloads import LINKS, Adapter, Machine, Workload
 from lab.wan.cable import limit_rate
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import LocalError
@@ -19,7 +19,7 @@ _TIMED_S = 3.0
 
 
 class Rivals:
-    """The two processes of `loops.py`, which start when they are first needed, and then stay."""
+    """The processes of `loops.py`, which start when they are first needed, and then stay."""
 
     def __init__(self, machines: Sequence[Machine], stack: ExitStack) -> None:
         self._machines = machines
@@ -34,12 +34,16 @@ class Rivals:
         return self._ask(workload, machines=2)
 
     def _ask(self, workload: Workload, machines: int) -> float:
+        steps = math.ceil(_TIMED_S / workload.passes_s)
+        return self.time_step(workload.adapter, [workload.passes_s / machines] * machines, steps)
+
+    def time_step(self, adapter: Adapter, shares_s: Sequence[float], steps: int) -> float:
+        """Return the seconds of a step, given those of the passes on one machine or on each."""
         if not self._processes:
             self._start()
-        steps = math.ceil(_TIMED_S / workload.passes_s)
-        asked = self._processes[:machines]
-        for process in asked:
-            print(workload.name, machines, steps, file=process.stdin, flush=True)
+        asked = self._processes[: len(shares_s)]
+        for process, share_s in zip(asked, shares_s, strict=True):
+            print(adapter.name, len(asked), steps, share_s, file=process.stdin, flush=True)
         answers = [process.stdout.readline() for process in asked if process.stdout]
         if not all(answers):
             raise LocalError("a rival has failed", "see its output above")
@@ -48,7 +52,7 @@ class Rivals:
     def _start(self) -> None:
         store = Path(self._stack.enter_context(TemporaryDirectory(prefix="psyche-ddp-")), "store")
         for rank, machine in enumerate(self._machines):
-            words = (*module_command("lab.bench.pace.loops"), "rival", rank, store)
+            words = (*module_command("lab.bench.pace.loops"), rank, len(self._machines), store)
             process = subprocess.Popen(
                 machine.command(words), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
             )

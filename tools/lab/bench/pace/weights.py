@@ -15,7 +15,6 @@ from lab.bench.pace.workloads import LINKS, Machine
 from lab.scripts.machines import Script, open_machines
 from lab.wan.cable import limit_rate
 from psyche_p2p.common import events
-from psyche_p2p.coordinator.whole_steps import BITS
 from psyche_p2p.node.storage.home import EVENTS
 from psyche_p2p.observe.event_log import read_events
 
@@ -59,7 +58,7 @@ def list_figures(name: str, machines: Sequence[Machine], folder: Path) -> Iterat
         steady = alone["steady_s"] / result["steady_s"]
         yield Figure(f"{label}.steady", steady, "times the steps", least=least)
         yield Figure(f"{label}.all_steps", alone["steps_s"] / result["steps_s"], "times the steps")
-        yield Figure(f"{label}.rounds", result["rounds"], f"of {BITS} bits", least=15)
+        yield Figure(f"{label}.rounds", result["rounds"], least=15)
         yield Figure(f"{label}.longest_share", result["share"], "steps")
         yield Figure(f"{label}.command", result["command_s"], "s")
         added_s = result["around_s"] - alone["around_s"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from lab.wan.cable import Plug
 
@@ -17,18 +17,20 @@ ROUNDS = 1000
 """The length of a run. The benchmark stops it long before."""
 LINKS = {"loopback": None, "1000": 1000.0, "100": 100.0, "20": 20.0}
 """The Mbit/s of each machine, fastest first."""
-_RANK = 8
 
 
 @dataclass(frozen=True, slots=True)
 class Adapter:
-    """LoRA of rank 8 on every matrix of a Llama's layers."""
+    """LoRA on every matrix of a Llama's layers."""
 
     name: str
     layers: int
     hidden_size: int
     intermediate_size: int
     key_value_size: int
+    rank: int = 8
+    idle_layers: int = 0
+    """These are exchanged, but get no gradient: a CPU could not update them in a GPU's time."""
 
     def list_layer_shapes(self) -> list[tuple[int, int]]:
         """Return the shapes of one layer's factors."""
@@ -37,7 +39,7 @@ class Adapter:
         ffn = [(self.intermediate_size, hidden)] * 2 + [(hidden, self.intermediate_size)]
         shapes = []
         for rows, columns in attention + ffn:
-            shapes += [(_RANK, columns), (rows, _RANK)]
+            shapes += [(self.rank, columns), (rows, self.rank)]
         return shapes
 
     def count_layer_parameters(self) -> int:
@@ -67,6 +69,8 @@ class Workload:
 
 _LLAMA_1B = Adapter("1b", layers=16, hidden_size=2048, intermediate_size=8192, key_value_size=512)
 _LLAMA_8B = Adapter("8b", layers=32, hidden_size=4096, intermediate_size=14336, key_value_size=1024)
+_AS_LARGE_AS_BERT = replace(_LLAMA_1B, name="110m", rank=156, idle_layers=15)
+ADAPTERS = {adapter.name: adapter for adapter in (_LLAMA_1B, _LLAMA_8B, _AS_LARGE_AS_BERT)}
 WORKLOADS = {
     workload.name: workload
     for workload in (  # the paces are those that `tools/bench gpu passes` computes

@@ -1,6 +1,6 @@
-"""Run TRL's own sft.py, unchanged, on two real peers and then alone, and compare time and loss.
+"""Run TRL's own sft.py, unchanged, on two machines and then on one, and compare time and loss.
 
-Each script is pinned to a core with its node, and nothing is paced, so the machine must be idle.
+Each script is pinned to a core with its launcher, and computes for real, so this PC must be idle.
 Both sides get the same arguments: LoRA, paged_adamw_8bit, and one epoch of the State of the Union
 addresses, in 20 steps of 8 rows with up to 128 tokens. The host waits for the second machine,
 which is started when the code appears. The full size takes about ten minutes.
@@ -73,17 +73,18 @@ class Trial:
 
 
 def time_peers(trial: Trial) -> Result:
-    words, root = trial.write_command(), trial.folder / "peers"
+    words = trial.write_command()
+    root = trial.folder / "peers"
     shutil.rmtree(root, ignore_errors=True)
     began_s = time.monotonic()
     with open_machines(root) as machines:
         host = machines.launch("host", "--machines", 2, *words, prefix=pin(0, ()))
-        guest = machines.launch("guest", "--join", host.code, *words, prefix=pin(1, ()))
+        worker = machines.launch("worker", "--join", host.code, *words, prefix=pin(1, ()))
         host.finish(_PATIENCE_S)
         wall_s = time.monotonic() - began_s
-        guest.finish()
+        worker.finish()
     adapters = {
-        (s.folder / "out" / "adapter_model.safetensors").read_bytes() for s in (host, guest)
+        (s.folder / "out" / "adapter_model.safetensors").read_bytes() for s in (host, worker)
     }
     return {
         "wall_s": wall_s,
@@ -132,13 +133,13 @@ def compare(peers: Result, alone: Result, *, is_full: bool) -> Iterator[Figure]:
     yield Figure("speedup of train()", of_call)
     error = _MAX_CLAIM_ERROR * of_call
     yield Figure("the host's claim", peers["claimed"], least=of_call - error, most=of_call + error)
-    for side, result in (("alone", alone), ("two peers", peers)):
+    for side, result in (("single machine", alone), ("two machines", peers)):
         yield Figure(f"{side}, first step to last", result["training_s"], "s")
         yield Figure(f"{side}, command to exit", result["wall_s"], "s")
     yield Figure("held-out loss before", alone["base_loss"])
-    yield Figure("held-out loss alone", alone["loss"])
-    yield Figure("held-out loss of two peers", peers["loss"], most=alone["loss"] + _MAX_LOSS_GAP)
-    yield Figure("steps of two peers", peers["steps"], least=alone["steps"], most=alone["steps"])
+    yield Figure("held-out loss of a single machine", alone["loss"])
+    yield Figure("held-out loss of two machines", peers["loss"], most=alone["loss"] + _MAX_LOSS_GAP)
+    yield Figure("steps of two machines", peers["steps"], least=alone["steps"], most=alone["steps"])
     yield Figure("different adapters", peers["adapters"], most=1)
 
 
@@ -148,7 +149,7 @@ def compare(peers: Result, alone: Result, *, is_full: bool) -> Iterator[Figure]:
 @shared_options
 def script(model: str, seed: int, keep: Path | None, **flags: bool) -> ExitCode:
     if len(list_cores()) < 2:
-        raise LocalError("pinning two peers takes Linux and two cores", "use another machine")
+        raise LocalError("pinning two machines takes Linux and two cores", "use another machine")
     stop_on_signals()
     steps = _QUICK_STEPS if flags["quick"] else _STEPS
     with bench_folder(keep) as kept:
