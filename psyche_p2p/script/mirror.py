@@ -266,7 +266,8 @@ class _Container:
     def _is_mirrored(self, key: object) -> bool:
         if not isinstance(key, str):
             return True
-        if key == "params":  # a parameter goes by its place in the model
+        # A parameter goes by its place in the model, and an optimizer's kernels by the device.
+        if key in ("params", "fused", "foreach", "capturable"):
             return ".param_groups." not in self.path
         own = _NOT_MIRRORED.get(self.path)
         return not (_is_never_mirrored(key) or (own and own.fullmatch(key)))

@@ -26,9 +26,11 @@ from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.script.channel import find_session, start_session
 from psyche_p2p.script.checkpoints import choose_checkpoint, save_on_interrupt
 from psyche_p2p.script.exchange.messages import Finish, Part
+from psyche_p2p.script.host.callbacks import CallbackWatch
 from psyche_p2p.script.host.pool import Pool
 from psyche_p2p.script.host.step import Distributor
-from psyche_p2p.script.mirror import is_library
+from psyche_p2p.script.local_sgd.seam import LocalSeam
+from psyche_p2p.script.local_sgd.worker import LocalWorker
 from psyche_p2p.script.passes import replaced
 from psyche_p2p.script.publishing import mute_trainer
 from psyche_p2p.script.rows import measure_work
@@ -139,10 +141,17 @@ def _intercepted(passes: TrainerPasses, seam: Callable[..., Tensor]) -> Iterator
 
 def _host(session: HostSession, passes: TrainerPasses, train: Callable[[], Any]) -> Any:
     trainer = passes.trainer
+    if passes.has_own_step:
+        say(
+            "warning: the script has its own training_step; as under DDP, each machine's "
+            "calls see only that machine's gradients, so the result may differ if it reads them"
+        )
+    passes.compares_optimizer = session.options.local_sgd
     pool = Pool(session, passes)
+    seam = LocalSeam(pool, passes) if session.options.local_sgd else _Seam(pool, passes)
     try:
         pool.open()
-        with save_on_interrupt(trainer), _Seam(pool, passes).installed():
+        with save_on_interrupt(trainer), _intercepted(passes, seam.training_step), seam.installed():
             output = train()
         history = [_keep_numbers(entry) for entry in trainer.state.log_history]
         metrics = _keep_numbers(getattr(output, "metrics", {}))
@@ -171,7 +180,7 @@ class _Seam:
         self._batches: list[Any] = []
         """The step's micro-batches so far."""
         self._is_deferring = False
-        self._is_in_callback = False
+        self._callbacks = CallbackWatch(pool, passes.trainer)
         self._single_s = 0.0
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
@@ -218,13 +227,7 @@ class _Seam:
     @contextmanager
     def installed(self) -> Iterator[None]:
         trainer = self._trainer
-        if self._passes.has_own_step:
-            say(
-                "warning: the script has its own training_step; as under DDP, each machine's "
-                "calls see only that machine's gradients, so the result may differ if it reads them"
-            )
         with ExitStack() as stack:
-            stack.enter_context(_intercepted(self._passes, self.training_step))
             call_event = partial(self._call_event, trainer.callback_handler.call_event)
             stack.enter_context(replaced(trainer.callback_handler, call_event=call_event))
             if trainer.args.dataloader_num_workers:
@@ -245,12 +248,7 @@ class _Seam:
         """Find out what the script's own callbacks change."""
         if event == "on_train_begin":  # again after an error, with auto_find_batch_size
             self._batches = []
-        if self._is_in_callback or not self._is_watched(event):
-            return call(event, *more, **named)
-        self._pool.poll()
-        with replaced(self, _is_in_callback=True):
-            control = call(event, *more, **named)
-        changed = self._pool.poll(is_by_script=True)
+        control, changed = self._callbacks.call(call, event, *more, **named)
         if changed and self._batches:
             step = (
                 f"step {self._trainer.state.global_step + 1}" if self._is_deferring else "no step"
@@ -260,12 +258,6 @@ class _Seam:
                 f"at the same time; {step} is in doubt"
             )
         return control
-
-    def _is_watched(self, event: str) -> bool:
-        if self._pool.stop_reason is not None or event in ("on_prediction_step", "on_train_end"):
-            return False
-        methods = (getattr(each, event, None) for each in self._trainer.callback_handler.callbacks)
-        return any(each and not is_library(getattr(each, "__module__", None)) for each in methods)
 
     # Rollouts
 
@@ -323,7 +315,9 @@ def _work(session: WorkerSession, passes: TrainerPasses, train: Callable[[], Any
         finish = work_for_host(
             session,
             passes,
-            lambda _welcome, channel: Worker(passes, channel),
+            lambda welcome, channel: (LocalWorker if welcome.local_sgd else Worker)(
+                passes, channel
+            ),
             wants_weights=not is_second_device(),
         )
         raise _Finished(finish)

@@ -65,6 +65,8 @@ class TrainerPasses(Passes):
         self.training_step: Callable[..., Tensor] = (
             partial(Trainer.training_step, trainer) if self.has_rollouts else trainer.training_step
         )
+        self.compares_optimizer = True
+        """False on a host whose workers only compute gradients."""
         self._is_row_wise: bool | None = None
         self._candidates: list[int] = []
         self._parameters: set[int] = set()
@@ -83,7 +85,7 @@ class TrainerPasses(Passes):
         inputs, *counts = part.inputs
         weight = part.weight
         with ExitStack() as stack:
-            if self.has_rollouts:
+            if self.has_rollouts and isinstance(inputs, Mapping):  # Local SGD passes the prompts
                 to_device = partial(Trainer._prepare_inputs, trainer)
                 stack.enter_context(replaced(trainer, _prepare_inputs=to_device))
             if weight == 1:
@@ -130,7 +132,19 @@ class TrainerPasses(Passes):
             "number of visible GPUs": str(max(1, args.n_gpu)),  # DataParallel scales the loss
             "dropout": str(sorted(set(list_dropout(self.mirror).values()))),
             **{key: str(getattr(args, key)) for key in _COMPARED_ARGUMENTS if hasattr(args, key)},
+            **({"optimizer": self.describe_optimizer()} if self.compares_optimizer else {}),
         }
+
+    @property
+    def optimizer_name(self) -> str:
+        optimizer = self.trainer.optimizer
+        while type(optimizer).__name__ == "AcceleratedOptimizer":
+            optimizer = optimizer.optimizer
+        return type(optimizer).__name__
+
+    def describe_optimizer(self) -> str:
+        sizes = [len(group["params"]) for group in self.trainer.optimizer.param_groups]
+        return f"{self.optimizer_name} with groups of {sizes} tensors"
 
     # Splitting by rows
 

@@ -50,8 +50,10 @@ class Replica:
         self._numbers: dict[str, Any] = {}
         self._slices: list[Tensor] = []
         self.layout = Layout({})
-        self._weights: list[Tensor] = []
+        self.weights: list[Tensor] = []
         """The sum of the received deltas in fp32, where small ones do not round away."""
+        self.device: str | None = None
+        """Where that sum is kept, if not beside the model."""
         self._deltas = 0
         self.missing: set[str] = set()
         """The names that this script has no variable for."""
@@ -92,17 +94,19 @@ class Replica:
         for tensor in tensors.values():
             tensor.requires_grad = True
         self.layout = Layout(tensors)
-        self._weights.clear()
-        self._weights += (bucket.make_zeros(bucket.device) for bucket in self.layout.buckets)
+        self.weights.clear()
+        self.weights += (
+            bucket.make_zeros(self.device or bucket.device) for bucket in self.layout.buckets
+        )
         self._deltas = 0
 
     def on_delta(self, delta: Quantized) -> None:
         """Apply the next bucket's weight delta. The buckets take turns."""
-        require(self._weights, "a weight delta before any trained tensor")
-        index = self._deltas % len(self._weights)
+        require(self.weights, "a weight delta before any trained tensor")
+        index = self._deltas % len(self.weights)
         self._deltas += 1
-        delta.add_to(self._weights[index])
-        self.layout.buckets[index].write_weights(self._weights[index])
+        delta.add_to(self.weights[index])
+        self.layout.buckets[index].write_weights(self.weights[index])
 
     def on_slice(self, piece: Slice) -> None:
         values = piece.values
@@ -140,6 +144,8 @@ class Replica:
 class Worker:
     """Answers the host's messages on one connection."""
 
+    activity = "computing gradients"
+
     def __init__(self, passes: Passes, channel: Channel) -> None:
         self.passes = passes
         self.channel = channel
@@ -158,7 +164,7 @@ class Worker:
     def serve(self) -> Finish:
         """Work until the host's training is complete."""
         while True:
-            message = self.channel.receive_any(Finish, Dismiss, *self.handlers)
+            message = self.receive()
             if type(message) in self.handlers:
                 self.handlers[type(message)](message)
                 continue
@@ -167,6 +173,9 @@ class Worker:
                 self._require_final_weights(message.required)
                 return message
             raise ConfigError(f"the host continues without this worker: {message.reason}")
+
+    def receive(self) -> Any:
+        return self.channel.receive_any(Finish, Dismiss, *self.handlers)
 
     def _require_final_weights(self, required: list[str]) -> None:
         if self.replica.missing.intersection(required):
@@ -190,7 +199,8 @@ class Worker:
             self.channel.send(Failed(self._explain(error)))
         else:
             self.channel.send(answer)
-            self._show_progress(task)
+            if task.parts:
+                self._count_step()
         finally:
             layout.swap_gradients({})
 
@@ -240,11 +250,11 @@ class Worker:
         self._last_failure = reason
         return reason
 
-    def _show_progress(self, task: Task) -> None:
-        self._steps += bool(task.parts)
-        if self._steps and time.monotonic() > self._told_s + _PROGRESS_EVERY_S:
+    def _count_step(self) -> None:
+        self._steps += 1
+        if time.monotonic() > self._told_s + _PROGRESS_EVERY_S:
             self._told_s = time.monotonic()
-            say(f"computing gradients for the host; steps so far: {self._steps:,}")
+            say(f"{self.activity} for the host; steps so far: {self._steps:,}")
 
 
 def work_for_host(

@@ -3,10 +3,16 @@
     scale = max |x| / (2^(bits - 1) - 1) for each block;  code = round(x / scale)
 
 Zero stays zero, so an embedding row that no token has used gets no gradient.
+
+Four levels would clip large values, which costs Local SGD much of its gain. So its 2 bits are 4-bit
+codes whose scale is at least the block's RMS. Most are then -1, 0 or 1, and compress to 2.1 bits.
 """
 
 from __future__ import annotations
 
+import math
+import zlib
+from contextlib import suppress
 from dataclasses import dataclass
 
 import torch
@@ -15,6 +21,7 @@ from torch import Tensor
 from psyche_p2p.script.exchange.frames import require
 
 BLOCK = 256
+COARSE = 2
 LOSSLESS = 32
 BITS = (4, 8, LOSSLESS)
 _TINY = 1e-30
@@ -61,9 +68,44 @@ def quantize(blocks: Tensor, bits: int) -> Quantized:
     if bits == LOSSLESS:
         return Quantized(bits, blocks.view(-1), blocks.new_ones(len(blocks), 1))
     largest = torch.maximum(blocks.amax(1, keepdim=True), -blocks.amin(1, keepdim=True))
+    is_coarse = bits == COARSE
+    bits = 4 if is_coarse else bits
     scales = largest / (2 ** (bits - 1) - 1)
+    if is_coarse:
+        scales = torch.maximum(scales, blocks.norm(dim=1, keepdim=True) / math.sqrt(BLOCK))
     codes = blocks.mul_(1 / scales.clamp_min(_TINY)).round_().to(torch.int8).view(-1)
     if bits == 4:  # pairing the two halves, and not neighbours, keeps every operation contiguous
         high, low = codes.chunk(2)
         codes = (high * 16) | (low & 15)
     return Quantized(bits, codes, scales)
+
+
+@dataclass(frozen=True, slots=True)
+class Compressed:
+    """Quantized blocks with Huffman-coded codes. That takes too long to be done in every step."""
+
+    bits: int
+    data: Tensor
+    scales: Tensor
+
+    def __post_init__(self) -> None:
+        require(self.bits in BITS, "an unknown number of bits")
+        require(self.data.dtype == torch.uint8 and self.data.ndim == 1, "the codes are no bytes")
+
+    def decompress(self, blocks: int) -> Quantized:
+        """Return exactly so many blocks, or raise WireError."""
+        size = blocks * BLOCK * self.bits // 8
+        inflater = zlib.decompressobj()
+        codes = b""
+        with suppress(zlib.error):  # the limit keeps a small frame from standing for gigabytes
+            codes = inflater.decompress(self.data.numpy().data, size + 1)
+        require(inflater.eof and len(codes) == size, "damaged codes, or a wrong number of them")
+        dtype = torch.float32 if self.bits == LOSSLESS else torch.int8
+        return Quantized(self.bits, torch.frombuffer(bytearray(codes), dtype=dtype), self.scales)
+
+
+def compress(blocks: Quantized) -> Compressed:
+    # The codes are noise, in which looking for repetitions costs more than it saves.
+    deflater = zlib.compressobj(1, memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
+    data = bytearray(deflater.compress(blocks.codes.cpu().numpy().data) + deflater.flush())
+    return Compressed(blocks.bits, torch.frombuffer(data, dtype=torch.uint8), blocks.scales)

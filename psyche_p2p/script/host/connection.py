@@ -97,6 +97,11 @@ class Connection:
         self.submit(self._greet, welcome)
         self._thread.start()
 
+    def abort(self, error: Exception) -> None:
+        """End the connection and all its calls, without waiting. The first error is kept."""
+        self.error = self.error or error
+        self.channel.interrupt()
+
     def close(self) -> None:
         self.channel.interrupt()
         self._calls.put(None)
@@ -123,8 +128,7 @@ class Connection:
             try:
                 future.set_result(call() if self.error is None else None)
             except Exception as error:  # noqa: BLE001 - whatever it is, the host does the work
-                self.error = error
-                self.channel.interrupt()
+                self.abort(error)
                 future.set_result(None)
             del call  # it holds a snapshot
         self._weights = []
@@ -166,7 +170,7 @@ class Connection:
         self._checksums = {name: copy.checksum for name, copy in snapshot.tensors.items()}
         self._layout = snapshot.layout
 
-    def _send_weights(self, snapshot: Snapshot, bits: int, then: object = None) -> None:
+    def send_weights(self, snapshot: Snapshot, bits: int, then: object = None) -> None:
         deltas = []
         for ours, theirs in zip(snapshot.weights, self._weights, strict=True):
             deltas.append(quantize(ours - theirs, bits))
@@ -189,7 +193,7 @@ class Connection:
             return
         self.send_state(snapshot)
         for bits in extra:
-            self._send_weights(snapshot, bits)
+            self.send_weights(snapshot, bits)
         self.confirm(Probe())
 
     def exchange(self, snapshot: Snapshot, task: Task, frame: bytes) -> Reply | Failed:
@@ -197,7 +201,7 @@ class Connection:
         self._catch_up(snapshot, task)
         began_s = time.monotonic()
         self.send_state(snapshot)
-        self._send_weights(snapshot, task.bits, then=frame)
+        self.send_weights(snapshot, task.bits, then=frame)
         expected = [len(blocks) for blocks in self._weights] if task.parts else []
         gradient = []
         for blocks in expected:

@@ -38,7 +38,7 @@ class Pool:
 
     def __init__(self, session: HostSession, passes: Passes) -> None:
         self.options = session.options
-        self.report = Report()
+        self.report = Report(counts_steps=self.options.local_sgd)
         self.workers: list[Connection] = []
         """Those whose settings and frozen weights are the host's."""
         self.stop_reason: str | None = None
@@ -204,6 +204,12 @@ class Pool:
 
     def take_snapshot(self, step: int, layout: Layout | None) -> Snapshot:
         """Copy the state as of the mirror's last poll. Without a layout, all weights are exact."""
+        copies = self.copy_changed(layout)
+        weights = [bucket.read_weights().cpu() for bucket in layout.buckets] if layout else []
+        return Snapshot(step, dict(self._passes.mirror.numbers), copies, layout, weights)
+
+    def copy_changed(self, layout: Layout | None) -> dict[str, Copy]:
+        """Return the tensors outside a layout that have changed during this training."""
         mirror = self._passes.mirror
         device = self._passes.device
         copies = {}
@@ -215,8 +221,7 @@ class Pool:
                 copy = Copy(tensor.to("cpu", copy=True), checksum, is_on_device)
             copies[name_path(path)] = copy
         self._copies = copies
-        weights = [bucket.read_weights().cpu() for bucket in layout.buckets] if layout else []
-        return Snapshot(step, dict(mirror.numbers), copies, layout, weights)
+        return copies
 
     # The end
 

@@ -20,7 +20,8 @@ def _show_shares(amounts: dict[str, float]) -> str:
 class Report:
     """The account of one training, against an estimate for the host without `launch`."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, counts_steps: bool = False) -> None:
+        self._counts_steps = counts_steps
         self.work = defaultdict[str, float](float)
         """By the name of the machine whose result was used."""
         self.rollouts = defaultdict[str, float](float)
@@ -58,7 +59,8 @@ class Report:
         if self.rollouts:
             shares += f". Rollouts: {_show_shares(self.rollouts)}"
         speedup = (elapsed_s + self._saved_s - self.overhead_s) / elapsed_s
+        caveat = ". That speedup counts steps, and not the loss" if self._counts_steps else ""
         return (
             f"done after {steps:,} steps. Work: {shares}. {took}, "
-            f"about {speedup:.2f} times as fast as this machine by itself"
+            f"about {speedup:.2f} times as fast as this machine by itself{caveat}"
         )

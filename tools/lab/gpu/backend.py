@@ -27,6 +27,11 @@ _FACTORIES = (
     *(aten.arange.default, aten.arange.start, aten.arange.start_step),
     *(aten.linspace.default, aten.logspace.default),
 )
+_GENERATOR_STATE = {
+    "get_rng_state": lambda *_, **__: torch.get_rng_state(),
+    "set_rng_state": lambda state, *_, **__: torch.set_rng_state(state),
+}
+"""The simulated GPU draws from the host's generator."""
 _torch: Any = torch  # its types leave out the internals
 
 
@@ -140,6 +145,7 @@ def _patch_cuda(meter: Meter) -> None:
         synchronize=lambda *_: meter.wait(),
         empty_cache=_ignore,
         manual_seed_all=_ignore,
+        **_GENERATOR_STATE,
     )
 
 
@@ -153,6 +159,7 @@ def _patch_metal(meter: Meter) -> None:
         synchronize=meter.wait,
         empty_cache=_ignore,
         manual_seed=_ignore,
+        **_GENERATOR_STATE,
     )
 
 

@@ -52,7 +52,7 @@ from tests.support.training.gpu.scenes import (
     order_training,
     pretrained,
 )
-from tests.support.training.gpu.script import exchange_weights, train_a_script
+from tests.support.training.gpu.script import train_a_script, train_with_local_sgd
 from tests.support.training.offloading import open_offloaded, require_same_work
 from tests.support.training.teams import measure_difference
 
@@ -451,7 +451,7 @@ USES: dict[str, Callable[[Stage], None]] = {
     "offloading": offload_the_base,
     "inference": generate_from_a_checkpoint,
     "script": train_a_script,
-    "local-steps": exchange_weights,
+    "local-sgd": train_with_local_sgd,
     "doctor": pass_the_doctor,
 }
 CHECKS = FAULTS | USES | {name: partial(_catch_bug, *bug) for name, bug in BUGS.items()}

@@ -1,100 +1,167 @@
-"""A user's Trainer on a GPU, with its step divided or with local steps."""
+"""A user's Trainer on a GPU, as the host of a worker that has its own process and GPU."""
 
 from __future__ import annotations
 
-from functools import partial
+import gc
+import io
+import json
+import re
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, redirect_stderr, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import torch
+from torch import Tensor
 
-import psyche_p2p
-from tests.support.script_group import Group
-from tests.support.script_node import deal
+from psyche_p2p.script.session import HostOptions
+from tests.support.script_rig import DialingSession, ListeningSession, flatten
 from tests.support.training.gpu.scenes import Stage
 
-_ROWS = [{"input_ids": [n, n + 1, n + 2], "labels": [n, n + 1, n + 2]} for n in range(4)]
+_ROWS = [dict.fromkeys(("input_ids", "labels"), [(n + i) % 8 for i in range(32)]) for n in range(8)]
+_SLACK_BYTES = 4096
+"""For a micro-batch and a few scalars. A copy of the trained weights would not fit."""
 
 
-def _make_trainer(folder: Path, precision: str, **settings: Any) -> Any:
+class _Case(NamedTuple):
+    host: str
+    """A precision: `fp32`, `fp16`, `bf16`, or `bf16-weights` without autocast."""
+    worker: str
+    has_lora: bool = False
+    fails: bool = False
+    """True if the worker runs out of memory in the last steps."""
+
+
+def _list_cases(stage: Stage) -> list[_Case]:
+    bf16 = [_Case("bf16", "bf16", has_lora=True), _Case("bf16-weights", "fp32", fails=True)]
+    fp16 = [_Case("fp16", "fp16", fails=True)]
+    if stage.kind != "cuda":
+        return bf16
+    if stage.precision.dtype != torch.bfloat16:
+        return fp16
+    return [*bf16, *fp16, _Case("fp16", "bf16-weights"), _Case("bf16", "fp16", has_lora=True)]
+
+
+@contextmanager
+def _open_trainer(kind: str, folder: Path, case: _Case, role: str, steps: int) -> Iterator[Any]:
     import transformers
     from accelerate.state import AcceleratorState
     from peft import LoraConfig, get_peft_model
 
     class PeekingTrainer(transformers.Trainer):  # type: ignore[misc]
+        row_s = 0.0
+
         def training_step(self, model: Any, inputs: Any, *more: Any) -> Any:
             assert inputs["input_ids"].device == model.device
+            if case.fails and role == "worker" and self.state.global_step >= steps - 4:
+                raise torch.OutOfMemoryError("out of memory")
+            time.sleep(self.row_s * len(inputs["input_ids"]))
             return super().training_step(model, inputs, *more)
 
     AcceleratorState._reset_state(reset_partial_state=True)  # it keeps a process's first precision
     torch.manual_seed(0)
-    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 1, "vocab_size": 8}
-    llama = transformers.LlamaForCausalLM(transformers.LlamaConfig(num_hidden_layers=1, **sizes))
-    arguments = transformers.TrainingArguments(
-        str(folder),
-        per_device_train_batch_size=2,
-        gradient_accumulation_steps=2,
-        save_strategy="no",
-        dataloader_pin_memory=False,
-        disable_tqdm=True,
-        **{precision: True, "max_steps": 1, **settings},
-    )
-    return PeekingTrainer(get_peft_model(llama, LoraConfig(r=2)), arguments, train_dataset=_ROWS)
+    precision = case.worker if role == "worker" else case.host
+    sizes = {"hidden_size": 64, "intermediate_size": 256, "num_attention_heads": 1, "vocab_size": 8}
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(num_hidden_layers=1, **sizes))
+    if case.has_lora:
+        model = get_peft_model(model, LoraConfig(r=16))
+    if precision == "bf16-weights":
+        model.bfloat16()
+    # accelerate would find the private backend, which the simulation needs for its device guard.
+    with patch.object(torch.accelerator, "current_accelerator", return_value=torch.device(kind)):
+        arguments = transformers.TrainingArguments(
+            str(folder / role),
+            per_device_train_batch_size=2,
+            gradient_accumulation_steps=1 if case.fails else 2,
+            max_steps=steps,
+            learning_rate=1e-3,
+            save_strategy="no",
+            dataloader_pin_memory=False,
+            disable_tqdm=True,
+            bf16=precision == "bf16",
+            fp16=precision == "fp16",
+        )
+        yield PeekingTrainer(model, arguments, train_dataset=_ROWS)
 
 
-def _list_precisions(stage: Stage) -> tuple[str, ...]:
-    if stage.kind != "cuda":
-        return ("bf16",)
-    return ("bf16", "fp16") if stage.precision.dtype == torch.bfloat16 else ("fp16",)
+def serve(kind: str, folder: str, cases: str, steps: str) -> None:
+    """Be the worker of each case in turn."""
+    from psyche_p2p.script.trainer import train_in
+
+    class Session(DialingSession):
+        def connect(self) -> socket.socket:
+            if self.host_instance is not None:  # stay away after a failure
+                sys.exit()
+            return super().connect()
+
+    for index, case in enumerate(json.loads(cases)):
+        with (
+            _open_trainer(kind, Path(folder), _Case(*case), "worker", int(steps)) as trainer,
+            suppress(SystemExit),  # its precision may not hold the final weights
+        ):
+            train_in(Session("worker", f"{folder}/{index}"), trainer, trainer.train)
+
+
+def _train(
+    stage: Stage, case: _Case, steps: int, session: ListeningSession | None
+) -> tuple[Tensor, int]:
+    """Return how the weights have moved, and the peak of GPU memory beyond the model."""
+    from psyche_p2p.script.trainer import train_in
+    from tests.support.local_sgd import fixed_rounds
+
+    with _open_trainer(stage.kind, stage.folder, case, "host", steps) as trainer:
+        assert trainer.model.device.type == stage.kind
+        before = flatten(trainer.model)
+        gc.collect()
+        stage.meter.reset_peak()
+        held_bytes = stage.meter.held_bytes
+        if session is None:
+            trainer.train()
+        else:
+            # A slow host makes the worker worth using, however busy this machine is.
+            trainer.row_s = 0.0 if session.options.local_sgd else 0.3
+            with fixed_rounds((1, 1)):
+                train_in(session, trainer, trainer.train)
+        peak_bytes = stage.meter.peak_bytes - held_bytes
+        return flatten(trainer.model) - before, peak_bytes
+
+
+def _play(stage: Stage, steps: int, max_error: float, *, local_sgd: bool) -> None:
+    cases = _list_cases(stage)
+    code = f"import sys, {__name__} as script; script.serve(*sys.argv[1:])"
+    if stage.meter.capacity_bytes:
+        code = f"from lab.gpu.plug import plug_in; plug_in({stage.kind!r}); {code}"
+    with ExitStack() as stack:
+        paths = [str(stage.folder / str(index)) for index in range(len(cases))]
+        listeners = [socket.create_server(path, family=socket.AF_UNIX) for path in paths]
+        words = (stage.kind, str(stage.folder), json.dumps(cases), str(steps))
+        worker = stack.enter_context(subprocess.Popen((sys.executable, "-c", code, *words)))
+        stack.callback(worker.kill)
+        for case, listener in zip(cases, listeners, strict=True):
+            expected, single_bytes = _train(stage, case, steps, None)
+            options = HostOptions(machines=2, local_sgd=local_sgd)
+            with listener, redirect_stderr(io.StringIO()) as stderr:
+                moved, host_bytes = _train(stage, case, steps, ListeningSession(options, listener))
+                time.sleep(0.2)  # the host's thread stops accepting
+            error = float((moved - expected).norm() / expected.norm())
+            line = f"{case}: off by {error:.3f}, in {host_bytes:,} bytes against {single_bytes:,}\n"
+            sys.stderr.write(line)
+            output = line + stderr.getvalue()
+            assert re.search(r"Work: .*worker [1-9]", output), output
+            assert "without workers" not in output, output
+            assert ("out of memory" in output) == case.fails, output
+            assert error < max_error, output
+            assert host_bytes <= single_bytes + _SLACK_BYTES, output
 
 
 def train_a_script(stage: Stage) -> None:
-    # accelerate would find the private backend, which the simulation needs for its device guard.
-    with patch.object(
-        torch.accelerator, "current_accelerator", return_value=torch.device(stage.kind)
-    ):
-        _train(stage)
+    _play(stage, steps=10, max_error=0.1, local_sgd=False)
 
 
-def _train(stage: Stage) -> None:
-    for precision in _list_precisions(stage):
-        folder = stage.folder / precision
-        trainer = _make_trainer(folder, precision)
-        assert trainer.model.device.type == stage.kind
-        with deal(folder, range(1), range(1, 4)) as dealer:
-            psyche_p2p.attach(trainer)
-            trainer.train()
-        ids_bt = torch.tensor([row["input_ids"] for row in _ROWS]).to(stage.kind)
-        trainer.model(input_ids=ids_bt, labels=ids_bt).loss.backward()
-        dealer.expect_gradient_of(trainer.model)
-
-
-def exchange_weights(stage: Stage) -> None:
-    """Two Trainers with bf16 weights, in which small corrections round away; and fp16's scaler."""
-
-    def make(folder: Path, precision: str) -> Any:
-        trainer = _make_trainer(folder, precision, max_steps=12, learning_rate=0.01)
-        if precision == "bf16":
-            trainer.model.bfloat16()
-        return trainer
-
-    def train(trainer: Any, place: dict[str, Any]) -> None:
-        psyche_p2p.attach(trainer, **place)
-        trainer.train()
-
-    def measure_loss(trainer: Any) -> float:
-        ids_bt = torch.tensor([row["input_ids"] for row in _ROWS]).to(stage.kind)
-        return float(trainer.model(input_ids=ids_bt, labels=ids_bt).loss.detach())
-
-    device = torch.device(stage.kind)
-    with patch.object(torch.accelerator, "current_accelerator", return_value=device):
-        for precision in _list_precisions(stage):
-            folder = stage.folder / precision
-            alone, *pair = (make(folder, precision) for _ in range(3))
-            before = measure_loss(alone)
-            alone.train()
-            for outcome in Group(folder, (2, 2)).play(*(partial(train, each) for each in pair)):
-                outcome.result()
-            assert all(map(torch.equal, *(trainer.model.parameters() for trainer in pair)))
-            assert before - measure_loss(pair[0]) > 0.7 * (before - measure_loss(alone)) > 0
+def train_with_local_sgd(stage: Stage) -> None:
+    _play(stage, steps=16, max_error=0.4, local_sgd=True)
