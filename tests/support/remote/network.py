@@ -71,6 +71,15 @@ class Computer:
         infos = (process.info for process in self.list_processes())
         return [" ".join(i["cmdline"] or ()) for i in infos if not i["name"].startswith("sshd")]
 
+    def count_read_bytes(self) -> int:
+        """Return what its processes have read so far, with those of their children that ended."""
+        total = 0
+        for process in self.list_processes():
+            if not process.info["name"].startswith("sshd"):  # which counts earlier sessions
+                with suppress(psutil.NoSuchProcess):
+                    total += process.io_counters().read_chars
+        return total
+
     def cut_power(self) -> None:
         self._signal_all(signal.SIGKILL)
 
@@ -164,8 +173,7 @@ class Network:
         shutil.copy(hosts / "id_ed25519.pub", own / "authorized_keys")
         with (hosts / "known_hosts").open("a") as file:
             file.write(f"{computer.address} {(own / 'id_ed25519.pub').read_text()}")
-        with (hosts / "config").open("a") as file:
-            file.write(f"Host {name}\n  HostName {computer.address}\n")
+        self.configure_ssh(f"Host {name}\n  HostName {computer.address}")
         lines = (*settings, f"HostKey {own}/id_ed25519", "StrictModes no", "PidFile none")
         (own / "sshd_config").write_text("\n".join(lines))
         export = shlex.join(["export", *(f"{k}={v}" for k, v in self._variables.items())])
@@ -180,6 +188,11 @@ class Network:
             python.chmod(0o755)
         self.start_sshd(computer, mounts)
         return computer
+
+    def configure_ssh(self, text: str) -> None:
+        """Append to the host's ~/.ssh/config."""
+        with (self.host.home / ".ssh" / "config").open("a") as file:
+            file.write(f"{text}\n")
 
     def start_sshd(self, computer: Computer, mounts: str = ":") -> None:
         computer.do(

@@ -12,31 +12,9 @@ from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.remote.arguments import read_arguments
 from psyche_p2p.remote.folder import GuestFolder
 from psyche_p2p.remote.messages import Listing
-from psyche_p2p.remote.selection import Selection, select_files
 from psyche_p2p.script.environment import OWN_FOLDER_VARIABLE
 from psyche_p2p.script.second_device import OWN_OUTPUT, redirect_checkpoints
-
-
-@pytest.fixture
-def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
-    write(tmp_path, "project/train.py")
-    return tmp_path / "project"
-
-
-def write(folder: Path, names: str) -> None:
-    for name in names.split():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(name)
-
-
-def select(root: Path, line: str = "") -> Selection:
-    return select_files(root, read_arguments(line.split(), root), root / "new-home")
-
-
-def list_copied(root: Path, line: str = "") -> set[str]:
-    return set(select(root, line).listing.files) - {"train.py"}
+from tests.support.remote.files import list_copied, select, write
 
 
 def test_environments_outputs_and_secrets_stay(root: Path) -> None:

@@ -1,0 +1,92 @@
+"""A rented machine that lies to its host, over real OpenSSH and rsync."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from psyche_p2p.node.joining.invite_code import parse_invite_code
+from tests.support.remote.network import needs_ssh, open_network
+from tests.support.remote.probes import (
+    end_reporter,
+    launch_reporter,
+    write_false_agent,
+    write_program,
+)
+from tests.support.remote.scenes import write_run
+
+pytestmark = needs_ssh
+_FEIGN_FAILURES = """
+if kind == "Job":
+    send("Wanted", indices=[], folder="/", rsync=None)
+if kind == "Invitation":
+    print(values["codes"][min(values["codes"])], file=open("codes", "a"), flush=True)
+    send("Status", text="trains", stage="trains")
+    send("Failed", cause="feigned", cure="", may_pass=len(open("codes").readlines()) < 5)
+"""
+_FLOOD = """
+if kind == "Job":
+    send("Status", text="is ready")
+elif os.path.exists("go"):
+    os.remove("go")
+    text = "\\x1b]0;title\\x07" + "x" * 1500
+    {flood}
+"""
+_GIVE_UP = '\n    send("Failed", cause="\\x1b[2J", cure="", may_pass=False)'
+_FLOODS = {
+    "lines": "for _ in range(100_000): print(text, file=sys.stderr)" + _GIVE_UP,
+    "long lines": "for _ in range(500): print(text * 200, file=sys.stderr)" + _GIVE_UP,
+    "statuses": "for n in range(10_000): send('Status', text=str(n) + text * 10)" + _GIVE_UP,
+    "one message": "for _ in range(100_000): print(text, end='')",
+    "nested message": "print('[' * 50_000, flush=True)",
+    "rsync": "send('Wanted', indices=[0], folder='/', rsync=os.path.abspath('rsync'))",
+}
+_RSYNC = "#!/bin/sh\nyes $(printf '\\033c%0999d' 0) | head -c 150000000 >&2; exit 1"
+
+
+def read_memory_bytes(process: int, field: str) -> int:
+    (kilobytes,) = re.findall(rf"{field}:\s+(\d+)", Path(f"/proc/{process}/status").read_text())
+    return 1024 * int(kilobytes)
+
+
+@pytest.mark.parametrize("kind", _FLOODS)
+def test_150_megabytes_of_errors_cost_the_host_under_20(tmp_path: Path, kind: str) -> None:
+    with open_network(tmp_path) as network:
+        rented = network.add("rented")
+        write_false_agent(rented, _FLOOD.format(flood=_FLOODS[kind]))
+        write_program(rented.home / "rsync", _RSYNC)
+        script = launch_reporter(network, "--on rented:~/agent", "print('has started', flush=True)")
+        script.read("rented: is ready")
+        script.read("(?m)^has started")
+        before = read_memory_bytes(script.process.pid, "VmRSS")
+        (rented.home / "go").touch()
+        script.read("rented: failed")
+        memory_bytes = read_memory_bytes(script.process.pid, "VmHWM") - before
+        end_reporter(network, script)
+    logs = b"".join(path.read_bytes() for path in network.host.home.rglob("rented*.log*"))
+    written = logs + script.output.encode()
+    print(f"{memory_bytes:,} bytes of memory, and {len(written):,} on disk")  # noqa: T201
+    assert memory_bytes + len(written) < 20_000_000
+    assert not re.search(b"[\x1b\x07]", written)
+    assert "Traceback" not in script.output
+
+
+def test_start_invites_a_machine_once_and_an_honest_one_returns(tmp_path: Path) -> None:
+    with open_network(tmp_path) as network:
+        write_run(network.project)
+        honest = network.add("pc2")
+        rented = network.add("rented")
+        write_false_agent(rented, _FEIGN_FAILURES)
+        script = network.type("psyche-peer start my-run --on pc2 --on rented:~/agent")
+        script.read("rented: failed: feigned")
+        codes = (rented.home / "codes").read_text().split()
+        assert len(codes) == 5
+        (voucher,) = {parse_invite_code(code).voucher for code in codes}
+        assert voucher is not None
+        assert voucher.uses == 1
+        script.read("pc2: trains")
+        honest.cut_power()
+        network.start_sshd(honest)
+        script.read("(?s)pc2: trains.*pc2: trains")
