@@ -8,18 +8,23 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import click
+
 from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.common.log import get_logger
+from psyche_p2p.common.text import make_printable
 from psyche_p2p.config import load_run_config
 from psyche_p2p.launcher.host import Host, Reachability
 from psyche_p2p.launcher.process import ChildScript
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.node.founding import let_owner_decide, records_founding
 from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.remote.arguments import read_arguments
 from psyche_p2p.remote.fleet import Fleet
 from psyche_p2p.remote.host import HostNode, HostScript
 from psyche_p2p.remote.jobs import Plan, choose_hosts_card, plan_peer, plan_script, read_variables
 from psyche_p2p.remote.machines import Remote, parse_machines
+from psyche_p2p.remote.selection import Selection, select_files
 from psyche_p2p.runs.request import OWNER_DECIDES_KEY, OWNER_DECIDES_PRICE
 from psyche_p2p.script.session import say
 
@@ -76,11 +81,25 @@ def host_script(
         return asyncio.run(host.run(reachability, start_fleet))
 
 
+def show_files(words: Sequence[str], home: Path) -> None:
+    """Print what another machine would get for a script with its arguments."""
+    arguments = read_arguments(words, Path.cwd())
+    with show_activity("listing this directory"):
+        selection = select_files(Path.cwd(), arguments, home)
+    for line in selection.list_decisions():
+        click.echo(make_printable(line))
+    _say_notices(selection, arguments.outside)
+    say(f"--on would copy {selection.describe(selection.listing.files)}")
+
+
 def _tell_of_files(plan: Plan) -> None:
     job = next((job for machine, job in plan.jobs.items() if isinstance(machine, Remote)), None)
-    if job is None:
-        return
-    for notice in plan.selection.list_notices():
+    if job is not None:
+        _say_notices(plan.selection, job.required)
+
+
+def _say_notices(selection: Selection, outside: Sequence[str]) -> None:
+    for notice in selection.list_notices():
         say(notice)
-    if job.required:
-        say(f"outside this directory, so each machine needs its own: {', '.join(job.required)}")
+    if outside:
+        say(f"outside this directory, so each machine needs its own: {', '.join(outside)}")

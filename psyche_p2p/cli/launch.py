@@ -28,6 +28,7 @@ from psyche_p2p.launcher.process import ChildScript, ParentScript, Script, end_l
 from psyche_p2p.launcher.worker import Worker
 from psyche_p2p.node.options import PeerOptions, find_host_name, parse_listen, parse_name
 from psyche_p2p.node.storage.home import DEFAULT_HOME
+from psyche_p2p.remote.snapshot import remove_abandoned_snapshots
 from psyche_p2p.script.environment import (
     HOST_OPTIONS_VARIABLE,
     JOIN_VARIABLE,
@@ -45,11 +46,18 @@ _SECRET = re.compile(r"(token|key|secret|password)(=|$)|^hf_\w{20}", re.IGNORECA
 @click.command(
     context_settings={"allow_interspersed_args": False},
     cls=Command,
-    groups={"Options": ("--on", "--join", "--resume", "--local-sgd", "--python", "-m")},
+    groups={
+        "Options": ("--on", "--dry-run", "--join", "--resume", "--local-sgd", "--python", "-m")
+    },
     renamed={"--exchange": "--local-sgd"},
     epilog="Example: psyche-peer launch --on pc2 train.py --output_dir out",
 )
 @guest_options
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Only list the files that --on would copy and withhold, without connecting.",
+)
 @click.option(
     "--join",
     "code",
@@ -161,6 +169,12 @@ def launch(script: str | None, arguments: tuple[str, ...], **args: Any) -> int:
         raise ConfigError("--on is for the host", f"leave out --join and ${JOIN_VARIABLE}")
     if args["variables"] and not args["guests"]:
         raise click.UsageError("--env is for the machines of --on")
+    if args["dry_run"]:
+        from psyche_p2p.cli.guests import show_files  # late, for a quick start without it
+
+        show_files([script, *arguments], args["home"])
+        return 0
+    remove_abandoned_snapshots()
     words = ["-m", script, *arguments] if args["is_module"] else [script, *arguments]
     options = HostOptions(**{field.name: args[field.name] for field in fields(HostOptions)})
     run = _run_host if args["code"] is None else _run_worker

@@ -37,7 +37,7 @@ _TOKENS = (
     rb"rpa_[A-Za-z\d]{40}",  # RunPod
     rb"wandb_v1_\w{40}",
     rb"wandb\.login\((?:key=)?\W{1,2}[a-f\d]{40}",
-    rb"psyche:\d+:\w{60}",  # our invite codes
+    rb"psyche:(?:launch)?\d+:\w{60}",  # our invite codes
 )
 _TOKEN_SETTING = re.compile(
     rb"key(?:(?<=api[-_]key)|(?<=apikey)|(?<=access_key))[\\\"'\] ]{0,4}[:=][\\\"' ]{0,4}"

@@ -182,7 +182,8 @@ class Fleet:
     def __enter__(self) -> Self:
         self._host.open()
         try:
-            self._snapshot.take()
+            for name in self._snapshot.take():
+                self._say(f"not copied: {name}, to which a secret has just been written")
         except StorageError as error:
             self._say(f"the workers of --on do not start: {error}")
             self._guests = []

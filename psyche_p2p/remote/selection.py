@@ -46,18 +46,7 @@ _OUTPUT_FILES = ("*.log", "nohup.out", "slurm-*.out")
 _OUTPUT_MARKERS = ("training_args.bin",)
 _ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
 _CACHES = ("__pycache__", "node_modules")
-_BINARY_SUFFIXES = (
-    ".jpg",
-    ".jpeg",
-    ".png",
-    ".webp",
-    ".wav",
-    ".flac",
-    ".mp3",
-    ".npy",
-    ".npz",
-    ".pt",
-)
+_BINARY_SUFFIXES = (".jpg", ".jpeg", ".png", ".webp", ".wav", ".flac", ".mp3", ".npy", ".pt")
 """A dataset may have millions of such files, so they are not opened to search for secrets."""
 _SEARCHED_FILE_BYTES = 1_000_000
 _SEARCHED_FOLDER_BYTES = 16_000_000
@@ -104,7 +93,7 @@ class Selection:
             count += 1
         largest = show_some(sorted(sizes, key=lambda top: -sizes[top]), _NAMED)
         files = "1 file" if count == 1 else f"{count:,} files"
-        return f"{files}, {show_bytes(sum(sizes.values()))}: {largest}"
+        return f"{files}, {show_bytes(sum(sizes.values()))}: {largest}" if count else files
 
     def list_notices(self) -> list[str]:
         """Return what the user should know before the files are copied to another machine."""

@@ -21,6 +21,7 @@ from pathlib import Path, PurePath
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.common.files import storage_error
 from psyche_p2p.common.text import show_some
+from psyche_p2p.remote.credentials import find_credential
 from psyche_p2p.remote.selection import CODE_SUFFIXES, IGNORE_FILE, Reason, Selection, find_stamp
 
 MAX_FILE_BYTES = 4_000_000
@@ -59,14 +60,19 @@ class Snapshot:
         self._has_local_worker = has_local_worker
         self._cleanup = ExitStack()
 
-    def take(self) -> None:
+    def take(self) -> list[str]:
         """Copy the small files, and enter their digests into the selection's listing.
+
+        Returns:
+            The files that have gained a secret since they were selected, and are withheld now.
+            With `launch > out.txt`, that file has just received the code for further workers.
 
         Raises:
             StorageError: The snapshot could not be taken. Nothing of it is left.
         """
         listing = self._selection.listing
         sizes = {name: size for name, (size, _) in listing.files.items()}
+        withdrawn = []
         remove_abandoned_snapshots()
         try:
             if self._has_local_worker:
@@ -76,7 +82,13 @@ class Snapshot:
                 copy = self.folder / name
                 copy.parent.mkdir(parents=True, exist_ok=True)
                 _copy_privately(self._selection.root / name, copy)
-                if name in listing.files:
+                if name not in listing.files:
+                    continue
+                is_changed = find_stamp(copy) != listing.files[name]
+                if is_changed and name not in self._selection.with_tokens and _holds_secret(copy):
+                    del listing.files[name]
+                    withdrawn.append(name)
+                else:
                     status = copy.stat()
                     listing.files[name] = (status.st_size, status.st_mtime_ns)
                     listing.digests[name] = compute_digest(copy)
@@ -86,6 +98,7 @@ class Snapshot:
         except KeyboardInterrupt:
             self.remove()
             raise
+        return withdrawn
 
     def remove(self) -> None:
         self._cleanup.close()
@@ -170,9 +183,13 @@ def _choose(sizes: Mapping[str, int]) -> list[str]:
     return chosen
 
 
+def _holds_secret(path: Path) -> bool:
+    return find_credential(path.read_bytes(), is_python=path.suffix == ".py") is not None
+
+
 def _copy_privately(source: Path, target: Path) -> None:
-    status = source.stat()
     shutil.copyfile(source, target)
+    status = source.stat()
     target.chmod(0o600 | (status.st_mode & stat.S_IXUSR))
     # The cache of the `datasets` library is keyed by a file's modification time.
     os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.remote.snapshot import MAX_FILE_BYTES
+from tests.support.launcher import write_echo
 from tests.support.remote.files import HUB_TOKEN, SECRETS, write_dated, write_texts
 from tests.support.remote.network import Network, needs_ssh, open_network, wait_until
 from tests.support.remote.probes import (
@@ -162,6 +163,39 @@ def test_unchanged_gigabyte_is_neither_copied_nor_hashed(network: Network, files
     print("the host and the worker have read", read_bytes)  # noqa: T201
     assert "copies" not in script.output
     assert max(read_bytes) < 100_000_000, "Python's imports, and the search for secrets"
+
+
+@pytest.mark.nightly
+def test_two_launches_share_no_folder_and_no_worker(network: Network) -> None:
+    write_echo(network.project)
+    write_texts(network.project, {"config.yaml": "1"})
+    shared = network.add("pc2")
+    other = network.add("pc3")
+    first = network.type("psyche-peer launch --on pc2 echo.py")
+    first.read("accepted pc2")
+    write_texts(network.project, {"config.yaml": "2"})
+    second = network.type("psyche-peer launch --on pc2 --on pc3 echo.py", folder=other.home)
+    second.read("pc2: waits for our earlier command")
+    second.read("accepted pc3")
+    assert "accepted pc2" not in second.output
+    assert (shared.work / "config.yaml").read_text() == "1"
+    first.process.terminate()
+    second.read("accepted pc2")
+    assert (shared.work / "config.yaml").read_text() == "2"
+    assert first.output.count("accepted") == 1
+
+
+@pytest.mark.nightly
+def test_redirected_output_does_not_give_the_code_away(network: Network) -> None:
+    write_echo(network.project)
+    worker = network.add("pc2")
+    for _ in range(2):  # the second launch also finds the first one's output
+        script = network.type("psyche-peer launch --on pc2 echo.py", folder=network.project)
+        script.read("accepted pc2")
+        assert [path.name for path in worker.work.iterdir()] == ["echo.py"]
+        script.process.terminate()
+        script.process.wait()
+        (network.project / "log").replace(network.project / "earlier.txt")
 
 
 @pytest.mark.nightly

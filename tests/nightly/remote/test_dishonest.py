@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import re
+import signal
 from pathlib import Path
 
 import pytest
+from lab.scripts.machines import PATIENCE_S, Script
 
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.launcher.codes import parse_code
 from psyche_p2p.node.joining.invite_code import parse_invite_code
+from tests.support.launcher import write_echo
 from tests.support.remote.network import needs_ssh, open_network
 from tests.support.remote.probes import (
     end_reporter,
@@ -71,6 +76,31 @@ def test_150_megabytes_of_errors_cost_the_host_under_20(tmp_path: Path, kind: st
     assert memory_bytes + len(written) < 20_000_000
     assert not re.search(b"[\x1b\x07]", written)
     assert "Traceback" not in script.output
+
+
+def test_launch_gives_one_code_that_ends_with_the_command(tmp_path: Path) -> None:
+    def join(machine: str) -> Script:
+        (folder := tmp_path / machine).mkdir(exist_ok=True)
+        line = f"psyche-peer launch --home {folder}/home --join {codes[0]} echo.py once"
+        return network.type(line, folder=folder)
+
+    with open_network(tmp_path) as network:
+        write_echo(network.project)
+        rented = network.add("rented")
+        write_false_agent(rented, _FEIGN_FAILURES)
+        script = network.type("psyche-peer launch --on rented:~/agent echo.py")
+        script.read("rented: failed: feigned")
+        codes = (rented.home / "codes").read_text().split()
+        assert len(codes) == 5
+        assert len({parse_code(code).secret for code in codes}) == 1
+        first = join("first")
+        first.read("helps")
+        assert join("second").process.wait(PATIENCE_S) == ExitCode.CONFIG
+        for ended in (first, script):
+            ended.process.send_signal(signal.SIGINT)
+            ended.process.wait(PATIENCE_S)
+        network.type("psyche-peer launch --resume echo.py").read("loads")
+        assert join("first").process.wait(PATIENCE_S) == ExitCode.CONFIG
 
 
 def test_start_invites_a_machine_once_and_an_honest_one_returns(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,8 +21,16 @@ from tests.support.remote.probes import (
 from tests.support.remote.scenes import GONE_S
 
 pytestmark = needs_ssh
-# The path is relative, since that of a test's directory is too long for a socket.
-_SHARING = "Host *\n ControlMaster auto\n ControlPath ../.ssh/%C"
+
+
+@pytest.fixture
+def sockets() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # `tmp_path` is too long for a socket
+        yield Path(folder)
+
+
+def share_connections(network: Network, sockets: Path, setting: str) -> None:
+    network.configure_ssh(f"Host *\n ControlMaster auto\n ControlPath {sockets}/%C\n {setting}")
 
 
 @contextmanager
@@ -29,7 +38,7 @@ def keep_session(network: Network, name: str) -> Iterator[None]:
     """Open a session as the user would, and check that it still answers after the block."""
     command = network.host.command(f"exec ssh {name} cat")
     pipe = subprocess.PIPE
-    with subprocess.Popen(command, cwd=network.project, stdin=pipe, stdout=pipe, bufsize=0) as ssh:
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, bufsize=0) as ssh:
 
         def check() -> None:
             assert ssh.stdin is not None
@@ -51,26 +60,28 @@ def list_tunnels(computer: Computer) -> list[str]:
 
 
 @pytest.mark.parametrize("persist", ["no", "8h"])
-def test_sessions_that_were_opened_during_a_run_outlive_it(tmp_path: Path, persist: str) -> None:
+def test_sessions_that_were_opened_during_a_run_outlive_it(
+    tmp_path: Path, sockets: Path, persist: str
+) -> None:
     with open_network(tmp_path) as network:
         worker = network.add("pc2")
         network.add("outer")
         network.add("inner")
         network.configure_ssh("Host pc2\n ProxyJump outer,root@inner:22")
-        network.configure_ssh(f"{_SHARING}\n ControlPersist {persist}")
+        share_connections(network, sockets, f"ControlPersist {persist}")
         script = launch_reporter(network, "--on pc2")
         wait_for_reports(script, worker, 1)
         assert list_tunnels(worker)
-        assert not any(path.is_socket() for path in (network.host.home / ".ssh").iterdir())
+        assert list(sockets.iterdir()) == []
         with keep_session(network, "outer"), keep_session(network, "pc2"):
             end_reporter(network, script)
             wait_until(lambda: not list_tunnels(worker), GONE_S)
 
 
-def test_users_master_is_used_and_keeps_only_its_own_tunnel(tmp_path: Path) -> None:
+def test_users_master_is_used_and_keeps_only_its_own_tunnel(tmp_path: Path, sockets: Path) -> None:
     with open_network(tmp_path) as network:
         worker = network.add("pc2")
-        network.configure_ssh(f"{_SHARING}\n RemoteForward 7000 localhost:7000")
+        share_connections(network, sockets, "RemoteForward 7000 localhost:7000")
         with keep_session(network, "pc2"):
             (worker.home / ".ssh" / "authorized_keys").unlink()  # as if it took a second factor
             for count, number in enumerate((signal.SIGINT, signal.SIGKILL), 1):
@@ -90,5 +101,8 @@ def test_named_environment_is_on_the_path(tmp_path: Path, named: str) -> None:
         (worker.home / "envs").mkdir()
         environment = (worker.home / "psyche").rename(worker.home / "envs" / "train")
         write_program(environment / "bin" / "nvcc", "#!/bin/sh\nprintf found")
+        write_program(worker.home / "base" / "nvcc", "#!/bin/sh\nprintf shadowed")
+        path = f"$HOME/base:$PATH:{environment}/bin"
+        (worker.home / ".profile").write_text(f"export PATH={path}")
         script = launch_reporter(network, f"--on pc2:{named}", "os.popen('nvcc').read()")
         assert wait_for_reports(script, worker, 1) == ["found"]

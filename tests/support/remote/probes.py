@@ -9,6 +9,7 @@ from pathlib import Path
 
 from lab.scripts.machines import Script
 
+from psyche_p2p.launcher.interpreter import find_interpreter
 from psyche_p2p.remote.probe import GREETING, read_installation
 from tests.support.remote.network import Computer, Network, wait_until
 
@@ -47,7 +48,7 @@ def write_program(path: Path, text: str) -> None:
 
 def write_false_agent(computer: Computer, reaction: str) -> None:
     """Write `~/agent`, which runs `reaction` with the `kind` and `values` of each message."""
-    greeting = GREETING + json.dumps(read_installation())
+    greeting = GREETING + json.dumps(read_installation(find_interpreter(sys.executable)))
     body = textwrap.indent(reaction, "    ")
     text = _AGENT.format(python=sys.executable, greeting=greeting, reaction=body)
     write_program(computer.home / "agent", text)

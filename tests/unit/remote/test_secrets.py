@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.remote.credentials import find_credential
 from psyche_p2p.remote.jobs import plan_peer
+from tests.support.cli.shell import run
 from tests.support.paths import ROOT
 from tests.support.remote.files import (
     HUB_TOKEN,
@@ -127,6 +129,22 @@ def test_script_with_a_token_is_copied_after_a_warning(root: Path, word: str, sc
     warning = selection.list_notices()[-1]
     assert warning.startswith(f"warning: an access token seems to be in {script}")
     assert HUB_TOKEN not in warning
+
+
+def test_dry_run_lists_everything_and_starts_nothing(
+    root: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write_texts(root, {"env.sh": HUB_TOKEN, "data/\x1bc": HUB_TOKEN, "out/model": ""})
+    monkeypatch.chdir(root)
+    monkeypatch.setattr(subprocess.Popen, "__init__", None)
+    assert run("launch", "--on", "pc2", "--dry-run", "train.py", "--data", "data") == 0
+    assert capsys.readouterr().out.splitlines() == [
+        "copy      data/\N{REPLACEMENT CHARACTER}c (37 B, seems to hold a token)",
+        "copy      train.py (16 B)",
+        "withhold  env.sh (likely secrets)",
+        "withhold  out (outputs)",
+    ]
+    assert list(root.parent.iterdir()) == [root]
 
 
 def test_reward_file_is_searched_too(root: Path) -> None:
