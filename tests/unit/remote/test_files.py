@@ -22,14 +22,13 @@ def test_environments_outputs_and_secrets_stay(root: Path) -> None:
     write(root, needed)
     write(root, ".git/config .env prod.env hf_token.txt data/credentials.json secrets.yaml")
     write(root, "e/pyvenv.cfg c/conda-meta/x __pycache__/x wandb/x a/training_args.bin mine/x")
-    write(root, "b/_psyche-run/run.toml b/x _psyche-run/x h/peer.key h/x new-home/x owner.key")
-    write(root, "_psyche-run-0.2/x")  # as an upgrade has moved it aside
+    write(root, "h/peer.key h/x new-home/x owner.key")
     assert list_copied(root, ". --report_to wandb --output_dir mine") == set(needed.split())
 
 
 def test_named_inputs_travel_without_their_neighbours_and_keys(root: Path) -> None:
     write(root, "out/checkpoint-5/model out/checkpoint-9/model out/model .rows")
-    write(root, "out/_psyche-run/run.toml out/owner.key out/.env")
+    write(root, "out/owner.key out/.env")
     assert list_copied(root, "--from out/checkpoint-5") == {"out/checkpoint-5/model"}
     assert list_copied(root, "--from=out data.path=.rows") == {
         "out/model",
@@ -39,11 +38,9 @@ def test_named_inputs_travel_without_their_neighbours_and_keys(root: Path) -> No
     }
 
 
-@pytest.mark.parametrize(
-    "name", ["owner.key", "h", "h/x", "_psyche-run/x", "up", "alias", "deploy"]
-)
+@pytest.mark.parametrize("name", ["owner.key", "h", "h/x", "up", "alias", "deploy"])
 def test_keys_and_homes_never_travel(root: Path, name: str) -> None:
-    write(root, "owner.key h/peer.key h/x _psyche-run/x ../.ssh/config")
+    write(root, "owner.key h/peer.key h/x ../.ssh/config")
     (root / "deploy").write_text("-----BEGIN OPENSSH PRIVATE KEY-----")
     (root / "up").symlink_to(root.parent)
     (root / "alias").symlink_to(root.parent / ".ssh" / "config")
