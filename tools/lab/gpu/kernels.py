@@ -200,11 +200,12 @@ def _compute(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     if name in (aten._softmax, aten._log_softmax) and args[2]:  # from half to float
         return func(args[0].float(), args[1], False)
     is_product = (name in _MATMULS or name in _ATTENTION_FLOPS) and name is not aten.addmm_
-    if not (is_product and args[0].dtype == torch.bfloat16):
+    if not (is_product and args[0].dtype in (torch.bfloat16, torch.float16)):
         return _GPU_ONLY.get(func, func)(*args, **kwargs)
     named = {key: _map(Tensor.float, value) for key, value in kwargs.items()}
     made = func(*_map(Tensor.float, args), **named)
-    return (made[0].bfloat16(), made[1]) if name is ATTENTION else _map(Tensor.bfloat16, made)
+    narrow = Tensor.half if args[0].dtype == torch.float16 else Tensor.bfloat16
+    return (narrow(made[0]), made[1]) if name is ATTENTION else _map(narrow, made)
 
 
 def _reshape(wrapper: Tensor, like: Tensor) -> Tensor:

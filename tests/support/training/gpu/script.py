@@ -23,7 +23,8 @@ from psyche_p2p.script.session import HostOptions
 from tests.support.script_rig import DialingSession, ListeningSession, flatten
 from tests.support.training.gpu.scenes import Stage
 
-_ROWS = [dict.fromkeys(("input_ids", "labels"), [(n + i) % 8 for i in range(32)]) for n in range(8)]
+_TEXTS = [[(row + place) % 8 for place in range(64)] for row in range(8)]
+_ROWS = [{"input_ids": ids, "labels": ids} for ids in _TEXTS]
 _SLACK_BYTES = 4096
 """For a micro-batch and a few scalars. A copy of the trained weights would not fit."""
 
@@ -66,8 +67,10 @@ def _open_trainer(kind: str, folder: Path, case: _Case, role: str, steps: int) -
     AcceleratorState._reset_state(reset_partial_state=True)  # it keeps a process's first precision
     torch.manual_seed(0)
     precision = case.worker if role == "worker" else case.host
-    sizes = {"hidden_size": 64, "intermediate_size": 256, "num_attention_heads": 1, "vocab_size": 8}
-    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(num_hidden_layers=1, **sizes))
+    # The gradients fill several buckets, and take about as much memory as the activations.
+    sizes = {"hidden_size": 256, "intermediate_size": 1024, "num_attention_heads": 1}
+    config = transformers.LlamaConfig(vocab_size=8, num_hidden_layers=2, **sizes)
+    model = transformers.LlamaForCausalLM(config)
     if case.has_lora:
         model = get_peft_model(model, LoraConfig(r=16))
     if precision == "bf16-weights":
@@ -79,7 +82,7 @@ def _open_trainer(kind: str, folder: Path, case: _Case, role: str, steps: int) -
             per_device_train_batch_size=2,
             gradient_accumulation_steps=1 if case.fails else 2,
             max_steps=steps,
-            learning_rate=1e-3,
+            learning_rate=1e-3 if case.has_lora else 3e-5,
             save_strategy="no",
             dataloader_pin_memory=False,
             disable_tqdm=True,
@@ -139,15 +142,16 @@ def _play(stage: Stage, steps: int, max_error: float, *, local_sgd: bool) -> Non
     with ExitStack() as stack:
         paths = [str(stage.folder / str(index)) for index in range(len(cases))]
         listeners = [socket.create_server(path, family=socket.AF_UNIX) for path in paths]
+        for listener in listeners:
+            stack.enter_context(listener)
         words = (stage.kind, str(stage.folder), json.dumps(cases), str(steps))
         worker = stack.enter_context(subprocess.Popen((sys.executable, "-c", code, *words)))
         stack.callback(worker.kill)
         for case, listener in zip(cases, listeners, strict=True):
             expected, single_bytes = _train(stage, case, steps, None)
             options = HostOptions(machines=2, local_sgd=local_sgd)
-            with listener, redirect_stderr(io.StringIO()) as stderr:
+            with redirect_stderr(io.StringIO()) as stderr:
                 moved, host_bytes = _train(stage, case, steps, ListeningSession(options, listener))
-                time.sleep(0.2)  # the host's thread stops accepting
             error = float((moved - expected).norm() / expected.norm())
             line = f"{case}: off by {error:.3f}, in {host_bytes:,} bytes against {single_bytes:,}\n"
             sys.stderr.write(line)

@@ -12,9 +12,9 @@ One cell takes about a minute, and all take ten.
 1 Gbit/s unless the row's name differs. Steady steps are all but the first quarter. A row takes
 about a minute, and all take ten.
 
---weights measures a Trainer with launch --exchange weights instead: alone, on one peer and on two.
-A row names its trained parameters and the seconds of a step; 5.6m-0.1 has 20 Mbit/s. The small
-ones take five minutes each, and the large one twenty.
+--local-sgd measures a Trainer with launch --local-sgd instead, on two machines against the script
+by itself. A row names its trained parameters and the seconds of a step; 5.6m-0.1 has 20 Mbit/s. The
+small ones take under three minutes each, and the large one ten.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ import click
 
 from lab.bench.figures import print_figures, remember, seed_option
 from lab.bench.network import bench_folder
-from lab.bench.pace import launched, weights
+from lab.bench.pace import launched, local_sgd
 from lab.bench.pace.narrow_run import NarrowRun, create_run
 from lab.bench.pace.peers import launch_run, open_pair
 from lab.bench.pace.report import Cell, format_line, format_tables
@@ -116,13 +116,13 @@ def _confined(machine: Machine) -> Iterator[None]:
         pin_this_process(cores)
 
 
-def _measure_weights(rows: Sequence[str], keep: Path | None, *, check: bool) -> ExitCode:
+def _measure_local_sgd(rows: Sequence[str], keep: Path | None, *, check: bool) -> ExitCode:
     with ExitStack() as stack:
         folder = stack.enter_context(bench_folder(keep)).absolute()
-        needs_cable = any(weights.ROWS[name].link != "loopback" for name in rows)
+        needs_cable = any(local_sgd.ROWS[name].link != "loopback" for name in rows)
         plugs = stack.enter_context(lay_cable()) if needs_cable else (Plug(), Plug())
         machines = split_cores(plugs)
-        figures = (each for name in rows for each in weights.list_figures(name, machines, folder))
+        figures = (each for name in rows for each in local_sgd.list_figures(name, machines, folder))
         return print_figures("pace", figures, as_json=False, check=check)
 
 
@@ -144,7 +144,7 @@ def _measure_scripts(rows: Sequence[str], keep: Path | None, *, check: bool) -> 
     type=click.Choice(list(LINKS)),
     help="In Mbit/s.  [default: all for 1b-1.3, else loopback and 1000]",
 )
-@click.option("--weights", "rows", multiple=True, type=click.Choice(list(weights.ROWS)))
+@click.option("--local-sgd", "rows", multiple=True, type=click.Choice(list(local_sgd.ROWS)))
 @click.option("--rounds", type=click.IntRange(4), help="Measured on each link.  [default: 8 to 32]")
 @click.option("--quick", is_flag=True, help=f"A few rounds of {_QUICK_WORKLOAD} on loopback.")
 @click.option(
@@ -170,7 +170,7 @@ def bench(
     if scripts:
         return _measure_scripts(scripts, keep, check=flags["check"])
     if rows:
-        return _measure_weights(rows, keep, check=flags["check"])
+        return _measure_local_sgd(rows, keep, check=flags["check"])
     if flags["quick"]:
         names = names or (_QUICK_WORKLOAD,)
         links = links or ("loopback",)

@@ -1,8 +1,8 @@
-"""A Trainer whose steps are sleeps, and whose weights take a random walk. It knows of no peers.
+"""A Trainer whose steps are sleeps, and whose weights take a random walk. It knows no workers.
 
     paced_script.py MILLIONS STEP_S STEPS
 
-It writes the time of each step number to `steps.json`, beginning with 0.
+It writes to `steps.json` when its first pass began, and when each step ended.
 """
 
 from __future__ import annotations
@@ -29,8 +29,10 @@ class _Model(nn.Module):
         self.bias = nn.Parameter(torch.zeros(1))
         self.matrices = nn.ParameterList(torch.ones(_SHAPE) for _ in range(count))
         self._step_s = step_s
+        self.began_s: float | None = None
 
     def forward(self, x: Tensor) -> dict[str, Tensor]:
+        self.began_s = self.began_s or time.monotonic()
         time.sleep(self._step_s)
         return {"loss": (self.bias - x).square().mean()}
 
@@ -41,8 +43,6 @@ class _Clock(transformers.TrainerCallback):  # type: ignore[misc]
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
         self.times_s.append(time.monotonic())
-
-    on_train_begin = on_step_end
 
 
 def main(millions: str, step_s: str, steps: str) -> None:
@@ -65,7 +65,7 @@ def main(millions: str, step_s: str, steps: str) -> None:
     transformers.Trainer(
         model, args, train_dataset=rows, optimizers=(adamw, None), callbacks=[clock]
     ).train()
-    Path("steps.json").write_text(json.dumps(clock.times_s))
+    Path("steps.json").write_text(json.dumps([model.began_s, *clock.times_s]))
 
 
 if __name__ == "__main__":

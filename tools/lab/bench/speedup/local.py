@@ -1,4 +1,4 @@
-"""The price of `launch --exchange weights` in held-out loss, in one process and without a clock."""
+"""The quality cost of `launch --local-sgd` in held-out loss, in one process and without a clock."""
 
 from __future__ import annotations
 
@@ -17,22 +17,14 @@ from lab.bench.figures import Figure, Result, print_figures, remember, shared_op
 from lab.bench.network import bench_folder
 from lab.bench.speedup import local_tasks
 from lab.bench.speedup.local_tasks import Task
-from psyche_p2p.codec import Quantized
 from psyche_p2p.common.errors import ExitCode
-from psyche_p2p.config import OptimizerConfig
-from psyche_p2p.config.schema import CUSTOM_PREFIX
-from psyche_p2p.coordinator.whole_steps import BITS, SYNC_BITS
-from psyche_p2p.model.spec.schema import describe_parameters
-from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.optim.aggregation import list_stripes
-from psyche_p2p.optim.optimizer import Step
-from psyche_p2p.optim.replica import Replica
-from psyche_p2p.script.exchanges.local_steps import OwnWeights, count_machines, interleave, scaled
+from psyche_p2p.script.exchange.buckets import Layout
+from psyche_p2p.script.local_sgd.rule import ROUND_BITS, SYNC_BITS, Weights, count_machines, scaled
 
 _MIN_KEPT = 0.93
 _MIN_SPEEDUP = 1.5
 _MOST_BOUNDED_SHARE = 4
-"""Longer rounds have no bound: their price is only published."""
+"""Longer rounds have no bound: their quality cost is only published."""
 _WARM_UP = 0.05
 
 
@@ -65,23 +57,19 @@ class _Machine:
         self._rate = rate
         self._adamw = torch.optim.AdamW(_list_trained(task).values(), fused=True)
 
-    def train(self, places: list[int], first_batch: int, machines: float) -> float:
-        """Take the steps at these places of the schedule, and return the sum of their rates."""
+    def train(self, steps: range, machines: float) -> None:
         _mount(self._task, self.weights)
-        rates = 0.0
-        for batch, place in enumerate(places, first_batch):
-            progress = place / self._steps
+        for step in steps:
+            progress = step / self._steps
             rate = self._rate * min(progress / _WARM_UP, (1 - progress) / (1 - _WARM_UP))
-            self._adamw.param_groups[0]["lr"] = rate
-            self._task.backpropagate(batch)
-            with scaled(self._adamw, machines, warmth=1.0):
+            self._task.backpropagate(step)
+            settings = {"lr": rate, "betas": self._adamw.defaults["betas"]}
+            with scaled(self._adamw, [settings], machines):
                 self._adamw.step()
-            rates += machines * rate
-        return rates
 
 
 def _list_trained(task: Task) -> dict[str, Tensor]:
-    return {CUSTOM_PREFIX + name: p for name, p in task.model.named_parameters() if p.requires_grad}
+    return {name: p for name, p in task.model.named_parameters() if p.requires_grad}
 
 
 def _mount(task: Task, weights: dict[str, Tensor]) -> None:
@@ -90,33 +78,25 @@ def _mount(task: Task, weights: dict[str, Tensor]) -> None:
 
 
 def _train_alone(task: Task, initial: dict[str, Tensor], steps: int, rate: float) -> float:
-    _Machine(task, initial, steps, rate).train(list(range(steps)), first_batch=0, machines=1)
+    _Machine(task, initial, steps, rate).train(range(steps), machines=1)
     return task.evaluate()
 
 
 def _train_pair(task: Task, initial: dict[str, Tensor], steps: int, share: int) -> float:
-    model = describe_parameters({name: weight.shape for name, weight in initial.items()})
-    replica = Replica(OptimizerConfig(name="average"), model, UNIVERSAL)
-    agreed = {name: torch.from_numpy(v).copy_(initial[name]) for name, v in replica.weights.items()}
     machines = [_Machine(task, initial, steps, task.learning_rate) for _ in range(2)]
-    owns = [OwnWeights(machine.weights, model) for machine in machines]
-    for own in owns:
-        own.restart(agreed)
+    layouts = [Layout(machine.weights) for machine in machines]
+    worker, host = (Weights(each, [b.read_weights() for b in each.buckets]) for each in layouts)
     shares = (share, share)
     for first in range(0, steps, sum(shares)):
-        bits = SYNC_BITS if first + sum(shares) == steps else BITS
-        updates: list[list[Quantized]] = []
-        for index, (machine, own) in enumerate(zip(machines, owns, strict=True)):
-            places = [n for n, whose in enumerate(interleave(shares), first) if whose == index]
-            rates = machine.train(places, first + index * share, count_machines(shares))
-            own.end_round(agreed, was_accepted=first > 0)
-            updates.append(own.quantize(agreed, rates, bits))
-        means = (
-            (stripe, stripe.unpack(np.add(one.expand(0.5), other.expand(0.5)), UNIVERSAL))
-            for stripe, one, other in zip(list_stripes(model), *updates, strict=True)
-        )
-        replica.step(means, Step(1.0))
-    _mount(task, agreed)
+        for machine, start in zip(machines, (first, first + share), strict=True):
+            machine.train(range(start, start + share), count_machines(shares))
+        bits = SYNC_BITS if first + sum(shares) == steps else ROUND_BITS
+        worker.end_round()
+        host.end_round()
+        updates = [worker.quantize(bits), host.quantize(bits)]
+        worker.merge(updates, shares)
+        host.merge(updates[::-1], shares)
+    host.adopt()  # its weights are the mounted ones
     return task.evaluate()
 
 
@@ -160,11 +140,17 @@ def _list_figures(name: str, seeds: tuple[int, ...], folder: Path) -> Iterator[F
     show_default=True,
     help="Figures are those of the mean losses over these seeds.",
 )
+@click.option("--recipe", "names", multiple=True, type=click.Choice(list(_RECIPES)))
 @shared_options
 def local(
-    seeds: tuple[int, ...], quick: bool, keep: Path | None, as_json: bool, check: bool
+    seeds: tuple[int, ...],
+    names: tuple[str, ...],
+    quick: bool,
+    keep: Path | None,
+    as_json: bool,
+    check: bool,
 ) -> ExitCode:
-    """Measure what two machines with local steps keep of a fine-tuning's fall in loss.
+    """Measure what two machines with Local SGD keep of a fine-tuning's loss reduction.
 
     `k4` has four steps a machine in a round. `hasty` is one machine with half of the steps at twice
     the rate. Speedups are to equal held-out loss, with free exchanges. --quick trains only LoRA.
@@ -172,6 +158,6 @@ def local(
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # tiny gradients would slow a CPU down
     with bench_folder(keep) as folder:
-        names = ["lora"] if quick else list(_RECIPES)
+        names = names or (("lora",) if quick else tuple(_RECIPES))
         figures = (figure for name in names for figure in _list_figures(name, seeds, folder))
         return print_figures("speedup.local", figures, as_json, check)

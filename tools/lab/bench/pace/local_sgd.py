@@ -1,0 +1,89 @@
+"""A Trainer with `launch --local-sgd` on two machines, against the script by itself."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import groupby, pairwise
+from pathlib import Path
+from statistics import fmean
+
+from lab.bench.figures import Figure, Result, remember
+from lab.bench.pace.workloads import LINKS, Machine
+from lab.scripts.machines import Script, open_machines
+from lab.wan.cable import limit_rate
+from psyche_p2p.script.local_sgd.planner import MIN_ROUNDS
+
+_SCRIPT = Path(__file__).with_name("paced_script.py")
+_LEAST_STEADY = 1.75
+_PATIENCE_S = 3600.0
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A script and its link. Its steps suffice for 15 rounds that hide the exchange."""
+
+    millions: float
+    step_s: float
+    steps: int
+    link: str = "loopback"
+
+
+ROWS = {
+    "5.6m-0.4": Row(5.6, 0.4, steps=160),
+    "5.6m-0.1": Row(5.6, 0.1, steps=720, link="20"),
+    "110m-0.1": Row(110, 0.1, steps=3840),
+}
+
+
+def list_figures(name: str, machines: Sequence[Machine], folder: Path) -> Iterator[Figure]:
+    """Measure a row. Speeds count steps, and the steady ones are those of the second half."""
+    row = ROWS[name]
+
+    def play(count: int) -> Result:
+        key = f"local-sgd-{name}-{count}"
+        return remember(folder, key, partial(_play, row, machines[:count], folder / key))
+
+    limit_rate([machine.plug for machine in machines], LINKS[row.link])
+    single_s = fmean(play(1)["steps_s"][1:])
+    pair = play(2)
+    steps_s = pair["steps_s"]
+    # The host passes quickly through the worker's steps, and then takes its own.
+    runs = [list(run) for _, run in groupby(steps_s, lambda seconds: seconds < row.step_s)]
+    rounds = [theirs + own for theirs, own in zip(runs[1::2], runs[2::2], strict=False)]
+    steady_s: list[float] = []
+    for times_s in reversed(rounds[:-1]):  # the last round also waits for the final merge
+        if len(steady_s) < row.steps / 2:
+            steady_s += times_s
+    label = f"local_sgd.{name}"
+    steady = single_s / fmean(steady_s or steps_s)
+    yield Figure(f"{label}.steady", steady, "times the steps", least=_LEAST_STEADY)
+    yield Figure(f"{label}.all_steps", single_s / fmean(steps_s[:-1]), "times the steps")
+    yield Figure(f"{label}.with_final_merge", single_s / fmean(steps_s), "times the steps")
+    yield Figure(f"{label}.claimed", pair["claimed"] or 1.0, "times, with the worker's start")
+    yield Figure(f"{label}.rounds", len(rounds), least=MIN_ROUNDS)
+    yield Figure(f"{label}.longest_share", max(map(len, runs[1:]), default=0), "steps")
+
+
+def _play(row: Row, machines: Sequence[Machine], folder: Path) -> Result:
+    """Run the script on two machines, or without `launch` on one."""
+    shutil.rmtree(folder, ignore_errors=True)
+    words = (_SCRIPT, row.millions, row.step_s)
+    with open_machines(folder) as opened:
+
+        def launch(name: str, machine: Machine, *flags: object) -> Script:
+            return opened.launch(name, *flags, *words, row.steps, prefix=machine.command(()))
+
+        if len(machines) == 1:  # all of its steps take equally long
+            host = opened.run("host", *words, row.steps // 4, prefix=machines[0].command(()))
+        else:
+            listen = ("--listen", machines[0].plug.address)
+            host = launch("host", machines[0], *listen, "--local-sgd", "--machines", 2)
+            launch("worker", machines[1], "--join", host.code).finish(_PATIENCE_S)
+        host.finish(_PATIENCE_S)
+    times_s = json.loads((host.folder / "steps.json").read_text())
+    steps_s = [after_s - before_s for before_s, after_s in pairwise(times_s)]
+    return {"steps_s": steps_s, "claimed": host.claimed_speedup}
