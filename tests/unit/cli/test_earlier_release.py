@@ -169,7 +169,7 @@ def test_every_command_refuses(line: str, origin: str, capsys: pytest.CaptureFix
 def test_no_command_with_a_home_is_missing_above() -> None:
     for name, command in list_commands(cli):
         has_home = any(parameter.name == "home" for parameter in command.params)
-        if has_home and name != "doctor":  # which reports it
+        if has_home and name not in ("doctor", "launch"):  # one reports it, the other reads no run
             assert any(line.startswith(name) for line in WITH_HOME), name
 
 
