@@ -40,7 +40,7 @@ _RECORDS = (
 """The keys and sections that commands write into a run file, and that users need not set."""
 _API_ORDER = (
     *("create_run", "train", "join", "Result", "PeerOptions", "load_model", "Run"),
-    *("attach", "Sampler", "Optimizer"),
+    *("attach", "distribute"),
 )
 """The exported names in the order in which a user meets them. Any other comes last."""
 _BUILDING_BLOCKS = {
@@ -50,7 +50,7 @@ _BUILDING_BLOCKS = {
 _API_OPENING = """\
 `psyche_p2p` does from Python what `psyche-peer` does from a shell, also in a notebook. Errors are \
 those of `psyche_p2p.common.errors`. The scripts and the notebook in `examples/` are run by the \
-tests. `attach`, `Sampler` and `Optimizer` are for [your own script](../how-to/own-trainer.md).
+tests. `attach` and `distribute` are for [your own script](../how-to/own-trainer.md).
 
 ```python
 import psyche_p2p
