@@ -12,11 +12,14 @@ from enum import Enum, auto
 # Every pattern begins with a literal, for which `re` searches much faster.
 _PRIVATE_KEYS = (
     # PEM, OpenSSH and PGP, also inside JSON or code. A parser's code has the header without a body.
-    rb"PRIVATE KEY(?: BLOCK)? ?-{4,5}(?:\s*\Z|(?:\s|\\+[nr])+[\w+/]{4}|\W.{0,80}?[A-Za-z\d+/]{60})",
+    rb"BEGIN [A-Z\d ]{0,20}PRIVATE KEY(?: BLOCK)? ?-{4,5}"
+    rb"(?:\s*\Z|(?:\s|\\+[nr])+[\w+/]{4}|\W.{0,80}?[A-Za-z\d+/]{60})",
     rb"PuTTY-User-Key-File-\d: \w",
     rb"AGE-SECRET-KEY-1[A-Z\d]{58}",
     rb"client-key-data\W{1,4}LS0t",  # kubeconfig
-    rb"PrivateKey\W{1,5}[A-Za-z\d+/]{43}=",  # WireGuard
+    # WireGuard, as wg-quick, NetworkManager and containers spell it.
+    rb"rivate[-_]?[Kk]ey\W{1,5}[A-Za-z\d+/]{43}=",
+    rb"PRIVATE_KEY\W{1,5}[A-Za-z\d+/]{43}=",
 )
 _KEY_SETTING = re.compile(rb"PrivateKey[ \t]*=[ \t]*[\w+/=]+[ \t\r]*$", re.MULTILINE)
 """A key of any length in an INI file. In Python, the same line is a type alias."""

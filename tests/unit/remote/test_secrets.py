@@ -33,6 +33,8 @@ _KEYS = {
     "after certificates": "certificate\n" * 9000 + PRIVATE_KEY,
     "pgp": PRIVATE_KEY.replace("KEY", "KEY BLOCK"),
     "wireguard": f"[Interface]\nPrivateKey = {'A' * 43}= # laptop\n",
+    "network manager": f"private-key={'A' * 43}=",
+    "container": f"WIREGUARD_PRIVATE_KEY: {'A' * 43}=",
     "putty": "PuTTY-User-Key" + "-File-3: ssh-ed25519",
     "age": "AGE-SECRET-KEY-1" + "Q" * 58,
     "peer": "\x08\x01\x12\x40" + "\0" * 64,
@@ -52,6 +54,9 @@ if text.startswith("{KEY_HEADER}"):
 api_key = os.environ["OPENAI_API_KEY"]
 api_key = read_the_key_from_the_environment_or_a_file()
 name = "multi-task-or-single-task-learning-with-a-very-long-name-of-a-run"
+{KEY_HEADER}
+...
+{KEY_HEADER.replace("BEGIN", "END")}
 protein = "MKAKIA{"L" * 16}"
 revision = "{"a1" * 20}"
 """
