@@ -90,7 +90,7 @@ _SECRET = re.compile(r"(token|key|secret|password)(=|$)|^hf_\w{20}", re.IGNORECA
     type=click.IntRange(1, 256),
     default=1,
     show_default=True,
-    help="The number of machines, with the host, that the first step waits for.",
+    help="The number of machines that the first step waits for, the host included.",
 )
 @click.option(
     "--bits",
@@ -111,7 +111,9 @@ _SECRET = re.compile(r"(token|key|secret|password)(=|$)|^hf_\w{20}", re.IGNORECA
     help="The seed of random, numpy, torch and string hashes, until the script sets its own. "
     "All machines need the same.",
 )
-@click.option("--name", help="A worker's name in the host's output.  [default: its host name]")
+@click.option(
+    "--name", help="A worker's display name in the host's output.  [default: its host name]"
+)
 @click.option(
     "--listen",
     metavar="HOST[:PORT]",

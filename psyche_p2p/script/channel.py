@@ -127,7 +127,7 @@ class _Worker(WorkerSession):
 
     def restart(self) -> NoReturn:
         if _Process.launcher is not None:
-            cure = "restart this kernel or script too, and join with the same code"
+            cure = "create the model and the trainer again, and attach with the same code"
             raise ConfigError("the host has been restarted", cure)
         say("the host has been restarted, so this worker's script starts again")
         with suppress(OSError, ValueError):

@@ -5,6 +5,7 @@ This module is imported before the script, so it must load only the standard lib
 
 from __future__ import annotations
 
+import secrets
 import socket
 import sys
 from abc import ABC, abstractmethod
@@ -36,6 +37,13 @@ class HostSession(ABC):
         self.trainings = 0
         """The number of trainings that have begun."""
         self.is_training = False
+        self.instance = secrets.randbits(63)
+        """A worker that has served another instance must restart its script."""
+
+    def start_over(self) -> None:
+        """Appear to workers as a host that has been restarted."""
+        self.trainings = 0
+        self.instance = secrets.randbits(63)
 
     @abstractmethod
     def accept(self, timeout_s: float) -> tuple[str, socket.socket] | None:
@@ -51,6 +59,11 @@ class WorkerSession(ABC):
         self.is_training = False
         self.host_instance: int | None = None
         """Identifies the host's process whose state this one has mirrored."""
+
+    def start_over(self) -> None:
+        """Appear to the host as a worker that has been restarted."""
+        self.trainings = 0
+        self.host_instance = None
 
     @abstractmethod
     def connect(self) -> socket.socket:

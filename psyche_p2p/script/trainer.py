@@ -88,6 +88,8 @@ def attach(
 
     @wraps(original)
     def train(*arguments: Any, **named: Any) -> Any:
+        if not session.is_training:
+            session.start_over()  # cells are rerun at will, so two machines' counts would differ
         with keep_awake():  # not for as long as the launcher lives, which is as long as the kernel
             return train_in(session, trainer, partial(original, trainer), *arguments, **named)
 

@@ -41,9 +41,11 @@ def test_loop_is_joined_late_and_again_after_its_hosts_restart(
     tmp_path: Path, machines: Machines
 ) -> None:
     (gate := tmp_path / "gate").touch()  # the training takes its time until all has been tried
-    wait = f"__import__('time').sleep(len(x[0]) / 64 * __import__('os').path.exists('{gate}'))"
+    wait = f"__import__('time').sleep(len(x[0]) / 256 * __import__('os').path.exists('{gate}'))"
     hook = f"model.register_forward_pre_hook(lambda _, x: {wait})"
-    script = edit("plain_loop.py", tmp_path, "nn.Linear(64, 1))", f"nn.Linear(64, 1))\n{hook}")
+    script = edit(
+        "plain_loop.py", tmp_path, "optimizer = ", f"{hook}\nBATCH_SIZE = 256\noptimizer = "
+    )
     host = machines.launch("host", script)
     worker = machines.launch("worker", "--join", host.code, script)
     host.wait_for_worker("worker")
@@ -90,7 +92,9 @@ def test_fine_tuning_is_joined_through_attach(tmp_path: Path, machines: Machines
 
 
 @pytest.mark.nightly
-def test_real_kernel_hosts_a_trainer_through_an_interrupt(tmp_path: Path) -> None:
+def test_real_kernel_hosts_a_trainer_through_an_interrupt(
+    tmp_path: Path, machines: Machines
+) -> None:
     import nbformat
     from nbclient import NotebookClient
 
@@ -105,16 +109,27 @@ class Interrupt(transformers.TrainerCallback):
     train = """
 trainer = make_trainer("out")
 trainer.add_callback(Interrupt)
-psyche_p2p.attach(trainer, resume=True, options=["--home=home", "--listen=127.0.0.1"])
+options = ["--home=home", "--listen=127.0.0.1"]
+psyche_p2p.attach(trainer, resume=True, machines=MACHINES, options=options)
 trainer.train()
 """
-    cells = [nbformat.v4.new_code_cell(text) for text in (start, train, train)]
-    notebook = nbformat.v4.new_notebook(cells=cells)
-    NotebookClient(notebook, timeout=PATIENCE_S, allow_errors=True).execute(cwd=tmp_path)
+    texts = (start, train.replace("MACHINES", "1"), train.replace("MACHINES", "2"))
+    notebook = nbformat.v4.new_notebook(cells=list(map(nbformat.v4.new_code_cell, texts)))
+    workers = []
+
+    def join(cell: Any, **_: Any) -> None:
+        for code in re.findall(r"psyche:launch\w+:\w+", str(cell.outputs)):
+            words = ("--join", code, "-m", "tests.support.sleepy_trainer")
+            workers.append(machines.launch("pc2", *words))
+
+    client = NotebookClient(notebook, timeout=PATIENCE_S, allow_errors=True, on_cell_executed=join)
+    client.execute(cwd=tmp_path)
     _, interrupted, resumed = (str(cell.outputs) for cell in notebook.cells)
     assert re.search("psyche:launch.*saved out/checkpoint-3.*KeyboardInterrupt", interrupted)
     assert re.search("resuming from out/checkpoint-3.*global_step=12", resumed)
-    assert "psyche:launch" not in resumed, "the launcher and its code are the same"
+    (worker,) = workers
+    worker.finish()
+    worker.read("complete after 12 steps")
 
 
 @pytest.mark.nightly

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import queue
-import secrets
 import threading
 import time
 from collections.abc import Collection, Iterator
@@ -27,7 +26,6 @@ from psyche_p2p.script.session import HostSession, say
 
 SAME_SCRIPT = "run the same script with the same model, arguments and seed on every machine"
 _OVERRIDE = "if this is harmless, start the host with --allow-divergence"
-_INSTANCE = secrets.randbits(63)
 _POLL_S = 0.05
 _FAREWELL_S = 15.0
 """At the end, the host gives up on a worker that has taken no frame for this long."""
@@ -77,7 +75,9 @@ class Pool:
         return ()
 
     def _accept(self) -> None:
-        welcome = Welcome(__version__, _INSTANCE, self._session.trainings, self.options.local_sgd)
+        welcome = Welcome(
+            __version__, self._session.instance, self._session.trainings, self.options.local_sgd
+        )
         while not self._is_closing.is_set():
             if (arrival := self._session.accept(_POLL_S)) is not None:
                 name, socket = arrival

@@ -34,7 +34,7 @@ _MEANINGS = {
     "--machines": "number of machines that the first step waits for",
     "--megatron": "Megatron's format",
     "--minutes": "budget",
-    "--name": "display name for this peer",
+    "--name": "display name",
     "--out": "directory|write the",
     "--peer": "bootstrap peer|multiaddr of a peer",
     "--quantization": "LoRA",

@@ -45,7 +45,8 @@ class Script:
     def script_process(self) -> psutil.Process:
         """The process of a launched script; `process` is its launcher."""
         children = psutil.Process(self.process.pid).children()
-        return next(child for child in children if "script/launch.py" in " ".join(child.cmdline()))
+        alive = (child for child in children if child.status() != psutil.STATUS_ZOMBIE)
+        return next(child for child in alive if "script/launch.py" in " ".join(child.cmdline()))
 
     @property
     def claimed_speedup(self) -> float | None:
@@ -61,9 +62,10 @@ class Script:
         return str(found[-1])
 
     def wait_for_worker(self, name: str, times: int = 1) -> None:
-        """Wait until a host has begun to use a worker, after each of so many connections."""
+        """Wait until a host has used a worker, and has let it join so many times."""
         for _ in self._poll(f"no gradients of {name}"):
-            if self.output.count(f"{name} computes its first gradients") >= times:
+            is_used = f"{name} computes its first gradients" in self.output
+            if is_used and self.output.count(f"{name} has joined") >= times:
                 return
 
     def wait_for_steps(self, count: int) -> None:
