@@ -31,6 +31,8 @@ _LOOP_SETTINGS = ("trainer.args.", "trainer.state.", "trainer.optimizer", "train
 _NORM_TOLERANCE = 0.01
 """bf16 rounds a value by up to 0.4%."""
 _CHUNK_VALUES = 1 << 20
+_SKETCH_WIDTH = 241
+"""Not a block's size, or all small tensors would fall into the same few sums."""
 
 
 def take_fingerprint(tensor: Tensor) -> Fingerprint:
@@ -156,9 +158,10 @@ def _sketch_gradient(layout: Layout) -> Tensor:
 
     The gradient that travels would not do: at 4 bits, it differs from the exact one by 18%.
     """
-    sums = [
-        (blocks * _draw_signs()[: len(blocks)]).sum(0)
-        for bucket in layout.buckets
-        for blocks in bucket.read_gradient().cpu().split(BUCKET_BLOCKS)  # type: ignore[no-untyped-call]
-    ]
+    sums = []
+    for bucket in layout.buckets:
+        for blocks in torch.split(bucket.read_gradient().cpu(), BUCKET_BLOCKS):
+            signed = (blocks * _draw_signs()[: len(blocks)]).view(-1)
+            padded = torch.nn.functional.pad(signed, (0, -len(signed) % _SKETCH_WIDTH))
+            sums.append(padded.view(-1, _SKETCH_WIDTH).sum(0))
     return torch.cat(sums)

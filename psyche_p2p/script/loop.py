@@ -66,7 +66,7 @@ def distribute_in(
         return loss_fn
     session.trainings += 1
     session.is_training = True
-    passes = _LossPasses(model, loss_fn)
+    passes = LossPasses(model, loss_fn)
     end = _Host(session, passes) if isinstance(session, HostSession) else _Worker(session, passes)
     end.open()
 
@@ -81,7 +81,9 @@ def distribute_in(
     return distributed
 
 
-class _LossPasses(Passes):
+class LossPasses(Passes):
+    """The passes of a loss function. A batch holds its positional and its named arguments."""
+
     advice = "use a larger batch, with a loss that is a mean over its rows"
 
     def __init__(self, model: nn.Module, loss_fn: Callable[..., Tensor]) -> None:
@@ -148,7 +150,7 @@ class _Precomputed(torch.autograd.Function):
 
 
 class _Host:
-    def __init__(self, session: HostSession, passes: _LossPasses) -> None:
+    def __init__(self, session: HostSession, passes: LossPasses) -> None:
         self._passes = passes
         self._pool = Pool(session, passes)
         self._distributor = Distributor(self._pool, passes)
@@ -233,7 +235,7 @@ class _Host:
 
 
 class _Worker:
-    def __init__(self, session: WorkerSession, passes: _LossPasses) -> None:
+    def __init__(self, session: WorkerSession, passes: LossPasses) -> None:
         self._session = session
         self._passes = passes
 

@@ -33,6 +33,7 @@ class Check:
     step: int
     part: Part
     own: Measurement | None = None
+    seconds: float = 0.0
 
 
 class Checker:
@@ -83,8 +84,9 @@ class Checker:
         before_s = report.overhead_s
         with report.overhead():
             check.own = self._measure([check.part])
+        check.seconds = report.overhead_s - before_s
         # Random steps, because a script's state may change with a period.
-        affordable_steps = (report.overhead_s - before_s + transfer_s) / (_TIME_SHARE * step_s)
+        affordable_steps = (check.seconds + transfer_s) / (_TIME_SHARE * step_s)
         if check.step >= self._next_step:
             steps = min(self._interval_steps, max(_FIRST_INTERVAL_STEPS, affordable_steps))
             self._interval_steps = round(2 * steps)

@@ -23,7 +23,9 @@ _LONGEST_USEFUL_STEP = 0.95
 _MAX_WAIT = 0.33
 """The host then recomputes, so a hung worker costs one step of 1.33, plus the sending."""
 _MAX_PLANNED_WAIT = 0.25
+_FIRST_CREDIT = 1.0
 _MAX_CREDIT = 3.0
+_MAX_LOSS = 1.5
 _FORGIVEN_DEBT = 0.02
 """In each step. So trying workers that never help costs 2% of the time."""
 _CALIBRATION_STEPS = 100
@@ -77,7 +79,7 @@ class Planner(Generic[W]):
         """The same in steps without workers."""
         self._steps = 0
         self._shared_in_a_row = 0
-        self._credit = 1.0
+        self._credit = _FIRST_CREDIT
 
     @property
     def is_in_debt(self) -> bool:
@@ -149,8 +151,8 @@ class Planner(Generic[W]):
     def on_failure(self, worker: W) -> None:
         self._records[worker].has_failed = True
 
-    def on_step(self, plan: Plan[W], own_s: float, step_s: float) -> float:
-        """Learn from the times of the host's share and of the step. Returns the seconds saved."""
+    def on_step(self, plan: Plan[W], own_s: float, step_s: float, checks_s: float = 0.0) -> float:
+        """Learn from a step's times, of which `step_s` has no checks. Returns the time saved."""
         self._steps += 1
         if self._steps == 1 and step_s < _WARM_UP_S:
             return 0.0
@@ -163,8 +165,13 @@ class Planner(Generic[W]):
             return own_s - step_s
         self._shared_in_a_row += 1
         single_s = self.estimate_single_s(sum(plan.works))
+        gain = 1 - step_s / single_s
+        if (
+            gain < 0 and self._credit < _FIRST_CREDIT / 2
+        ):  # retrying in vain pays for its checks too
+            gain -= checks_s / single_s
         # The lower bound is for a host that was suspended in this step.
-        self._credit = min(self._credit + max(-1.0, 1 - step_s / single_s), _MAX_CREDIT)
+        self._credit = min(self._credit + max(-_MAX_LOSS, gain), _MAX_CREDIT)
         return single_s - step_s
 
     def list_retries(self, plan: Plan[W], free: Collection[W]) -> dict[W, Speed | None]:

@@ -75,11 +75,10 @@ class Pool:
         return ()
 
     def _accept(self) -> None:
-        welcome = Welcome(
-            __version__, self._session.instance, self._session.trainings, self.options.local_sgd
-        )
+        session = self._session
+        welcome = Welcome(__version__, session.instance, session.trainings, self.options.local_sgd)
         while not self._is_closing.is_set():
-            if (arrival := self._session.accept(_POLL_S)) is not None:
+            if (arrival := session.accept(_POLL_S)) is not None:
                 name, socket = arrival
                 connection = Connection(name, Channel(socket))
                 connection.start(welcome)

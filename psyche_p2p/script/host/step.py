@@ -77,7 +77,7 @@ class Distributor:
             self._report.work[worker.name if worker in replies else HOST] += plan.count(share)
 
         self._report.work[HOST] += plan.count(plan.own)
-        self._learn(self._training, plan, own_s, self._now() - began_s)
+        self._learn(self._training, plan, own_s, self._now() - began_s, check)
         return outcomes
 
     def generate(
@@ -113,7 +113,7 @@ class Distributor:
                 self._report.rollouts[HOST] += plan.count(share)
 
         self._report.rollouts[HOST] += plan.count(plan.own)
-        self._learn(self._sampling, plan, own_s, self._now() - began_s)
+        self._learn(self._sampling, plan, own_s, self._now() - began_s, None)
         return rollouts
 
     def begin_step(self, step: int, *, is_final: bool = False) -> bool:
@@ -277,10 +277,15 @@ class Distributor:
     # Saying why workers are idle
 
     def _learn(
-        self, planner: Planner[Connection], plan: Plan[Connection], own_s: float, step_s: float
+        self,
+        planner: Planner[Connection],
+        plan: Plan[Connection],
+        own_s: float,
+        step_s: float,
+        check: Check | None,
     ) -> None:
         was_ready = planner.is_ready
-        self._report.on_saved(planner.on_step(plan, own_s, step_s))
+        self._report.on_saved(planner.on_step(plan, own_s, step_s, check.seconds if check else 0))
         if not was_ready:
             return
         what = "gradients" if planner is self._training else "rollouts"
