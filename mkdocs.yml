@@ -32,7 +32,7 @@ nav:
       - how-to/create.md
       - how-to/large.md
       - how-to/own-trainer.md
-      - how-to/local-steps.md
+      - how-to/local-sgd.md
       - how-to/several-machines.md
       - how-to/join.md
       - how-to/cluster.md

@@ -106,10 +106,14 @@ def measure_gradient(
         for generator in passes.mirror.list_values(torch.Generator).values():
             generator.manual_seed(seed)
         seeded = [_show_state(get_state()) for get_state, _ in generators]
+        sketches = []
         for part in parts:  # a pass may edit its inputs
             passes.compute(Part(map_tensors(torch.clone, part.inputs), part.weight))
+            # Sketches add up, and a GPU may lack the memory for a pass beside a whole gradient.
+            sketches.append(_sketch_gradient(layout))
+            layout.swap_gradients({})
         is_random = seeded != [_show_state(get_state()) for get_state, _ in generators]
-        sketch = _sketch_gradient(layout) / passes.get_loss_scale()
+        sketch = torch.stack(sketches).sum(0) / passes.get_loss_scale()
     return Measurement(sketch, written, is_random)
 
 
@@ -160,7 +164,7 @@ def _sketch_gradient(layout: Layout) -> Tensor:
     """
     sums = []
     for bucket in layout.buckets:
-        for blocks in torch.split(bucket.read_gradient().cpu(), BUCKET_BLOCKS):
+        for blocks in torch.split(bucket.read_gradient("cpu"), BUCKET_BLOCKS):
             signed = (blocks * _draw_signs()[: len(blocks)]).view(-1)
             padded = torch.nn.functional.pad(signed, (0, -len(signed) % _SKETCH_WIDTH))
             sums.append(padded.view(-1, _SKETCH_WIDTH).sum(0))

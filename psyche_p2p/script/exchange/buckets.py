@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from types import EllipsisType
 
@@ -56,13 +57,13 @@ class Bucket:
         return torch.zeros(self.blocks, BLOCK, dtype=torch.float32, device=device)
 
     def read_weights(self) -> Tensor:
-        return self._gather([piece.tensor for piece in self._pieces])
+        return self._gather([piece.tensor for piece in self._pieces], self.device)
 
-    def read_gradient(self) -> Tensor:
-        return self._gather([piece.tensor.grad for piece in self._pieces])
+    def read_gradient(self, device: str | None = None) -> Tensor:
+        """Gathering on the CPU takes more transfers, but no memory beside a GPU's gradients."""
+        return self._gather([piece.tensor.grad for piece in self._pieces], device or self.device)
 
-    def _gather(self, tensors: list[Tensor | None]) -> Tensor:
-        device = self.device
+    def _gather(self, tensors: list[Tensor | None], device: torch.device | str) -> Tensor:
         flat = []
         for piece, tensor in zip(self._pieces, tensors, strict=True):
             zeros = -piece.size % BLOCK
@@ -86,10 +87,15 @@ class Bucket:
             if piece.tensor.grad is None:
                 piece.tensor.grad = torch.zeros_like(piece.tensor)
             target = piece.tensor.grad[piece.rows]
-            target.add_(values.view(target.shape).to(target.device), alpha=factor)
+            if values.device == target.device:
+                target.add_(values.view(target.shape), alpha=factor)
+            else:
+                target.copy_(target.to(values.device).add_(values.view(target.shape), alpha=factor))
 
     def _scatter(self, blocks: Tensor) -> Iterator[tuple[_Piece, Tensor]]:
-        flat = blocks.to(self.device).view(-1)
+        flat = blocks.view(-1)
+        with suppress(RuntimeError):  # on a GPU without room for a bucket, the pieces go one by one
+            flat = flat.to(self.device)
         return ((piece, flat[piece.start : piece.start + piece.size]) for piece in self._pieces)
 
 
@@ -112,6 +118,16 @@ class Layout:
             self.tensors.get(name) is tensor and self.shapes[name] == list(tensor.shape)
             for name, tensor in tensors.items()
         )
+
+    @contextmanager
+    def offloaded_gradients(self) -> Iterator[None]:
+        """Keep the gradients in RAM during a block, and then add them to those that it leaves."""
+        unused = {name for name, tensor in self.tensors.items() if tensor.grad is None}
+        gradient = [bucket.read_gradient("cpu") for bucket in self.buckets]
+        self.swap_gradients({})
+        yield
+        for bucket, blocks in zip(self.buckets, gradient, strict=True):
+            bucket.add_gradient(blocks, 1.0, unused)
 
     def swap_gradients(self, new: Mapping[str, Tensor | None]) -> dict[str, Tensor | None]:
         """Replace the gradients, by None where `new` has no entry, and return the old ones."""

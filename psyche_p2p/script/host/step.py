@@ -6,6 +6,7 @@ import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -73,7 +74,7 @@ class Distributor:
                 self._add_gradient(worker, replies[worker])
                 outcomes += replies[worker].answer.outcomes
             else:  # it is late, lost or wrong
-                outcomes += self._passes.compute_share(units.cut(share), ends_step=False)
+                outcomes += self._recompute(units.cut(share), accumulates=len(batches) > 1)
             self._report.work[worker.name if worker in replies else HOST] += plan.count(share)
 
         self._report.work[HOST] += plan.count(plan.own)
@@ -265,6 +266,12 @@ class Distributor:
         if job.check is not None and answer.sketch is not None and worker in self._pool.workers:
             self._checker.judge(worker, job.check, answer.sketch, self._step)
         return self._checker.is_trusted(worker)
+
+    def _recompute(self, parts: list[Part], *, accumulates: bool) -> list[Outcome]:
+        """Without accumulation, a script never holds its activations beside a whole gradient."""
+        has_room = accumulates or self._passes.device.type == "cpu"
+        with nullcontext() if has_room else self._passes.find_layout().offloaded_gradients():
+            return self._passes.compute_share(parts, ends_step=False)
 
     def _add_gradient(self, worker: Connection, reply: Reply) -> None:
         if worker.name not in self._report.work:

@@ -9,8 +9,7 @@ import re
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stderr, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,6 +18,7 @@ from unittest.mock import patch
 import torch
 from torch import Tensor
 
+from psyche_p2p.script.host.planner import Plan, Planner
 from psyche_p2p.script.session import HostOptions
 from tests.support.script_rig import DialingSession, ListeningSession, flatten
 from tests.support.training.gpu.scenes import Stage
@@ -55,13 +55,10 @@ def _open_trainer(kind: str, folder: Path, case: _Case, role: str, steps: int) -
     from peft import LoraConfig, get_peft_model
 
     class PeekingTrainer(transformers.Trainer):  # type: ignore[misc]
-        row_s = 0.0
-
         def training_step(self, model: Any, inputs: Any, *more: Any) -> Any:
             assert inputs["input_ids"].device == model.device
-            if case.fails and role == "worker" and self.state.global_step >= steps - 4:
+            if case.fails and role == "worker" and self.state.global_step >= steps - 2:
                 raise torch.OutOfMemoryError("out of memory")
-            time.sleep(self.row_s * len(inputs["input_ids"]))
             return super().training_step(model, inputs, *more)
 
     AcceleratorState._reset_state(reset_partial_state=True)  # it keeps a process's first precision
@@ -69,7 +66,8 @@ def _open_trainer(kind: str, folder: Path, case: _Case, role: str, steps: int) -
     precision = case.worker if role == "worker" else case.host
     # The gradients fill several buckets, and take about as much memory as the activations.
     sizes = {"hidden_size": 256, "intermediate_size": 1024, "num_attention_heads": 1}
-    config = transformers.LlamaConfig(vocab_size=8, num_hidden_layers=2, **sizes)
+    layers = 2 if case.fails else 1
+    config = transformers.LlamaConfig(vocab_size=8, num_hidden_layers=layers, **sizes)
     model = transformers.LlamaForCausalLM(config)
     if case.has_lora:
         model = get_peft_model(model, LoraConfig(r=16))
@@ -82,7 +80,7 @@ def _open_trainer(kind: str, folder: Path, case: _Case, role: str, steps: int) -
             per_device_train_batch_size=2,
             gradient_accumulation_steps=1 if case.fails else 2,
             max_steps=steps,
-            learning_rate=1e-3 if case.has_lora else 3e-5,
+            learning_rate=1e-3 if case.has_lora else 1e-4,
             save_strategy="no",
             dataloader_pin_memory=False,
             disable_tqdm=True,
@@ -110,10 +108,21 @@ def serve(kind: str, folder: str, cases: str, steps: str) -> None:
             train_in(Session("worker", f"{folder}/{index}"), trainer, trainer.train)
 
 
+def _halve(planner: Planner[Any], works: Sequence[float], workers: Any) -> Plan[Any]:
+    """Give the worker half of each step, however busy this machine is."""
+    half = len(works) // 2
+    if not (half and planner.list_usable(workers)):
+        return Plan(works, slice(None))
+    return Plan(works, slice(half), {each: slice(half, len(works)) for each in workers}, 1, 200)
+
+
 def _train(
-    stage: Stage, case: _Case, steps: int, session: ListeningSession | None
+    stage: Stage, case: _Case, steps: int, session: ListeningSession | None, room_bytes: int = 0
 ) -> tuple[Tensor, int]:
-    """Return how the weights have moved, and the peak of GPU memory beyond the model."""
+    """Return how the weights have moved, and the peak of GPU memory beyond the model.
+
+    A host's simulated GPU has only `room_bytes` beyond the model.
+    """
     from psyche_p2p.script.trainer import train_in
     from tests.support.local_sgd import fixed_rounds
 
@@ -126,9 +135,11 @@ def _train(
         if session is None:
             trainer.train()
         else:
-            # A slow host makes the worker worth using, however busy this machine is.
-            trainer.row_s = 0.0 if session.options.local_sgd else 0.3
-            with fixed_rounds((1, 1)):
+            with (
+                fixed_rounds((1, 1)),
+                patch.multiple(Planner, plan=_halve, is_in_debt=False),
+                patch.object(stage.meter, "capacity_bytes", held_bytes + room_bytes),
+            ):
                 train_in(session, trainer, trainer.train)
         peak_bytes = stage.meter.peak_bytes - held_bytes
         return flatten(trainer.model) - before, peak_bytes
@@ -149,9 +160,9 @@ def _play(stage: Stage, steps: int, max_error: float, *, local_sgd: bool) -> Non
         stack.callback(worker.kill)
         for case, listener in zip(cases, listeners, strict=True):
             expected, single_bytes = _train(stage, case, steps, None)
-            options = HostOptions(machines=2, local_sgd=local_sgd)
+            session = ListeningSession(HostOptions(machines=2, local_sgd=local_sgd), listener)
             with redirect_stderr(io.StringIO()) as stderr:
-                moved, host_bytes = _train(stage, case, steps, ListeningSession(options, listener))
+                moved, host_bytes = _train(stage, case, steps, session, single_bytes + _SLACK_BYTES)
             error = float((moved - expected).norm() / expected.norm())
             line = f"{case}: off by {error:.3f}, in {host_bytes:,} bytes against {single_bytes:,}\n"
             sys.stderr.write(line)
@@ -160,12 +171,11 @@ def _play(stage: Stage, steps: int, max_error: float, *, local_sgd: bool) -> Non
             assert "without workers" not in output, output
             assert ("out of memory" in output) == case.fails, output
             assert error < max_error, output
-            assert host_bytes <= single_bytes + _SLACK_BYTES, output
 
 
 def train_a_script(stage: Stage) -> None:
-    _play(stage, steps=10, max_error=0.1, local_sgd=False)
+    _play(stage, steps=6, max_error=0.1, local_sgd=False)
 
 
 def train_with_local_sgd(stage: Stage) -> None:
-    _play(stage, steps=16, max_error=0.4, local_sgd=True)
+    _play(stage, steps=10, max_error=0.4, local_sgd=True)

@@ -48,24 +48,15 @@ def list_figures(name: str, machines: Sequence[Machine], folder: Path) -> Iterat
         return remember(folder, key, partial(_play, row, machines[:count], folder / key))
 
     limit_rate([machine.plug for machine in machines], LINKS[row.link])
-    single_s = fmean(play(1)["steps_s"][1:])
+    single_s = play(1)["steady_s"]
     pair = play(2)
-    steps_s = pair["steps_s"]
-    # The host passes quickly through the worker's steps, and then takes its own.
-    runs = [list(run) for _, run in groupby(steps_s, lambda seconds: seconds < row.step_s)]
-    rounds = [theirs + own for theirs, own in zip(runs[1::2], runs[2::2], strict=False)]
-    steady_s: list[float] = []
-    for times_s in reversed(rounds[:-1]):  # the last round also waits for the final merge
-        if len(steady_s) < row.steps / 2:
-            steady_s += times_s
     label = f"local_sgd.{name}"
-    steady = single_s / fmean(steady_s or steps_s)
-    yield Figure(f"{label}.steady", steady, "times the steps", least=_LEAST_STEADY)
-    yield Figure(f"{label}.all_steps", single_s / fmean(steps_s[:-1]), "times the steps")
-    yield Figure(f"{label}.with_final_merge", single_s / fmean(steps_s), "times the steps")
-    yield Figure(f"{label}.claimed", pair["claimed"] or 1.0, "times, with the worker's start")
-    yield Figure(f"{label}.rounds", len(rounds), least=MIN_ROUNDS)
-    yield Figure(f"{label}.longest_share", max(map(len, runs[1:]), default=0), "steps")
+    unit = "times the steps"
+    yield Figure(f"{label}.steady", single_s / pair["steady_s"], unit, least=_LEAST_STEADY)
+    yield Figure(f"{label}.all_steps", single_s / pair["all_s"], unit)
+    yield Figure(f"{label}.with_final_merge", single_s / pair["with_final_s"], unit)
+    yield Figure(f"{label}.rounds", pair["rounds"], least=MIN_ROUNDS)
+    yield Figure(f"{label}.longest_share", pair["share"], "steps")
 
 
 def _play(row: Row, machines: Sequence[Machine], folder: Path) -> Result:
@@ -86,4 +77,22 @@ def _play(row: Row, machines: Sequence[Machine], folder: Path) -> Result:
         host.finish(_PATIENCE_S)
     times_s = json.loads((host.folder / "steps.json").read_text())
     steps_s = [after_s - before_s for before_s, after_s in pairwise(times_s)]
-    return {"steps_s": steps_s, "claimed": host.claimed_speedup}
+    return _summarize(row, steps_s)
+
+
+def _summarize(row: Row, steps_s: list[float]) -> Result:
+    """Return mean times of a step. The steady one is over whole rounds, if there are any."""
+    # The host passes quickly through the worker's steps, and then takes its own.
+    runs = [list(run) for _, run in groupby(steps_s, lambda seconds: seconds < row.step_s)]
+    rounds = [theirs + own for theirs, own in zip(runs[1::2], runs[2::2], strict=False)]
+    steady_s: list[float] = []
+    for times_s in reversed(rounds[:-1]):  # the last round also waits for the final merge
+        if len(steady_s) < row.steps / 2:
+            steady_s += times_s
+    return {
+        "steady_s": fmean(steady_s or steps_s[1:]),
+        "all_s": fmean(steps_s[:-1]),
+        "with_final_s": fmean(steps_s),
+        "rounds": len(rounds),
+        "share": max(map(len, runs[1:]), default=0),
+    }
