@@ -24,7 +24,8 @@ from psyche_p2p.script.mirror import Mirror, is_library
 from psyche_p2p.script.passes import Passes, replaced
 from psyche_p2p.script.rows import Rows, count_rows, rebuild, take_rows
 
-_PAIR_TRAINERS = ("DPOTrainer", "RewardTrainer", "ORPOTrainer", "CPOTrainer")
+_PAIR_TRAINERS = ("DPOTrainer", "RewardTrainer")
+"""Not ORPO and CPO: they add a mean over tokens to one over pairs, so no weight fits a part."""
 _ROW_WISE_TRAINERS = ("SFTTrainer", "GRPOTrainer", "RLOOTrainer", *_PAIR_TRAINERS)
 """Their loss is a mean over rows or tokens. Wrappers such as Unsloth's only prefix these names."""
 _COMPARED_ARGUMENTS = (
