@@ -6,6 +6,7 @@ All are forked from one server that has imported transformers and TRL, so each s
 from __future__ import annotations
 
 import atexit
+import gc
 import multiprocessing
 import os
 import random
@@ -84,6 +85,7 @@ def _run(folder: Path, session: Any, script: Callable[[], Any]) -> None:
 
     from psyche_p2p.script.trainer import train_in
 
+    gc.freeze()  # a collection would copy all of the server's memory
     os.chdir(folder)
     with Path("log").open("a") as log:
         os.dup2(log.fileno(), 1)

@@ -1,21 +1,14 @@
 """Small training scripts, each with one common habit. None of them knows of other machines.
 
-    scripts.py HABIT ROW_S            one training, which sets no seed
-    scripts.py HABIT ROW_S SEED ...   one for each seed, of which only the first is paced
-
-A sleep of ROW_S for each row stands in for a real model's passes. Each training adds a line to
-`results.jsonl`, also if it fails.
+Each function returns a trainer that is ready for `train()`.
 """
 
 from __future__ import annotations
 
-import json
 import random
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
-from hashlib import sha256
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +21,7 @@ from torch import nn
 
 Rows = list[dict[str, Any]]
 _WORDS = ["<pad>", "</s>", "<unk>", "<mask>", *(f"w{number}" for number in range(60))]
-_SIZES = {
+SIZES = {
     "vocab_size": len(_WORDS),
     "hidden_size": 32,
     "intermediate_size": 64,
@@ -38,7 +31,7 @@ _SIZES = {
     "pad_token_id": 0,
     "eos_token_id": 1,
 }
-_ARGUMENTS = {
+ARGUMENTS = {
     "output_dir": "out",
     "use_cpu": True,
     "bf16": False,
@@ -50,10 +43,12 @@ _ARGUMENTS = {
     "per_device_eval_batch_size": 100,
     "num_train_epochs": 2,
 }
-_TEST_ROWS = 300
-_ROWS = _TEST_ROWS + 193  # an epoch's last batch has a single row
-_IS_GUEST = Path.cwd().name == "guest"
-_pace = {"row_s": 0.0}
+_TEST_ROWS = 24
+_ROWS = _TEST_ROWS + 97  # an epoch's last batch has a single row
+
+
+def is_worker() -> bool:
+    return Path.cwd().name in ("worker", "guest")
 
 
 def _make_tokenizer() -> Any:
@@ -88,12 +83,15 @@ def make_texts() -> list[str]:
 
 def make_bert(kind: Any = None) -> Any:
     dropout = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
-    config = hf.BertConfig(num_labels=3, max_position_embeddings=32, **dropout, **_SIZES)
-    return (kind or hf.BertForSequenceClassification)(config)
+    config = hf.BertConfig(num_labels=3, max_position_embeddings=32, **dropout, **SIZES)
+    model = (kind or hf.BertForSequenceClassification)(config)
+    # Softmax ignores this bias, so its gradient is rounding noise, which Adam turns into steps.
+    model.bert.encoder.layer[0].attention.self.key.bias = None
+    return model
 
 
 def make_llama() -> Any:
-    return hf.LlamaForCausalLM(hf.LlamaConfig(**_SIZES))
+    return hf.LlamaForCausalLM(hf.LlamaConfig(**SIZES))
 
 
 def make_trainer(
@@ -111,7 +109,7 @@ def make_trainer(
         "eval_dataset": Dataset.from_list(rows[:_TEST_ROWS]),
         "processing_class": TOKENIZER,
     }
-    args = config(**_ARGUMENTS | settings)
+    args = config(**ARGUMENTS | settings)
     return kind(model=model or make_bert(), args=args, **data | (given or {}))
 
 
@@ -136,20 +134,19 @@ def at_step(trainer: Any, event: str, step: int, action: Callable[[], object]) -
 
 
 def unseeded() -> Any:
-    """Random labels, so that only training on the test rows can beat a third."""
+    """It shuffles and splits with every global generator, and seeds none."""
     dice = random.Random(1)
     names = [dice.choice(["bad", "fair", "good"]) for _ in range(_ROWS)]
     classes = list(set(names))
     rows = [r | {"labels": classes.index(n)} for r, n in zip(make_rows(), names, strict=True)]
     random.shuffle(rows)
-    split = Dataset.from_list(rows).shuffle().train_test_split(200)
-    train, _ = torch.utils.data.random_split(split["train"], [288, 5])
+    split = Dataset.from_list(rows).shuffle().train_test_split(20)
+    train, _ = torch.utils.data.random_split(split["train"], [96, 5])
     given = {
         "train_dataset": list(train),
         "eval_dataset": split["test"],
-        "compute_metrics": lambda p: {"accuracy": (p.predictions.argmax(1) == p.label_ids).mean()},
     }
-    return make_trainer(given=given, num_train_epochs=12, per_device_train_batch_size=64)
+    return make_trainer(given=given)
 
 
 def labels() -> Any:
@@ -159,32 +156,20 @@ def labels() -> Any:
 
 
 def own_generator() -> Any:
-    """No global seed reaches it."""
+    """No global seed reaches it, so the worker has other rows."""
     rows = make_rows()
-    return make_trainer(rows=[rows[i] for i in np.random.default_rng().permutation(len(rows))])
+    order = np.random.default_rng(int(is_worker())).permutation(len(rows))
+    return make_trainer(rows=[rows[index] for index in order])
 
 
 def dated() -> Any:
-    today = "w2" if _IS_GUEST else "w1"
+    today = "w2" if is_worker() else "w1"
     TOKENIZER.chat_template = today + "{% for m in messages %} {{ m.content }}{% endfor %}"
     return make_sft([{"messages": [{"role": "user", "content": text}]} for text in make_texts()])
 
 
-class _SlowRows(torch.utils.data.Dataset):  # type: ignore[misc]
-    def __init__(self) -> None:
-        self._rows = make_rows()[_TEST_ROWS:]
-
-    def __len__(self) -> int:
-        return 1280
-
-    def __getitem__(self, index: int) -> Any:
-        time.sleep(_pace["row_s"] * 8 / 3)
-        return self._rows[index % len(self._rows)]
-
-
 def workers() -> Any:
-    sizes: dict[str, Any] = {"per_device_train_batch_size": 64, "num_train_epochs": 1}
-    return make_trainer(given={"train_dataset": _SlowRows()}, dataloader_num_workers=4, **sizes)
+    return make_trainer(dataloader_num_workers=2)
 
 
 def stream() -> Any:
@@ -199,9 +184,7 @@ def masked() -> Any:
     """A third of the rows has no label, as when a long prompt has pushed out the answer."""
     rows = make_rows(lambda ids, topic: ids if topic else [-100] * len(ids))
     given = {"data_collator": hf.DataCollatorForSeq2Seq(TOKENIZER)}
-    return make_trainer(
-        make_llama(), rows, given=given, per_device_train_batch_size=2, max_steps=40
-    )
+    return make_trainer(make_llama(), rows, given=given, per_device_train_batch_size=2)
 
 
 def mlm() -> Any:
@@ -250,13 +233,13 @@ def diverging() -> Any:
     return at_step(trainer, "on_step_begin", 5, lambda: spoil(lambda _, __, out: out * torch.nan))
 
 
-def packing() -> Any:
+def packing(noise: float | None = 5) -> Any:
     return make_sft(
         [{"text": text} for text in make_texts()],
         packing=True,
         packing_strategy="wrapped",
         max_length=12,
-        neftune_noise_alpha=5,
+        neftune_noise_alpha=noise,
     )
 
 
@@ -285,19 +268,19 @@ def preferences() -> Any:
 # Models
 
 
-def _with_peft(name: str, **config: Any) -> Any:
+def with_peft(name: str, **config: Any) -> Any:
     import peft
 
     return peft.get_peft_model(make_bert(), getattr(peft, name)(task_type="SEQ_CLS", **config))
 
 
 def lora_head() -> Any:
-    model = _with_peft("LoraConfig", target_modules="all-linear", lora_alpha=16)
+    model = with_peft("LoraConfig", target_modules="all-linear", lora_alpha=16)
     return make_trainer(model, lr_scheduler_type="cosine", warmup_steps=0.2)
 
 
 def adalora() -> Any:
-    model = _with_peft("AdaLoraConfig", tinit=4, tfinal=4, total_step=26)
+    model = with_peft("AdaLoraConfig", tinit=4, tfinal=4, total_step=14)
     trainer = make_trainer(model)
 
     def allocate() -> None:
@@ -373,7 +356,7 @@ def rate_callback() -> Any:
 def lora_plus() -> Any:
     from peft.optimizers import create_loraplus_optimizer
 
-    model = _with_peft("LoraConfig")
+    model = with_peft("LoraConfig")
     adamw = create_loraplus_optimizer(model, torch.optim.AdamW, lr=1e-3, loraplus_lr_ratio=16)
     return make_trainer(model, given={"optimizers": (adamw, None)})
 
@@ -382,11 +365,7 @@ def lora_plus() -> Any:
 
 
 def best_model() -> Any:
-    """Evaluations take a third of its time."""
-    trainer = make_trainer(
-        eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True
-    )
-    return at_step(trainer, "on_evaluate", 1, lambda: time.sleep(100 * _pace["row_s"]))
+    return make_trainer(eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True)
 
 
 def short_epochs() -> Any:
@@ -397,11 +376,11 @@ def short_epochs() -> Any:
 
 
 def hub() -> Any:
-    """The hub is offline, so any call of it fails. Only the guest tries."""
-    trainer = make_trainer(push_to_hub=_IS_GUEST, report_to="tensorboard", save_strategy="epoch")
-    if _IS_GUEST:
+    """The hub is offline, so any call of it fails. Only the worker tries."""
+    trainer = make_trainer(push_to_hub=is_worker(), report_to="tensorboard", save_strategy="epoch")
+    if is_worker():
         trainer.push_to_hub()
-        for pretrained in (trainer.model, TOKENIZER, _with_peft("LoraConfig")):
+        for pretrained in (trainer.model, TOKENIZER, with_peft("LoraConfig")):
             pretrained.push_to_hub("owner/model")
             pretrained.save_pretrained("copy", push_to_hub=True)
     return trainer
@@ -410,56 +389,9 @@ def hub() -> Any:
 def twice() -> Any:
     first = make_trainer(max_steps=6)
     first.train()
-    return make_trainer(first.model, max_steps=6)
+    return make_trainer(first.model)
 
 
 def child() -> Any:
-    sys.exit(subprocess.call([sys.executable, __file__, "labels", "0"]))
-
-
-def _evaluate(trainer: Any) -> dict[str, float]:
-    with torch.random.fork_rng():
-        torch.manual_seed(0)  # the same masks for every model
-        return dict(trainer.evaluate())
-
-
-def _train(trainer: Any) -> Iterator[tuple[str, object]]:
-    """Train, and yield what is to be compared."""
-    take_step = trainer.training_step
-    ends_s: list[float] = []
-
-    def take_paced_step(model: Any, inputs: Any, *more: Any) -> Any:
-        time.sleep(_pace["row_s"] * len(inputs["input_ids"]))
-        return take_step(model, inputs, *more)
-
-    trainer.training_step = take_paced_step
-    at_step(trainer, "on_step_end", 0, lambda: ends_s.append(time.monotonic()))
-    yield "loss_before", _evaluate(trainer)["eval_loss"]
-    began_s = time.monotonic()
-    trainer.train()
-    yield "train_s", time.monotonic() - began_s
-    yield "step_s", float(np.median(np.diff(ends_s)))
-    _pace["row_s"] = 0.0
-    yield from _evaluate(trainer).items()
-
-
-def main(habit: str, row_s: str, *seeds: str) -> None:
-    _pace["row_s"] = float(row_s)
-    for seed in seeds or [None]:
-        if seed is not None:
-            hf.set_seed(int(seed))
-            _ARGUMENTS["seed"] = 42 + int(seed)
-        trainer = globals()[habit]()
-        result: dict[str, object] = {}
-        try:
-            result.update(_train(trainer))
-        finally:
-            weights = nn.utils.parameters_to_vector(trainer.model.parameters()).detach()
-            result["weights"] = sha256(weights.numpy().tobytes()).hexdigest()
-            result["steps"] = trainer.state.global_step
-            with Path("results.jsonl").open("a") as file:
-                file.write(json.dumps(result) + "\n")
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])
+    program = "from tests.support.habits.scripts import labels; labels().train()"
+    sys.exit(subprocess.call([sys.executable, "-c", program]))

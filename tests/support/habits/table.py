@@ -1,200 +1,111 @@
-"""The table of habits. The script alone is the oracle, and on two peers nothing differs silently.
+"""What each habit comes to on a host and a worker, with lossless transfers.
 
-A habit matches, stops with one line, is refused as a guest, or gets a warning that the guide has.
+The same script on a single machine is the oracle. Nothing may differ from it silently.
 """
 
 from __future__ import annotations
 
-import json
-import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
-import pytest
-from lab.scripts.machines import PATIENCE_S, Machines, Script, open_machines
-
-from psyche_p2p.common.errors import ExitCode
-from tests.support.paths import ROOT
-
-_SCRIPTS = Path(__file__).with_name("scripts.py")
-_GUIDE = ROOT / "docs" / "how-to" / "own-trainer.md"
-
-
-def read_results(script: Script) -> list[dict[str, Any]]:
-    return list(map(json.loads, (script.folder / "results.jsonl").read_text().splitlines()))
+from tests.support.habits import losses, scripts, trainers
 
 
 @dataclass(frozen=True)
-class Trial:
-    """One habit's script, and the machines that run it."""
+class Case:
+    """A script and its outcome. By default it uses the worker, and matches without a warning."""
 
-    machines: Machines
-    habit: str
-    is_timed: bool
-    """False where the machine may be busy, so that no time is judged."""
-    exchange: str
+    script: Callable[[], Any]
+    variant: Literal["micro", "rows", "late", "slow_host"] = "micro"
+    """With `rows`, a step is one batch. Otherwise it has four micro-batches."""
+    worker: Literal["used", "idle", "dismissed", "dies"] = "used"
+    matches: Literal["all", "weights", "nothing"] = "all"
+    """`all` is the weights and the logged losses."""
+    warning: str = ""
+    """A line with a pattern for each of the host's warnings."""
 
-    def run_alone(self, row_s: float = 0.0, seeds: int = 1) -> list[dict[str, Any]]:
-        """Return each seed's result. The first seed is the launcher's."""
-        words = (_SCRIPTS, self.habit, row_s if self.is_timed else 0, *range(seeds))
-        alone = self.machines.run("alone", *words, prefix=("env", "PYTHONHASHSEED=0"))
-        alone.finish()
-        return read_results(alone)
-
-    def host(self, row_s: float) -> Script:
-        flags = ("--machines", 2, "--exchange", self.exchange)
-        return self.machines.launch("host", *flags, _SCRIPTS, self.habit, row_s)
-
-    def join(self, host: Script, row_s: float, *flags: str) -> Script:
-        return self.machines.launch(
-            "guest", "--join", host.code, *flags, _SCRIPTS, self.habit, row_s
-        )
+    @property
+    def name(self) -> str:
+        return f"{self.script.__name__}-{self.variant}"
 
 
-@dataclass(frozen=True)
-class Matches:
-    """Two peers divide the rows, and differ from the script alone less than its seeds do."""
+WITH_ROLLOUTS = (trainers.grpo, trainers.grpo_one_group, trainers.grpo_off_policy, trainers.rloo)
+_ALSO_BY_ROWS = (
+    *(trainers.plain, trainers.causal, scripts.tagging, scripts.completions, scripts.decay),
+    *(trainers.sft, trainers.sft_packed, trainers.sft_wrapped, trainers.sft_padding_free),
+    *(trainers.dpo, trainers.dpo_precomputed, scripts.preferences),
+    *(trainers.reward, *WITH_ROLLOUTS),
+)
+_ALSO_LATE = (
+    *(losses.closure, losses.alternating, losses.growing_global, losses.on_log),
+    *(losses.ema_in_closure, losses.lora_scale, losses.frozen_row, trainers.dpo_moving_reference),
+)
+_MATCHING = (
+    *_ALSO_BY_ROWS,
+    *_ALSO_LATE,
+    # Data
+    *(scripts.unseeded, scripts.labels, scripts.own_generator, scripts.dated, scripts.workers),
+    *(scripts.stream, scripts.masked),
+    # Losses
+    *(scripts.class_weights, losses.weighted, losses.focal, losses.contrastive, losses.neftune),
+    *(losses.global_step, losses.reads_rate, losses.attribute, losses.array, losses.ema),
+    *(losses.smoothing, trainers.kto, trainers.orpo, trainers.cpo),
+    # Models
+    *(scripts.lora_head, scripts.unfreeze, scripts.prune, trainers.checkpointing, trainers.moe),
+    *(trainers.random_frozen, trainers.model_init),
+    # Optimizers
+    *(scripts.own_optimizer, scripts.scheduler, scripts.rate_callback, scripts.lora_plus),
+    *(trainers.adafactor, trainers.plateau, trainers.lion),
+    # The script's life
+    *(scripts.best_model, trainers.sft_best_model, scripts.short_epochs, scripts.twice),
+    *(trainers.resume, losses.generates, losses.calls_evaluate),
+)
+_COUPLING_ROWS = (
+    *(losses.weighted, losses.contrastive, scripts.batch_norm, trainers.moe),
+    *(trainers.kto, trainers.orpo, trainers.cpo),
+)
+_WRITES = "a forward or backward pass writes .*"
+_UNMIRRORED = ".*, which cannot be mirrored.*no step is in doubt"
 
-    row_s: float = 0.03
-    least_step_speedup: float = 0.0
-    must_claim: bool = False
-    check: Callable[[Script, Script], None] | None = None
-
-    def play(self, trial: Trial) -> None:
-        seeds = trial.run_alone(self.row_s, seeds=3)
-        host = trial.host(self.row_s)
-        guest = trial.join(host, self.row_s)
-        host.finish()
-        guest.finish()
-        alone = seeds[0]
-        (peers,) = read_results(host)
-        losses = [result["eval_loss"] for result in seeds]
-        spread = max(losses) - min(losses)
-        assert spread < abs(alone["loss_before"] - losses[0]), "no training at all would match"
-        if trial.exchange == "weights":
-            host.read("which costs quality")
-        else:
-            assert peers["eval_loss"] == pytest.approx(losses[0], abs=spread)
-        assert peers["steps"] == alone["steps"]
-        assert peers["weights"] == read_results(guest)[0]["weights"]
-        assert 25 <= int(host.read(r"Rows: .*guest (\d+)%")) <= 75
-        if self.check is not None:
-            self.check(host, guest)
-        if trial.is_timed:
-            assert alone["step_s"] / peers["step_s"] >= self.least_step_speedup
-            assert host.claimed_speedup is not None or not self.must_claim
-            for script in (host, guest):
-                measured = alone["train_s"] / read_results(script)[0]["train_s"]
-                assert script.claimed_speedup in (None, pytest.approx(measured, rel=0.15))
-
-
-@dataclass(frozen=True)
-class Stops:
-    """The script works alone. Peers stop it with one line, and keep the steps that were right."""
-
-    error: str
-    steps: int | None = None
-    """The steps that both machines take; None if the host stops before it has a run."""
-    exit_code: ExitCode = ExitCode.CONFIG
-
-    def play(self, trial: Trial) -> None:
-        trial.run_alone()
-        host = trial.host(0.03)
-        scripts = [host] if self.steps is None else [host, trial.join(host, 0.03)]
-        for script in scripts:
-            _expect_error(script, self.exit_code, self.error)
-            assert read_results(script)[0]["steps"] == (self.steps or 0)
-        assert len({read_results(script)[0]["weights"] for script in scripts}) == 1
-        assert (host.folder / "out/_psyche-run/run.toml").exists() == (self.steps is not None)
-
-
-class RefusesGuest:
-    """The guest has other rows by accident. Its code still works, with the advised flag."""
-
-    def play(self, trial: Trial) -> None:
-        host = trial.host(0.01)
-        causes = "not the host's; .*another file.*unseeded.*the date.*--own-data"
-        _expect_error(trial.join(host, 0.01), ExitCode.DATA, causes)
-        assert "guest" not in host.output
-        guest = trial.join(host, 0.01, "--own-data")
-        host.finish()
-        guest.finish()
-        guest.read("every member of this run can recover a row's tokens")
-        host.read("warning: guest has joined with --own-data")
-        assert host.claimed_speedup is None
-
-
-@dataclass(frozen=True)
-class Warns:
-    """The script finishes, and its host is told what differs."""
-
-    warning: str
-    host_row_s: float = 0.02
-    has_run: bool = True
-
-    def play(self, trial: Trial) -> None:
-        trial.run_alone()
-        host = trial.host(self.host_row_s)
-        if self.has_run:
-            trial.join(host, 0.02).finish()
-        host.finish()
-        host.read(f"psyche: warning: .*{self.warning}")
-        assert self.warning in _GUIDE.read_text()
-
-
-def _expect_error(script: Script, exit_code: ExitCode, error: str) -> None:
-    assert script.process.wait(PATIENCE_S) == exit_code, script.output
-    assert re.search(f"^error: .*{error}", script.output, re.MULTILINE), script.output
-    assert "Traceback" not in script.output
-
-
-def _expect_chance(host: Script, _guest: Script) -> None:
-    assert read_results(host)[0]["eval_accuracy"] < 0.45
-
-
-def _expect_one_tracker(host: Script, guest: Script) -> None:
-    assert list(host.folder.rglob("*tfevents*"))
-    assert not list(guest.folder.rglob("*tfevents*"))
-    assert (guest.folder / "copy" / "model.safetensors").exists()
-
-
-HABITS: dict[str, Matches | Stops | RefusesGuest | Warns] = {
-    "unseeded": Matches(row_s=0.005, check=_expect_chance),
-    "labels": Matches(must_claim=True),
-    "own_generator": RefusesGuest(),
-    "dated": RefusesGuest(),
-    "workers": Matches(least_step_speedup=1.5, must_claim=True),
-    "stream": Warns("a stream is read without dataloader_num_workers"),
-    "masked": Matches(row_s=0.15),
-    "mlm": Warns("shares weigh by their labels"),
-    "tagging": Matches(),
-    "class_weights": Matches(),
-    "diverging": Stops("the loss of step 6 is nan", 5, ExitCode.DIVERGED),
-    "packing": Matches(),
-    "completions": Matches(),
-    "preferences": Matches(row_s=0.015),
-    "lora_head": Matches(),
-    "adalora": Stops("edits the weights of .*lora_E", 6),
-    "batch_norm": Warns("stay each machine's own"),
-    "batch_norm-slow_host": Warns("this machine's buffers are stale", host_row_s=1.0),
-    "unfreeze": Stops("unfreezes bert", 13),
-    "prune": Stops("edits the weights of classifier.weight", 6),
-    "decay": Matches(),
-    "own_optimizer": Matches(),
-    "scheduler": Stops("cannot replicate a scheduler object"),
-    "rate_callback": Stops("changes its optimizer's learning rate", 5),
-    "lora_plus": Stops("this use of AdamW's lr"),
-    "best_model": Matches(must_claim=True),
-    "short_epochs": Stops("cuts an epoch short", 5),
-    "hub": Matches(check=_expect_one_tracker),
-    "twice": Warns("each machine does this further one alone"),
-    "child": Warns("has trained no Trainer in its own process", has_run=False),
-}
-"""By the function's name in `scripts.py`, and after a dash the variant."""
-
-
-def play_habit(name: str, folder: Path, *, is_timed: bool, exchange: str = "gradients") -> None:
-    with open_machines(folder) as machines:
-        HABITS[name].play(Trial(machines, name.partition("-")[0], is_timed, exchange))
+CASES = (
+    *(Case(script) for script in _MATCHING),
+    *(Case(script, "rows") for script in _ALSO_BY_ROWS),
+    *(Case(script, "late") for script in _ALSO_LATE),
+    Case(trainers.scaler, warning="has failed with .*not finite"),
+    Case(trainers.worker_dies, worker="dies"),
+    # For a micro-batch without labels, a Trainer logs a multiple of its running loss.
+    Case(scripts.mlm, matches="weights"),
+    # Noise and rounding are each machine's own.
+    Case(trainers.dropout, "rows", matches="nothing"),
+    Case(trainers.bf16, "rows", matches="nothing"),
+    Case(scripts.packing, "rows", matches="nothing"),
+    Case(losses.own_noise, matches="nothing", warning="the loss draws its own random numbers"),
+    # Each machine sees only its own passes, as under DDP.
+    Case(scripts.batch_norm, warning=_WRITES + "classifier"),
+    Case(scripts.batch_norm, "slow_host", warning=_WRITES + "classifier"),
+    Case(losses.logs, warning=_WRITES + "seen"),
+    Case(losses.collects, matches="nothing", warning=_WRITES + "seen"),
+    Case(losses.counter, matches="nothing", warning=_WRITES + "passes"),
+    Case(losses.queue, matches="nothing", warning=_WRITES + "queue"),
+    Case(losses.adversarial, matches="nothing", warning="the script has its own training_step"),
+    # The host does all the work, and the worker still gets the result.
+    *(Case(script, "rows", "idle", warning="cannot be split by rows") for script in _COUPLING_ROWS),
+    Case(losses.numpy_labels, worker="idle", warning="type ndarray cannot be sent"),
+    # The host continues without the worker, in time.
+    Case(trainers.new_token, worker="dismissed", warning="excluded.*frozen tensor .*embed_tokens"),
+    Case(trainers.other_alpha, worker="dismissed", warning="scaling\nexcluded.*gradient differs"),
+    Case(trainers.step_in_backward, worker="dismissed", warning="leaves no gradient"),
+    Case(scripts.adalora, worker="dismissed", warning="rank" + _UNMIRRORED),
+    Case(scripts.diverging, worker="dismissed", warning="_forward_hooks" + _UNMIRRORED),
+    Case(losses.new_hook, worker="dismissed", warning="_forward_hooks" + _UNMIRRORED),
+    Case(losses.substep, worker="dismissed", warning="penalty between micro-batches.*no step"),
+    # The mirror cannot see this change, so only a later check does.
+    Case(
+        losses.environment,
+        worker="dismissed",
+        matches="nothing",
+        warning=r"steps \d+ to \d+ are in doubt",
+    ),
+)
+"""`hub` and `child` need a launcher, and have their own tests."""
