@@ -32,6 +32,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
+from psyche_p2p.script.exchange.frames import view_bytes
+
 _LIBRARIES = {"torch", "transformers", "accelerate", "peft", "trl", "psyche_p2p"}
 _LIGHTNING = {"lightning", "pytorch_lightning", "lightning_fabric"}
 _OPAQUE_PACKAGES = {
@@ -94,10 +96,7 @@ def compute_checksums(tensors: Iterable[Tensor]) -> list[int]:
     """
     sums: list[Tensor] = []
     for tensor in tensors:
-        flat = tensor.detach().reshape(-1)
-        if flat.stride() != (1,):
-            flat = flat.clone(memory_format=torch.contiguous_format)
-        words = flat.view(torch.uint8)
+        words = view_bytes(tensor)
         if len(words) % 4 == 0 and words.storage_offset() % 4 == 0:
             words = words.view(torch.int32)
         rest = len(words) % _LANES
@@ -216,6 +215,8 @@ def _open_instance(value: Any, is_scripts: Callable[[str | None], bool]) -> list
     if isinstance(value, torch.optim.Optimizer):
         return [_attributes(value, ("param_groups",))]
     if package in _OPAQUE_PACKAGES or isinstance(value, Dataset | DataLoader | Enum | Tensor):
+        return []
+    if kind.__name__ == "MatmulLtState":  # bitsandbytes moves the frozen weights here at first use
         return []
     state = getattr(value, "__dict__", None)
     containers: list[Any] = [state] if isinstance(state, dict) else []
@@ -468,6 +469,13 @@ class Mirror:
             elif is_by_script:
                 self.by_script.add(path)
         return changed
+
+    def include(self, names: Collection[str]) -> None:
+        """Also send some unchanged numbers, such as those that a worker's first callbacks set."""
+        wanted = set(names) - self.numbers.keys()
+        for name, path in self.list_paths().items() if wanted else ():
+            if name in wanted and is_number(value := self._graph.summarize(path)):
+                self.numbers[name] = value
 
     def find_unmirrored(self, missing: Collection[str] = ()) -> str | None:
         """Return a change by the script that cannot travel, or whose name a worker lacks.

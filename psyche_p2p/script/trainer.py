@@ -11,7 +11,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial, wraps
 from typing import Any
 
@@ -25,7 +25,7 @@ from psyche_p2p.common.awake import keep_awake
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.script.channel import find_session, start_session
 from psyche_p2p.script.checkpoints import choose_checkpoint, save_on_interrupt
-from psyche_p2p.script.exchange.messages import Finish, Part
+from psyche_p2p.script.exchange.messages import Finish, Outcome, Part
 from psyche_p2p.script.host.callbacks import CallbackWatch
 from psyche_p2p.script.host.pool import Pool
 from psyche_p2p.script.host.step import Distributor
@@ -194,7 +194,7 @@ class _Seam:
         if not self._is_deferring:
             loss = self._train_here(batch, is_last=is_last)
         elif is_last:
-            loss = self._passes.record(self._distributor.train(self._batches))
+            loss = self._passes.record(self._distribute())
         else:
             loss = torch.zeros((), device=self._passes.device)
         if is_last:
@@ -212,9 +212,19 @@ class _Seam:
         self._is_deferring = self._distributor.begin_step(step, is_final=is_final)
         if self._is_deferring or self._passes.has_rollouts:
             # `training_step` does both, but only after the workers have got the state.
-            model.train()
+            if self._passes.has_rollouts or not model.training:  # it takes milliseconds
+                model.train()
             if callable(getattr(self._trainer.optimizer, "train", None)):
                 self._trainer.optimizer.train()  # a schedule-free optimizer moves the weights
+
+    def _distribute(self) -> list[Outcome]:
+        # Recomputing a late share holds activations beside a gradient, which the script may not.
+        with suppress(torch.cuda.OutOfMemoryError):
+            return self._distributor.train(self._batches)
+        self._passes.find_layout().swap_gradients({})
+        outcomes = self._passes.compute_share(list(map(Part, self._batches)), ends_step=True)
+        self._pool.stop("its GPU has too little memory to take over from a late worker")
+        return outcomes
 
     def _train_here(self, batch: Any, *, is_last: bool) -> Tensor:
         """Train a micro-batch at once, exactly as without `launch`."""

@@ -34,6 +34,8 @@ _COMPARED_ARGUMENTS = (
     *("temperature", "top_p", "top_k", "min_p", "repetition_penalty", "max_completion_length"),
     "generation_kwargs",
 )
+_MEDIA = ("pixel_values", "input_features")
+"""Beside text, a row may have any number of these, even if their total is that of the rows."""
 _IGNORED_LABEL = -100
 _TOKENS = "_total_train_tokens"
 _ITEMS = "num_items_in_batch"
@@ -154,6 +156,8 @@ class TrainerPasses(Passes):
         if self._is_row_wise is None:
             self._is_row_wise = self._has_row_wise_loss()
         if not (self._is_row_wise and isinstance(inputs, Mapping)):
+            return None
+        if "input_ids" in inputs and any(key.startswith(_MEDIA) for key in inputs):
             return None
         count = count_rows(inputs)
         if count == 1 and "position_ids" in inputs and "attention_mask" not in inputs:

@@ -273,7 +273,9 @@ def work_for_host(
         if path not in trained
     }
     constants = {name_path(path): value for path, value in list_constants(passes.mirror).items()}
-    hello = Hello(passes.list_settings(), constants, frozen, wants_weights)
+    hello = Hello(
+        passes.list_settings(), constants, list(passes.mirror.numbers), frozen, wants_weights
+    )
     while True:
         with closing(Channel(session.connect())) as channel:
             try:

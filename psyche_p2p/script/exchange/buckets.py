@@ -36,6 +36,10 @@ class _Piece:
     start: int
     size: int
 
+    def select(self, tensor: Tensor) -> Tensor:
+        # LoRA has hundreds of small tensors, for which each spared call counts.
+        return tensor if self.rows is ... else tensor[self.rows]
+
 
 class Bucket:
     """Pieces of tensors as one fp32 matrix of blocks. Each piece begins a block of its own."""
@@ -63,6 +67,7 @@ class Bucket:
         """Gathering on the CPU takes more transfers, but no memory beside a GPU's gradients."""
         return self._gather([piece.tensor.grad for piece in self._pieces], device or self.device)
 
+    @torch.no_grad()
     def _gather(self, tensors: list[Tensor | None], device: torch.device | str) -> Tensor:
         flat = []
         for piece, tensor in zip(self._pieces, tensors, strict=True):
@@ -70,15 +75,16 @@ class Bucket:
             if tensor is None:
                 zeros += piece.size
             else:
-                flat.append(tensor.detach()[piece.rows].reshape(-1).to(device, torch.float32))
+                flat.append(piece.select(tensor).flatten().to(device))
             if zeros:
                 flat.append(torch.zeros(zeros, dtype=torch.float32, device=device))
-        return torch.cat(flat).view(-1, BLOCK)
+        return torch.cat(flat).float().view(-1, BLOCK)
 
+    @torch.no_grad()
     def write_weights(self, blocks: Tensor) -> None:
         for piece, values in self._scatter(blocks):
-            target = piece.tensor.detach()[piece.rows]
-            target.copy_(values.view(target.shape))
+            target = piece.select(piece.tensor)
+            target.copy_(values.view_as(target))
 
     def add_gradient(self, blocks: Tensor, factor: float, unused: Collection[str]) -> None:
         for piece, values in self._scatter(blocks):
@@ -86,11 +92,11 @@ class Bucket:
                 continue
             if piece.tensor.grad is None:
                 piece.tensor.grad = torch.zeros_like(piece.tensor)
-            target = piece.tensor.grad[piece.rows]
+            target = piece.select(piece.tensor.grad)
             if values.device == target.device:
-                target.add_(values.view(target.shape), alpha=factor)
+                target.add_(values.view_as(target), alpha=factor)
             else:
-                target.copy_(target.to(values.device).add_(values.view(target.shape), alpha=factor))
+                target.copy_(target.to(values.device).add_(values.view_as(target), alpha=factor))
 
     def _scatter(self, blocks: Tensor) -> Iterator[tuple[_Piece, Tensor]]:
         flat = blocks.view(-1)

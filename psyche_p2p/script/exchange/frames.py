@@ -1,14 +1,16 @@
 """Typed messages on a blocking socket.
 
-    frame = size of head (4 bytes) | size of body (4 bytes) | head (JSON) | body (safetensors)
+    frame = size of head (4 bytes) | size of body (4 bytes) | head (JSON) | body (tensors' bytes)
 
 A message is a dataclass, and the receiver checks every field against its annotation. A field of
 type `Any` holds numbers, strings and tensors in lists, tuples and dicts. Nothing is unpickled.
+The body is not safetensors, whose copies would take a quarter of an exchange's CPU time.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import socket
 import struct
 import time
@@ -19,7 +21,6 @@ from functools import cache
 from types import UnionType
 from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
-import safetensors.torch
 import torch
 from torch import Tensor
 
@@ -29,6 +30,15 @@ MAX_HEAD_BYTES = 1 << 24
 MAX_BODY_BYTES = 1 << 30
 _SIZES = struct.Struct(">II")
 _SOCKET_BUFFER_BYTES = 1 << 22
+_ALIGNMENT = 16
+_MAX_DIMENSIONS = 16
+_DTYPES = {
+    str(dtype): dtype
+    for dtype in (
+        *(torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64),
+        *(torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64),
+    )
+}
 M = TypeVar("M")
 
 
@@ -44,66 +54,83 @@ def require(condition: object, cause: str) -> None:
 
 def encode(message: object) -> bytes:
     """Return a message's frame. Raises Unsendable."""
-    tensors: dict[str, Tensor] = {}
-    head = json.dumps([type(message).__name__, _flatten(message, tensors)]).encode()
-    try:
-        body = safetensors.torch.save(tensors) if tensors else b""
-    except (KeyError, ValueError, safetensors.SafetensorError) as error:
-        raise Unsendable(f"safetensors cannot store a tensor ({error})") from error
-    if len(head) > MAX_HEAD_BYTES or len(body) > MAX_BODY_BYTES:
-        raise Unsendable(f"{len(head) + len(body):,} bytes are too many for one message")
-    return b"".join((_SIZES.pack(len(head), len(body)), head, body))
+    body: list[Any] = []
+    head = json.dumps([type(message).__name__, _flatten(message, body)]).encode()
+    size = sum(map(len, body))
+    if len(head) > MAX_HEAD_BYTES or size > MAX_BODY_BYTES:
+        raise Unsendable(f"{len(head) + size:,} bytes are too many for one message")
+    return b"".join((_SIZES.pack(len(head), size), head, *body))
 
 
-def _flatten(value: Any, tensors: dict[str, Tensor]) -> Any:
+def view_bytes(tensor: Tensor) -> Tensor:
+    """Return a tensor's bytes in row-major order, without a copy where that is possible."""
+    flat = tensor.detach().reshape(-1)
+    if flat.stride() != (1,):
+        flat = flat.clone(memory_format=torch.contiguous_format)
+    return flat.view(torch.uint8)
+
+
+def _flatten(value: Any, body: list[Any]) -> Any:
     if value is None or type(value) in (bool, int, float, str):
         return value
     if isinstance(value, Tensor):
         if value.requires_grad or value.layout != torch.strided or value.is_nested:
             raise Unsendable("a tensor that is sparse, nested or requires grad cannot be sent")
-        key = str(len(tensors))
-        # safetensors refuses tensors that share memory, as labels and input ids often do.
-        tensors[key] = value.to("cpu", copy=True).contiguous()
-        return {"tensor": key}
+        if str(value.dtype) not in _DTYPES:
+            raise Unsendable(f"a tensor of {value.dtype} cannot be sent")
+        data = view_bytes(value.cpu()).numpy()
+        body += (data, bytes(-len(data) % _ALIGNMENT))
+        return {"tensor": [str(value.dtype), *value.shape]}
     if isinstance(value, list):
-        return [_flatten(item, tensors) for item in value]
+        return [_flatten(item, body) for item in value]
     if isinstance(value, tuple):
-        return {"tuple": _flatten(list(value), tensors)}
+        return {"tuple": _flatten(list(value), body)}
     if is_dataclass(value) and type(value).__module__.startswith("psyche_p2p."):
         value = {field.name: getattr(value, field.name) for field in fields(value)}
     if isinstance(value, Mapping) and all(isinstance(key, str) for key in value):
-        return {"dict": {key: _flatten(item, tensors) for key, item in value.items()}}
+        return {"dict": {key: _flatten(item, body) for key, item in value.items()}}
     raise Unsendable(f"a value of type {type(value).__name__} cannot be sent")
 
 
-def _decode(head: bytes, body: bytes, kinds: tuple[type, ...]) -> Any:
+class _Body:
+    """Hands out a frame's tensors in the order in which its head names them."""
+
+    def __init__(self, data: bytearray) -> None:
+        self.rest = memoryview(data)
+
+    def take(self, dtype: torch.dtype, shape: list[int]) -> Tensor:
+        size = math.prod(shape) * dtype.itemsize
+        require(size <= len(self.rest), "a tensor is larger than its frame")
+        if not size:
+            return torch.empty(shape, dtype=dtype, device="cpu")
+        tensor = torch.frombuffer(self.rest[:size], dtype=dtype).view(shape)
+        self.rest = self.rest[size + -size % _ALIGNMENT :]
+        return tensor
+
+
+def _decode(head: bytearray, data: bytearray, kinds: tuple[type, ...]) -> Any:
+    expected = {kind.__name__: kind for kind in kinds}
+    body = _Body(data)
     try:
-        tensors = safetensors.torch.load(body) if body else {}
         name, content = json.loads(head)
-        expected = {kind.__name__: kind for kind in kinds}
         require(name in expected, f"expected one of {', '.join(expected)}")
-        return _validate(_unflatten(content, tensors), expected[name])
-    except (
-        ArithmeticError,
-        KeyError,
-        RuntimeError,
-        TypeError,
-        ValueError,
-        safetensors.SafetensorError,
-    ) as error:
+        message = _validate(_unflatten(content, body), expected[name])
+    except (ArithmeticError, KeyError, RuntimeError, TypeError, ValueError) as error:
         raise WireError(WireCode.MALFORMED, f"an unreadable frame ({error!r:.100})") from error
+    require(not body.rest, "a frame is larger than its tensors")
+    return message
 
 
-def _unflatten(value: Any, tensors: dict[str, Tensor]) -> Any:
+def _unflatten(value: Any, body: _Body) -> Any:
     match value:
-        case {"tensor": str(key)}:
-            return tensors.pop(key)  # once, or a small frame could stand for gigabytes
+        case {"tensor": [str(dtype), *shape]} if len(shape) <= _MAX_DIMENSIONS:
+            return body.take(_DTYPES[dtype], _validate(shape, list[int]))
         case {"tuple": list(items)}:
-            return tuple(_unflatten(items, tensors))
+            return tuple(_unflatten(items, body))
         case {"dict": dict(items)}:
-            return {key: _unflatten(item, tensors) for key, item in items.items()}
+            return {key: _unflatten(item, body) for key, item in items.items()}
         case list():
-            return [_unflatten(item, tensors) for item in value]
+            return [_unflatten(item, body) for item in value]
     require(not isinstance(value, dict), "a value of an unknown kind")
     return value
 
@@ -163,16 +190,18 @@ class Channel:
         self.active_s = time.monotonic()
         return message
 
-    def _read(self, size: int) -> bytes:
-        pieces = []
-        while size:
+    def _read(self, size: int) -> bytearray:
+        data = bytearray()
+        filled = 0
+        while filled < size:
+            if filled == len(data):  # grow with what arrives, and not with what is announced
+                data += bytes(min(size - filled, _SOCKET_BUFFER_BYTES))
             # With MSG_WAITALL, a frame does not compete for the GIL packet by packet.
-            piece = self._socket.recv(min(size, _SOCKET_BUFFER_BYTES), socket.MSG_WAITALL)
-            if not piece:
+            count = self._socket.recv_into(memoryview(data)[filled:], 0, socket.MSG_WAITALL)
+            if not count:
                 raise ConnectionResetError("the connection was closed")
-            pieces.append(piece)
-            size -= len(piece)
-        return b"".join(pieces)
+            filled += count
+        return data
 
     def interrupt(self) -> None:
         """Break the connection, which wakes any thread that waits on it."""

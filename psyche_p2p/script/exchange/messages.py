@@ -48,6 +48,8 @@ class Hello:
 
     settings: dict[str, str]
     constants: dict[str, float]
+    changed: list[str]
+    """The numbers that the worker's script has changed on its way to the first step."""
     frozen: dict[str, Fingerprint]
     wants_weights: bool
     """False if this worker exits at the end of the training."""

@@ -22,7 +22,7 @@ _TOLERANCE = 0.1
 _FP32_TOLERANCE = 0.005
 _TIME_SHARE = 0.02
 _FIRST_INTERVAL_STEPS = 8
-_SPLIT_TEST_ROWS = 16
+_SPLIT_TEST_ROWS = 8
 _CHECKED_ROWS_SHARE = 1 / 8
 
 
@@ -172,6 +172,13 @@ class Checker:
             whole = self._measure([passes.make_check(part) for part in units.cut(slice(count))])
         if not whole.is_conclusive:
             return None
+        if (self._noise or 0) > _TOLERANCE:
+            self._pool.warn_once(
+                "split",
+                "batches stay whole, since a random loss cannot be tested for being a mean over "
+                "rows; if it is one, start the host with --allow-divergence",
+            )
+            return False
         # Unequal parts also show a wrong weighting, and a single row must work too.
         cuts = (slice(1), slice(1, 1 + count // 3), slice(1 + count // 3, count))
         parts = [passes.make_check(part) for cut in cuts for part in units.cut(cut)]

@@ -67,7 +67,7 @@ class Reply:
 
     answer: Answer
     layout: Layout
-    gradient: list[Tensor]
+    gradient: list[Quantized]
     transfer_s: float
 
 
@@ -99,7 +99,10 @@ class Connection:
 
     def abort(self, error: Exception) -> None:
         """End the connection and all its calls, without waiting. The first error is kept."""
-        self.error = self.error or error
+        # Its frames would keep a copy of the weights alive for the rest of the training.
+        error.__cause__ = None
+        error.__context__ = None
+        self.error = self.error or error.with_traceback(None)
         self.channel.interrupt()
 
     def close(self) -> None:
@@ -132,6 +135,8 @@ class Connection:
                 future.set_result(None)
             del call  # it holds a snapshot
         self._weights = []
+        self._last_call = Future()
+        self._last_call.set_result(None)
         self.channel.close()
 
     def _greet(self, welcome: Welcome) -> None:
@@ -210,7 +215,7 @@ class Connection:
                 return message
             require(len(message.scales) == blocks, "a gradient of a wrong size")
             require(message.is_finite(), "a gradient that is not finite")
-            gradient.append(message.expand())
+            gradient.append(message)
         answer = self.channel.receive_any(Answer, Failed)
         if isinstance(answer, Failed):
             return answer

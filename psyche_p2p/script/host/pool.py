@@ -126,6 +126,7 @@ class Pool:
         difference = next(self._compare(hello), None)
         if difference is None or self.on_mismatch(worker, f"{difference}; {SAME_SCRIPT}"):
             say(f"{worker.name} has joined")
+            self._passes.mirror.include(hello.changed)
             self._compare_constants(worker.name, hello)
 
     def _compare_constants(self, name: str, hello: Hello) -> None:
@@ -201,10 +202,19 @@ class Pool:
 
     # The host's state
 
-    def take_snapshot(self, step: int, layout: Layout | None) -> Snapshot:
-        """Copy the state as of the mirror's last poll. Without a layout, all weights are exact."""
+    def take_snapshot(
+        self, step: int, layout: Layout | None, spare: Snapshot | None = None
+    ) -> Snapshot:
+        """Copy the state as of the mirror's last poll. Without a layout, all weights are exact.
+
+        A `spare` snapshot is overwritten, which takes half as long as filling fresh memory.
+        """
         copies = self.copy_changed(layout)
-        weights = [bucket.read_weights().cpu() for bucket in layout.buckets] if layout else []
+        read = (bucket.read_weights() for bucket in (layout.buckets if layout else ()))
+        if spare is not None and spare.layout is layout:
+            weights = [old.copy_(new) for old, new in zip(spare.weights, read, strict=True)]
+        else:
+            weights = [blocks.cpu() for blocks in read]
         return Snapshot(step, dict(self._passes.mirror.numbers), copies, layout, weights)
 
     def copy_changed(self, layout: Layout | None) -> dict[str, Copy]:

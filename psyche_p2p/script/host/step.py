@@ -17,7 +17,7 @@ from psyche_p2p.common.text import show_bytes, show_duration
 from psyche_p2p.script.exchange.frames import Unsendable, encode
 from psyche_p2p.script.exchange.messages import Failed, Outcome, Part, Task
 from psyche_p2p.script.host.checker import Check, Checker
-from psyche_p2p.script.host.connection import Connection, Reply
+from psyche_p2p.script.host.connection import Connection, Reply, Snapshot
 from psyche_p2p.script.host.planner import Plan, Planner
 from psyche_p2p.script.host.pool import Pool
 from psyche_p2p.script.host.report import HOST
@@ -52,6 +52,7 @@ class Distributor:
         self._training = Planner[Connection]()
         self._sampling = Planner[Connection]()
         self._jobs: dict[Connection, _Job] = {}
+        self._snapshot: Snapshot | None = None
         self._step = 0
         self._has_trained = False
         self._is_indivisible = False
@@ -218,7 +219,9 @@ class Distributor:
                 for worker in tasks:
                     planner.on_failure(worker)
                 return Plan(plan.works, slice(None))
-            snapshot = self._pool.take_snapshot(self._step, layout)
+            spare = None if self._jobs else self._snapshot  # a late job may still read it
+            snapshot = self._pool.take_snapshot(self._step, layout, spare)
+            self._snapshot = snapshot
             for worker, frame in frames.items():
                 reply = worker.submit(
                     worker.exchange, snapshot, _without_data(tasks[worker]), frame
@@ -279,7 +282,7 @@ class Distributor:
         scale = self._passes.get_loss_scale()
         unused = set(reply.answer.unused)
         for bucket, blocks in zip(reply.layout.buckets, reply.gradient, strict=True):
-            bucket.add_gradient(blocks, scale, unused)
+            bucket.add_gradient(blocks.expand(), scale, unused)
 
     # Saying why workers are idle
 

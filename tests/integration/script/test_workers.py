@@ -146,9 +146,15 @@ def _summed(model: _Model) -> None:
     _plain(model)
 
 
-def test_loss_that_is_no_mean_is_not_split(rig: Rig) -> None:
-    host, _ = play(rig, _summed)
-    host.read("not a mean over independent rows")
+def _summed_with_noise(model: _Model) -> None:
+    model.body.register_forward_hook(lambda _, __, output: output + 3 * torch.randn_like(output))
+    _summed(model)
+
+
+@pytest.mark.parametrize("loop", [_summed, _summed_with_noise])
+def test_loss_that_is_no_mean_is_not_split(rig: Rig, loop: Callable[[_Model], None]) -> None:
+    host, _ = play(rig, loop)
+    host.read("batches stay whole")
     assert host.get_share() == 0
 
 
@@ -281,6 +287,25 @@ def _with_slightly_other_constant(model: _Model) -> None:
 def test_small_difference_is_named(rig: Rig) -> None:
     host, _ = play(rig, _with_slightly_other_constant)
     host.read("trainer.model.margin is 1 here and 1.02 on worker")
+
+
+def _resumed_after_a_ramp(model: _Model) -> None:
+    """Only the worker begins at step 0, so only its callback ever changes the weight."""
+    from transformers import TrainerCallback
+
+    weight = [1.0]
+
+    class Ramp(TrainerCallback):  # type: ignore[misc]
+        def on_step_begin(self, *_: Any, **__: Any) -> None:
+            weight[0] = 0.95 if get_machine() == "worker" else 1.0
+
+    model.register_forward_hook(lambda _, __, output: {"loss": output["loss"] * weight[0]})
+    _train(model, Ramp())
+
+
+def test_host_overrules_what_a_worker_has_set_for_its_own_first_step(rig: Rig) -> None:
+    host, _ = play(rig, _resumed_after_a_ramp)
+    assert host.get_share() > 0, host.output
 
 
 # What must not change, and what must not travel

@@ -15,7 +15,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-import safetensors.torch
 import torch
 from torch import nn
 
@@ -40,7 +39,21 @@ from psyche_p2p.script.worker import Worker
 
 _TASK = Task(1, 1.0, 8, [Part({"arguments": (torch.ones(2, 3),), "named": {}})])
 _ANSWER = Answer([Outcome(1.0, 0.5, {"entropy": [1.0]})], [], [], None, None, 0.1, 0.0)
-_ODD_VALUES = (None, True, -1, 0, 7, 2**62, 10**400, math.nan, "x", [], [[]], {}, {"tensor": "0"})
+_ODD_VALUES = (
+    None,
+    True,
+    -1,
+    0,
+    7,
+    2**62,
+    10**400,
+    math.nan,
+    "x",
+    [],
+    [[]],
+    {},
+    {"tensor": ["torch.int8", 0]},
+)
 
 
 @contextmanager
@@ -123,12 +136,9 @@ def _mutate(messages: list[object], dice: random.Random) -> bytes:
     if kind == "field":
         name, content = json.loads(head)
         head = json.dumps([name, _mutate_json(content, dice)]).encode()
-    elif kind == "tensor" and body:
-        tensors = safetensors.torch.load(body)
-        key = dice.choice(sorted(tensors))
-        old = tensors[key]
-        others = (old[:0], old[None], old.sum(), torch.cat([old, old]), old.bool(), old * math.nan)
-        body = safetensors.torch.save(tensors | {key: dice.choice(others).clone()})
+    elif kind == "tensor":
+        body = dice.choice((body[:-16], body + body, b"\xff" * len(body), body))
+        head = head.replace(b"float32", dice.choice((b"float32", b"int32", b"bfloat16")))
     frame = bytearray(struct.pack(">II", len(head), len(body)) + head + body)
     if kind == "byte":
         frame[dice.randrange(len(frame))] = dice.randrange(256)
@@ -154,8 +164,8 @@ def test_host_accepts_only_finite_gradients_of_the_right_shape() -> None:
             continue
         outcomes["accepted"] += 1
         assert isinstance(reply, Reply)
-        assert [blocks.shape for blocks in reply.gradient] == [(2, BLOCK)]
-        assert reply.gradient[0].isfinite().all()
+        assert [blocks.expand().shape for blocks in reply.gradient] == [(2, BLOCK)]
+        assert reply.gradient[0].expand().isfinite().all()
         assert [type(outcome.loss) for outcome in reply.answer.outcomes] == [float]
         assert math.isfinite(reply.transfer_s)
     assert min(outcomes["refused"], outcomes["accepted"]) > 50
