@@ -23,7 +23,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, is_dataclass
 from enum import Enum
 from functools import cache, lru_cache, partial
-from itertools import chain
+from itertools import accumulate, chain, pairwise
 from operator import is_not
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -58,7 +58,8 @@ _NOT_MIRRORED = {
     ),
 }
 _NEVER_MIRRORED = re.compile(
-    r"_?(gradient|activation)_checkpointing.*|_.*state_dict.*_hooks|_non_persistent_buffers_set"
+    r"_?(gradient|activation)_checkpointing.*|_.*state_dict.*_hooks|_non_persistent_buffers_set|"
+    r"_forward_.*hooks_(with_kwargs|always_called)"
 )
 _MODULE_TABLES = ("_modules", "_parameters", "_buffers")
 _MAX_ITEMS = 10_000
@@ -94,20 +95,27 @@ def compute_checksums(tensors: Iterable[Tensor]) -> list[int]:
 
     `Tensor._version` would miss an edit through `.data`, and a sample would miss an edited row.
     """
-    sums: list[Tensor] = []
-    for tensor in tensors:
-        words = view_bytes(tensor)
-        if len(words) % 4 == 0 and words.storage_offset() % 4 == 0:
-            words = words.view(torch.int32)
-        rest = len(words) % _LANES
-        lanes = words[rest:].view(-1, _LANES).sum(0, dtype=words.dtype).int()
-        lanes[:rest] += words[:rest]
-        sums.append(lanes)
-    if not sums:
+    digests = list(map(_fold, tensors))
+    if not digests:
         return []
-    device = next((lanes.device for lanes in sums if not lanes.is_cpu), "cpu")
-    table = torch.stack([lanes.to(device) for lanes in sums]).cpu()
-    return [zlib.crc32(row) for row in table.numpy()]
+    device = next((each.device for each in digests if not each.is_cpu), None)
+    moved = digests if device is None else [each.to(device) for each in digests]
+    words = torch.cat(moved).cpu().numpy()
+    bounds = accumulate((each.numel() for each in digests), initial=0)
+    return [zlib.crc32(words[start:stop].data) for start, stop in pairwise(bounds)]
+
+
+def _fold(tensor: Tensor) -> Tensor:
+    """Return at most a few hundred 32-bit words that depend on all of a tensor's bits."""
+    try:
+        words = tensor.flatten().view(torch.int32)
+    except RuntimeError:  # its size, offset or stride is odd
+        words = view_bytes(tensor)
+    rows, rest = divmod(words.numel(), _LANES)
+    if rows > 1:
+        head, body = words.split_with_sizes((rest, rows * _LANES))
+        words = torch.cat((head, body.reshape(rows, _LANES).sum(0, dtype=words.dtype)))
+    return words.int()
 
 
 # What an object refers to
@@ -296,9 +304,9 @@ class _Group:
 
     def __init__(self, containers: Iterable[_Container]) -> None:
         self.containers = list(containers)
-        stores = (container.store for container in self.containers)
+        stores = [container.store for container in self.containers]
         views = [dict.values(store) if isinstance(store, dict) else store for store in stores]
-        self._empty = [view for view in views if not view]
+        self._empty = [store for store, view in zip(stores, views, strict=True) if not view]
         self._views = [view for view in views if view]
         self._items = list(chain.from_iterable(self._views))
 
@@ -324,6 +332,7 @@ class _Graph:
     def __init__(self, roots: dict[str, object], front_end: str) -> None:
         self.variables: dict[str, _Variable] = {}
         self.tensors: dict[str, Tensor] = {}
+        self.values_by_type = defaultdict[type, dict[str, Any]](dict)
         self._is_scripts = partial(_is_scripts, front_end=front_end)
         self._owners: dict[int, str] = {}
         self._aliases = defaultdict[int, dict[str, None]](dict)
@@ -375,6 +384,7 @@ class _Graph:
         if variable is None:
             return
         self._before.setdefault(path, variable.summary)
+        self.values_by_type[type(variable.value)].pop(path, None)
         identity = id(variable.value)
         if self._owners.get(identity) != path:
             self._aliases.get(identity, {}).pop(path, None)
@@ -396,6 +406,7 @@ class _Graph:
         value = container.items[key]
         variable = _Variable(container, key, value, summary=value)
         self.variables[path] = variable
+        self.values_by_type[type(value)][path] = value
         self._before.setdefault(path, _ABSENT)
         if not (is_number(value) or isinstance(value, str)):
             variable.summary = self._enter(path, variable)
@@ -503,8 +514,7 @@ class Mirror:
 
     def list_values(self, kind: type) -> dict[str, Any]:
         """Return the variables that have exactly this type, by path."""
-        variables = self._graph.variables.items()
-        return {path: each.value for path, each in variables if type(each.value) is kind}
+        return dict(self._graph.values_by_type[kind])
 
     def get_value(self, path: str) -> Any:
         variable = self._graph.variables.get(path)

@@ -48,6 +48,7 @@ class Replica:
         self._mirror = passes.mirror
         self._paths = self._mirror.list_paths()
         self._numbers: dict[str, Any] = {}
+        self._is_polled = False
         self._slices: list[Tensor] = []
         self.layout = Layout({})
         self.weights: list[Tensor] = []
@@ -60,10 +61,17 @@ class Replica:
         self.rounded: set[str] = set()
         """The tensors whose dtype here cannot hold the host's values."""
 
+    def poll(self) -> None:
+        """Find the variables that passes have created, best while the host is not waiting."""
+        for path in self._mirror.poll():
+            self._paths[name_path(path)] = path
+        self._is_polled = True
+
     def on_state(self, state: State) -> None:
         require(all(map(is_number, state.numbers.values())), "a mirrored value is no number")
-        for path in self._mirror.poll():  # a pass may have created variables
-            self._paths[name_path(path)] = path
+        if not self._is_polled:
+            self.poll()
+        self._is_polled = False
         self._numbers |= state.numbers
         for name in state.dropped:
             self._numbers.pop(name, None)
@@ -203,6 +211,7 @@ class Worker:
                 self._count_step()
         finally:
             layout.swap_gradients({})
+        self.replica.poll()
 
     def _compute(self, task: Task) -> Answer:
         passes = self.passes

@@ -36,7 +36,7 @@ class Row:
     """The host's simulated compute for a whole batch."""
     link: str
     least: float
-    steps: int = 24
+    steps: int = 32
     adapter: str = "1b"
     workers: int = 1
     slowdown: float = 1.0
@@ -55,7 +55,7 @@ _ONE_WORKER = "1.3s"
 ROWS = {
     _ONE_WORKER: Row(1.3, "1000", least=1.6),
     "1.3s-100mbit": Row(1.3, "100", least=1.3),
-    "0.4s": Row(0.4, "1000", least=1.2, steps=48),
+    "0.4s": Row(0.4, "1000", least=1.2, steps=72),
     "110m": Row(0.1, "1000", _NEVER_SLOWER, steps=80, adapter="110m"),
     "slow-worker": Row(1.3, "1000", least=1.05, steps=20, slowdown=4),
     "three-workers": Row(1.3, "1000", _NEVER_SLOWER, workers=3),
@@ -149,9 +149,12 @@ class Comparison:
 
 
 def _time_steady_step(script: Script) -> float:
-    """Return the mean step, with its checks and retries, after the first quarter of the steps."""
+    """Return the mean step, with its checks and retries, after the first quarter of the steps.
+
+    The last step is left out, since its check happens once in a training, as joining does.
+    """
     steps_s = script.steps_s
-    return fmean(steps_s[len(steps_s) // 4 :])
+    return fmean(steps_s[len(steps_s) // 4 : -1])
 
 
 def _time_fault(host: Script, worker: Script, fault: str) -> float:
