@@ -119,10 +119,15 @@ class Worker:
     async def _stay_connected(self, code: Code) -> None:
         is_first_try = True
         while True:
-            for address in await _find_answering(code):
+            answering = await _find_answering(code)
+            for address in answering:
                 try:
                     if await self._visit(code, address):
                         return
+                except ConfigError:
+                    if address == answering[-1]:
+                        raise
+                    continue  # in this LAN, the host's private address may be another machine's
                 except (Unavailable, RemoteError, OSError, asyncio.TimeoutError):
                     continue
                 break

@@ -26,6 +26,7 @@ _USUAL_PLACES = (
 # The braces make the shell read all of this before it runs any. The rest of its input is the
 # agent's. The login shell is interactive, because conda is set up in the part of .bashrc that
 # others skip. It only reports its variables, since it might read input or start tmux.
+# blake3 stands for our dependencies, which a script's environment lacks even with our source.
 _FINDER = """{{
 report='echo; echo psyche-variables; exec /bin/sh -c "export -p"'
 variables=$("${{SHELL:-sh}}" -l -i -c "$report" </dev/null 2>/dev/null)
@@ -35,7 +36,7 @@ cd /
 peer=$(readlink -f "$(command -v psyche-peer)" 2>/dev/null)
 for python in {places}; do
     [ -d "$python" ] && python=$python/bin/python
-    if "$python" -c 'import psyche_p2p.common.version' </dev/null >/dev/null 2>&1; then
+    if "$python" -c 'import psyche_p2p.common.version, blake3' </dev/null >/dev/null 2>&1; then
         exec "$python" -c {probe} {protocol} {script_places}
     fi
 done

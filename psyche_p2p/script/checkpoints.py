@@ -23,7 +23,10 @@ _STATE_FILE = "trainer_state.json"
 """The Trainer writes this file of a checkpoint last."""
 _INDEX_FILE = "psyche_training_index"
 """Marks the checkpoints of a script's later trainings, if they share the first one's directory."""
-_DEFAULT_HANDLERS = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL}
+_DEFAULT_HANDLERS: dict[int, Any] = {
+    signal.SIGINT: signal.default_int_handler,
+    signal.SIGTERM: signal.SIG_DFL,
+}
 _finished_trainings = Counter[Path]()
 """The number of trainings that this process has finished, by output directory."""
 

@@ -132,7 +132,10 @@ def test_workers_queue_and_forks_keep_no_connection_open(machines: Machines) -> 
 
 def test_same_command_twice_at_once_shares_no_key(machines: Machines) -> None:
     first = parse_code(machines.launch("host", _ECHO).code)
-    assert parse_code(machines.launch("host", "--resume", _ECHO).code).host != first.host
+    second = parse_code(machines.launch("host", "--resume", _ECHO).code)
+    assert second.host != first.host
+    detour = replace(second, addresses=(*first.addresses, *second.addresses))
+    machines.launch("worker", "--join", format_code(detour), _ECHO).read("helps")
 
 
 def test_notebook_without_this_package_starts_its_launcher(
