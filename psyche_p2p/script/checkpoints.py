@@ -59,6 +59,11 @@ def choose_checkpoint(trainer: Any, requested: object, *, resume: bool) -> objec
     return str(newest)
 
 
+def forget_trainings() -> None:
+    """Count the next training as the first: a notebook does not repeat its earlier ones."""
+    _finished_trainings.clear()
+
+
 def _find_newest(folder: Path) -> Path | None:
     index = _finished_trainings[folder.resolve()]
     found = [

@@ -24,7 +24,7 @@ from transformers.trainer_utils import TrainOutput
 from psyche_p2p.common.awake import keep_awake
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.script.channel import find_session, start_session
-from psyche_p2p.script.checkpoints import choose_checkpoint, save_on_interrupt
+from psyche_p2p.script.checkpoints import choose_checkpoint, forget_trainings, save_on_interrupt
 from psyche_p2p.script.exchange.messages import Finish, Outcome, Part
 from psyche_p2p.script.host.callbacks import CallbackWatch
 from psyche_p2p.script.host.pool import Pool
@@ -90,6 +90,7 @@ def attach(
     def train(*arguments: Any, **named: Any) -> Any:
         if not session.is_training:
             session.start_over()  # cells are rerun at will, so two machines' counts would differ
+            forget_trainings()
         with keep_awake():  # not for as long as the launcher lives, which is as long as the kernel
             return train_in(session, trainer, partial(original, trainer), *arguments, **named)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 import signal
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,6 +17,8 @@ from transformers import TrainerCallback
 
 from psyche_p2p.script import checkpoints
 from psyche_p2p.script.checkpoints import choose_checkpoint, save_on_interrupt
+from psyche_p2p.script.session import HostOptions, HostSession
+from psyche_p2p.script.trainer import attach
 from tests.support.sleepy_trainer import make_trainer
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # transformers', and Python's about forking
@@ -57,7 +60,7 @@ def train(trainer: Any, *callbacks: Any, resume: bool = False) -> list[float]:
 
 
 def restart_process() -> None:
-    checkpoints._finished_trainings.clear()
+    checkpoints.forget_trainings()
 
 
 @pytest.mark.parametrize(
@@ -117,6 +120,22 @@ def test_two_trainings_in_one_directory_resume_their_own_checkpoints(tmp_path: P
     assert train(make_trainer(tmp_path), resume=True) == first
     checkpoint = choose_checkpoint(make_trainer(tmp_path), None, resume=True)
     assert checkpoint == f"{tmp_path}/checkpoint-3"
+
+
+def test_notebook_resumes_its_last_training_and_not_an_earlier_trial(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class WithoutWorkers(HostSession):
+        def accept(self, timeout_s: float) -> None:
+            time.sleep(timeout_s)
+
+    session = WithoutWorkers(HostOptions())
+    monkeypatch.setattr("psyche_p2p.script.trainer.start_session", lambda *_: session)
+    for steps in (2, 3):
+        attach(trainer := make_trainer(tmp_path, max_steps=steps))
+        trainer.train()
+    restart_process()
+    assert choose_checkpoint(trainer, None, resume=True) == f"{tmp_path}/checkpoint-3"
 
 
 def test_own_handler_and_other_threads_are_left_as_they_are(tmp_path: Path) -> None:
