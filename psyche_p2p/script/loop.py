@@ -174,19 +174,21 @@ class _Host:
             self._pool.finish(Finish(self._steps, math.nan, {}, [], required=[]))
         self._pool.close(waits=not has_failed)
 
-    def compute_loss(self, batch: Any) -> Tensor:
+    def compute_loss(self, batch: Any) -> Any:
         pool = self._pool
         self._steps += 1
         if self._steps == 1:
             pool.on_first_step()
         pool.poll(is_by_script=True)  # all that happens between two calls is the script's loop
         self._distributor.begin_step(self._steps)
-        loss = self._distribute(batch) if pool.workers and self._can_precompute(batch) else None
+        loss: Any = (
+            self._distribute(batch) if pool.workers and self._can_precompute(batch) else None
+        )
         if loss is None:
             loss = self._passes.call(batch)
             pool.report.work[HOST] += measure_work(batch)
         pool.poll()
-        if not (isinstance(loss, Tensor) and loss.numel() == 1):
+        if not (torch.is_tensor(loss) and loss.numel() == 1):
             pool.stop("the function of distribute must return only the loss, as a scalar tensor")
         elif loss.requires_grad:
             loss.register_hook(self._on_backward)  # type: ignore[no-untyped-call]

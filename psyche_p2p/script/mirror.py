@@ -242,7 +242,7 @@ def _as_tensor(value: Any) -> Tensor | None:
     if type(value).__name__ == "ndarray" and value.flags.writeable:
         with suppress(TypeError, ValueError):  # strings, objects or negative strides
             return torch.from_numpy(value)
-    if not isinstance(value, Tensor) or isinstance(value, nn.parameter.UninitializedTensorMixin):
+    if not isinstance(value, Tensor) or nn.parameter.is_lazy(value):
         return None
     is_plain = value.layout == torch.strided and not (value.is_meta or value.is_quantized)
     return value if is_plain and value.is_leaf else None

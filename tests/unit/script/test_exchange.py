@@ -39,7 +39,7 @@ from psyche_p2p.script.worker import Worker
 
 _TASK = Task(1, 1.0, 8, [Part({"arguments": (torch.ones(2, 3),), "named": {}})])
 _ANSWER = Answer([Outcome(1.0, 0.5, {"entropy": [1.0]})], [], [], None, None, 0.1, 0.0)
-_ODD_VALUES = (
+_ODD_VALUES: tuple[object, ...] = (
     None,
     True,
     -1,
