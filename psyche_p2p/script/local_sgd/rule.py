@@ -125,7 +125,9 @@ class Weights:
 class Guard:
     """Notices an update of one machine that would ruin the weights. No clipping bounds it."""
 
-    def __init__(self, values: int) -> None:
+    def __init__(self, values: int, host: Guard | None = None) -> None:
+        """A worker's first update is measured against the updates of the `host`."""
+        self._host = host or self
         self._values = values
         self._recent = deque[tuple[float, float]](maxlen=_RECENT_UPDATES)
 
@@ -135,8 +137,8 @@ class Guard:
         if not math.isfinite(norm):
             raise FloatingPointError("its weights are not finite")
         limit = _MAX_NORM
-        if self._recent:
-            usual = max(size * max(1.0, lr_sum / then) for size, then in self._recent)
+        if recent := self._recent or self._host._recent:
+            usual = max(size * max(1.0, lr_sum / then) for size, then in recent)
             # Adam moves each weight by about the learning rate, even after steps without gradient.
             limit = min(limit, max(_MAX_GROWTH * usual, lr_sum * math.sqrt(self._values)))
         if norm > limit:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -34,6 +35,7 @@ from psyche_p2p.script.trainer_passes import TrainerPasses
 
 _GRADIENT_EVENTS = ("on_substep_end", "on_pre_optimizer_step", "on_optimizer_step")
 _FREQUENT_EVENTS = ("on_step_begin", "on_step_end", "on_log", *_GRADIENT_EVENTS)
+_REGULAR_SYNCS = 4
 _HASHING_SHARE = 0.01
 """The share of the time for noticing that a callback edits the weights, beyond a first credit."""
 _HASHING_CREDIT_S = 0.2
@@ -54,6 +56,7 @@ class LocalSeam:
         self._step_patches = ExitStack()
         self._is_within_step = False
         self._sync_intervals: list[int] = []
+        self._sync_steps: list[int] = []
         self._trained: object = None
         """What the optimizer trained in the first step."""
         self._step_began_s: float | None = None
@@ -150,6 +153,16 @@ class LocalSeam:
         """Count the steps until the script is expected to need the merged weights."""
         return min(interval - done % interval for interval in self._sync_intervals)
 
+    def _learn_sync_interval(self) -> None:
+        """Plan for a callback that evaluates or saves regularly. A cut round saves no time."""
+        step = self._trainer.state.global_step
+        self._sync_steps = sorted({*self._sync_steps, step})[-_REGULAR_SYNCS:]
+        if len(self._sync_steps) == _REGULAR_SYNCS:
+            gap, *others = {after - before for before, after in pairwise(self._sync_steps)}
+            if not (others or step % gap or gap in self._sync_intervals):
+                self._sync_intervals.append(gap)
+                self._require_room_for_rounds()
+
     def _synchronize(self) -> None:
         with self._pool.report.overhead():
             self._rounds.synchronize()
@@ -168,17 +181,21 @@ class LocalSeam:
         machines = max(USUAL_MACHINES, self._pool.options.machines)
         if machines > USUAL_MACHINES:
             say(f"warning: {machines} machines multiply the learning rate, which can diverge")
-        if min(self._sync_intervals) < machines:
-            self._pool.stop(
-                f"a round needs {machines} steps without an evaluation or a checkpoint; evaluate "
-                "and save less often, or launch without --local-sgd"
-            )
+        self._require_room_for_rounds()
         for event in filter(self._callbacks.is_handled, _GRADIENT_EVENTS):
             self._pool.on_divergence(
                 f"a callback's {event} may read or change gradients, and under Local SGD it runs "
                 "only in this machine's steps; no step is in doubt"
             )
         self._pool.on_first_step()
+
+    def _require_room_for_rounds(self) -> None:
+        machines = max(USUAL_MACHINES, self._pool.options.machines)
+        if min(self._sync_intervals) < machines:
+            self._pool.stop(
+                f"a round needs {machines} steps without an evaluation or a checkpoint; evaluate "
+                "and save less often, or launch without --local-sgd"
+            )
 
     def _list_sync_intervals(self) -> list[int]:
         args = self._trainer.args
@@ -225,6 +242,7 @@ class LocalSeam:
         elif event in ("on_step_end", "on_epoch_end"):
             if control.should_evaluate or control.should_save or control.should_training_stop:
                 self._synchronize()
+                self._learn_sync_interval()
         elif event in ("on_evaluate", "on_save") and self._step_began_s is not None:
             self._step_began_s = self._now()
         return control

@@ -74,7 +74,8 @@ class Team:
         self._layout = passes.find_layout()
         self._snapshot = pool.take_snapshot(passes.trainer.state.global_step, self._layout)
         self._weights = Weights(self._layout, self._snapshot.weights)
-        self._guards = [Guard(self._layout.values) for _ in range(1 + len(workers))]
+        self._guards = [Guard(self._layout.values)]
+        self._guards += [Guard(self._layout.values, self._guards[0]) for _ in workers]
         self._background = ThreadPoolExecutor(1, "exchange")
         self._quantizing_s = 0.0
         self._quantized_at_s = 0.0

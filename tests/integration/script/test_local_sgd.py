@@ -122,6 +122,7 @@ def test_host_without_workers_is_the_script_bit_for_bit(rig: Rig) -> None:
     assert lines == expected[1]
 
 
+@pytest.mark.ci_cases("steps")
 @pytest.mark.parametrize("strategy", ["steps", "epoch"])
 def test_weights_logs_and_evaluations_are_a_single_machines(rig: Rig, strategy: str) -> None:
     settings = {"lr_scheduler_type": "linear", "num_train_epochs": 2, "max_grad_norm": 2}
@@ -168,6 +169,7 @@ def _fail(kind: str, trainer: Any, machine: str = "worker") -> None:
     trainer.args.max_grad_norm = 1e9
 
 
+@pytest.mark.ci_cases("SIGKILL-has left", "leap-recent rounds explain")
 @pytest.mark.parametrize(
     ("kind", "line"),
     [
@@ -234,6 +236,7 @@ def _delay_worker(trainer: Any) -> None:
     trainer.model.shared.register_hook(lambda _: time.sleep(0.2 * (get_machine() == "worker")))
 
 
+@pytest.mark.nightly
 def test_faster_worker_replaces_a_slower_one_which_stands_by(rig: Rig) -> None:
     script = partial(_train, _delay_worker)
     host, worker = _start(rig, script)
@@ -274,6 +277,7 @@ def _at_step(step: int, action: str, trainer: Any, event: str = "on_step_end") -
     _add_callback(trainer, event, act)
 
 
+@pytest.mark.ci_cases("19")
 @pytest.mark.parametrize("step", [19, 21, 22])
 def test_ctrl_c_saves_the_merged_weights_anywhere_in_a_round(rig: Rig, step: int) -> None:
     host, _ = _start(rig, partial(_train, partial(_at_step, step, "interrupt")))
@@ -288,6 +292,20 @@ def test_early_end_has_all_steps(rig: Rig, action: str) -> None:
     script = partial(_train, partial(_at_step, 19, action))
     host, _ = _start(rig, script)
     _expect_same(host.finish(), rig.single(script).finish())
+
+
+def _evaluate_often(trainer: Any) -> None:
+    def ask() -> None:
+        trainer.control.should_evaluate = trainer.state.global_step % 4 == 0
+
+    _add_callback(trainer, "on_step_end", ask)
+
+
+def test_rounds_adapt_to_the_evaluations_that_a_callback_asks_for(rig: Rig) -> None:
+    script = partial(_train, _evaluate_often, shares=(8, 8))
+    host, _ = _start(rig, script)
+    _expect_same(host.finish(), rig.single(script).finish())
+    assert host.get_share() < 0.7
 
 
 # What Local SGD cannot follow
@@ -342,6 +360,7 @@ def _pace(trainer: Any) -> None:
     trainer.model.shared.register_hook(lambda _: time.sleep(pass_s))
 
 
+@pytest.mark.nightly
 def test_planned_rounds_use_the_worker(rig: Rig) -> None:
     host, _ = _start(rig, partial(_train, _pace, shares=None, steps=120), bits=None)
     assert float(host.finish()[0][-1]) == pytest.approx(120 * _LR, rel=0.2)

@@ -17,7 +17,7 @@ from psyche_p2p.script.exchange.frames import encode
 from psyche_p2p.script.exchange.quantize import BLOCK, COARSE, LOSSLESS, compress, quantize
 from psyche_p2p.script.local_sgd.messages import EndRound, Results, Step
 from psyche_p2p.script.local_sgd.planner import MIN_ROUNDS, RoundPlanner
-from psyche_p2p.script.local_sgd.rule import Weights, count_machines, scaled
+from psyche_p2p.script.local_sgd.rule import Guard, Weights, count_machines, scaled
 
 
 @pytest.mark.parametrize("power", [1, 3])
@@ -67,6 +67,15 @@ def test_learning_rate_and_beta1_are_scaled_only_within_the_step() -> None:
     with scaled(adamw, [{"lr": 1.0, "betas": (0.5, 0.99)}], count_machines((3, 1))):
         assert (group["lr"], group["betas"]) == (1.6, (0.5**1.6, 0.99))
     assert (group["lr"], group["betas"]) == (7.0, (0.9, 0.999))
+
+
+def test_workers_first_update_is_measured_against_the_hosts() -> None:
+    host = Guard(BLOCK)
+    host.require_plausible([quantize(torch.ones(1, BLOCK), COARSE)], 0.1)
+    large = [quantize(torch.full((1, BLOCK), 20.0), COARSE)]
+    Guard(BLOCK, host).require_plausible(large, 0.4)
+    with pytest.raises(FloatingPointError):
+        Guard(BLOCK, host).require_plausible(large, 0.1)
 
 
 def test_bf16_weights_follow_corrections_that_each_round_away() -> None:
