@@ -17,7 +17,7 @@ _ENOUGH_USE = 0.9
 """The share of the machines' summed speed that a round should use, although steps are whole."""
 _MAX_ADDED_STEPS = 6
 _CALM_ROUNDS = 8
-_COSTS = {4: ("94 to 100", "1.7 to 2"), 16: ("93 to 96", "about 1.5"), 128: ("94", "1.3")}
+_COSTS = {4: ("94 to 100", "1.7 to 2"), 16: ("92 to 96", "1.3 to 1.5"), 128: ("94", "1.3")}
 """By a machine's steps in a round: the percentage of the loss reduction that two machines have
 kept, and their speedup to equal loss (`tools/bench speedup local`)."""
 

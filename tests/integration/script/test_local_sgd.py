@@ -125,7 +125,7 @@ def test_host_without_workers_is_the_script_bit_for_bit(rig: Rig) -> None:
 @pytest.mark.ci_cases("steps")
 @pytest.mark.parametrize("strategy", ["steps", "epoch"])
 def test_weights_logs_and_evaluations_are_a_single_machines(rig: Rig, strategy: str) -> None:
-    settings = {"lr_scheduler_type": "linear", "num_train_epochs": 2, "max_grad_norm": 2}
+    settings: Any = {"lr_scheduler_type": "linear", "num_train_epochs": 2, "max_grad_norm": 2}
     script = partial(_train, _raise_gain, eval_strategy=strategy, eval_steps=14, **settings)
     host, worker = _start(rig, script)
     _expect_same(host.finish(), rig.single(script).finish())
