@@ -36,6 +36,8 @@ _COMPARED_ARGUMENTS = (
 )
 _MEDIA = ("pixel_values", "input_features")
 """Beside text, a row may have any number of these, even if their total is that of the rows."""
+_BOUNDARY_KEYS = {"cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k", "seq_idx"}
+"""Where a packed batch's sequences begin, for kernels such as FlashAttention."""
 _IGNORED_LABEL = -100
 _TOKENS = "_total_train_tokens"
 _ITEMS = "num_items_in_batch"
@@ -159,6 +161,10 @@ class TrainerPasses(Passes):
             return None
         if "input_ids" in inputs and any(key.startswith(_MEDIA) for key in inputs):
             return None
+        if "position_ids" in inputs and (keys := _BOUNDARY_KEYS.intersection(inputs)):
+            rest = rebuild(inputs, {key: inputs[key] for key in inputs if key not in keys})
+            rows = self.split([rest, *counts])
+            return None if rows is None else _with_boundaries(rows, keys)
         count = count_rows(inputs)
         if count == 1 and "position_ids" in inputs and "attention_mask" not in inputs:
             return _split_packed(inputs, counts)
@@ -306,6 +312,28 @@ class TrainerPasses(Passes):
         with unwrap as model, torch.no_grad():
             rollouts: Tensor = model.generate(**inputs, generation_config=trainer.generation_config)
         return rollouts
+
+
+def _with_boundaries(rows: Rows, keys: set[str]) -> Rows:
+    """Give each part its own values for some of `_BOUNDARY_KEYS`, from its positions."""
+
+    def take(start: int, stop: int) -> list[Any]:
+        inputs, *counts = rows.take(start, stop)
+        positions = inputs["position_ids"]
+        is_start = positions.flatten() == 0
+        starts = is_start.nonzero().flatten()
+        bounds = nn.functional.pad(starts, (0, 1), value=len(is_start)).int()
+        longest = int(bounds.diff().max())
+        values = {
+            "cu_seq_lens_q": bounds,
+            "cu_seq_lens_k": bounds,
+            "max_length_q": longest,
+            "max_length_k": longest,
+            "seq_idx": (is_start.cumsum(0) - 1).int().view(positions.shape),
+        }
+        return [rebuild(inputs, {**inputs, **{key: values[key] for key in keys}}), *counts]
+
+    return Rows(rows.weights, rows.lengths, take)
 
 
 def _split_packed(inputs: Mapping[str, Any], counts: list[Any]) -> Rows | None:
