@@ -10,6 +10,8 @@ import pytest
 import torch
 from lab.scripts.machines import open_machines
 
+from psyche_p2p.script.trainer_passes import TrainerPasses
+from tests.support.habits import trainers
 from tests.support.habits.play import AWAITING, STEPS, Result, read_rollouts, train
 from tests.support.habits.table import CASES, WITH_ROLLOUTS, Case
 from tests.support.script_rig import Machine, open_rig
@@ -27,13 +29,14 @@ _OF_A_BUSY_MACHINE = "the workers pause|would not save time: this machine needs"
 )
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 def test_habit_has_its_outcome(case: Case, tmp_path: Path) -> None:
-    script = partial(train, case.script, micro_batches=1 if case.variant == "rows" else 4)
+    micro_batches = 1 if case.variant == "rows" else 4
+    script = partial(train, case.script, micro_batches=micro_batches, slowdown=case.slowdown)
     with open_rig(tmp_path) as rig:
         if case.variant == "late":
             host = rig.host(partial(script, is_late=True), bits=32)
             host.read(AWAITING)
         else:
-            slowdown = 4 if case.variant == "slow_host" else 1
+            slowdown = 4 if case.variant == "slow_host" else case.slowdown
             host = rig.host(partial(script, slowdown=slowdown), bits=32, machines=2)
         worker = rig.worker(script)
         result = host.finish()
@@ -47,6 +50,8 @@ def test_habit_has_its_outcome(case: Case, tmp_path: Path) -> None:
 def _check_warnings(case: Case, host: Machine) -> None:
     warnings = re.findall("psyche: warning: (.*)", host.output)
     warnings = [line for line in warnings if not re.search(_OF_A_BUSY_MACHINE, line)]
+    if case.variant != "rows":  # whether the host tries to split depends on the clock
+        warnings = [line for line in warnings if not line.endswith("batches stay whole")]
     patterns = case.warning.splitlines()
     assert len(warnings) == len(patterns), warnings
     assert all(map(re.search, patterns, warnings)), warnings
@@ -95,6 +100,21 @@ def _check_rollouts(host: Machine, worker: Machine) -> None:
     theirs = list_completions(worker)
     # A few completions end at once, and so are equal by chance.
     assert len(set(theirs) - set(list_completions(host))) > 0.8 * len(theirs)
+
+
+@pytest.mark.filterwarnings("ignore")  # TRL's
+def test_part_of_a_packed_batch_has_the_boundaries_that_its_collator_would_give(
+    tmp_path: Path,
+) -> None:
+    """Only a GPU's kernels read them, so equal weights on a CPU do not show this."""
+    trainer = trainers.sft(padding_free=True, max_length=None, output_dir=str(tmp_path))
+    samples = list(trainer.train_dataset)[:6]
+    rows = TrainerPasses(trainer).split([trainer.data_collator(samples)])
+    assert rows is not None
+    expected = trainer.data_collator(samples[2:5])
+    for key in ("cu_seq_lens_q", "cu_seq_lens_k"):
+        expected[key] = expected[key].unique()  # the collator appends empty sequences
+    torch.testing.assert_close(rows.take(2, 5), [expected])
 
 
 def _write_script(folder: Path, habit: str) -> Path:

@@ -258,7 +258,7 @@ def preferences() -> Any:
 
     texts = make_texts()
     rows = [
-        {"prompt": "w50", "chosen": f" {texts[3 * (i % 163)]}", "rejected": f" {text}"}
+        {"prompt": "w50", "chosen": f" {texts[3 * (i % 40)]}", "rejected": f" {text}"}
         for i, text in enumerate(texts)
     ]
     given = {"peft_config": LoraConfig(target_modules="all-linear", task_type="CAUSAL_LM")}

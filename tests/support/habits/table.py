@@ -24,6 +24,8 @@ class Case:
     """`all` is the weights and the logged losses."""
     warning: str = ""
     """A line with a pattern for each of the host's warnings."""
+    slowdown: float = 1
+    """Of the simulated compute, for a script whose steps have few tokens."""
 
     @property
     def name(self) -> str:
@@ -46,7 +48,7 @@ _MATCHING = (
     *_ALSO_LATE,
     # Data
     *(scripts.unseeded, scripts.labels, scripts.own_generator, scripts.dated, scripts.workers),
-    *(scripts.stream, scripts.masked),
+    scripts.stream,
     # Losses
     *(scripts.class_weights, losses.weighted, losses.focal, losses.contrastive, losses.neftune),
     *(losses.global_step, losses.reads_rate, losses.attribute, losses.array, losses.ema),
@@ -72,10 +74,11 @@ CASES = (
     *(Case(script) for script in _MATCHING),
     *(Case(script, "rows") for script in _ALSO_BY_ROWS),
     *(Case(script, "late") for script in _ALSO_LATE),
+    Case(scripts.masked, slowdown=3),
     Case(trainers.scaler, warning="has failed with .*not finite"),
     Case(trainers.worker_dies, worker="dies"),
     # For a micro-batch without labels, a Trainer logs a multiple of its running loss.
-    Case(scripts.mlm, matches="weights"),
+    Case(scripts.mlm, matches="weights", slowdown=6),
     # Noise and rounding are each machine's own.
     Case(trainers.dropout, "rows", matches="nothing"),
     Case(trainers.bf16, "rows", matches="nothing"),
@@ -93,7 +96,7 @@ CASES = (
     *(Case(script, "rows", "idle", warning="cannot be split by rows") for script in _COUPLING_ROWS),
     Case(losses.numpy_labels, worker="idle", warning="type ndarray cannot be sent"),
     # The host continues without the worker, in time.
-    Case(trainers.new_token, worker="dismissed", warning="excluded.*frozen tensor .*embed_tokens"),
+    Case(trainers.new_token, "late", "dismissed", warning="excluded.*frozen tensor .*embed_tokens"),
     Case(trainers.other_alpha, worker="dismissed", warning="scaling\nexcluded.*gradient differs"),
     Case(trainers.step_in_backward, worker="dismissed", warning="leaves no gradient"),
     Case(scripts.adalora, worker="dismissed", warning="rank" + _UNMIRRORED),

@@ -228,7 +228,7 @@ def lion() -> Any:
 def scaler() -> Any:
     """A real GradScaler, whose scale grows until the logits' gradient would overflow in fp16."""
     trainer = causal()
-    loss_scaler = torch.amp.GradScaler("cpu", init_scale=2.0**22, growth_interval=5)
+    loss_scaler = torch.amp.GradScaler("cpu", init_scale=2.0**23, growth_interval=4)
     trainer.accelerator.scaler = loss_scaler
     trainer.accelerator.unscale_gradients = lambda: loss_scaler.unscale_(
         trainer.optimizer.optimizer
