@@ -38,6 +38,8 @@ _MEDIA = ("pixel_values", "input_features")
 """Beside text, a row may have any number of these, even if their total is that of the rows."""
 _BOUNDARY_KEYS = {"cu_seq_lens_q", "cu_seq_lens_k", "max_length_q", "max_length_k", "seq_idx"}
 """Where a packed batch's sequences begin, for kernels such as FlashAttention."""
+_COUPLED_LOSSES = ("aot", "bco", "sft")
+"""DPO losses that rank or center a batch, or that add a mean over its tokens."""
 _IGNORED_LABEL = -100
 _TOKENS = "_total_train_tokens"
 _ITEMS = "num_items_in_batch"
@@ -192,7 +194,8 @@ class TrainerPasses(Passes):
             return False
         couples_rows = (
             callable(trainer.compute_loss_func)
-            or any(name in str(getattr(trainer.args, "loss_type", "")) for name in ("aot", "bco"))
+            or any(name in str(getattr(trainer.args, "loss_type", "")) for name in _COUPLED_LOSSES)
+            or getattr(trainer.args, "rpo_alpha", None)
             or getattr(trainer.args, "top_entropy_quantile", 1) < 1
             or getattr(trainer, "aux_loss_enabled", False)
             or getattr(getattr(self.model, "config", None), "output_router_logits", False)

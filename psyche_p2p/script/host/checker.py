@@ -89,7 +89,7 @@ class Checker:
         affordable_steps = (check.seconds + transfer_s) / (_TIME_SHARE * step_s)
         if check.step >= self._next_step:
             steps = min(self._interval_steps, max(_FIRST_INTERVAL_STEPS, affordable_steps))
-            self._interval_steps = round(2 * steps)
+            self._interval_steps = round(4 * steps)
             self._due_step = check.step
             self._next_step = check.step + round(steps * self._dice.uniform(0.5, 1.5))
 
