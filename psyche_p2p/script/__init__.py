@@ -2,7 +2,7 @@
 
 The host runs the script's own loop. Stateless workers receive weight deltas and micro-batches, and
 return gradients. This package is injected into the user's Python, so it imports only torch,
-safetensors, the standard library and the script's own libraries.
+the standard library and the script's own libraries.
 
     launch.py    runs an unchanged script; `session.py` is its link to the launcher
     trainer.py   the seam in a transformers Trainer; `loop.py` is the one for any other loop

@@ -136,35 +136,39 @@ class _Worker(WorkerSession):
         os._exit(0)  # the script could catch SystemExit, and save a half-trained model
 
 
+def _spawn_launcher(join: str | None, words: Sequence[str], options: HostOptions) -> _ChildLauncher:
+    ours, theirs = socket.socketpair()
+    command = [*_find_command(), "launch", f"--channel={theirs.fileno()}", *words]
+    if join is None:
+        command.append(f"--machines={options.machines}")
+        if options.resume:
+            command.append("--resume")
+    with theirs:
+        process = subprocess.Popen(
+            [*command, "--", Path(sys.argv[0]).name],
+            env=os.environ | {JOIN_VARIABLE: join or ""},
+            stdin=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            text=True,
+            pass_fds=[theirs.fileno()],
+            start_new_session=True,  # interrupting a cell must not end it
+        )
+    return _ChildLauncher(process, _Channel(ours), settings=(join, *words))
+
+
 class _ChildLauncher:
     """A launcher that serves its parent process, and ends with it."""
 
-    def __init__(self, join: str | None, options: Sequence[str]) -> None:
-        self.settings = (join, tuple(options))
+    def __init__(self, process: subprocess.Popen[str], channel: _Channel, settings: object) -> None:
+        self.settings = settings
+        self._process = process
+        self._channel = channel
+        self._printer = threading.Thread(target=self._print_output, daemon=True)
         self._error = "the launcher does not start"
 
-    def start(self, options: HostOptions) -> _Channel:
+    def wait_until_ready(self) -> _Channel:
         """Return the channel once the launcher is ready. Raises ConfigError if it fails."""
-        join, words = self.settings
-        ours, theirs = socket.socketpair()
-        command = [*_find_command(), "launch", f"--channel={theirs.fileno()}", *words]
-        if join is None:
-            command.append(f"--machines={options.machines}")
-            if options.resume:
-                command.append("--resume")
-        with theirs:
-            self._process = subprocess.Popen(
-                [*command, "--", Path(sys.argv[0]).name],
-                env=os.environ | {JOIN_VARIABLE: join or ""},
-                stdin=subprocess.DEVNULL,
-                stderr=subprocess.PIPE,
-                text=True,
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,  # interrupting a cell must not end it
-            )
-        self._printer = threading.Thread(target=self._print_output, daemon=True)
         self._printer.start()
-        self._channel = _Channel(ours)
         atexit.register(self.stop)
         try:
             self._channel.receive()
@@ -230,12 +234,12 @@ def start_session(
     """Start a launcher beside this process, such as a notebook's, or reuse the one that it has."""
     if (launched := find_session()) is not None:
         return launched
-    launcher = _ChildLauncher(join or os.environ.get(JOIN_VARIABLE) or None, launcher_options)
-    if _Process.launcher is not None and _Process.launcher.settings != launcher.settings:
+    code = join or os.environ.get(JOIN_VARIABLE) or None
+    if _Process.launcher is not None and _Process.launcher.settings != (code, *launcher_options):
         _Process.launcher.stop()
     if _Process.session is None or not _Process.session.channel.is_open:
-        channel = launcher.start(options)
-        code, _ = launcher.settings
+        launcher = _spawn_launcher(code, launcher_options, options)
+        channel = launcher.wait_until_ready()
         _Process.launcher = launcher
         _Process.session = _Host(channel, options) if code is None else _Worker(channel)
     elif isinstance(_Process.session, _Host):

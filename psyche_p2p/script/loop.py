@@ -71,7 +71,7 @@ def distribute_in(
     end.open()
 
     @wraps(loss_fn)
-    def distributed(*arguments: P.args, **named: P.kwargs) -> Tensor:
+    def distributed(*arguments: P.args, **named: P.kwargs) -> Any:
         if not torch.is_grad_enabled():
             return loss_fn(*arguments, **named)
         if torch.distributed.is_available() and torch.distributed.is_initialized():

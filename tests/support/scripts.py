@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +11,6 @@ import torch
 from lab.scripts.machines import WATCHED, Machines, Script
 from lab.text import read_speeches
 
-from psyche_p2p.common import events
-from psyche_p2p.observe.event_log import read_events
 from tests.support.model.chat_model import write_chat_model, write_rows
 
 PEER_SCRIPT = """
@@ -124,22 +121,3 @@ def cut_power(script: Script) -> None:
 def read_weights(script: Script) -> bytes:
     (path,) = (script.folder / "out").glob("*.safetensors")
     return path.read_bytes()
-
-
-def _list_events(script: Script) -> list[events.Event]:
-    return [recorded.event for recorded in read_events(script.folder / "home" / "events.jsonl")]
-
-
-def list_closed_rounds(script: Script) -> list[events.RoundClosed]:
-    return [event for event in _list_events(script) if isinstance(event, events.RoundClosed)]
-
-
-def count_accepted_rows(witness: Script, trainer: Script) -> Counter[str]:
-    """Count the rows of a script's updates that the run has accepted, as another has seen it."""
-    started = next(e for e in _list_events(trainer) if isinstance(e, events.Started))
-    accepted = {c.round for c in list_closed_rounds(witness) if started.peer in c.trainers}
-    return Counter(row for step, rows in trainer.rows.items() if step in accepted for row in rows)
-
-
-def count_rows(script: Script) -> Counter[str]:
-    return Counter(row for rows in script.rows.values() for row in rows)

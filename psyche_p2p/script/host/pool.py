@@ -49,6 +49,7 @@ class Pool:
         self._accepted = queue.SimpleQueue[Connection]()
         self._joining: list[Connection] = []
         self._leaving: list[Connection] = []
+        self._dismissals = 0
         self._warned: set[object] = set()
         self._is_closing = threading.Event()
         self._acceptor = threading.Thread(target=self._accept, name="accept", daemon=True)
@@ -91,9 +92,11 @@ class Pool:
             self._settings = self._passes.list_settings()
             wanted = self.options.machines - 1 if self._session.trainings == 1 else 0
             self.refresh()
-            if len(self.workers) < wanted:
-                say(f"the first step waits until {wanted + 1} machines are here (--machines)")
+            told = None
             while len(self.workers) < wanted and self.stop_reason is None:
+                if told != self._dismissals:
+                    told = self._dismissals
+                    say(f"the first step waits until {wanted + 1} machines are here (--machines)")
                 time.sleep(_POLL_S)
                 self.refresh()
 
@@ -196,6 +199,7 @@ class Pool:
         if worker in self.workers:
             self.workers.remove(worker)
             self._leaving.append(worker)
+            self._dismissals += 1
             # The reason may name a variable, and a path can hold any of the script's strings.
             told = reason if self.stop_reason is None else "the host's output says why"
             worker.submit(worker.confirm, Dismiss(told))

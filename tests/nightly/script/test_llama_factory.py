@@ -28,7 +28,7 @@ _PEER = (
     "runpy.run_module('psyche_p2p.cli', run_name='__main__')"
 )
 """`psyche-peer`, which does not pass the tests' path to this tree on to the script."""
-_DATASETS = {
+_DATASETS: dict[str, dict[str, object]] = {
     "sft": {"columns": {"prompt": "prompt", "response": "good"}},
     "dpo": {"columns": {"prompt": "prompt", "chosen": "good", "rejected": "bad"}, "ranking": True},
 }

@@ -129,8 +129,7 @@ def test_rollouts_that_span_steps_are_refused(rig: Rig) -> None:
 
 
 def _fine_tune_pythia() -> None:
-    with fixed_rounds((4, 4)):
-        runpy.run_module("tests.support.pythia_script", run_name="__main__")
+    runpy.run_module("tests.support.pythia_script", run_name="__main__")
 
 
 def test_pythia_keeps_its_loss_with_a_worker_that_dies(rig: Rig) -> None:
@@ -138,5 +137,6 @@ def test_pythia_keeps_its_loss_with_a_worker_that_dies(rig: Rig) -> None:
     host, _ = _start(rig, partial(_kill_worker_after, 100, _fine_tune_pythia))
     loss = float(host.read(r"held-out loss (\S+)")[1])
     expected = float(rig.single(_fine_tune_pythia).read(r"held-out loss (\S+)")[1])
+    print(host.output, expected)  # noqa: T201
     assert host.get_share() > 0.2
     assert loss == pytest.approx(expected, abs=0.01)

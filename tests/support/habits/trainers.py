@@ -210,7 +210,7 @@ def plateau() -> Any:
     )
 
 
-class _Lion(torch.optim.Optimizer):
+class _Lion(torch.optim.Optimizer):  # type: ignore[misc]
     def step(self, closure: Any = None) -> Any:
         (group,) = self.param_groups
         for weight in group["params"]:
