@@ -128,15 +128,25 @@ def test_rollouts_that_span_steps_are_refused(rig: Rig) -> None:
     host.read("Local SGD cannot use the same rollouts in several steps")
 
 
-def _fine_tune_pythia() -> None:
-    runpy.run_module("tests.support.pythia_script", run_name="__main__")
+def _fine_tune_pythia(steps: int) -> None:
+    with fixed_rounds((steps, steps)):  # planned rounds follow the clock, and so would the loss
+        runpy.run_module("tests.support.pythia_script", run_name="__main__")
 
 
-def test_pythia_keeps_its_loss_with_a_worker_that_dies(rig: Rig) -> None:
+@pytest.mark.parametrize(
+    ("script", "bound"),
+    [
+        pytest.param(
+            partial(_kill_worker_after, 100, partial(_fine_tune_pythia, 1)), 0.01, id="dies"
+        ),
+        # 6% of the loss reduction, which is the cost that `launch` prints for such rounds.
+        pytest.param(partial(_fine_tune_pythia, 4), 0.02, id="four-steps"),
+    ],
+)
+def test_pythia_keeps_its_loss(rig: Rig, script: Callable[[], None], bound: float) -> None:
     find_model("EleutherAI/pythia-14m")
-    host, _ = _start(rig, partial(_kill_worker_after, 100, _fine_tune_pythia))
+    host, _ = _start(rig, script)
     loss = float(host.read(r"held-out loss (\S+)")[1])
-    expected = float(rig.single(_fine_tune_pythia).read(r"held-out loss (\S+)")[1])
-    print(host.output, expected)  # noqa: T201
+    expected = float(rig.single(script).read(r"held-out loss (\S+)")[1])
     assert host.get_share() > 0.2
-    assert loss == pytest.approx(expected, abs=0.01)
+    assert loss == pytest.approx(expected, abs=bound)
