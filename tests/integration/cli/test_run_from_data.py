@@ -435,7 +435,7 @@ def test_bad_path_is_reported_before_the_model_is_downloaded(
 
 @pytest.mark.parametrize(
     ("options", "message"),
-    [("--set optimizer.name=sgd", "must be 'adamw', "), ("--set rounds.epoch_s=-1", "above 0")],
+    [("--set optimizer.name=sgd", "'adamw' or 'muloco'"), ("--set rounds.epoch_s=-1", "above 0")],
 )
 def test_invalid_value_is_refused_before_the_model_is_downloaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: str, message: str
