@@ -134,7 +134,7 @@ def test_file_that_changes_during_its_transfer_is_noticed(network: Network) -> N
     worker = network.add("pc2")
     network.host.do("tc qdisc add dev wire root tbf rate 500kbit burst 16k latency 100ms")
     script = launch_reporter(network, "--on pc2")
-    wait_until(lambda: list(worker.home.glob(".cache/psyche-p2p/on/*/work/.rows.*")))
+    wait_until(lambda: list(worker.home.glob(".cache/psyche-p2p/on/*/*/.rows.*")))
     with (network.project / "rows").open("r+") as file:
         file.write("2")
     network.host.do("tc qdisc del dev wire root")

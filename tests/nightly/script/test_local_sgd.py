@@ -54,7 +54,7 @@ def _measure_change(lines: list[dict[str, float]], key: str) -> float:
         *(scripts.workers, scripts.class_weights, scripts.packing),
         *(scripts.lora_head, scripts.batch_norm, scripts.own_optimizer),
         *(scripts.lora_plus, scripts.best_model, scripts.short_epochs),
-        *(trainers.adafactor, trainers.scaler),
+        *(trainers.adafactor, trainers.scaler, scripts.stream, scripts.scheduler),
     ],
 )
 def test_habit_learns_with_the_worker(rig: Rig, habit: Callable[[], Any]) -> None:
@@ -71,7 +71,6 @@ def test_habit_learns_with_the_worker(rig: Rig, habit: Callable[[], Any]) -> Non
 
 @pytest.mark.parametrize("habit", [scripts.stream, scripts.scheduler])
 def test_habit_keeps_its_schedule(rig: Rig, habit: Callable[[], Any]) -> None:
-    """In their dozen steps from scratch, these two lose most of their loss reduction."""
     script = partial(_train, habit)
     host, worker = _start(rig, script)
     weights, lines = host.finish()
@@ -128,9 +127,13 @@ def test_rollouts_that_span_steps_are_refused(rig: Rig) -> None:
     host.read("Local SGD cannot use the same rollouts in several steps")
 
 
+def _run_pythia() -> None:
+    runpy.run_module("tests.support.pythia_script", run_name="__main__")
+
+
 def _fine_tune_pythia(steps: int) -> None:
     with fixed_rounds((steps, steps)):  # planned rounds follow the clock, and so would the loss
-        runpy.run_module("tests.support.pythia_script", run_name="__main__")
+        _run_pythia()
 
 
 @pytest.mark.parametrize(
@@ -139,6 +142,7 @@ def _fine_tune_pythia(steps: int) -> None:
         pytest.param(
             partial(_kill_worker_after, 100, partial(_fine_tune_pythia, 1)), 0.01, id="dies"
         ),
+        pytest.param(partial(_kill_worker_after, 100, _run_pythia), 0.01, id="dies-planned-rounds"),
         # 6% of the loss reduction, which is the cost that `launch` prints for such rounds.
         pytest.param(partial(_fine_tune_pythia, 4), 0.02, id="four-steps"),
     ],

@@ -149,12 +149,9 @@ class Comparison:
 
 
 def _time_steady_step(script: Script) -> float:
-    """Return the mean step, with its checks and retries, after the first quarter of the steps.
-
-    The last step is left out, since its check happens once in a training, as joining does.
-    """
+    """Return the mean step, with its checks and retries, after the first quarter of the steps."""
     steps_s = script.steps_s
-    return fmean(steps_s[len(steps_s) // 4 : -1])
+    return fmean(steps_s[len(steps_s) // 4 :])
 
 
 def _time_fault(host: Script, worker: Script, fault: str) -> float:
