@@ -52,12 +52,12 @@ _RETRY_S = 0.25
 _LONGEST_RETRY_S = 2.0
 _HEDGE_S = 1.0
 """The seconds without an answer after which the next source is asked too. The wait then doubles."""
-_SMALL_BYTES = 128 << 10
+SMALL_BYTES = 128 << 10
 """The size up to which a blob is requested at once, without first asking for its manifest.
 
 A hedged request may reach several sources. Several copies of a larger blob would waste a slow link.
 """
-_ONE_CALL_BYTES = 16 << 20
+ONE_CALL_BYTES = 16 << 20
 """The size up to which the likeliest source, if it is fast, is asked for a whole blob at once.
 
 That saves two of three round trips. Such a blob waits in memory until all of it can be verified.
@@ -384,11 +384,11 @@ class Swarm:
         if not sizes or len(sizes) < len(promised):
             return []
         size_bytes = max(sizes)
-        if size_bytes <= _SMALL_BYTES:
+        if size_bytes <= SMALL_BYTES:
             return await self._fetch_chunks(source, blob_hash, count=1)
         record = self.book.of(source.peer)
         is_fast = record.bytes_per_s is not None and size_bytes <= record.bytes_per_s * _HEDGE_S
-        if not (is_first and is_fast and size_bytes <= _ONE_CALL_BYTES):
+        if not (is_first and is_fast and size_bytes <= ONE_CALL_BYTES):
             return []
         try:
             return await self._fetch_chunks(source, blob_hash, count_chunks(size_bytes))
