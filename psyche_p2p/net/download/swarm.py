@@ -91,6 +91,7 @@ class SwarmLimits:
     That caller must have validated the size.
     """
     deadline_s: float = 600.0
+    """The seconds without progress after which a download fails: see `_Download._extend`."""
     window: int = 8
     """The number of downloads that start at once.
 
@@ -181,7 +182,9 @@ class Swarm:
         deadline_s: float | None = None,
         size_bytes: int | None = None,
     ) -> None:
-        """Download a blob into the store, within `deadline_s` from its start (None: the default).
+        """Download a blob into the store, for as long as that makes progress.
+
+        `deadline_s` replaces that of the `SwarmLimits`.
 
         Exceptions of `find_sources` propagate. The download is cancelled with its last waiting
         caller; otherwise a peer that announces unobtainable blobs could keep us requesting them.
@@ -466,15 +469,17 @@ class _Download:
         self._fetching: dict[int, asyncio.Task[None]] = {}
         self._asking: dict[PeerId, asyncio.Task[None]] = {}
         self._failure: StorageError | None = None
+        self._deadline = math.inf
         self._wake = asyncio.Event()
 
     async def run(self, deadline: float) -> None:
         """Fetch the missing chunks; raise StorageError, or Unavailable at the deadline."""
+        self._deadline = deadline
         refreshing = asyncio.create_task(self._refresh())
         try:
             while not self._plan.is_complete:
                 self._start_orders()
-                await self._wait(deadline, refreshing)
+                await self._wait(refreshing)
                 self._drop_stalled()
         finally:
             await cancel_all([refreshing, *self._fetching.values(), *self._asking.values()])
@@ -489,14 +494,14 @@ class _Download:
         for order in self._plan.next_orders(self._clock.monotonic_s()):
             self._fetching[order.number] = asyncio.create_task(self._execute(order))
 
-    async def _wait(self, deadline: float, refreshing: asyncio.Task[None]) -> None:
+    async def _wait(self, refreshing: asyncio.Task[None]) -> None:
         """Wait for a state change, a stall timeout or the deadline."""
         now = self._clock.monotonic_s()
-        if now >= deadline:
+        if now >= self._deadline:
             blob = short_id(self._wanted.blob_hash)
             raise Unavailable(f"blob {blob}: {self._explain()}", "try again")
         stalls_at = self._plan.next_deadline()
-        until = deadline if stalls_at is None else min(stalls_at, deadline)
+        until = self._deadline if stalls_at is None else min(stalls_at, self._deadline)
         # Not `wait_for`: before Python 3.12 it can swallow a cancellation during the wake-up.
         alarm = asyncio.get_running_loop().call_later(max(0.0, until - now), self._wake.set)
         try:
@@ -606,6 +611,8 @@ class _Download:
         for number in useless:
             if number != order.number and number in self._fetching:
                 self._fetching[number].cancel()
+        if is_new:
+            self._extend()
         if is_new and self._wanted.on_progress is not None:
             total = len(self._partial.manifest.chunks)
             here = total - len(self._plan.missing)
@@ -615,6 +622,15 @@ class _Download:
             )
         if useless:
             self._wake.set()
+
+    def _extend(self) -> None:
+        """Postpone the deadline for a verified new chunk, by the longest time that one may take.
+
+        So a download of any size goes on above one chunk per `LONGEST_STALL_S` (35 kB/s), and runs
+        out of time below that rate. A fast start earns no time for a later stall.
+        """
+        latest = self._clock.monotonic_s() + self._wanted.deadline_s
+        self._deadline = min(self._deadline + LONGEST_STALL_S, latest)
 
     def _drop_stalled(self) -> None:
         for order in self._plan.stalled(self._clock.monotonic_s()):

@@ -58,6 +58,7 @@ from psyche_p2p.wire.messages import Ticket
 from psyche_p2p.wire.requests import RunDescription
 
 FETCH_DEADLINE_S = 60.0
+"""The seconds without progress after which the download of a round's blob fails."""
 NO_FRONTIER = Frontier(Height(0), BlockHash(bytes(32)), View(0), (), is_recovering=True)
 """The statement pool's frontier (its position in the log) before the genesis is known."""
 JOINER_LIMITS = CallLimits(calls_per_s=50.0, concurrent_calls=8, total_calls=64)
