@@ -27,8 +27,24 @@ class Link:
     """Only machines on the same side of a partition reach each other."""
     tamper: Callable[[str, bytes], bytes | None] | None = None
     """Changes or drops what the machine sends: "Gossip", or its responses to the named RPC."""
+    down_mbit: float | None = None
+    """The bandwidth of the downlink, if it is not `mbit`."""
+    scale_bulk: Callable[[str, bytes, int], int | None] | None = None
+    """Maps an RPC's name, request and response size to the bytes of bulk data that the response
+    stands for; None for an ordinary message.
+    """
+    queue_s: float = 0.05
+    """The delay of every message while scaled bulk data fills the uplink's buffer (bufferbloat)."""
     sent_bytes: int = 0
     received_bytes: int = 0
+
+
+@dataclass
+class _Lane:
+    """The times until which one class of traffic occupies a link's two directions."""
+
+    sends_until_s: float = 0.0
+    receives_until_s: float = 0.0
 
 
 class Port:
@@ -40,7 +56,8 @@ class Port:
         self.timeline = timeline
         self.is_open = True
         self._rng = rng
-        self._sends_until_s = self._receives_until_s = 0.0
+        self._messages = _Lane()
+        self._bulk = _Lane()
 
     def reaches(self, other: Port) -> bool:
         """Return whether a message sent now gets to the other process."""
@@ -48,20 +65,25 @@ class Port:
         is_away = since_s is not None and self.timeline.now_s > since_s + _BACKLOG_S
         return self.is_open and other.is_open and self.link.side == other.link.side and not is_away
 
-    def transmit(self, other: Port, size_bytes: int) -> float:
+    def transmit(self, other: Port, size_bytes: int, *, is_bulk: bool = False) -> float:
         """Queue bytes on our uplink and the other's downlink; return the seconds until both end."""
         now_s, mbit = self.timeline.now_s, 8e-6 * size_bytes
         self.link.sent_bytes += size_bytes
         other.link.received_bytes += size_bytes
-        self._sends_until_s = max(now_s, self._sends_until_s) + mbit / self.link.mbit
-        other._receives_until_s = max(now_s, other._receives_until_s) + mbit / other.link.mbit
-        return max(self._sends_until_s, other._receives_until_s) - now_s
+        ours = self._bulk if is_bulk else self._messages
+        theirs = other._bulk if is_bulk else other._messages
+        down_mbit = other.link.down_mbit or other.link.mbit
+        ours.sends_until_s = max(now_s, ours.sends_until_s) + mbit / self.link.mbit
+        theirs.receives_until_s = max(now_s, theirs.receives_until_s) + mbit / down_mbit
+        return max(ours.sends_until_s, theirs.receives_until_s) - now_s
 
     def draw_loss(self, other: Port) -> bool:
         return self._rng.random() >= (1 - self.link.loss) * (1 - other.link.loss)
 
     def draw_delay_s(self, other: Port, *, retransmits: bool = False) -> float:
         delay_s = (self.link.delay_s + other.link.delay_s) * (1 + self._rng.expovariate(1.0))
+        if self._bulk.sends_until_s > self.timeline.now_s:
+            delay_s += self.link.queue_s
         if retransmits and self.draw_loss(other):
             delay_s += _RETRANSMIT_S
         return delay_s

@@ -21,6 +21,7 @@ ResultT = TypeVar("ResultT")
 _START_MS = 1_800_000_000_000
 _TURN_S = 1e-5
 """The duration of one iteration of a loop, so that time also passes for a task that polls."""
+_SLOWDOWN = 40
 
 
 class Timeline:
@@ -55,6 +56,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def __init__(self, timeline: Timeline) -> None:
         self.may_write = True
         """If False, the kernel refuses this loop's writes to files, as on a full disk."""
+        self.slowed_tasks: frozenset[str] = frozenset()
+        """The names of tasks whose timers take `_SLOWDOWN` times as long, to save CPU time."""
         self.suspended_at_s: float | None = None
         self._timeline = timeline
         self._suspended_s = 0.0
@@ -69,6 +72,12 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def call_soon(self, *arguments: Any, **named: Any) -> asyncio.Handle:  # type: ignore[override]
         self._ask_for_turn(0.0)
         return super().call_soon(*arguments, **named)
+
+    def call_later(self, delay: float, *arguments: Any, **named: Any) -> asyncio.TimerHandle:  # type: ignore[override]
+        task = asyncio.current_task(self) if self.slowed_tasks else None
+        if task is not None and task.get_name() in self.slowed_tasks:
+            delay *= _SLOWDOWN
+        return super().call_later(delay, *arguments, **named)
 
     def run_in_executor(self, _: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         """Run a thread's job in the next turn."""

@@ -76,6 +76,8 @@ class Machine:
         self.is_honest = True
         """If False, the world's invariants neither protect nor believe this machine."""
         self.driver_type = Driver
+        self.slowed_tasks: frozenset[str] = frozenset()
+        """See `VirtualLoop.slowed_tasks`."""
         self.log: list[str] = []
         self.operator: Callable[[str], str | None] | None = None
         """Answers a prompt, or leaves it open with None. Without one there is no terminal."""
@@ -157,6 +159,7 @@ class Machine:
         assert self.process is None, f"{self} is running already"
         loop = VirtualLoop(self.clock.timeline)
         loop.may_write = not self._is_disk_full
+        loop.slowed_tasks = self.slowed_tasks
         loop.set_exception_handler(self._on_unhandled)
         self._port = Port(self.link, loop, self.clock.timeline, self.entropy)
         self.process = loop.create_task(main)

@@ -25,6 +25,7 @@ from psyche_p2p.wire.requests import Service
 _KINDS = ("unary_unary", "unary_stream", "stream_unary")
 _SEGMENT_BYTES = 1 << 14
 """A long message takes turns on its links with other traffic, in parts of this size."""
+_BULK_SEGMENT_BYTES = 1 << 19
 
 
 @dataclass(frozen=True)
@@ -183,14 +184,22 @@ class _Context:
             self._send(refusal)
 
     async def write(self, data: bytes) -> None:
-        tamper = self.port.link.tamper
-        sent = data if tamper is None else tamper(self.method.rpartition("/")[2], data)
+        link = self.port.link
+        name = self.method.rpartition("/")[2]
+        sent = data if link.tamper is None else link.tamper(name, data)
         if sent is None:
             raise asyncio.CancelledError
-        for start in range(0, len(sent), _SEGMENT_BYTES):
+        bulk_bytes = None
+        if link.scale_bulk is not None and self.requests:
+            bulk_bytes = link.scale_bulk(name, self.requests[0], len(sent))
+        is_bulk = bulk_bytes is not None
+        total_bytes = bulk_bytes or len(sent)
+        segment_bytes = _BULK_SEGMENT_BYTES if is_bulk else _SEGMENT_BYTES
+        for start in range(0, total_bytes, segment_bytes):
             self._require_connection()
-            size_bytes = min(_SEGMENT_BYTES, len(sent) - start)
-            await asyncio.sleep(self.port.transmit(self.caller.rpc.port, size_bytes))
+            size_bytes = min(segment_bytes, total_bytes - start)
+            wait_s = self.port.transmit(self.caller.rpc.port, size_bytes, is_bulk=is_bulk)
+            await asyncio.sleep(wait_s)
         self._send(sent)
 
     def _send(self, message: object) -> None:

@@ -34,9 +34,6 @@ from psyche_p2p.node.storage.home import OWNER_KEY
 from psyche_p2p.wire.messages import InviteCode
 
 ResultT = TypeVar("ResultT")
-_PATIENCE_S = 150.0
-_POLL_S = 0.25
-"""A condition is checked after every event, and at least this often."""
 _POWER_CUT_WAIT_S = 3.0
 _YEAR_MS = 365 * 86_400_000
 _STORE_BYTES = 1 << 30
@@ -57,6 +54,10 @@ class World:
         self.seed = seed
         self.rng = Random(seed)
         self.timeline = Timeline()
+        self.patience_s = 150.0
+        """The virtual time after which a wait fails, unless it names its own limit."""
+        self.poll_s = 0.25
+        """A condition is checked after every event, and at least this often."""
         self.disks = Disks()
         self.owner = Identity.generate(self.rng)
         self.machines: list[Machine] = []
@@ -185,8 +186,10 @@ class World:
 
     # Passing time
 
-    def until(self, condition: Callable[[], ResultT], within_s: float = _PATIENCE_S) -> ResultT:
+    def until(self, condition: Callable[[], ResultT], within_s: float | None = None) -> ResultT:
         """Pass time until a condition holds, and return its value."""
+        if within_s is None:
+            within_s = self.patience_s
         deadline_s = self.now_s + within_s
         while not (value := condition()):
             for machine in self.machines:
@@ -264,7 +267,7 @@ class World:
         self._news.append((machine, news))
 
     def _await_news(self) -> None:
-        poll_s = self.now_s + _POLL_S
+        poll_s = self.now_s + self.poll_s
         self.timeline.schedule(poll_s, lambda: None)
         while not self._news and self.now_s < poll_s:
             self.timeline.step()

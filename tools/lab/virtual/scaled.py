@@ -1,0 +1,116 @@
+"""Long rounds on virtual peers: a tiny model whose blobs travel like those of a large one.
+
+    with scale_up(world, config, parameters=100e6) as scaled:
+        machines = [scaled.add(tokens_per_s=0.2) for _ in range(8)]
+        world.start_run(config)
+
+Training, audits and the protocol's timeouts are the shipped ones. Chunks shrink with the model, so
+a blob has about as many as the large model's would, and each takes the time of a real chunk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from lab.virtual.links import Link
+from lab.virtual.machine import Machine
+from lab.virtual.world import World
+from psyche_p2p.blobs import CHUNK_BYTES, BlobView, manifest, partial, read_layout
+from psyche_p2p.blobs import check as blob_check
+from psyche_p2p.blobs.folders import StoreFolders
+from psyche_p2p.common.ids import BlobHash
+from psyche_p2p.config import RunConfig
+from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.net.bulk import chunks
+from psyche_p2p.net.download import swarm
+from psyche_p2p.wire import BlobKind, decode
+from psyche_p2p.wire.requests import ChunkRequest
+
+_PATIENCE_S = 6 * 3600.0
+_EXCERPT_BYTES = 200_000
+"""A large model's stripe of 2^19 parameters at 3 bits, whatever the model's size."""
+_WEIGHTS_S_PER_PARAMETER = 8e-9
+_START_S = 60.0
+_HOUSEKEEPING = frozenset(
+    ("stall-watch", "clock-watch", "anchor-watch", "log-watch", "later-runs", "advertiser", "disk")
+)
+"""The tasks that would take most CPU time in a long round. No round waits for one of them."""
+
+
+class Scaled:
+    """Adds machines on home connections to a world, and scales the bytes that they send."""
+
+    def __init__(self, world: World, parameters: float, factor: float) -> None:
+        self._world = world
+        self._parameters = parameters
+        self.factor = factor
+        """The number of simulated parameters for each real one."""
+        self._blob_factors: dict[BlobHash, float] = {}
+
+    def add(
+        self,
+        tier: int | None = 0,
+        *,
+        tokens_per_s: float,
+        up_mbit: float = 20.0,
+        down_mbit: float = 100.0,
+        **options: Any,
+    ) -> Machine:
+        """Do as `World.add`. The speed is in tokens of the tiny run."""
+        machine = self._world.add(tier, **options)
+        machine.link = Link(up_mbit, down_mbit=down_mbit, scale_bulk=self._scale_bulk)
+        machine.slowed_tasks = _HOUSEKEEPING
+        machine.device.tokens_per_s = tokens_per_s
+        machine.device.weights_s = _WEIGHTS_S_PER_PARAMETER * self._parameters
+        machine.device.start_s = _START_S
+        return machine
+
+    def _scale_bulk(self, method: str, request: bytes, size_bytes: int) -> int | None:
+        if method == "Excerpt":
+            return _EXCERPT_BYTES
+        if method != "Fetch":
+            return None
+        blob = decode(ChunkRequest, request).blob_hash
+        if blob not in self._blob_factors:
+            self._blob_factors[blob] = self._find_blob_factor(blob)
+        return round(size_bytes * self._blob_factors[blob])
+
+    def _find_blob_factor(self, blob: BlobHash) -> float:
+        """Return the simulated bytes per byte of a blob. Headers and tables do not grow."""
+        for store in self._world.folder.glob("*/runs/*/store"):
+            if (path := StoreFolders(store).blob(blob)).exists():
+                view = read_layout(path.read_bytes())
+                return max(1.0, self.factor * _count_tensor_bytes(view) / len(view.data))
+        return self.factor  # only parts of it are left
+
+
+def _count_tensor_bytes(view: BlobView) -> int:
+    header = view.header
+    if header.kind is BlobKind.UPDATE and header.shard_count:  # an index of pieces
+        return 0
+    return sum(part.size_bytes for part in header.sections if part.name not in ("table", "salt"))
+
+
+@contextmanager
+def scale_up(
+    world: World, config: RunConfig, parameters: float, chunk_mib: float = 1.0
+) -> Iterator[Scaled]:
+    """Let the model of `config` stand for one of so many parameters.
+
+    Args:
+        chunk_mib: Larger chunks than the real ones save CPU time. But a source whose chunk takes
+            over 30 s counts as stalled, and an uplink serves all peers at once.
+    """
+    factor = parameters / count_parameters(config.model)
+    world.patience_s = _PATIENCE_S
+    world.poll_s = 2.0
+    with ExitStack() as patches:
+        chunk_bytes = round(chunk_mib * CHUNK_BYTES / factor)
+        for module in (manifest, partial, blob_check, chunks, swarm):
+            patches.enter_context(patch.object(module, "CHUNK_BYTES", chunk_bytes))
+        for name in ("SMALL_BYTES", "ONE_CALL_BYTES"):
+            patches.enter_context(patch.object(swarm, name, round(getattr(swarm, name) / factor)))
+        yield Scaled(world, parameters, factor)
