@@ -1,11 +1,11 @@
-"""asyncio helpers: reliable cancellation, failure logging and a stall watchdog."""
+"""asyncio helpers: reliable cancellation, failure logging, a parallel map and a stall watchdog."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection, Coroutine
-from typing import Any
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from typing import Any, TypeVar
 
 from typing_extensions import Self
 
@@ -13,6 +13,8 @@ from psyche_p2p.common.log import get_logger
 
 _CANCEL_AGAIN_S = 0.2
 """The seconds after which a task that is still running is cancelled again."""
+_ItemT = TypeVar("_ItemT")
+_ResultT = TypeVar("_ResultT")
 _log = get_logger(__name__)
 
 
@@ -50,6 +52,29 @@ async def end_tasks(tasks: Collection[asyncio.Future[Any]]) -> None:
         for task in alive:
             task.cancel()
         await asyncio.wait(alive, timeout=_CANCEL_AGAIN_S)
+
+
+async def gather_in_threads(
+    function: Callable[[_ItemT], _ResultT], items: Sequence[_ItemT], threads: int
+) -> list[_ResultT]:
+    """Return `function` of each item, in order, computing at most `threads` of them at a time.
+
+    After a failure or a cancellation, this begins no further item and waits for no thread. Each
+    item is a job of its own, so the loop's other jobs get a thread in between.
+    """
+    waiting = enumerate(items)
+    results: dict[int, _ResultT] = {}
+
+    async def work() -> None:
+        for index, item in waiting:
+            results[index] = await asyncio.to_thread(function, item)
+
+    workers = [asyncio.create_task(work()) for _ in range(threads)]
+    try:
+        await asyncio.gather(*workers)
+    finally:
+        await cancel_all(workers)
+    return [results[index] for index in range(len(items))]
 
 
 class Watchdog:

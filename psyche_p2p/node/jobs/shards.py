@@ -1,7 +1,7 @@
 """The node's work in a sharded round: it fetches pieces and sums, reduces, and checks sums.
 
-Each of the member's effects runs in its own task and gets one answer. The arithmetic runs in a
-thread of this process, so it neither waits for the trainer nor needs one.
+Each of the member's effects runs in its own task and gets one answer. The arithmetic runs in
+threads of this process, so it neither waits for the trainer nor needs one.
 
 The model's parameters are cut into stripes, which are dealt to the shards in turn. A piece is the
 part of one update that falls into one shard, and a shard's reducers sum its pieces. A stripe's
@@ -40,7 +40,7 @@ from psyche_p2p.member.inputs import Input, PieceFetched, ShardReduced, SumFetch
 from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.net.bulk.client import Contact
-from psyche_p2p.net.tasks import Watchdog, cancel_all
+from psyche_p2p.net.tasks import Watchdog, cancel_all, gather_in_threads
 from psyche_p2p.node.jobs.contributions import Contributions, Members, require_size
 from psyche_p2p.optim.aggregation import SUM_ROUNDING, PeerUpdate, WeightedMean, choose_sum_bits
 from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards, open_contributions
@@ -52,6 +52,10 @@ _CHECK_S = 30.0
 """Seconds allowed for fetching one stripe of every accepted update, to check a sum."""
 _EXCERPTS_AT_ONCE = 8
 """The most concurrent requests for single stripes. A server takes 16 calls from one caller."""
+_STRIPES_AT_ONCE = 4
+"""The stripes of a shard that are reduced in parallel, each in a few MB. asyncio's pool has at
+least five threads, so one remains for the node's other jobs.
+"""
 _MAX_FAULT_CHARACTERS = 400
 _log = get_logger(__name__)
 
@@ -156,8 +160,10 @@ class ShardWorker:
         shard = self._find_shard(closed, request.shard)
         updates = await asyncio.to_thread(self._open, closed, (shard.index,))
         mean = await asyncio.to_thread(WeightedMean, self._config.model, updates)
-        # a stripe at a time, so that a cancellation does not wait for the whole shard
-        stripes = [await asyncio.to_thread(_reduce, mean, part, closed) for part in shard.stripes]
+        # No stripe's sum depends on another's, so the threads cannot change a bit of the result.
+        stripes = await gather_in_threads(
+            lambda stripe: _reduce(mean, stripe, closed), shard.stripes, _STRIPES_AT_ONCE
+        )
         origin = self._origin(request.epoch, closed.round)
         sealed = await asyncio.to_thread(seal_sum, origin, shard, stripes)
         # Pinned before it is added, so that the store cannot evict it in between.

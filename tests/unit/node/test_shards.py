@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import threading
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -24,7 +25,7 @@ from psyche_p2p.blobs.shards import (
     read_index,
     seal_sum,
 )
-from psyche_p2p.codec import Quantized
+from psyche_p2p.codec import Quantized, Stripe
 from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.common.events import Event, Received, Reduced
 from psyche_p2p.common.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
@@ -234,6 +235,28 @@ def test_reducers_hold_only_their_pieces_and_seal_the_same_sum(published: Round)
     assert held == [[False, True]] * len(SLOTS)
     assert list_pinning_rounds(node.store, first.blob_hash) == [ROUND]
     assert [type(event) for event in node.events] == [Received] * len(SLOTS) + [Reduced]
+
+
+@pytest.mark.slow
+def test_stripes_are_reduced_in_parallel_to_the_bits_of_one_thread(
+    published: Round, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mean = WeightedMean(CONFIG.model, open_contributions(CONFIG, published.store, published.closed))
+    one_by_one = [mean.reduce(stripe, BITS).encode() for stripe in SHARD.stripes]
+    reduce = WeightedMean.reduce
+    has_last_ended = threading.Event()
+
+    def hold_back_first(mean: WeightedMean, stripe: Stripe, bits: int) -> Quantized:
+        if stripe.index == SHARD.stripes[0].index:
+            assert has_last_ended.wait(30)
+        reduced = reduce(mean, stripe, bits)
+        if stripe.index == SHARD.stripes[-1].index:
+            has_last_ended.set()
+        return reduced
+
+    monkeypatch.setattr(WeightedMean, "reduce", hold_back_first)
+    _, made = published.reduce()
+    assert made.blob_hash == seal_sum(ORIGIN, SHARD, one_by_one).blob_hash
 
 
 def test_reducing_without_a_piece_fails(published: Round) -> None:

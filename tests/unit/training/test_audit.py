@@ -79,6 +79,17 @@ def judge_forgery(
     return run.audit(0, sealed.blob_hash).outcome
 
 
+def test_later_audits_read_only_the_audited_samples(tmp_path: Path) -> None:
+    """The token frequencies are counted once, also where the replay has a model of its own."""
+    run = AuditedRun(tmp_path, make_config("muloco"), (FP32, Participant(tier=1)))
+    run.play()
+    run.audit()
+    source = run.states[0].samples
+    with patch.object(type(source), "train_samples", wraps=source.train_samples) as read:
+        assert [run.audit(number).outcome for number in (0, 1)] == ["pass", "pass"]
+    assert {call.args[0] for call in read.call_args_list} == {each.batch for each in run.commands}
+
+
 @pytest.mark.ci_cases("1-adamw", "2-muloco", "4-adamw", "8-muloco")
 @each_optimizer
 @pytest.mark.parametrize("bits", [1, 2, 4, 8])
