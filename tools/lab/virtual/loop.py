@@ -12,8 +12,11 @@ import itertools
 import math
 import resource
 import selectors
+import sys
+import threading
+from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -21,7 +24,10 @@ ResultT = TypeVar("ResultT")
 _START_MS = 1_800_000_000_000
 _TURN_S = 1e-5
 """The duration of one iteration of a loop, so that time also passes for a task that polls."""
-_SLOWDOWN = 40
+_RESOLUTION_S = 1e-9
+_MOST_CALLBACKS = 1000
+_POLL_S = 0.1
+"""No shorter timer is stretched."""
 
 
 class Timeline:
@@ -53,16 +59,26 @@ class Timeline:
 class VirtualLoop(asyncio.SelectorEventLoop):
     """An event loop without sockets or threads, which runs as its timeline is stepped."""
 
+    # The internals of `asyncio.BaseEventLoop` that a turn uses.
+    _ready: deque[asyncio.Handle]
+    _scheduled: list[asyncio.TimerHandle]
+    _thread_id: int | None
+    _asyncgen_firstiter_hook: Callable[[Any], None]
+    _asyncgen_finalizer_hook: Callable[[Any], None]
+
     def __init__(self, timeline: Timeline) -> None:
         self.may_write = True
         """If False, the kernel refuses this loop's writes to files, as on a full disk."""
-        self.slowed_tasks: frozenset[str] = frozenset()
-        """The names of tasks whose timers take `_SLOWDOWN` times as long, to save CPU time."""
+        self.stretch: Callable[[str, float], float] | None = None
+        """Saves CPU time in long rounds: maps a task's name and a timer's delay to a longer delay.
+
+        With it, a turn also goes on until no callback is ready.
+        """
         self.suspended_at_s: float | None = None
         self._timeline = timeline
         self._suspended_s = 0.0
         self._next_turn_s = math.inf
-        super().__init__(_IdleSelector(self._end_turn))
+        super().__init__(selectors.SelectSelector())
         self.set_task_factory(partial(_NumberedTask, itertools.count()))
 
     def time(self) -> float:
@@ -74,9 +90,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return super().call_soon(*arguments, **named)
 
     def call_later(self, delay: float, *arguments: Any, **named: Any) -> asyncio.TimerHandle:  # type: ignore[override]
-        task = asyncio.current_task(self) if self.slowed_tasks else None
-        if task is not None and task.get_name() in self.slowed_tasks:
-            delay *= _SLOWDOWN
+        if self.stretch is not None and delay >= _POLL_S and (task := asyncio.current_task(self)):
+            delay = self.stretch(task.get_name(), delay)
         return super().call_later(delay, *arguments, **named)
 
     def run_in_executor(self, _: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
@@ -122,13 +137,52 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             return
         self._next_turn_s = math.inf
         if self.suspended_at_s is None and not self.is_closed():
-            with nullcontext() if self.may_write else _refusing_writes():
-                self.run_forever()
+            if self.may_write:
+                self._run_turn()
+            else:
+                with _refusing_writes():
+                    self._run_turn()
 
-    def _end_turn(self, wait_s: float | None) -> None:
-        self.stop()  # after the callbacks that are ready now
-        if wait_s is not None:
-            self._ask_for_turn(wait_s)
+    def _run_turn(self) -> None:
+        """Do one iteration of `run_forever`, at a fraction of its cost."""
+        ready = self._ready
+        self._collect_due_timers()
+        hooks = sys.get_asyncgen_hooks()
+        sys.set_asyncgen_hooks(self._asyncgen_firstiter_hook, self._asyncgen_finalizer_hook)
+        self._thread_id = threading.get_ident()
+        asyncio._set_running_loop(self)
+        try:
+            for _ in range(len(ready) if self.stretch is None else _MOST_CALLBACKS):
+                if not ready:
+                    break
+                if not (handle := ready.popleft()).cancelled():
+                    handle._run()
+        finally:
+            asyncio._set_running_loop(None)
+            self._thread_id = None
+            sys.set_asyncgen_hooks(*hooks)
+        if self.stretch is not None:
+            self._next_turn_s = math.inf
+            self._ask_for_next_turn()
+
+    def _collect_due_timers(self) -> None:
+        if self.stretch is None:
+            self._ask_for_next_turn()
+        else:
+            self._next_turn_s = -math.inf  # this turn also runs the callbacks that it adds
+        timers = self._scheduled
+        until_s = self.time() + _RESOLUTION_S
+        while timers and timers[0].when() < until_s:
+            self._ready.append(heapq.heappop(timers))
+
+    def _ask_for_next_turn(self) -> None:
+        timers = self._scheduled
+        while timers and timers[0].cancelled():
+            heapq.heappop(timers)
+        if self._ready:
+            self._ask_for_turn(0.0)
+        elif timers:
+            self._ask_for_turn(max(0.0, timers[0].when() - self.time()))
 
 
 def run_virtually(work: Coroutine[Any, Any, ResultT]) -> ResultT:
@@ -139,18 +193,6 @@ def run_virtually(work: Coroutine[Any, Any, ResultT]) -> ResultT:
         while not task.done():
             timeline.step()
         return task.result()
-
-
-class _IdleSelector(selectors.SelectSelector):
-    """A selector that reports how long its loop would wait, instead of waiting."""
-
-    def __init__(self, on_wait: Callable[[float | None], None]) -> None:
-        super().__init__()
-        self._on_wait = on_wait
-
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        self._on_wait(timeout)
-        return []
 
 
 class _NumberedTask(asyncio.Task[Any]):

@@ -76,8 +76,8 @@ class Machine:
         self.is_honest = True
         """If False, the world's invariants neither protect nor believe this machine."""
         self.driver_type = Driver
-        self.slowed_tasks: frozenset[str] = frozenset()
-        """See `VirtualLoop.slowed_tasks`."""
+        self.stretch: Callable[[str, float], float] | None = None
+        """See `VirtualLoop.stretch`."""
         self.log: list[str] = []
         self.operator: Callable[[str], str | None] | None = None
         """Answers a prompt, or leaves it open with None. Without one there is no terminal."""
@@ -126,6 +126,12 @@ class Machine:
         assert replica is not None, f"{self} holds no model"
         return replica
 
+    @property
+    def training_left_s(self) -> float:
+        """The time until the trainer completes its current round's update."""
+        until_s = 0.0 if self._trainer is None else self._trainer.trains_until_s
+        return max(0.0, until_s - self.port.loop.time())
+
     def open_home(self) -> Home:
         """Return the home directory, with this machine's key in it."""
         home = Home(self.options.home)
@@ -159,7 +165,7 @@ class Machine:
         assert self.process is None, f"{self} is running already"
         loop = VirtualLoop(self.clock.timeline)
         loop.may_write = not self._is_disk_full
-        loop.slowed_tasks = self.slowed_tasks
+        loop.stretch = self.stretch
         loop.set_exception_handler(self._on_unhandled)
         self._port = Port(self.link, loop, self.clock.timeline, self.entropy)
         self.process = loop.create_task(main)

@@ -23,6 +23,7 @@ from psyche_p2p.blobs import check as blob_check
 from psyche_p2p.blobs.folders import StoreFolders
 from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.config import RunConfig
+from psyche_p2p.member import voting
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.net.bulk import chunks
 from psyche_p2p.net.download import swarm
@@ -35,9 +36,25 @@ _EXCERPT_BYTES = 200_000
 _WEIGHTS_S_PER_PARAMETER = 8e-9
 _START_S = 60.0
 _HOUSEKEEPING = frozenset(
-    ("stall-watch", "clock-watch", "anchor-watch", "log-watch", "later-runs", "advertiser", "disk")
+    (
+        "stall-watch",
+        "clock-watch",
+        "anchor-watch",
+        "log-watch",
+        "later-runs",
+        "advertiser",
+        "disk",
+        "wait-watch",
+        "knocks",
+    )
 )
 """The tasks that would take most CPU time in a long round. No round waits for one of them."""
+_HOUSEKEEPING_S = 300.0
+_ALERT_S = 40.0
+"""For this long before its update is ready a machine calls the others at the shipped rate.
+
+Until then it waits for no other machine, so its failure detector decides nothing.
+"""
 
 
 class Scaled:
@@ -62,7 +79,7 @@ class Scaled:
         """Do as `World.add`. The speed is in tokens of the tiny run."""
         machine = self._world.add(tier, **options)
         machine.link = Link(up_mbit, down_mbit=down_mbit, scale_bulk=self._scale_bulk)
-        machine.slowed_tasks = _HOUSEKEEPING
+        machine.stretch = lambda task, delay_s: _stretch(machine, task, delay_s)
         machine.device.tokens_per_s = tokens_per_s
         machine.device.weights_s = _WEIGHTS_S_PER_PARAMETER * self._parameters
         machine.device.start_s = _START_S
@@ -85,6 +102,14 @@ class Scaled:
                 view = read_layout(path.read_bytes())
                 return max(1.0, self.factor * _count_tensor_bytes(view) / len(view.data))
         return self.factor  # only parts of it are left
+
+
+def _stretch(machine: Machine, task: str, delay_s: float) -> float:
+    if task in _HOUSEKEEPING:
+        return max(delay_s, _HOUSEKEEPING_S)
+    if task in ("anti-entropy", "directory"):
+        return max(delay_s, min(_ALERT_S, machine.training_left_s - _ALERT_S))
+    return delay_s
 
 
 def _count_tensor_bytes(view: BlobView) -> int:
@@ -113,4 +138,7 @@ def scale_up(
             patches.enter_context(patch.object(module, "CHUNK_BYTES", chunk_bytes))
         for name in ("SMALL_BYTES", "ONE_CALL_BYTES"):
             patches.enter_context(patch.object(swarm, name, round(getattr(swarm, name) / factor)))
+        # Both polls only find what no event has announced: further sources, and a due block.
+        patches.enter_context(patch.object(swarm, "REFRESH_S", 5.0))
+        patches.enter_context(patch.object(voting, "POLL_INTERVAL_MS", 5000))
         yield Scaled(world, parameters, factor)
