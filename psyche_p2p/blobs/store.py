@@ -40,13 +40,13 @@ _READ_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW
 _READ_ONLY = 0o444
 _NO_LIMIT = 2**63 - 1
 _RESERVE_DIVISOR = 8
-"""The budget divided by this is kept for blobs made on this machine; downloads cannot use it."""
+"""Downloads leave the budget divided by this free or evictable, for local blobs."""
 _SPARE_DIVISOR = 64
 """An eviction tries to free the budget divided by this, in addition to the space that is needed."""
 _BLOCK_BYTES = 4096
 """The unit in which file systems usually allocate space."""
 _COUNT_BYTES = 8
-"""The size of the number in the lock file: an upper bound on the bytes that the store holds."""
+"""The size of the number in the lock file: an upper bound on the bytes that are held or reserved."""
 _LAST_ROUNDS = 4
 """The number of latest rounds whose blobs are never evicted, because they may be in progress."""
 _NO_ROUND = -1
@@ -194,7 +194,10 @@ class BlobStore:
             remove_blob(self._folders, blob_hash)
 
     def _open(self, manifest: ChunkManifest, max_bytes: int, *, wait: bool) -> PartialBlob | None:
-        """Lock a blob as partial and make room for it within `max_bytes`; None if it is stored."""
+        """Lock a blob as partial and make room for it; None if it is stored.
+
+        `max_bytes` limits its size together with that of the blobs that cannot be evicted.
+        """
         blob_hash = compute_blob_hash(manifest)
         if self.has(blob_hash):
             return None
@@ -229,8 +232,8 @@ class BlobStore:
         """
         try:
             held_bytes = int.from_bytes(os.pread(lock, _COUNT_BYTES, 0), "big")
-            if not self._has_scanned or held_bytes + wanted > max_bytes:
-                held_bytes = _make_room(self._folders, wanted, max_bytes, keep)
+            if not self._has_scanned or held_bytes + wanted > self.max_bytes:
+                held_bytes = _make_room(self._folders, wanted, self.max_bytes, max_bytes, keep)
             os.pwrite(lock, (held_bytes + wanted).to_bytes(_COUNT_BYTES, "big"), 0)
         except OSError as error:
             raise storage_error("cannot write", self._folders.lock_file, error) from error
@@ -284,17 +287,16 @@ class _StoredBlob:
     is_partial: bool
 
 
-def _make_room(folders: StoreFolders, wanted: int, max_bytes: int, keep: BlobHash) -> int:
-    """Evict until `wanted` more bytes fit, and return the size of the remaining blobs.
+def _make_room(
+    folders: StoreFolders, wanted: int, max_bytes: int, max_fixed_bytes: int, keep: BlobHash
+) -> int:
+    """Evict until `wanted` more bytes fit, and return the bytes that are then held or reserved.
 
     Call with the store's lock held. `keep`, the blob that needs the space, is neither counted nor
-    evicted.
+    evicted. It is refused if it exceeds `max_fixed_bytes` with the blobs that cannot be evicted.
     """
     all_stored = [held for held in _list_stored(folders) if held.blob_hash != keep]
     held_bytes = sum(stored.size_bytes for stored in all_stored)
-    excess = held_bytes + wanted - max_bytes
-    if excess <= 0:
-        return held_bytes
     # `ALWAYS` is left out: if it counted as the newest round, the open rounds would look old.
     rounds = (stored.last_round for stored in all_stored if stored.last_round != ALWAYS)
     newest = max(rounds, default=_NO_ROUND)
@@ -302,8 +304,13 @@ def _make_room(folders: StoreFolders, wanted: int, max_bytes: int, keep: BlobHas
     candidates = sorted(
         stored for stored in all_stored if _is_evictable(folders, stored, first_kept)
     )
-    if excess > sum(stored.size_bytes for stored in candidates):
-        raise _no_room(wanted, max_bytes)
+    fixed_bytes = held_bytes - sum(stored.size_bytes for stored in candidates)
+    if fixed_bytes + wanted > max_fixed_bytes:
+        raise _no_room(wanted, max_fixed_bytes)
+    # Counting this much causes another scan before downloads can have taken the reserve.
+    reserved_bytes = fixed_bytes + max_bytes // _RESERVE_DIVISOR
+    if held_bytes + wanted <= max_bytes:
+        return max(held_bytes, reserved_bytes)
     # Free more than is needed, so that each of the next blobs does not cause another eviction.
     goal_bytes = max_bytes - wanted - max_bytes // _SPARE_DIVISOR
     for stored in candidates:
@@ -313,7 +320,7 @@ def _make_room(folders: StoreFolders, wanted: int, max_bytes: int, keep: BlobHas
             held_bytes -= stored.size_bytes
     if held_bytes + wanted > max_bytes:  # another process has just locked a candidate
         raise _no_room(wanted, max_bytes)
-    return held_bytes
+    return max(held_bytes, reserved_bytes)
 
 
 def _is_evictable(folders: StoreFolders, stored: _StoredBlob, first_kept: int) -> bool:

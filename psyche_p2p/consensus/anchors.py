@@ -30,8 +30,8 @@ from psyche_p2p.coordinator import (
     encode_state,
     state_root,
 )
-from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS
 from psyche_p2p.coordinator.state.committee import select_deciding
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import restore_state
 from psyche_p2p.wire import DecidedBlock, Vote, VoteStep, decode, encode
@@ -118,7 +118,7 @@ def _check_confirmations(anchor: Anchor, checker: SignatureChecker) -> Iterator[
 
 def find_first_needed_round(state: State) -> int:
     """Return the first round that a member's log must have for audits, from this state on."""
-    audited_rounds = KEPT_ROUNDS if state.rules.audit_permille else 0
+    audited_rounds = LONGEST.kept_rounds if state.rules.audit_permille else 0
     return state.closed_count - audited_rounds - 1
 
 

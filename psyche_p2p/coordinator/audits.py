@@ -22,7 +22,7 @@ from dataclasses import replace
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import PeerId, RoundIndex, Signature, Tier, short_id
 from psyche_p2p.coordinator.membership import ban_keys, list_keys, with_accounts
-from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS, order_rewind
+from psyche_p2p.coordinator.rewinds import find_first_auditable, order_rewind
 from psyche_p2p.coordinator.state.budget import is_spent
 from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE
 from psyche_p2p.coordinator.state.quorum import max_faulty
@@ -33,18 +33,6 @@ from psyche_p2p.wire.commands import RecordVerdict
 from psyche_p2p.wire.messages import Phase, Role, Verdict
 from psyche_p2p.wire.records import Account, Accusation, Member
 
-ACCUSER_WAIT_ROUNDS = 256
-"""The number of rounds that a member must wait between opening two accusations.
-
-A conviction ends the wait, and the owner's peer has none.
-"""
-REWOUND_ROUNDS = 64
-"""How many rounds before a failed round a rewind aims, at least.
-
-Audits rarely find a cheater's first false round. No rewind aims before the cheater's first work.
-"""
-DRAWN_ROUNDS = 64
-"""The maximum age, in rounds, of work drawn for an audit. The judges must still have it later."""
 INVITED_TOLERANCE = 0.5
 """The distance between an update and its replay beyond which an invited machine fails.
 
@@ -54,10 +42,8 @@ MAX_AUDITED_STEPS = 32
 """The largest number of local steps per round at which audits have convicted a cheater. At 128
 steps and the default learning rate, a cheat went unnoticed.
 """
-_PASS_ROUNDS = 16
-"""The minimum number of rounds between two passes of one trainer that the log keeps."""
 _KEPT_PASSES = 8
-"""The number of passes that the log keeps per trainer: enough to span `AUDIT_ROUNDS`."""
+"""The number of passes that the log keeps per trainer: enough to span the auditable rounds."""
 
 
 # Who audits whom
@@ -162,7 +148,7 @@ def apply_record_verdict(state: State, command: RecordVerdict, verify: Verify) -
         raise Rejected(f"{short_id(command.auditor)} cannot audit this work")
     if account is None or account.lowest_tier is None or account.failed_round is not None:
         raise Rejected(f"{short_id(verdict.peer)} has no work, or is convicted already")
-    oldest = max(state.closed_count - AUDIT_ROUNDS, state.rules.first_round, account.pardon_round)
+    oldest = max(find_first_auditable(state), state.rules.first_round, account.pardon_round)
     # An accuser that could name any tier would choose the judges.
     is_its_tier = account.lowest_tier <= verdict.tier <= state.rules.max_tier
     if not oldest <= verdict.round < state.closed_count or not is_its_tier:
@@ -188,7 +174,7 @@ def _pass(state: State, signer: PeerId, verdict: Verdict, account: Account) -> S
     """Note a passed round, and prove the trainer once enough members have passed it."""
     rounds = account.passed_rounds
     passed = account
-    if not rounds or verdict.round >= rounds[-1] + _PASS_ROUNDS:
+    if not rounds or verdict.round >= rounds[-1] + state.rules.intervals.short_rounds:
         passed = replace(passed, passed_rounds=(*rounds, verdict.round)[-_KEPT_PASSES:])
     if not account.is_proven and signer not in account.passed_by:
         passed = replace(passed, passed_by=(*account.passed_by, signer))
@@ -227,7 +213,8 @@ def _make_room(state: State, accuser: Account, verdict: Verdict) -> State:
         if state.closed_count < accuser.next_accusation_round:
             index = accuser.next_accusation_round
             raise Rejected(f"{name} has accused lately, and is heard again in round {index}")
-        heard = replace(accuser, next_accusation_round=state.closed_count + ACCUSER_WAIT_ROUNDS)
+        next_round = state.closed_count + state.rules.intervals.long_rounds
+        heard = replace(accuser, next_accusation_round=next_round)
         return with_accounts(state, [heard])
     # The owner's peer has no wait, but only one open accusation of each trainer.
     own = (old for old in state.accusations if old.signers[0] == accuser.peer)
@@ -252,7 +239,7 @@ def _convict(state: State, verdict: Verdict) -> State:
 
 def forget_accusations(state: State) -> State:
     """Drop the accusations of rounds that peers no longer keep; call as a round closes."""
-    oldest = state.closed_count - AUDIT_ROUNDS
+    oldest = find_first_auditable(state)
     kept = tuple(old for old in state.accusations if old.verdict.round >= oldest)
     return state if kept == state.accusations else replace(state, accusations=kept)
 
@@ -273,7 +260,7 @@ def find_clean_round(state: State, peer: PeerId, failed_round: RoundIndex) -> Ro
         last_pass = max(
             (index for index in account.passed_rounds if index < failed_round), default=0
         )
-        latest = min(last_pass, failed_round - REWOUND_ROUNDS)
+        latest = min(last_pass, failed_round - state.rules.intervals.rewound_rounds)
         # The rounds before its first work cannot be tainted by it.
         clean.append(RoundIndex(max(account.first_round, latest)))
     return min(clean, default=None)

@@ -31,17 +31,16 @@ from psyche_p2p.wire.commands import PeerSignature, Rewind
 from psyche_p2p.wire.messages import Phase
 from psyche_p2p.wire.records import ClosedRound, RewindPoint, RewindRound
 
-POINT_ROUNDS = 32
-"""The number of rounds between two new rewind points."""
-AUDIT_ROUNDS = 96
-"""The age, in rounds, up to which a round can be audited. No point that recent is dropped."""
-KEPT_ROUNDS = AUDIT_ROUNDS + POINT_ROUNDS
-"""The number of past rounds whose updates a peer keeps, for audits, recounts and returning peers.
-"""
 MAX_POINTS = 8
 """The maximum number of rewind points that the state keeps."""
-_NEWEST_POINTS = KEPT_ROUNDS // POINT_ROUNDS
+_NEWEST_POINTS = 4
+"""The number of newest points that are never dropped. They span the auditable rounds."""
 KEPT_REWINDS = 32
+
+
+def find_first_auditable(state: State) -> int:
+    """Return the oldest round on which the log takes a verdict; negative in a young run."""
+    return state.closed_count - state.rules.intervals.auditable_rounds
 
 
 def note_points(state: State) -> State:
@@ -55,7 +54,8 @@ def note_points(state: State) -> State:
         for point in state.rewind_points
         if point.param_roots or point.round >= state.param_round
     ]
-    if state.closed_count // POINT_ROUNDS > points[-1].round // POINT_ROUNDS:
+    every = state.rules.intervals.point_rounds
+    if state.closed_count // every > points[-1].round // every:
         # A rewind to this point deals the samples of the rounds that are open now again.
         idle = state
         for opened in state.open_rounds:
@@ -71,7 +71,7 @@ def note_points(state: State) -> State:
         else point
         for point in points
     ]
-    return replace(state, rewind_points=_thin(points))
+    return replace(state, rewind_points=_thin(state, points))
 
 
 def list_overdue_points(state: State) -> list[RoundIndex]:
@@ -84,7 +84,7 @@ def list_overdue_points(state: State) -> list[RoundIndex]:
     ]
 
 
-def _thin(points: list[RewindPoint]) -> tuple[RewindPoint, ...]:
+def _thin(state: State, points: list[RewindPoint]) -> tuple[RewindPoint, ...]:
     """If there are too many points, drop the one whose loss leaves the shortest gap for its age."""
 
     def measure_gap(index: int) -> Fraction:
@@ -94,7 +94,11 @@ def _thin(points: list[RewindPoint]) -> tuple[RewindPoint, ...]:
 
     if len(points) > MAX_POINTS:
         # The initial state stays, and so do the points that audits start from.
-        candidates = range(1, len(points) - _NEWEST_POINTS)
+        # That takes one more than the newest four if the oldest of those was fixed late.
+        end = len(points) - _NEWEST_POINTS
+        if points[end].round > find_first_auditable(state):
+            end -= 1
+        candidates = range(1, end)
         del points[min(candidates, key=measure_gap)]
     return tuple(points)
 
@@ -148,7 +152,7 @@ def apply_rewind(state: State, command: Rewind, verify: Verify) -> State:
         trained_samples=point.trained_samples,
         data_index=point.data_index,
         returned_batches=point.returned_batches,
-        rewind_points=_thin([*kept, replace(point, round=after)]),
+        rewind_points=_thin(state, [*kept, replace(point, round=after)]),
         rewinds=(*state.rewinds, RewindRound(index, point.round))[-KEPT_REWINDS:],
         rewind_target=None,
     )

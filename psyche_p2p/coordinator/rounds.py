@@ -58,11 +58,6 @@ from psyche_p2p.wire.records import (
 WITNESS_SILENCE_FACTOR = 4  # a silent witness is dropped after this * max_missed_rounds
 MAX_CLOSED_ROUNDS = 4
 """The number of closed rounds that the state keeps; older ones are only in the log."""
-MAX_UNSETTLED_ROUNDS = 64
-"""The number of rounds without agreed roots after which the epoch ends.
-
-If it went on, a recount might lack the updates that it must reapply.
-"""
 _HOLDER_SILENCE_ROUNDS = 2
 """The silent rounds after which a run pauses for its full model, whatever `max_missed_rounds` is.
 
@@ -513,7 +508,8 @@ def _must_end(state: State) -> bool:
         or not any(state.is_keeper(member) for member in state.active_members)
         or not any(state.is_trusted(member.peer) for member in trainers_of(state.active_members))
         or state.time_ms - state.epoch_since_ms >= state.rules.epoch_ms
-        or state.closed_count - state.param_round >= MAX_UNSETTLED_ROUNDS
+        # With more rounds without agreed roots, a recount might lack the updates to reapply.
+        or state.closed_count - state.param_round >= state.rules.intervals.kept_rounds // 2
     )
 
 

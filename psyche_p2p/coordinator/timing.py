@@ -37,7 +37,10 @@ def measure_round(state: State, sealed: SealedRound) -> RoundTiming:
     # With overlap a turnaround spans several rounds. It is 0 if the witnesses do not know it.
     round_ms = sealed.turnaround_ms // (rules.pipeline_depth + 1) or took_ms
     if rules.audit_permille > _RARE_AUDITS_PERMILLE:  # auditing is not waiting
-        round_ms -= round_ms * rules.audit_permille // WHOLE_PERMILLE
+        audit_ms = round_ms * rules.audit_permille // WHOLE_PERMILLE
+        # Without overlap audits run during the exchange, for which trainers would wait anyway.
+        hidden_ms = 0 if rules.pipeline_depth else sealed.transfer_ms
+        round_ms -= max(0, audit_ms - hidden_ms)
     alone_ms = None
     samples = sum(blob.batch.size for blob in sealed.closed.accepted)
     fastest = find_fastest(state)

@@ -18,7 +18,7 @@ from psyche_p2p.coordinator.audits import (
     is_of_use,
     list_judges,
 )
-from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
+from psyche_p2p.coordinator.rewinds import find_first_auditable
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.inputs import AuditEnded
@@ -58,7 +58,7 @@ class AuditDuties:
         self._judging = {
             peer: work
             for peer, work in self._judging.items()
-            if work.round >= state.closed_count - AUDIT_ROUNDS and not is_convicted(state, peer)
+            if work.round >= find_first_auditable(state) and not is_convicted(state, peer)
         }
         for work in accused:
             if work not in self._requested and work.peer not in self._judging:

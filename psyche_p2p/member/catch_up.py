@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import Report
 from psyche_p2p.member.history import RoundHistory
@@ -32,7 +32,7 @@ _TRIAL_MS = 60_000
 _STUCK_MS = 600_000
 """The minimum length of a trial, in milliseconds, for a trainer that applies no rounds.
 
-Such a trainer may be downloading a snapshot. Its trial also lasts at least `KEPT_ROUNDS` rounds.
+Such a trainer may be downloading a snapshot. Its trial also lasts as long as any run keeps updates.
 """
 
 
@@ -154,7 +154,7 @@ class _Attempt:
         trial = self._trial
         later = trial[len(trial) // 2 :]
         is_moving = later[-1].applied > later[0].applied
-        least_rounds = _TRIAL_ROUNDS if is_moving else KEPT_ROUNDS
+        least_rounds = _TRIAL_ROUNDS if is_moving else LONGEST.kept_rounds
         least_ms = _TRIAL_MS if is_moving else _STUCK_MS
         if len(trial) >= least_rounds and trial[-1].time_ms - trial[0].time_ms >= least_ms:
             self.has_failed = not _has_gained(trial)

@@ -8,8 +8,8 @@ from typing import Any
 
 from psyche_p2p.common.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.coordinator import UNHELD, State
-from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS
 from psyche_p2p.coordinator.state.committee import get_present
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.member.inputs import Roots
@@ -47,6 +47,8 @@ class RoundHistory:
         """`first_sample` and `tokens` of `AgreedRoots`, by closed rounds."""
         self._epochs: dict[RoundIndex, EpochIndex] = {}
         self._slots: dict[RoundIndex, tuple[Slot, ...]] = {}
+        self._growths: dict[RoundIndex, int] = {}
+        self.intervals = LONGEST
         self.known_round = RoundIndex(0)
         """The first round that this history has seen: it may begin at an anchor."""
         self._previous: State | None = None
@@ -70,6 +72,7 @@ class RoundHistory:
         self.rewinds = state.rewinds
         if self._previous is None:
             self.start_round = state.rules.first_round
+            self.intervals = state.rules.intervals
             self.known_round = state.closed_count
         # A block closes at most one round, so only the newest can be new here.
         if state.closed_rounds and state.closed_rounds[-1].round >= self.known_round:
@@ -165,11 +168,26 @@ class RoundHistory:
         """Return the epoch in which a round opened, or None if it was pruned."""
         return self._epochs.get(index)
 
+    def growth_of(self, index: RoundIndex) -> int:
+        """Return how many configured batches a round had, rounded down; 1 if it was pruned."""
+        return self._growths.get(index, 1)
+
     def forget_before(self, first: RoundIndex) -> RoundIndex:
-        """Prune the rounds before `first` that no peer may need; return the first one kept."""
-        first = RoundIndex(max(0, min(first, self.closed_count - KEPT_ROUNDS)))
-        self._rounds = {index: closed for index, closed in self._rounds.items() if index >= first}
-        return first
+        """Prune the rounds before `first` that no peer may need.
+
+        Returns the first round whose updates must stay. The records of rounds are small, and stay
+        for the longest interval of any run: a slow download of a snapshot needs them all.
+        """
+        intervals = self.intervals
+        needed = min(first, self.closed_count - intervals.kept_rounds)
+        # A replay begins at a rewind point, which lies further back if the next one was fixed late.
+        auditable = self.closed_count - intervals.auditable_rounds
+        starts = [point.round for point in self.rewind_points if point.round <= auditable]
+        if starts and starts[-1] >= auditable - 2 * intervals.point_rounds:
+            needed = min(needed, starts[-1])
+        known = min(needed, self.closed_count - LONGEST.kept_rounds)
+        self._rounds = {index: closed for index, closed in self._rounds.items() if index >= known}
+        return RoundIndex(max(0, needed))
 
     def _note_progress(self, state: State) -> None:
         """Record how far the closed rounds have got in the data, and the open rounds' epoch."""
@@ -188,7 +206,9 @@ class RoundHistory:
         for opened in state.open_rounds:
             self._epochs[opened.round] = state.epoch
             self._slots[opened.round] = opened.slots
-        _keep_last(self._slots, KEPT_ROUNDS)
+            self._growths[opened.round] = max(1, opened.samples // state.rules.batch_size)
+        _keep_last(self._slots, LONGEST.kept_rounds)
+        _keep_last(self._growths)
         _keep_last(self._progress)
         _keep_last(self._epochs)
 

@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import (
-    DRAWN_ROUNDS,
     count_needed_passes,
     is_closing,
     is_convicted,
@@ -29,13 +28,6 @@ from psyche_p2p.member.inputs import AuditEnded
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import LastAudit
 
-LAST_ROUNDS = 16
-"""The number of a trainer's final rounds from which its last audit draws one."""
-IDLE_ROUNDS = DRAWN_ROUNDS // 2
-"""The number of rounds without work after which a member counts as stopped.
-
-Otherwise it could stay idle until its work is too old for any audit.
-"""
 HEARTBEAT_MS = 4000
 """The interval, in milliseconds, at which an auditor at the run's end says that it is at work.
 
@@ -124,12 +116,13 @@ class LastAudits:
                 if not self._is_undone(work.rounds[-1])
             }
             self._read_rounds = 0  # the others' last rounds are earlier ones now
-        first = max(self._read_rounds, history.closed_count - DRAWN_ROUNDS)
+        first = max(self._read_rounds, history.closed_count - state.rules.intervals.drawn_rounds)
         for index in map(RoundIndex, range(first, history.closed_count)):
             for peer, tier in self._list_workers(state, index).items():
                 earlier = self._trainers[peer].rounds if peer in self._trainers else ()
                 if not earlier or earlier[-1] < index:
-                    self._trainers[peer] = _LastWork((*earlier, index)[-LAST_ROUNDS:], tier)
+                    rounds = (*earlier, index)[-state.rules.intervals.short_rounds :]
+                    self._trainers[peer] = _LastWork(rounds, tier)
         self._read_rounds = history.closed_count
 
     def _is_undone(self, index: RoundIndex) -> bool:
@@ -152,7 +145,7 @@ class LastAudits:
         work = self._trainers.get(peer)
         if work is None or work.is_cleared or state.phase is Phase.FINISHED:
             return False
-        is_recent = work.rounds[-1] >= state.closed_count - DRAWN_ROUNDS
+        is_recent = work.rounds[-1] >= state.closed_count - state.rules.intervals.drawn_rounds
         return is_recent and not is_convicted(state, peer)
 
     def _begin_next(self, state: State) -> None:
@@ -176,11 +169,13 @@ class LastAudits:
         else:
             # a trainer that has left may still have an update in an open round
             busy = {slot.trainer for opened in state.open_rounds for slot in opened.slots}
+            # An idle member counts as stopped, or it could wait until its work is too old to draw.
+            idle_rounds = state.rules.intervals.drawn_rounds // 2
             stopped = [
                 peer
                 for peer, work in self._trainers.items()
                 if (peer not in active and peer not in busy)
-                or work.rounds[-1] < state.closed_count - IDLE_ROUNDS
+                or work.rounds[-1] < state.closed_count - idle_rounds
             ]
         return sorted(stopped, key=lambda peer: (peer < self._me, peer))
 

@@ -18,7 +18,7 @@ from psyche_p2p.common.errors import (
     ExitCode,
 )
 from psyche_p2p.common.ids import Height
-from psyche_p2p.node.jobs.snapshots import MAX_REPLAYED_ROUNDS
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.node.storage.block_log import copied_log
 from tests.support.cli.shell import run
 
@@ -28,7 +28,7 @@ _PRUNING = (*SHORT_EPOCHS, "members.open=true", "committee.audit_fraction=0")
 
 def test_late_joiner_downloads_the_weights_and_trains(world: World) -> None:
     (founder,) = start_run(world, [0], "optimizer.local_steps=2")
-    world.until_round(MAX_REPLAYED_ROUNDS + 1)
+    world.until_round(LONGEST.point_rounds + 1)
     joiner = world.join(world.add(tier=1))
     world.until_training(founder, joiner)
     world.expect_one_root()
@@ -39,7 +39,7 @@ def test_late_joiner_downloads_the_weights_and_trains(world: World) -> None:
 
 @pytest.mark.ci_cases("0-2-muloco", "1-33-adamw")
 @pytest.mark.parametrize("optimizer", ["adamw", "muloco"])
-@pytest.mark.parametrize(("tier", "age"), [(0, 2), (1, MAX_REPLAYED_ROUNDS + 1)])
+@pytest.mark.parametrize(("tier", "age"), [(0, 2), (1, LONGEST.point_rounds + 1)])
 def test_joiner_trains_its_full_share_within_two_rounds_of_being_ready(
     world: World, optimizer: str, tier: int, age: int
 ) -> None:

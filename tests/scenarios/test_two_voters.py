@@ -10,7 +10,7 @@ from lab.virtual.scenes import ADAMW, SHORT_EPOCHS, lasting, list_dropped, order
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
-from psyche_p2p.coordinator.rewinds import POINT_ROUNDS
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.wire.messages import OwnerAction
 
 Step = Callable[[Machine], None]
@@ -70,12 +70,12 @@ def test_founder_ends_the_run_although_the_laptop_died_in_its_last_round(world: 
 
 def test_rewind_point_outlives_a_laptop_that_sleeps_through_it(world: World) -> None:
     founder, laptop = start_run(world, (0, 0), *ADAMW)
-    world.until_round(POINT_ROUNDS - 1)
+    world.until_round(LONGEST.point_rounds - 1)
     laptop.close_lid()
     world.pass_rounds(6)
-    order(world, OwnerAction.REWIND, round=POINT_ROUNDS + 1)
+    order(world, OwnerAction.REWIND, round=LONGEST.point_rounds + 1)
     (rewound,) = world.until(lambda: founder.seen(events.Rewound))
-    assert rewound.to_round == POINT_ROUNDS
+    assert rewound.to_round == LONGEST.point_rounds
 
 
 @pytest.mark.ci_cases("2-True")

@@ -27,8 +27,8 @@ from psyche_p2p.common.errors import StorageError, Unavailable
 from psyche_p2p.common.ids import PeerId, RoundIndex, Tier, short_id
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator.audits import DRAWN_ROUNDS, can_convict, find_tolerance, is_convicted
-from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
+from psyche_p2p.coordinator.audits import can_convict, find_tolerance, is_convicted
+from psyche_p2p.coordinator.rewinds import find_first_auditable
 from psyche_p2p.coordinator.state.schedule import needs_targets
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.history import RoundHistory
@@ -52,7 +52,7 @@ from psyche_p2p.wire.records import WHOLE_PERMILLE, ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 
 _CONFIRMING_ROUNDS = 16
-"""The number of rounds that the judges are given to repeat a failed audit.
+"""The most rounds that the judges are given to repeat a failed audit.
 
 If the failed round becomes too old to audit sooner than that, a newer round is audited as well.
 That round, like a suspect's, is the trainer's newest among this number of last rounds.
@@ -95,6 +95,10 @@ def make_work(
     if epoch is None or update is None:
         raise StorageError(f"the local history has no work of {short_id(peer)} in round {index}")
     return Work(epoch, closed, update, snapshot.blob_hash, tuple(earlier))
+
+
+def _count_rounds_per_turn(audit_permille: int) -> int:
+    return max(1, _TURN_PERMILLE // audit_permille)
 
 
 def _get_round(history: RoundHistory, index: int) -> ClosedRound:
@@ -180,6 +184,10 @@ class Auditor:
         """True while an urgent audit is running or waiting."""
         return bool(self._urgent) or self._is_confirming
 
+    @property
+    def _confirming_rounds(self) -> int:
+        return min(_CONFIRMING_ROUNDS, self._history.intervals.point_rounds)
+
     def add(self, request: AuditAtOnce) -> None:
         """Queue an urgent audit."""
         self._urgent.append(request)
@@ -188,10 +196,7 @@ class Auditor:
     def on_round(self, index: RoundIndex) -> None:
         """Give routine audits a turn after this round's own work, if one is due."""
         permille = self._member.state.rules.audit_permille
-        if not permille:
-            return
-        rounds_per_turn = max(1, _TURN_PERMILLE // permille)
-        if index % rounds_per_turn == 0:
+        if permille and index % _count_rounds_per_turn(permille) == 0:
             self._turn.set()
 
     async def watch(self, closed: ClosedRound) -> None:
@@ -239,7 +244,7 @@ class Auditor:
         if self._drawn is None:
             first = max(
                 min(self._drawn_until, closed_count - 1),  # since the last draw, or the newest
-                closed_count - DRAWN_ROUNDS,
+                closed_count - self._history.intervals.drawn_rounds,
                 self._history.find_branch_start(closed_count),  # a rewind has undone the rest
             )
             self._drawn = self._draw(self._list_work(first, closed_count))
@@ -268,9 +273,10 @@ class Auditor:
         A peer that joined late has no snapshot for the older rounds, so it then draws again.
         """
         closed_count = self._history.closed_count
+        first = closed_count - self._history.intervals.drawn_rounds
         candidates = [
             (candidate, samples)
-            for candidate, samples in self._list_work(closed_count - DRAWN_ROUNDS, closed_count)
+            for candidate, samples in self._list_work(first, closed_count)
             if candidate.peer == request.peer and candidate.round in request.last_rounds
         ]
         while candidate := self._draw(candidates):
@@ -286,7 +292,7 @@ class Auditor:
     def _add_newest(self, peer: PeerId) -> None:
         """Queue an urgent audit of a trainer's newest update, if it has a recent one."""
         closed_count = self._history.closed_count
-        recent = self._list_work(closed_count - _CONFIRMING_ROUNDS, closed_count)
+        recent = self._list_work(closed_count - self._confirming_rounds, closed_count)
         if updates := [each for each, _ in recent if each.peer == peer and each.student is None]:
             self.add(AuditAtOnce(peer, updates[-1]))
 
@@ -366,7 +372,7 @@ class Auditor:
         self.suspicion.on_confirmed()
         if state.rules.has_ejections and not can_convict(state, verdict):
             self._unconvicted = verdict
-        elif verdict.round < state.closed_count - AUDIT_ROUNDS + _CONFIRMING_ROUNDS:
+        elif verdict.round < find_first_auditable(state) + self._confirming_rounds:
             # The judges would lose that round before they are done, so find them a newer one.
             self._add_newest(verdict.peer)
         return verdict
@@ -454,6 +460,10 @@ class Auditor:
             now_s = asyncio.get_running_loop().time()
             permille = self._member.state.rules.audit_permille
             earned_s = (now_s - self._topped_up_at) * permille / WHOLE_PERMILLE
+            if _count_rounds_per_turn(permille) == 1:
+                # Such turns fit into the wait for the exchange. If auditors saved up time, one of
+                # them would overrun that wait in almost every round.
+                self._credit_s = min(self._credit_s, 0.0)
             self._credit_s = min(self._credit_s + earned_s, self._find_longest_turn_s())
             self._topped_up_at = now_s
             if self._credit_s > 0 and not self._urgent:

@@ -182,9 +182,13 @@ class Checkpoints:
 
     def is_scheduled(self, applied: RoundIndex) -> bool:
         """Return whether a periodic checkpoint is due after `applied` rounds."""
-        every = self._config.checkpoint.every_rounds
-        is_turn = every > 0 and applied > 0 and applied % every == 0
+        is_turn = self.is_periodic and applied > 0 and self._is_turn(applied)
         return is_turn and self._history.closed_count - applied <= MAX_LAG_ROUNDS
+
+    def _is_turn(self, applied: RoundIndex) -> bool:
+        # A grown round counts as several, so that growth does not thin out the held-out curve.
+        growth = self._history.growth_of(RoundIndex(applied - 1))
+        return applied % max(1, round(self._config.checkpoint.every_rounds / growth)) == 0
 
     @property
     def is_periodic(self) -> bool:
@@ -367,12 +371,10 @@ class Checkpoints:
         The newest is never surplus. The others go in the order of their `_Rank`, and within a rank
         the periodic ones go last.
         """
-        every = self._config.checkpoint.every_rounds or 1
         ranks = _rank(self._read_losses())
 
         def worth(path: Path) -> tuple[_Rank, bool]:
-            is_periodic = _round_of(path) % every == 0
-            return ranks.get(path, _Rank()), is_periodic
+            return ranks.get(path, _Rank()), self._is_turn(_round_of(path))
 
         older = sorted(self.published()[:-1], key=worth)  # among equals, the oldest goes first
         surplus = max(0, len(older) + 1 - self._config.checkpoint.keep)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Protocol
 
 from psyche_p2p.blobs import BlobStore
@@ -57,7 +58,7 @@ class ParameterSource:
         self._emit = emit
         self._fetcher = ParameterFetcher(endpoint.swarm, self.find_fault)
 
-    async def fetch(self) -> ParameterOffer:
+    async def fetch(self, min_round: int = 0) -> ParameterOffer:
         """Fetch the newest snapshot that has an agreed root and whose later rounds are known."""
         if not self._directory.members():
             raise Unavailable("no member of the run has been found yet", "wait a moment")
@@ -72,6 +73,7 @@ class ParameterSource:
             rounds.update(rounds_offered(descriptions))
             return descriptions
 
+        find_wanted = partial(self._find_wanted, min_round)
         reporter = ProgressReporter(rounds, self._emit)
 
         def on_progress(progress: FetchProgress) -> None:
@@ -81,7 +83,7 @@ class ParameterSource:
             reporter.on_progress(progress)
 
         with activity("downloading the weights", unit="MiB") as download:
-            fetched = await self._fetcher.fetch(ask, self._find_wanted, on_progress)
+            fetched = await self._fetcher.fetch(ask, find_wanted, on_progress)
         _log.info(
             "weights downloaded",
             megabytes=round(fetched.offer.size_bytes / 1e6, 1),
@@ -98,11 +100,11 @@ class ParameterSource:
         )
         return fetched.offer
 
-    def _find_wanted(self) -> Wanted:
+    def _find_wanted(self, min_round: int) -> Wanted:
         """Describe the snapshots that are of use now: their tier, rounds and largest size."""
         history = self._history
         # Older weights cannot be brought up to date: their next rounds are pruned or rewound.
-        first = max(history.first_round, history.find_branch_start(history.closed_count))
+        first = max(min_round, history.first_round, history.find_branch_start(history.closed_count))
         agreed = frozenset(index for index in history.agreed_roots if index >= first)
         # Only `most_bytes` is read. It follows from the tier's tensors, whatever `size_bytes` is.
         expected = expect_parameters(self._config, self._tier, param_round=None, size_bytes=0)

@@ -37,30 +37,26 @@ from psyche_p2p.model.spec.tokenizer_files import (
 )
 from psyche_p2p.net.download.parameters import ParameterOffers
 from psyche_p2p.node.jobs.contributions import Contributions
-from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS, SNAPSHOT_ROUNDS
+from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS, POINTS_SHARE
 from psyche_p2p.optim.replica import STATE_PREFIX, compute_optimizer_roots
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.training.ipc.formats import expect_parameters
 from psyche_p2p.wire.requests import ParameterOffer
 
-MAX_REPLAYED_ROUNDS = 2 * SNAPSHOT_ROUNDS
-"""The most rounds to catch up on from the initial weights, or from an offered snapshot."""
 _DEMAND_ROUNDS = 4
 """The number of rounds between two snapshots that are taken on other peers' request."""
 _SNAPSHOT_SHARE = 50
 """After any snapshot, periodic ones pause for this multiple of the time that it took."""
 _DEMAND_SHARE = 20
 """Requested snapshots pause for this multiple of the time that they took, however many ask."""
-_POINTS_SHARE = 2
-"""The store's budget, divided by this, is the room for lasting snapshots."""
 _log = get_logger(__name__)
 
 
 class SnapshotSource(Protocol):
     """Other peers as a source of snapshots."""
 
-    async def fetch(self) -> ParameterOffer:
-        """Download a snapshot that matches the log into the store."""
+    async def fetch(self, min_round: int = 0) -> ParameterOffer:
+        """Download a snapshot of at least `min_round` rounds that matches the log."""
 
     def find_fault(self, offer: ParameterOffer) -> str | None:
         """Verify a stored snapshot against the log; return the fault or None."""
@@ -137,6 +133,16 @@ class Snapshots:
             if old not in self._own and not self._offers.is_public(old.blob_hash):
                 self._store.unpin(old.blob_hash, old.param_round)
 
+    def make_room(self, points: Container[RoundIndex]) -> None:
+        """Unpin the snapshots that the next one of this peer's tier will replace.
+
+        A full store then evicts those for the new one, instead of the updates of auditable rounds.
+        """
+        for old in self._own[KEPT_SNAPSHOTS - 1 :]:
+            if old.param_round not in points:
+                self._store.unpin(old.blob_hash, ALWAYS)
+                self._store.unpin(old.blob_hash, old.param_round)
+
     def _choose_lasting(
         self, newest_first: list[ParameterOffer], points: Container[RoundIndex]
     ) -> list[ParameterOffer]:
@@ -148,7 +154,7 @@ class Snapshots:
         newest, *older = newest_first
         at_points = [old for old in older if old.param_round in points]
         by_priority = at_points[-1:] + at_points[:-1]
-        room = self._store.max_bytes // _POINTS_SHARE // newest.size_bytes
+        room = self._store.max_bytes // POINTS_SHARE // newest.size_bytes
         # `room` counts snapshots, and the newest takes one of these places.
         return [newest, *by_priority[: max(0, room - 1)]]
 
@@ -226,6 +232,15 @@ class SnapshotPolicy:
             _log.debug("snapshot skipped", rounds=offer.param_round, cause=fault)
         return None
 
+    def find_periodic(self, applied: RoundIndex) -> RoundIndex:
+        """Return the last round up to `applied` with a periodic snapshot: at or between points."""
+        intervals = self._history.intervals
+        return RoundIndex(applied - applied % intervals.point_rounds % intervals.short_rounds)
+
+    @property
+    def tier(self) -> Tier:
+        return self._snapshots.tier
+
     def keep(self, offer: ParameterOffer) -> None:
         """Add a downloaded snapshot to this peer's own."""
         self._snapshots.add(offer, self._list_points())
@@ -254,7 +269,7 @@ class SnapshotPolicy:
                 if tier >= own and (is_turn or not self._is_offered(applied, tier)):
                     command = messages.Snapshot(applied, tier, in_background)
                     await self._take(command, is_requested=True)
-        is_due = applied % SNAPSHOT_ROUNDS == 0 and now >= self._next_periodic_at
+        is_due = applied == self.find_periodic(applied) and now >= self._next_periodic_at
         if self._writing is None and is_due:
             await self._take(messages.Snapshot(applied, own, in_background))
 
@@ -286,6 +301,8 @@ class SnapshotPolicy:
         await asyncio.sleep(0)
 
     async def _write(self, command: messages.Snapshot, *, is_requested: bool) -> None:
+        if command.tier == self.tier:
+            self._snapshots.make_room(self._list_points())
         made = await self._ask(command)
         self._snapshots.add(made.offer, self._list_points())
         if is_requested:
@@ -302,7 +319,9 @@ class SnapshotPolicy:
     def _is_offered(self, applied: RoundIndex, tier: Tier) -> bool:
         """Return whether a joining peer can catch up from this tier's last snapshot."""
         last = self._snapshots.find_last(tier)
-        return last is not None and applied - last.param_round <= MAX_REPLAYED_ROUNDS
+        return (
+            last is not None and applied - last.param_round <= self._history.intervals.point_rounds
+        )
 
     def _try_to_retire_last(self, applied: RoundIndex, tier: Tier) -> bool:
         """Return whether a new snapshot may replace a tier's last; delete a last that is useless.

@@ -15,14 +15,14 @@ from psyche_p2p.common.ids import Tier
 from psyche_p2p.common.text import round_off
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS, MAX_POINTS
+from psyche_p2p.coordinator.rewinds import MAX_POINTS
 from psyche_p2p.model.spec.memory import FLOAT_BYTES, count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 
-SNAPSHOT_ROUNDS = 16
-"""The number of rounds between two periodic snapshots of the weights and optimizer state."""
 KEPT_SNAPSHOTS = 2
 """The number of newest snapshots that a peer keeps for restarts, beside the rewind points."""
+POINTS_SHARE = 2
+"""The store's budget, divided by this, is the room for snapshots that are never evicted."""
 DIRECTORY_BYTES = 2 << 20
 """The part of --store-gb that directories may take: 256 of blobs and as many of pins, of 4 kB."""
 _USUAL_BYTES = 16 << 30
@@ -32,6 +32,8 @@ _PEERS = 16
 
 That also holds a sharded round of any size: a peer's own update, its group's pieces and the sums.
 """
+_AUDITED_UPDATES = 0.5
+"""The updates per round that are added for those that audits fetch, and for eviction's margin."""
 _SPARE_BYTES = 16 << 20
 _DISK_POLL_S = 2.0
 _FINEST_BITS = 4
@@ -69,27 +71,28 @@ def estimate_written_bytes(config: RunConfig, members: int, bits: int) -> int:
     updates_bytes = estimate_update_bytes(config, bits) + estimate_round_bytes(
         config, members, bits
     )
-    snapshots_bytes = count_state_bytes(config) // SNAPSHOT_ROUNDS
+    snapshots_bytes = count_state_bytes(config) // rules_of(config).intervals.short_rounds
     every = config.checkpoint.every_rounds
     checkpoints_bytes = FLOAT_BYTES * count_parameters(config.model) // every if every else 0
     return updates_bytes + snapshots_bytes + checkpoints_bytes
 
 
 def choose_store_bytes(config: RunConfig) -> int:
-    """Size the store for the kept snapshots, two in transfer, and the updates that a peer keeps.
+    """Size the store for the kept snapshots and updates, with any number of members.
 
-    With groups of r reducers, a round takes at most the size of 2r + 1 updates, however many peers
-    train. A run with too few peers for two groups stores all updates. In a larger run a peer stores
-    its own update, pieces worth fewer than 1.5r updates, and the sums. With larger groups, or
-    snapshots further apart, the store evicts the earliest rounds.
+    With groups of r reducers, a round takes at most the size of max(2r - 1, 1.5r + 1) updates. A
+    run with too few peers for two groups stores all updates. In a larger run a peer stores its own
+    update, the sums, and its shard of the others' updates, which is worth at most 1.5r - 1. With
+    very large groups, or many peers and a fixed decider, the store evicts the earliest rounds.
     """
     rules = rules_of(config)
-    per_round = min(_PEERS, config.members.max_members)
+    updates: float = min(_PEERS, config.members.max_members)
     if rules.fixed_decider is None:  # else the run has no groups
-        per_round = min(per_round, 2 * rules.group_size + 1)
-    updates_bytes = KEPT_ROUNDS * per_round * estimate_update_bytes(config)
-    snapshots_bytes = (KEPT_SNAPSHOTS + MAX_POINTS + 2) * count_state_bytes(config)
-    return max(_USUAL_BYTES, snapshots_bytes + updates_bytes)
+        updates = min(updates, max(2 * rules.group_size - 1, 1.5 * rules.group_size + 1))
+    round_bytes = round((updates + _AUDITED_UPDATES) * estimate_update_bytes(config))
+    snapshots_bytes = (KEPT_SNAPSHOTS + MAX_POINTS) * count_state_bytes(config)
+    needed_bytes = snapshots_bytes + rules.intervals.kept_rounds * round_bytes
+    return max(_USUAL_BYTES, needed_bytes, POINTS_SHARE * snapshots_bytes)
 
 
 def limit_to_disk(store_bytes: int, folder: Path, reserved_bytes: int = 0) -> int:

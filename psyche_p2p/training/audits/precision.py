@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 
 from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
@@ -21,8 +22,6 @@ MAX_ROUNDING = 0.1
 """The largest acceptable distance (`distance.py`) between a sample's gradient and its eager fp32
 gradient. In bf16 that distance is usually 0.03 to 0.05.
 """
-TEST_ROUNDS = 256
-"""Rounds between two self-tests."""
 _BITS = 8
 """The bits per value to which the tested gradient is quantized, since `measure_distance` compares a
 quantized update with an unquantized one.
@@ -60,13 +59,13 @@ class PrecisionTest:
                 return
             distance = measure_rounding(state, command.round, sample, gradients)
         except ResourceError:  # a sample fits only in bf16, so there is nothing to change to
-            self._next_round = command.round + TEST_ROUNDS
+            self._next_round = command.round + rules_of(state.config).intervals.long_rounds
             return
         if distance > MAX_ROUNDING and gradients.compiles:
             gradients.stop_compiling(f"its gradient is at distance {distance:.2f} from the exact")
             self.run_if_due(command)
             return
-        self._next_round = command.round + TEST_ROUNDS
+        self._next_round = command.round + rules_of(state.config).intervals.long_rounds
         if distance > MAX_ROUNDING:
             gradients.precision = Precision.FLOAT32
             state.working.dtype = torch.float32

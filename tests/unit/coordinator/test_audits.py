@@ -12,14 +12,13 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import BlockHash, PeerId
 from psyche_p2p.coordinator import Mempool, Statements, due_commands
 from psyche_p2p.coordinator.audits import (
-    ACCUSER_WAIT_ROUNDS,
     can_convict,
     find_tolerance,
     list_unaudited,
 )
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.misconduct import find_misconduct
-from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.wire import Phase, Verdict
 from psyche_p2p.wire.commands import CloseRound, RecordVerdict
 from psyche_p2p.wire.messages import OwnerAction
@@ -216,7 +215,7 @@ def test_only_the_founder_and_invitees_have_a_tolerance(action: str, invited: fl
 def test_an_accuser_is_heard_once_in_256_rounds_but_may_always_confirm() -> None:
     world = start((0,) * 6)
     record(world, [FOUNDER], failure())
-    skip_rounds(world, ACCUSER_WAIT_ROUNDS - 2)
+    skip_rounds(world, LONGEST.long_rounds - 2)
     close_rounds(world, 1)
     assert world.state.accusations == ()
     with pytest.raises(Rejected, match="heard again in round 259"):
@@ -257,7 +256,7 @@ def test_an_accuser_that_was_right_is_heard_again_at_once() -> None:
 def test_repeated_old_and_forged_verdicts_are_rejected_with_their_reason() -> None:
     world, stranger = start((0, 0, 0, 0, 0, 1)), identity(30)
     world.decide(admit(stranger, make_join(), world.run_id))
-    skip_rounds(world, AUDIT_ROUNDS)
+    skip_rounds(world, LONGEST.auditable_rounds)
     accusation, passed = failure(index=3), make_verdict(CHEAT, 3)
     world.decide(sign_verdict(world, FOUNDER, accusation), sign_verdict(world, FOUNDER, passed))
     true = sign_verdict(world, JUDGE, accusation)

@@ -13,8 +13,8 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.events import MemberChanged
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import committee_at
-from psyche_p2p.coordinator.assignment import TURN_ROUNDS
 from psyche_p2p.coordinator.rounds import grace_ms
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.node.reporting import report_step
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import ClosedRound, Trust
@@ -99,9 +99,9 @@ def test_work_on_probation_can_pass_after_its_epoch_has_ended() -> None:
 def test_keys_take_turns_of_16_rounds_each() -> None:
     world = start(keys=3)
     world.cheats = {identity(index).peer_id for index in range(100, 103)}
-    holders = [closed.probation[0].trainer for closed in train(world, 4 * TURN_ROUNDS)]
+    holders = [closed.probation[0].trainer for closed in train(world, 4 * LONGEST.short_rounds)]
     turns = [(peer, len(list(rounds))) for peer, rounds in groupby(holders)]
-    assert {length for _, length in turns} == {TURN_ROUNDS}
+    assert {length for _, length in turns} == {LONGEST.short_rounds}
     assert {peer for peer, _ in turns[:3]} == world.cheats
     assert turns[3] == turns[0]
 

@@ -24,7 +24,7 @@ from psyche_p2p.coordinator import (
 from psyche_p2p.coordinator.final_roots import make_close_epoch
 from psyche_p2p.coordinator.full_model import drop_full_model
 from psyche_p2p.coordinator.proposal import make_close_round
-from psyche_p2p.coordinator.rounds import MAX_UNSETTLED_ROUNDS
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.coordinator.transition import apply_command
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.crypto.identity import verify
@@ -327,7 +327,7 @@ def test_an_epoch_ends_soon_after_its_roots_are_disputed() -> None:
         settle(world, with_roots(world, {peer(2): (*param_roots(0)[:2], FALSE_ROOT)}))
     assert world.state.param_round == settled
     unsettled = world.state.closed_count - settled
-    assert MAX_UNSETTLED_ROUNDS <= unsettled <= MAX_UNSETTLED_ROUNDS + 2
+    assert LONGEST.kept_rounds // 2 <= unsettled <= LONGEST.kept_rounds // 2 + 2
 
 
 def test_members_of_an_authoritys_run_settle_its_roots() -> None:

@@ -10,8 +10,8 @@ import pytest
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import committee_at, compute_quorum
-from psyche_p2p.coordinator.assignment import TURN_ROUNDS
 from psyche_p2p.coordinator.rounds import grace_ms
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.coordinator.state.replicated import UNHELD
 from psyche_p2p.wire import Join, Phase, Role, Withdraw
 from psyche_p2p.wire.commands import Release
@@ -62,9 +62,9 @@ def begin_next_epoch(world: World) -> set[PeerId]:
 def finish_probation(world: World) -> None:
     """Train until every active member has had its turn and its audit."""
     while any(world.state.is_on_probation(member.peer) for member in world.state.active_members):
-        skip_rounds(world, TURN_ROUNDS)
+        skip_rounds(world, LONGEST.short_rounds)
         world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 1)
-        assert world.state.closed_count < 50 * TURN_ROUNDS
+        assert world.state.closed_count < 50 * LONGEST.short_rounds
 
 
 def count_rounds_that_wait(world: World, rounds: int) -> int:
@@ -156,7 +156,7 @@ def test_member_with_the_most_points_gets_voting_rights_first() -> None:
     (largest,) = join(world, [9], tier=0)
     before = begin_next_epoch(world)
     finish_probation(world)
-    two_turns_each = 2 * 5 * TURN_ROUNDS  # the five share one slot
+    two_turns_each = 2 * 5 * LONGEST.short_rounds  # the five share one slot
     world.run_until(Phase.TRAIN, rounds=world.state.closed_count + two_turns_each)
     assert begin_next_epoch(world) - before == {largest}
 

@@ -9,9 +9,9 @@ import pytest
 
 from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator import final_attestation
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.member.effects import AuditAtOnce, Effect, RecountParameters
 from psyche_p2p.member.inputs import AuditEnded, ParametersMissing, ParametersRecounted
-from psyche_p2p.member.last_audits import IDLE_ROUNDS
 from psyche_p2p.member.membership import RECOUNT_AFTER_MS
 from psyche_p2p.wire import Attestation, Phase, Verdict
 from psyche_p2p.wire.messages import LastAudit, OwnerAction, Recount
@@ -191,7 +191,7 @@ def test_a_proven_trainer_that_stops_early_has_its_own_last_rounds_audited(has_l
         withdraw(world, identity(2))
         close_rounds(world, 4)
     else:
-        skip_rounds(world, IDLE_ROUNDS)
+        skip_rounds(world, LONGEST.drawn_rounds // 2)
     peer = Follower(world, config, JUDGE)
     (request,) = of_kind(AuditAtOnce, peer.start())
     assert request.last_rounds == tuple(range(4, 20))

@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from psyche_p2p.common.ids import RoundIndex
-from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS, POINT_ROUNDS
-from psyche_p2p.coordinator.rounds import MAX_UNSETTLED_ROUNDS
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.wire import Phase
 from tests.support.coordinator.world import World, make_config
@@ -32,8 +31,8 @@ def follow() -> RoundHistory:
 def test_rounds_for_audits_and_recounts_outlive_a_new_snapshot() -> None:
     history = follow()
     first = history.forget_before(RoundIndex(CLOSED))
-    assert first == history.first_round == CLOSED - AUDIT_ROUNDS - POINT_ROUNDS
-    assert CLOSED - first > MAX_UNSETTLED_ROUNDS
+    assert first == history.first_round == CLOSED - LONGEST.auditable_rounds - LONGEST.point_rounds
+    assert CLOSED - first > LONGEST.kept_rounds // 2
 
 
 def test_rounds_since_an_old_snapshot_are_kept() -> None:

@@ -17,7 +17,7 @@ from psyche_p2p.common.errors import ExitCode, Unavailable
 from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.membership import with_accounts
-from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import AuditEnded, Input
@@ -323,14 +323,18 @@ async def test_accusation_of_work_that_the_log_lacks_costs_no_replay(work: Verdi
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("age", "ages"), [(2, [2]), (AUDIT_ROUNDS - 4, [AUDIT_ROUNDS - 4, 1])])
+@pytest.mark.parametrize(
+    ("age", "ages"), [(2, [2]), (LONGEST.auditable_rounds - 4, [LONGEST.auditable_rounds - 4, 1])]
+)
 async def test_failure_is_accused_and_a_stale_one_leads_to_the_newest_round(
     age: int, ages: list[int]
 ) -> None:
-    harness = Harness(closed=AUDIT_ROUNDS)
+    harness = Harness(closed=LONGEST.auditable_rounds)
     harness.result = 1.3, 0.2
-    failed = [replace(work_of(THIRD, AUDIT_ROUNDS - old), is_failed=True) for old in ages]
-    assert await harness.judge(work_of(THIRD, AUDIT_ROUNDS - age)) == failed
+    failed = [
+        replace(work_of(THIRD, LONGEST.auditable_rounds - old), is_failed=True) for old in ages
+    ]
+    assert await harness.judge(work_of(THIRD, LONGEST.auditable_rounds - age)) == failed
 
 
 async def test_failed_work_that_is_not_in_the_weights_is_not_accused() -> None:

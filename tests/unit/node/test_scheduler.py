@@ -17,7 +17,7 @@ from psyche_p2p.common.clock import SYSTEM_ENTROPY
 from psyche_p2p.common.errors import ExitCode, StorageError, Unavailable
 from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex, Signature, Tier
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.rewinds import POINT_ROUNDS
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.member.effects import (
     ApplyRounds,
     AuditAtOnce,
@@ -222,7 +222,7 @@ class Harness:
     def prefetch_accepted(self, _: ClosedRound) -> None:
         """Do nothing: `fetch_accepted` decides when updates come."""
 
-    async def fetch(self) -> ParameterOffer:
+    async def fetch(self, _min_round: int) -> ParameterOffer:
         """Return another peer's snapshot."""
         return ParameterOffer(Tier(0), RoundIndex(self._fetched), BLOB, 1)
 
@@ -256,6 +256,9 @@ class Harness:
 
     def check(self, _offer: ParameterOffer) -> bool:
         return True
+
+    def make_room(self, _points: object) -> None:
+        """Do nothing: no snapshot is pinned."""
 
     def forget_lost(self) -> None:
         """Do nothing: no snapshot is damaged."""
@@ -652,10 +655,10 @@ def test_requested_snapshots_are_limited_to_a_share_of_the_time(
 
 @pytest.mark.slow
 def test_every_rewind_point_gets_a_snapshot_however_slow_that_is(tmp_path: Path) -> None:
-    harness = Harness(tmp_path, closed=POINT_ROUNDS)
+    harness = Harness(tmp_path, closed=LONGEST.point_rounds)
     harness.snapshot_s, harness.has_initial = 3600.0, False
     harness.work(ApplyRounds())
-    assert [offer.param_round for offer in harness.snapshots] == [0, POINT_ROUNDS]
+    assert [offer.param_round for offer in harness.snapshots] == [0, LONGEST.point_rounds]
 
 
 @pytest.mark.slow
@@ -680,8 +683,8 @@ def test_snapshot_is_kept_until_the_log_agrees_on_the_next(tmp_path: Path) -> No
 @pytest.mark.slow
 def test_rounds_go_on_beside_a_snapshot_but_a_search_for_it_waits(tmp_path: Path) -> None:
     """Rewinds and audits search with `find_own`."""
-    harness = Harness(tmp_path, closed=POINT_ROUNDS - 1)
-    point = ParameterOffer(Tier(0), RoundIndex(POINT_ROUNDS), BLOB, 1)
+    harness = Harness(tmp_path, closed=LONGEST.point_rounds - 1)
+    point = ParameterOffer(Tier(0), RoundIndex(LONGEST.point_rounds), BLOB, 1)
 
     async def act() -> None:
         harness.disk_is_free.clear()

@@ -27,7 +27,8 @@ from psyche_p2p.common.ids import (
     Tier,
 )
 from psyche_p2p.config import load_run_config, run_id
-from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS, MAX_POINTS
+from psyche_p2p.coordinator.rewinds import MAX_POINTS
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import (
@@ -41,7 +42,6 @@ from psyche_p2p.node.jobs.snapshots import (
     find_parameters_fault,
 )
 from psyche_p2p.node.storage.capacity import (
-    SNAPSHOT_ROUNDS,
     choose_store_bytes,
     limit_to_disk,
     require_room,
@@ -265,8 +265,8 @@ def test_store_has_room_for_a_run_of_any_size(size: int, name: str, snapshot: fl
     shape = {"vocab_size": 128_256, "hidden_size": 3072, "intermediate_size": 8192}
     heads = {"num_attention_heads": 24, "num_key_value_heads": 8, "tie_word_embeddings": True}
     large = CONFIG.model.model_copy(update=shape | heads | {"num_layers": 28})
-    updates = max(n if n < 2 * size else 2 + n / (n // size) for n in range(1, 257))
-    needed = (3 + MAX_POINTS) * snapshot + KEPT_ROUNDS * updates * 1.667e9
+    updates = max(n if n < 2 * size else 2 + (n - 1) / (n // size) for n in range(1, 257))
+    needed = (2 + MAX_POINTS) * snapshot + LONGEST.kept_rounds * updates * 1.667e9
     committee = CONFIG.committee.model_copy(update={"group_size": size})
     optimizer = CONFIG.optimizer.model_copy(update={"name": name})
     sections = {"model": large, "committee": committee, "optimizer": optimizer}
@@ -305,11 +305,11 @@ def test_small_store_does_not_stall_the_run(tmp_path: Path, update_bytes: int) -
     store = BlobStore.open(tmp_path / "store", 1_000_000)
     offers = ParameterOffers(ManualClock())
     snapshots = Snapshots(tmp_path / "snapshots", store, TIER, offers)
-    for index in range(3 * SNAPSHOT_ROUNDS):
-        if index % SNAPSHOT_ROUNDS == 0:
+    for index in range(3 * LONGEST.short_rounds):
+        if index % LONGEST.short_rounds == 0:
             blob = store.add(make_large(300_000, index))
             snapshots.add(ParameterOffer(TIER, RoundIndex(index), blob, 300_000), [RoundIndex(0)])
         assert store.pin(store.add(make_large(update_bytes, 100 + index)), RoundIndex(index))
     last = snapshots.own[0]
-    assert last.param_round == 2 * SNAPSHOT_ROUNDS
+    assert last.param_round == 2 * LONGEST.short_rounds
     assert store.has(last.blob_hash), "a restart begins with it"

@@ -22,6 +22,7 @@ from psyche_p2p.blobs import read_layout
 from psyche_p2p.codec import Quantized
 from psyche_p2p.common.errors import LocalError, ResourceError, StorageError
 from psyche_p2p.common.ids import BatchInterval, RoundIndex
+from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import Transformer, initial_model
@@ -32,7 +33,6 @@ from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.training import gradients
 from psyche_p2p.training.audits import replay
 from psyche_p2p.training.audits.distance import measure_distance
-from psyche_p2p.training.audits.precision import TEST_ROUNDS
 from psyche_p2p.training.audits.replay import MIN_LIMIT, AuditExecutor
 from psyche_p2p.training.devices import memory
 from psyche_p2p.training.ipc.messages import (
@@ -301,7 +301,10 @@ def test_trainer_stays_in_bf16_until_a_later_self_test_fails(tmp_path: Path) -> 
     run.play()
     for master in run.states[0].masters.values():
         master.mul_(50 if master.ndim > 1 else 1)
-    for index, precision in ((TEST_ROUNDS - 1, "bfloat16"), (TEST_ROUNDS, "float32")):
+    for index, precision in (
+        (LONGEST.long_rounds - 1, "bfloat16"),
+        (LONGEST.long_rounds, "float32"),
+    ):
         assert not list_warnings(run)
         run.trainers[0].train(replace(run.commands[0], round=RoundIndex(index)))
         assert run.trainers[0].ready(0.0).precision == precision

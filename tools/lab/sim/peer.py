@@ -21,7 +21,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.consensus import DUPLICATE_MS, Persist, SignatureChecker, WalRecord
 from psyche_p2p.consensus.wal import prune_records
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.audits import DRAWN_ROUNDS, can_audit
+from psyche_p2p.coordinator.audits import can_audit
 from psyche_p2p.coordinator.rewinds import is_rewinding
 from psyche_p2p.member.effects import (
     AppendBlock,
@@ -451,7 +451,8 @@ class SimPeer:
     def _audit_routinely(self, first: int) -> None:
         """Replay work from round `first` on in the run's share of the time, then draw again."""
         closed_count = self.state.closed_count
-        samples = self._list_work(max(first, closed_count - DRAWN_ROUNDS))
+        oldest = closed_count - self.state.rules.intervals.drawn_rounds
+        samples = self._list_work(max(first, oldest))
         if (work := self._draw(samples)) is None:
             self.later(self.world.train_ms(self.index), self._audit_routinely, closed_count)
             return

@@ -1,0 +1,81 @@
+"""Intervals follow the audit period, and a rewind reaches as many periods back at any length."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import RoundIndex
+from psyche_p2p.coordinator.audits import find_clean_round
+from psyche_p2p.coordinator.rewinds import find_first_auditable, find_point, note_points
+from psyche_p2p.coordinator.state.intervals import LONGEST, choose_intervals
+from psyche_p2p.member.history import RoundHistory
+from tests.support.coordinator.audits import make_verdict, record, skip_rounds
+from tests.support.coordinator.world import World
+from tests.unit.coordinator.test_audits import CHEAT, FOUNDER, start
+from tests.unit.coordinator.test_rewinds import with_history
+
+_HOUR_MS = 3_600_000
+
+
+def start_long() -> World:
+    rounds = {"max_round_train_s": 3600.0, "epoch_s": 14_400.0}
+    return start(committee={"audit_fraction": 0.15}, rounds=rounds)
+
+
+def test_a_rewind_reaches_three_audit_periods_at_every_share_of_audits() -> None:
+    for permille in range(50, 501):
+        intervals = choose_intervals(permille, _HOUR_MS)
+        assert intervals.rewound_rounds * permille >= 3000
+        assert intervals.auditable_rounds * permille >= 4000
+        assert intervals.kept_rounds <= LONGEST.kept_rounds
+
+
+def test_short_rounds_and_rare_audits_keep_the_longest_intervals() -> None:
+    assert choose_intervals(500, 60_000) == choose_intervals(1, _HOUR_MS) == LONGEST
+    assert (LONGEST.point_rounds, LONGEST.rewound_rounds, LONGEST.auditable_rounds) == (32, 64, 96)
+
+
+@pytest.mark.parametrize(("passes", "expected"), [((40, 75), 59), ((40, 85), 40), ((), 0)])
+def test_a_shorter_rewind_still_precedes_the_last_pass(
+    passes: tuple[int, ...], expected: int
+) -> None:
+    state = with_history(start_long(), CHEAT, 0, *passes)
+    assert find_clean_round(state, CHEAT, RoundIndex(80)) == expected
+
+
+def test_the_log_takes_no_verdict_on_rounds_that_peers_have_released() -> None:
+    world = start_long()
+    skip_rounds(world, 50)
+    oldest = world.state.closed_count - 30
+    with pytest.raises(Rejected, match="no peer keeps"):
+        record(world, [FOUNDER], make_verdict(CHEAT, oldest - 1, is_failed=True))
+    assert record(world, [FOUNDER], make_verdict(CHEAT, oldest, is_failed=True)).accusations
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("late_rounds", [0, 3])
+def test_every_auditable_round_has_a_point_and_the_updates_since(late_rounds: int) -> None:
+    """Every other point is fixed `late_rounds` late, as when the log skips its roots."""
+    state = replace(start_long().state, open_rounds=(), closed_rounds=())
+    history = RoundHistory()
+    for count in map(RoundIndex, range(state.next_round, 700)):
+        if count % 20 >= late_rounds:
+            state = note_points(replace(state, next_round=count, param_round=count))
+            history.on_state(state)
+            point = find_point(state, find_first_auditable(state))
+            assert count - 40 - late_rounds <= history.forget_before(count) <= point.round
+
+
+@pytest.mark.slow
+def test_the_estimated_cost_of_a_conviction_is_near_the_mean_over_a_run() -> None:
+    state = replace(start_long().state, open_rounds=())
+    intervals = state.rules.intervals
+    undone = []
+    for count in map(RoundIndex, range(state.next_round, 700)):
+        state = note_points(replace(state, next_round=count, param_round=count))
+        failed = count - 2 * intervals.period_rounds
+        undone.append(count - find_point(state, failed - intervals.rewound_rounds).round)
+    assert sum(undone) / len(undone) == pytest.approx(intervals.count_undone_rounds(), rel=0.2)
