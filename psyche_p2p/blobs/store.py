@@ -46,7 +46,7 @@ _SPARE_DIVISOR = 64
 _BLOCK_BYTES = 4096
 """The unit in which file systems usually allocate space."""
 _COUNT_BYTES = 8
-"""The size of the number in the lock file: an upper bound on the bytes that are held or reserved."""
+"""The size of the number in the lock file: an upper bound on the held or reserved bytes."""
 _LAST_ROUNDS = 4
 """The number of latest rounds whose blobs are never evicted, because they may be in progress."""
 _NO_ROUND = -1

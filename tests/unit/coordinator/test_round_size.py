@@ -99,6 +99,15 @@ def test_the_time_of_frequent_audits_is_not_taken_for_waiting(
 
 
 @pytest.mark.slow
+def test_audits_during_the_exchange_do_not_hide_the_wait_for_it() -> None:
+    rare, frequent = (
+        start("muloco", bit_ms=TRAIN_MS // 2, committee={"audit_fraction": share}).play(10)
+        for share in (0.05, 0.15)
+    )
+    assert frequent == rare
+
+
+@pytest.mark.slow
 def test_muloco_keeps_two_bits_and_trains_three_times_as_long_as_it_waits() -> None:
     run = start("muloco", bit_ms=TRAIN_MS * 3 // 4)
     assert run.play(8) == [(4, 1)] * 2 + [(2, 1)] * 3 + [(2, 5)] * 3

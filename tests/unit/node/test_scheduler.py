@@ -655,9 +655,14 @@ def test_requested_snapshots_are_limited_to_a_share_of_the_time(
 
 @pytest.mark.slow
 def test_every_rewind_point_gets_a_snapshot_however_slow_that_is(tmp_path: Path) -> None:
-    harness = Harness(tmp_path, closed=LONGEST.point_rounds)
+    harness = Harness(tmp_path)
     harness.snapshot_s, harness.has_initial = 3600.0, False
-    harness.work(ApplyRounds())
+
+    async def act() -> None:
+        harness.close_rounds(LONGEST.point_rounds)
+        harness.scheduler.perform(ApplyRounds())
+
+    harness.play(act)
     assert [offer.param_round for offer in harness.snapshots] == [0, LONGEST.point_rounds]
 
 
