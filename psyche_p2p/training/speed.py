@@ -62,6 +62,9 @@ def measure_speed(
         while seconds < _SATURATED_S and count < most:
             count = min(_GROWTH * count, most)
             seconds = _time_fastest(partial(compute, count))
+    if state.config.optimizer.traits.has_local_steps:
+        # They are counted only once. Within the timed step, that would skew the first shares.
+        _ = state.token_counts_v
     with torch.no_grad():
         return Measured(samples * state.config.data.sequence_length / seconds, _time_fastest(step))
 

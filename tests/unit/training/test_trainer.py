@@ -251,6 +251,11 @@ def test_speed_separates_gradients_from_optimizer_steps_and_from_first_costs(
     def step(*_: object) -> None:
         now_s[0] += 3.0
 
+    def read_ids_to_count(samples_bt: Any) -> Any:
+        now_s[0] += 9.0
+        return samples_bt
+
+    monkeypatch.setattr("psyche_p2p.training.state.to_ids", read_ids_to_count)
     monkeypatch.setattr(gradients, "accumulate_gradients", compute)
     monkeypatch.setattr("psyche_p2p.optim.working.muon_step_", step)
     for module in ("speed", "trainer", "gradients", "batches"):
