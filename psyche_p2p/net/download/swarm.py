@@ -42,6 +42,8 @@ from psyche_p2p.wire.requests import Holding
 
 REFRESH_S = 1.0
 """The seconds between polls for new sources during a download, in a small run."""
+_LONGEST_REFRESH_S = 30.0
+"""The most seconds between polls of a peer that lacks the blob."""
 MAX_SOURCES = 16
 """The most sources that one download uses."""
 _ASKED_SOURCES = 8
@@ -465,7 +467,10 @@ class _Download:
         self._book = book
         self._clock = clock
         self._writers = writers
+        self._begun_at = clock.monotonic_s()
         self._contacts: dict[PeerId, Contact] = {}
+        self._ask_at: dict[PeerId, float] = {}
+        """When to poll again each peer that neither held nor was downloading the blob."""
         self._fetching: dict[int, asyncio.Task[None]] = {}
         self._asking: dict[PeerId, asyncio.Task[None]] = {}
         self._failure: StorageError | None = None
@@ -533,7 +538,10 @@ class _Download:
         if not has_place or not self._book.is_usable(peer, now):
             return
         self._contacts[peer] = contact
-        if peer not in self._asking and not self._plan.has_all(peer):
+        # Most peers never get a shard's piece. Polling them all for every piece would take
+        # hundreds of calls a second, so they wait their turn while another source is sending.
+        is_due = not self._fetching or now >= self._ask_at.get(peer, now)
+        if is_due and peer not in self._asking and not self._plan.has_all(peer):
             self._asking[peer] = asyncio.create_task(self._query_holding(contact))
 
     async def _query_holding(self, contact: Contact) -> None:
@@ -542,6 +550,9 @@ class _Download:
             (holding,) = await self._client.have(contact, [self._wanted.blob_hash])
             if holding.chunk_count:
                 self._plan.add_source(contact.peer, self._held_chunks(holding))
+            else:
+                now = self._clock.monotonic_s()
+                self._ask_at[contact.peer] = now + min(now - self._begun_at, _LONGEST_REFRESH_S)
         except PsycheError as error:
             self._book.note_failure(contact.peer, str(error), self._clock.monotonic_s())
         finally:

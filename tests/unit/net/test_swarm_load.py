@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, Sequence
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
 
-from psyche_p2p.blobs import BlobError
+from psyche_p2p.blobs import CHUNK_BYTES, BlobError
 from psyche_p2p.blobs.manifest import compute_blob_hash, compute_manifest
+from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.download import swarm
 from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.wire import encode
-from tests.support.net.builders import make_person
-from tests.support.net.fetcher import Fetcher
+from psyche_p2p.wire.requests import Holding
+from tests.support.net.builders import make_person, open_store
+from tests.support.net.fetcher import BLOB, CHUNKS, Fetcher
 
 CONTACTS = [Contact(make_person(f"holder {number}").pinned) for number in range(32)]
 pytestmark = pytest.mark.virtual_time
@@ -131,3 +136,51 @@ async def test_small_blob_of_another_size_than_promised_bans_no_source(tmp_path:
     with pytest.raises(BlobError, match="promised were 3"):
         await fetcher.fetch(CONTACTS, hash_of(BLOBS[0]), 3)
     assert not fetcher.swarm.book.banned
+
+
+class SlowHolder:
+    """A client that gets `BLOB` from one holder, at three seconds a chunk."""
+
+    def __init__(self) -> None:
+        self.holder = CONTACTS[0]
+        self.polled: list[Contact] = []
+        self.entropy = Random(0)
+        data = b"".join(bytes(piece) for piece in BLOB.pieces)
+        self._chunks = [data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)]
+
+    async def manifest(self, _contact: Contact, _blob_hash: BlobHash) -> bytes:
+        return encode(compute_manifest(self._chunks))
+
+    async def have(self, contact: Contact, _blobs: Sequence[BlobHash]) -> list[Holding]:
+        self.polled.append(contact)
+        return [Holding(CHUNKS, b"\xff") if contact == self.holder else Holding(0, b"")]
+
+    async def fetch(
+        self, _contact: Contact, _blob_hash: BlobHash, chunks: Sequence[int], _stall_s: float
+    ) -> AsyncGenerator[bytes, None]:
+        for chunk in chunks:
+            await asyncio.sleep(3)
+            yield self._chunks[chunk]
+
+
+async def download_slowly(folder: Path, client: SlowHolder) -> float:
+    """Download `BLOB`, and return the seconds that it took."""
+
+    async def find_sources() -> Sequence[Contact]:
+        return CONTACTS[:4]
+
+    now_s = asyncio.get_running_loop().time
+    clock = cast("Clock", SimpleNamespace(monotonic_s=now_s))
+    store = open_store(folder, 1 << 30)
+    limits = swarm.SwarmLimits(1 << 30)
+    downloader = swarm.Swarm(store, ChunkReader(store), cast("BulkClient", client), clock, limits)
+    began_s = now_s()
+    await downloader.fetch(BLOB.blob_hash, find_sources)
+    return now_s() - began_s
+
+
+async def test_peers_without_the_blob_are_polled_ever_less_often(tmp_path: Path) -> None:
+    client = SlowHolder()
+    seconds = await download_slowly(tmp_path, client)
+    assert seconds > 8
+    assert client.polled.count(CONTACTS[1]) <= 2 + math.log2(seconds)
