@@ -10,6 +10,7 @@ from pathlib import Path
 
 from psyche_p2p.common.errors import ConfigError, LocalError, PsycheError, RemoteError, Unavailable
 from psyche_p2p.common.ids import PeerId
+from psyche_p2p.common.text import show_duration
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.launcher.codes import Code, parse_code
 from psyche_p2p.launcher.process import ChildScript, Script
@@ -27,6 +28,8 @@ _OUTBOUND_ONLY = (parse_multiaddr("/ip4/127.0.0.1/tcp/0"),)
 _DIAL_S = 3
 _RETRY_S = 1.0
 _POLL_S = 0.1
+MAX_ABSENCE_S = 24 * 3600.0
+"""A host that has finished looks like one that is stopped or suspended, perhaps for a night."""
 _LONG_ROUND_TRIP_S = 0.015
 """From here on QUIC is preferred, since TCP repeats its slow start after the pause in every step.
 
@@ -43,10 +46,13 @@ _REFUSALS = {
 class Worker:
     """Runs a worker's script, and supplies it with connections to the host."""
 
-    def __init__(self, script: Script, name: str, machine_key: Identity) -> None:
+    def __init__(
+        self, script: Script, name: str, machine_key: Identity, max_absence_s: float = MAX_ABSENCE_S
+    ) -> None:
         self._script = script
         self._name = name
         self._machine_key = machine_key
+        self._max_absence_s = max_absence_s
         self._link: tuple[StreamHost, PeerId] | None = None
         """The connection on which the host has admitted this worker."""
         self._absence: str | None = None
@@ -62,7 +68,7 @@ class Worker:
         """Return the script's exit code. A path names a file in which the code will appear.
 
         Raises:
-            PsycheError: The host has refused this worker, or has finished before it joined.
+            PsycheError: The host has refused this worker, or is gone before it joined.
         """
         spawn(self._tasks, self._follow(code)).add_done_callback(report_bug)
         try:
@@ -101,23 +107,25 @@ class Worker:
 
     def _tell_absence(self) -> None:
         if self._absence is not None:
-            say(self._absence)
+            say(f"{self._absence}. This worker gives up after {show_duration(self._max_absence_s)}")
             self._absence = None
 
     async def _follow(self, code: Code | Path) -> None:
-        """Stay connected until the host finishes or refuses, and then end a script that waits."""
+        """Stay connected until the host is gone or refuses, and then end a script that waits."""
         try:
             await self._stay_connected(await _await_code(code))
             self._failure = Unavailable(
                 "the host has finished without this worker", "the result is on the host"
             )
-        except LocalError as error:
+        except (LocalError, Unavailable) as error:
             self._failure = error
         if not self._has_joined and isinstance(self._script, ChildScript):
             self._script.terminate()
 
     async def _stay_connected(self, code: Code) -> None:
+        """Return when the host has finished. Raises Unavailable if it stays away for too long."""
         is_first_try = True
+        seen_s = time.monotonic()
         while True:
             answering = await _find_answering(code)
             for address in answering:
@@ -130,8 +138,15 @@ class Worker:
                     continue  # in this LAN, the host's private address may be another machine's
                 except (Unavailable, RemoteError, OSError, asyncio.TimeoutError):
                     continue
+                seen_s = time.monotonic()
                 break
             else:
+                if time.monotonic() > seen_s + self._max_absence_s:
+                    raise Unavailable(
+                        f"the host has not answered for {show_duration(self._max_absence_s)}",
+                        "if it has finished, the result is there; otherwise join again with the "
+                        "same code once it is back",
+                    )
                 if is_first_try:
                     self._absence = _describe_silence(code)
             is_first_try = False

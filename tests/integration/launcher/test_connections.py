@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
+import socket
+import time
 import venv
 from collections.abc import Iterator
 from contextlib import closing
@@ -16,9 +19,13 @@ from lab.scripts.machines import PATIENCE_S, Machines, Script, open_machines
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.launcher.codes import format_code, parse_code
+from psyche_p2p.launcher.process import ParentScript
 from psyche_p2p.launcher.protocol import CONTROL, DATA, Hello, Verdict
+from psyche_p2p.launcher.worker import Worker
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.streams.host import StreamHost
+from psyche_p2p.net.streams.stream import Stream
+from psyche_p2p.script.channel import CONNECT, RECEIVED
 from tests.support.launcher import write_echo
 
 _ECHO = "../echo.py"
@@ -74,6 +81,30 @@ def test_code_survives_resume_but_not_a_new_launch(machines: Machines) -> None:
 
     assert machines.launch("host", _ECHO).code != code
     expect_error(worker, ExitCode.CONFIG, "does not know this code")
+
+
+async def test_worker_gives_up_on_a_host_that_stays_away(machines: Machines) -> None:
+    max_absence_s = 2.0
+    host = machines.launch("host", _ECHO)
+    ours, theirs = socket.socketpair()
+    worker = Worker(ParentScript(theirs), "worker", Identity.generate(), max_absence_s)
+    running = asyncio.create_task(worker.run(parse_code(host.code)))
+    with theirs:
+        with closing(Stream(ours)) as script:
+            assert await script.read() == b"{}"
+            await script.write(RECEIVED + CONNECT)
+            assert await script.read() == b"{}"
+            await asyncio.wait(
+                [running], timeout=max_absence_s
+            )  # time with the host does not count
+            killed_s = time.monotonic()
+            host.process.kill()  # as for a worker that is offline at the end, there is no farewell
+            await asyncio.to_thread(host.process.wait)
+            await script.write(RECEIVED + CONNECT)
+            refusal = json.loads(await asyncio.wait_for(script.read(), PATIENCE_S))
+        await running
+    assert "the host has not answered for 2" in refusal["error"]
+    assert time.monotonic() - killed_s > max_absence_s
 
 
 def test_expired_code_admits_only_its_earlier_machines(machines: Machines) -> None:
