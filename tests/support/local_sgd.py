@@ -8,13 +8,12 @@ from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
-from psyche_p2p.script.local_sgd import rounds
 from psyche_p2p.script.local_sgd.planner import RoundPlanner, _divide
 from psyche_p2p.script.local_sgd.roster import Roster
 
 
 @contextmanager
-def fixed_rounds(shares: Sequence[int], patience_s: float = 60.0) -> Iterator[None]:
+def fixed_rounds(shares: Sequence[int]) -> Iterator[None]:
     """Fix a host's shares, and have it wait for each check. The first round begins in step 3."""
     choose = Roster.choose
 
@@ -32,6 +31,5 @@ def fixed_rounds(shares: Sequence[int], patience_s: float = 60.0) -> Iterator[No
     with (
         patch.object(Roster, "choose", wait_and_choose),
         patch.object(RoundPlanner, "plan", plan),
-        patch.object(rounds, "_MIN_PATIENCE_S", patience_s),
     ):
         yield

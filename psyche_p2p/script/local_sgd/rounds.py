@@ -26,6 +26,7 @@ from psyche_p2p.script.session import say
 from psyche_p2p.script.trainer_passes import TrainerPasses
 
 _MIN_PATIENCE_S = 2.0
+"""However short the rounds are, a lost packet or a garbage collection is no failure."""
 _UNKNOWN_SLOWNESS = 8
 """The host is so many times as patient with a worker whose speed it has not measured yet."""
 _TIMED_STEPS = 32
@@ -161,7 +162,9 @@ class Rounds:
             say(f"a machine now takes {max(shares)} steps between two exchanges; {cost}")
         bits = SYNC_BITS if sum(shares) == until_sync else ROUND_BITS
         round_s = max(share * seconds for share, seconds in zip(shares, steps_s, strict=True))
-        patience_s = _MIN_PATIENCE_S + 2 * round_s + self._estimate_exchange_s(team.workers, bits)
+        # The host trains its share of the next round during the first half of this time.
+        exchange_s = team.quantizing_s + self._estimate_exchange_s(team.workers, bits)
+        patience_s = max(_MIN_PATIENCE_S, 2 * round_s, 2 * exchange_s)
         if not team.steps_s:
             patience_s *= _UNKNOWN_SLOWNESS
         # A worker that was given up on may only have steps of very uneven length.

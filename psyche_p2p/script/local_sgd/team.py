@@ -67,6 +67,7 @@ class Team:
         self.workers = workers
         self.steps_s: dict[Connection, float] = {}
         """The measured time of each worker's step."""
+        self.quantizing_s = 0.0
         self.current: Round | None = None
         self.previous: Round | None = None
         self._pool = pool
@@ -77,7 +78,6 @@ class Team:
         self._guards = [Guard(self._layout.values)]
         self._guards += [Guard(self._layout.values, self._guards[0]) for _ in workers]
         self._background = ThreadPoolExecutor(1, "exchange")
-        self._quantizing_s = 0.0
         self._quantized_at_s = 0.0
 
     def start(self) -> None:
@@ -170,12 +170,10 @@ class Team:
         own, *theirs = ended.contributions
         if own.exception() is not None:
             raise WorkerLost
-        # A worker has to copy and quantize its weights too, perhaps on a slower CPU.
-        patience_s = ended.patience_s + 4 * self._quantizing_s
         while not wait([ended.merging], _POLL_S).done:
             for worker, reply in zip(self.workers, theirs, strict=True):
                 silent_s = time.monotonic() - max(worker.channel.active_s, self._quantized_at_s)
-                if silent_s > patience_s and not reply.done():
+                if silent_s > ended.patience_s and not reply.done():
                     worker.abort(RuntimeError(f"no answer for {silent_s:.1f} s"))
             self.require_workers()
         if not ended.merging.result():
@@ -240,7 +238,7 @@ class Team:
         self._require_plausible(ended, 0, update)
         frames = list(map(compress, update))
         self._quantized_at_s = time.monotonic()
-        self._quantizing_s = self._quantized_at_s - began_s
+        self.quantizing_s = self._quantized_at_s - began_s
         return _Contribution(update, frames, Results([], [], 0.0))
 
     def _send_update(self, source: Future[_Contribution | None], machine: int) -> None:

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from tests.support.script_rig import Machine, Rig, flatten, get_machine, open_ri
 
 _STEPS = 50
 _LR = 0.01
+_SLOW_PASS_S = 0.3
 
 
 @pytest.fixture
@@ -60,7 +62,6 @@ def _add_callback(trainer: Any, event: str, action: Callable[[], object]) -> Non
 def _train(
     change: Callable[[Any], object] | None = None,
     shares: tuple[int, ...] | None = (2, 2),
-    patience_s: float = 60.0,
     steps: int = _STEPS,
     **settings: Any,
 ) -> Any:
@@ -86,7 +87,7 @@ def _train(
     trainer = Trainer(_Model(len(rows)), args, train_dataset=rows, eval_dataset=rows[:1])
     if change is not None:
         change(trainer)
-    with fixed_rounds(shares, patience_s) if shares else nullcontext():
+    with fixed_rounds(shares) if shares else nullcontext():
         trainer.train()
     lines = [
         {key: value for key, value in line.items() if not key.endswith(("runtime", "second"))}
@@ -182,7 +183,7 @@ def _fail(kind: str, trainer: Any, machine: str = "worker") -> None:
     ],
 )
 def test_failure_costs_two_rounds_whose_batches_are_trained(rig: Rig, kind: str, line: str) -> None:
-    script = partial(_train, partial(_fail, kind), patience_s=2 if "answer" in line else 60)
+    script = partial(_train, partial(_fail, kind))
     host, _ = _start(rig, script)
     weights, lines = host.finish()
     expected = rig.single(script).finish()
@@ -191,6 +192,27 @@ def test_failure_costs_two_rounds_whose_batches_are_trained(rig: Rig, kind: str,
     assert (weights / expected[0] - 1).abs().max() < 0.6
     assert float(weights[-1]) == pytest.approx(float(expected[0][-1]), rel=1e-4)
     assert lines == [pytest.approx(each, rel=1e-4) for each in expected[1]]
+
+
+def _hang_in_slow_rounds(trainer: Any) -> None:
+    def compute(_gradient: Tensor) -> None:
+        with Path("passes").open("a") as file:
+            print(time.monotonic(), file=file)
+        time.sleep(_SLOW_PASS_S)
+
+    trainer.model.shared.register_hook(compute)
+    _fail("hang", trainer)
+
+
+@pytest.mark.nightly
+def test_hang_idles_the_host_for_only_a_round(rig: Rig) -> None:
+    host, _ = _start(rig, partial(_train, _hang_in_slow_rounds, steps=30))
+    host.finish()
+    host.read("no answer for")
+    times_s = [float(line) for line in (host.folder / "passes").read_text().split()]
+    idle_s = max(after - before for before, after in pairwise(times_s[8:])) - _SLOW_PASS_S
+    round_s = 4 * _SLOW_PASS_S
+    assert idle_s < 1.5 * round_s
 
 
 def _wait_for(trainer: Any, step: int, machine: str, joins: int) -> None:
