@@ -7,6 +7,8 @@ as it would be for training. Nothing that it holds is needed by the host.
 from __future__ import annotations
 
 import math
+import queue
+import threading
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -150,7 +152,11 @@ class Replica:
 
 
 class Worker:
-    """Answers the host's messages on one connection."""
+    """Answers the host's messages on one connection.
+
+    Another thread reads them. So a worker that is still computing at the end of the training takes
+    the final weights, and the host need not wait for it.
+    """
 
     activity = "computing gradients"
 
@@ -165,25 +171,58 @@ class Worker:
             Quantized: self.replica.on_delta,
             Task: self._on_task,
         }
+        self.queues: dict[type, queue.SimpleQueue[Any]] = {}
+        """For the kinds of messages that are not meant for the script's thread."""
+        self._messages = queue.SimpleQueue[Any]()
+        self._error: Exception | None = None
+        self._has_last_message = False
         self._steps = 0
         self._told_s = -math.inf
         self._last_failure = ""
 
     def serve(self) -> Finish:
         """Work until the host's training is complete."""
-        while True:
-            message = self.receive()
-            if type(message) in self.handlers:
-                self.handlers[type(message)](message)
-                continue
-            self.channel.send(Probe())
-            if isinstance(message, Finish):
-                self._require_final_weights(message.required)
-                return message
+        reader = threading.Thread(target=self._read, name="read", daemon=True)
+        reader.start()
+        try:
+            while not isinstance(message := self.receive(), Finish | Dismiss):
+                self._handle(message)
+        finally:
+            self.channel.interrupt()
+            reader.join()
+        if isinstance(message, Dismiss):
             raise ConfigError(f"the host continues without this worker: {message.reason}")
+        self._require_final_weights(message.required)
+        return message
 
     def receive(self) -> Any:
-        return self.channel.receive_any(Finish, Dismiss, *self.handlers)
+        return self.take(self._messages)
+
+    def take(self, source: queue.SimpleQueue[Any]) -> Any:
+        """Wait for a queue's next message, or raise what has broken the connection."""
+        message = source.get()
+        if self._error is not None or message is None:  # the host makes up for the queued work
+            raise self._error or ConnectionAbortedError()
+        return message
+
+    def _handle(self, message: object) -> None:
+        try:
+            self.handlers[type(message)](message)
+        except ConnectionError:
+            if not self._has_last_message:  # else the host needs no more answers
+                raise
+
+    def _read(self) -> None:
+        try:
+            while not self._has_last_message:
+                message = self.channel.receive_any(Finish, Dismiss, *self.handlers, *self.queues)
+                self._has_last_message = isinstance(message, Finish | Dismiss)
+                self.queues.get(type(message), self._messages).put(message)
+            self.channel.interrupt()  # this tells the host that everything has arrived
+        except Exception as error:  # noqa: BLE001 - the script's thread raises it
+            self._error = error
+        for each in (self._messages, *self.queues.values()):
+            each.put(None)
 
     def _require_final_weights(self, required: list[str]) -> None:
         if self.replica.missing.intersection(required):

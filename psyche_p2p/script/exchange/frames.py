@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import math
+import selectors
 import socket
 import struct
 import time
@@ -189,6 +190,17 @@ class Channel:
         message = _decode(self._read(head_size), self._read(body_size), kinds)
         self.active_s = time.monotonic()
         return message
+
+    def is_readable(self, within_s: float) -> bool:
+        """Return True once a frame begins to arrive, or the connection ends."""
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._socket, selectors.EVENT_READ)
+            return bool(selector.select(within_s))
+
+    def drain(self) -> None:
+        """Discard all that arrives, until the connection ends."""
+        while self._socket.recv(_SOCKET_BUFFER_BYTES):
+            pass
 
     def _read(self, size: int) -> bytearray:
         data = bytearray()

@@ -3,8 +3,8 @@
     joining:    Welcome                                ->  Hello
                 Probe                                  ->  Probe
     each step:  State, Slice ..., Quantized ..., Task  ->  Quantized ..., then Answer or Failed
-    the end:    State, Slice ..., Finish               ->  Probe
-                or Dismiss                             ->  Probe
+    the end:    State, Slice ..., Finish               ->  it disconnects, even within a task
+                or Dismiss
 
 A *name* is the hash of a variable's path, as `mirror.name_path` computes it.
 """

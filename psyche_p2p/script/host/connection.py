@@ -23,7 +23,9 @@ from psyche_p2p.script.exchange.buckets import Layout, slice_rows
 from psyche_p2p.script.exchange.frames import Channel, require
 from psyche_p2p.script.exchange.messages import (
     Answer,
+    Dismiss,
     Failed,
+    Finish,
     Hello,
     Probe,
     Slice,
@@ -37,6 +39,7 @@ _PROBE_BYTES = 1 << 19
 _PROBES = 3
 """TCP's slow start spoils the first."""
 _FRESH_STEPS = 2
+_POLL_S = 0.2
 T = TypeVar("T")
 
 
@@ -71,6 +74,10 @@ class Reply:
     transfer_s: float
 
 
+class _Unwanted(Exception):
+    """Ends a call whose answer the host no longer needs, but not the connection."""
+
+
 class Connection:
     """One worker, and what the host has sent to it."""
 
@@ -92,10 +99,19 @@ class Connection:
         self._weights: list[Tensor] = []
         """The worker's weights. Each delta is taken from these, so rounding errors never add up."""
         self._step = 0
+        self._is_ending = False
 
     def start(self, welcome: Welcome) -> None:
         self.submit(self._greet, welcome)
         self._thread.start()
+
+    def end(self, last: Finish | Dismiss, final: Snapshot | None = None) -> None:
+        """Send the last messages, without waiting for an answer that the worker still owes."""
+        self._is_ending = True
+        if final is not None:
+            self.submit(self.send_state, final)
+        self.submit(self.channel.send, last)
+        self.submit(self.channel.drain)  # closing first could drop what is still on its way
 
     def abort(self, error: Exception) -> None:
         """End the connection and all its calls, without waiting. The first error is kept."""
@@ -130,6 +146,8 @@ class Connection:
         for future, call in iter(self._calls.get, None):
             try:
                 future.set_result(call() if self.error is None else None)
+            except _Unwanted:
+                future.set_result(None)
             except Exception as error:  # noqa: BLE001 - whatever it is, the host does the work
                 self.abort(error)
                 future.set_result(None)
@@ -146,16 +164,22 @@ class Connection:
 
     def measure_bandwidth(self) -> None:
         padding = torch.zeros(_PROBE_BYTES, dtype=torch.uint8, device="cpu")
-        self._round_trip_s = min(self.confirm(Probe()) for _ in range(_PROBES))
-        padded_s = min(self.confirm(Probe(padding)) for _ in range(_PROBES))
+        self._round_trip_s = min(self._confirm(Probe()) for _ in range(_PROBES))
+        padded_s = min(self._confirm(Probe(padding)) for _ in range(_PROBES))
         self._byte_s = max(padded_s - self._round_trip_s, padded_s / 4) / _PROBE_BYTES
 
-    def confirm(self, message: object) -> float:
+    def _confirm(self, message: Probe) -> float:
         """Send a message, and return the time until the worker has acknowledged it."""
         began_s = time.monotonic()
         self.channel.send(message)
         self.channel.receive(Probe)
         return time.monotonic() - began_s
+
+    def wait_for_answer(self) -> None:
+        """Wait while the worker computes. After `end`, the current call has the result None."""
+        while not self.channel.is_readable(_POLL_S):
+            if self._is_ending:
+                raise _Unwanted
 
     def send_state(self, snapshot: Snapshot) -> None:
         """Send what the worker lacks of a snapshot, except for the weight deltas."""
@@ -199,7 +223,7 @@ class Connection:
         self.send_state(snapshot)
         for bits in extra:
             self.send_weights(snapshot, bits)
-        self.confirm(Probe())
+        self._confirm(Probe())
 
     def exchange(self, snapshot: Snapshot, task: Task, frame: bytes) -> Reply | Failed:
         """Have the worker do a task, which `frame` encodes, and validate its answer."""
@@ -207,6 +231,7 @@ class Connection:
         began_s = time.monotonic()
         self.send_state(snapshot)
         self.send_weights(snapshot, task.bits, then=frame)
+        self.wait_for_answer()
         expected = [len(blocks) for blocks in self._weights] if task.parts else []
         gradient = []
         for blocks in expected:

@@ -202,7 +202,7 @@ class Pool:
             self._dismissals += 1
             # The reason may name a variable, and a path can hold any of the script's strings.
             told = reason if self.stop_reason is None else "the host's output says why"
-            worker.submit(worker.confirm, Dismiss(told))
+            worker.end(Dismiss(told))
 
     # The host's state
 
@@ -243,17 +243,18 @@ class Pool:
         self._is_closing.set()
         self.refresh()
         keepers = [each for each in self.workers if each.hello and each.hello.wants_weights]
+        snapshot = None
         required = []
         if keepers:
             with self.report.overhead(), self.supervised():
                 self._passes.mirror.poll()
                 snapshot = self.take_snapshot(finish.steps, None)
                 required = self._name_parameters()
-                for worker in keepers:
-                    worker.submit(worker.send_state, snapshot)
         for worker in self.workers:
-            message = replace(finish, required=required) if worker in keepers else finish
-            worker.submit(worker.confirm, message)
+            if worker in keepers:
+                worker.end(replace(finish, required=required), snapshot)
+            else:
+                worker.end(finish)
         self._leaving += self.workers
         self.workers = []
         say(self.report.describe(finish.steps))

@@ -28,6 +28,7 @@ def _run_check(worker: Connection, snapshot: Snapshot, task: Task, frame: bytes)
     if isinstance(reply, Failed):
         return reply
     worker.channel.send(frame)  # again for its time, since a GPU's first pass is slow
+    worker.wait_for_answer()
     again = worker.channel.receive_any(Answer, Failed)
     return again if isinstance(again, Failed) else replace(reply.answer, check_s=again.check_s)
 

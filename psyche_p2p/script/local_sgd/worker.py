@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import queue
-import threading
 import time
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -11,7 +10,7 @@ from copy import deepcopy
 from typing import Any
 
 from psyche_p2p.script.exchange.frames import Channel, require
-from psyche_p2p.script.exchange.messages import Dismiss, Failed, Finish, Part
+from psyche_p2p.script.exchange.messages import Failed, Finish, Part
 from psyche_p2p.script.exchange.quantize import Compressed, compress
 from psyche_p2p.script.local_sgd.messages import Adopt, EndRound, Result, Results, Start, Step
 from psyche_p2p.script.local_sgd.rule import Weights
@@ -38,9 +37,7 @@ class LocalWorker(Worker):
             EndRound: self._on_end_round,
             Adopt: lambda _: self._wait_for_merge().adopt(),
         }
-        self._messages = queue.SimpleQueue[Any]()
-        self._updates = queue.SimpleQueue[Any]()
-        self._error: Exception | None = None
+        self.queues[Compressed] = queue.SimpleQueue()
         self._background = ThreadPoolExecutor(1, "exchange")
         self._merging: Future[None] | None = None
         self._weights: Weights | None = None
@@ -53,13 +50,9 @@ class LocalWorker(Worker):
     def serve(self) -> Finish:
         optimizer = self.passes.trainer.optimizer
         fresh: Mapping[Any, Any] = {key: deepcopy(each) for key, each in optimizer.state.items()}
-        reader = threading.Thread(target=self._read, name="read", daemon=True)
-        reader.start()
         try:
             return super().serve()
         finally:
-            self.channel.interrupt()
-            reader.join()
             self._background.shutdown()
             # The moments will be stale, and may be what has made this worker fail.
             optimizer.state.clear()
@@ -67,26 +60,9 @@ class LocalWorker(Worker):
 
     def receive(self) -> Any:
         began_s = time.monotonic()
-        message = self._take(self._messages)
+        message = super().receive()
         self._idle_s += time.monotonic() - began_s
         return message
-
-    def _take(self, source: queue.SimpleQueue[Any]) -> Any:
-        message = source.get()
-        if self._error is not None or message is None:  # the host makes up for the queued steps
-            raise self._error or ConnectionAbortedError()
-        return message
-
-    def _read(self) -> None:
-        message = None
-        try:
-            while not isinstance(message, Finish | Dismiss):
-                message = self.channel.receive_any(Finish, Dismiss, Compressed, *self.handlers)
-                (self._updates if isinstance(message, Compressed) else self._messages).put(message)
-        except Exception as error:  # noqa: BLE001 - the script's thread raises it
-            self._error = error
-        self._messages.put(None)
-        self._updates.put(None)
 
     def _on_start(self, start: Start) -> None:
         if self._weights is None:  # the host's optimizer is only so many steps ahead
@@ -135,7 +111,7 @@ class LocalWorker(Worker):
             self.channel.send(message)
         buckets = self.replica.layout.buckets
         others = [
-            [self._take(self._updates).decompress(bucket.blocks) for bucket in buckets]
+            [self.take(self.queues[Compressed]).decompress(bucket.blocks) for bucket in buckets]
             for _ in end.shares[1:]
         ]
         weights.merge([own, *others], end.shares)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import socket
-import threading
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -202,13 +201,19 @@ def _disconnect() -> None:
             each.shutdown(socket.SHUT_RDWR)
 
 
+def _hang_until_released() -> None:
+    os.mkfifo("release")
+    Path("release").read_bytes()
+
+
 def _run_out_of_memory() -> None:
     raise torch.cuda.OutOfMemoryError("CUDA out of memory")
 
 
 _FAULTS: dict[str, Callable[[], Any]] = {
     "killed": lambda: signal.raise_signal(signal.SIGKILL),
-    "hung": lambda: threading.Event().wait(),
+    "hung": _hang_until_released,
+    "suspended": lambda: signal.raise_signal(signal.SIGSTOP),
     "late": lambda: time.sleep(50 * _ROW_S),
     "disconnected": _disconnect,
     "out_of_memory": _run_out_of_memory,
@@ -231,7 +236,8 @@ def _train_with_fault(fault: str, model: _Model) -> None:
     ("fault", "line"),
     [
         ("killed", "worker has left"),
-        ("hung", "worker does not answer"),
+        ("hung", "done after"),
+        pytest.param("suspended", "worker does not answer", marks=pytest.mark.nightly),
         ("late", "done after"),
         ("disconnected", "(?s)has joined.*has joined"),
         ("out_of_memory", "worker has failed with OutOfMemoryError"),
@@ -242,7 +248,11 @@ def _train_with_fault(fault: str, model: _Model) -> None:
 def test_fault_costs_only_the_workers_help(rig: Rig, fault: str, line: str) -> None:
     host, worker = play(rig, partial(_train_with_fault, fault))
     host.read(line)
-    if fault not in ("killed", "hung"):
+    if fault == "hung":  # the host's process has ended by now
+        assert "does not answer" not in host.output
+        (worker.folder / "release").write_bytes(b"")
+        assert torch.equal(worker.finish(), host.finish())
+    elif fault not in ("killed", "suspended"):
         assert torch.equal(worker.finish(), host.finish())
         assert len((worker.folder / "passes").read_text()) > 7, "it was tried again"
 
