@@ -19,7 +19,7 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id
 from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
 from psyche_p2p.coordinator.audits import list_judges, list_unaudited
-from psyche_p2p.coordinator.final_roots import list_closers, require_final_roots
+from psyche_p2p.coordinator.final_roots import list_closers, require_final_roots, skip_closing_wait
 from psyche_p2p.coordinator.membership import (
     list_earned,
     prune_accounts,
@@ -120,7 +120,8 @@ def apply_begin_training(state: State, command: BeginTraining, verify: Verify) -
     warm = _require_warm(state, command, verify)
     members = _members_of(state, warm)
     is_enough = _is_enough(state, members)
-    if len(warm) < len(state.entrants):
+    # The log cannot tell who is gone. Each voter checks that claim before it votes for the block.
+    if len(warm) < len(state.entrants) and not (command.is_deserted and is_enough):
         waiting = f"{len(state.entrants) - len(warm)} of {len(state.entrants)} are not warm"
         wait_ms = compute_warmup_ms(state) if is_enough else state.rules.warmup_ms
         require_elapsed(state, state.phase_since_ms, wait_ms, waiting)
@@ -392,6 +393,8 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
     if state.rewind_target is not None:
         raise Rejected("a rewind is due first")
     require_elapsed(state, state.phase_since_ms, state.rules.cooldown_ms, "members may still save")
+    if command.is_deserted:
+        state = skip_closing_wait(state)
     require_final_roots(state, command, verify)
     state = _drop_absent_closers(state, command)
     stay = tuple(Applicant(member.peer, member.join) for member in state.active_members)

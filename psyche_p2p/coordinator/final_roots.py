@@ -7,14 +7,15 @@ smallest model to the full one, and a *place* is an index into them.
 
 If holders disagree or fall silent, the voters recount: they reapply the last rounds to the last
 agreed weights, which is deterministic. Of f + 1 matching recounts one is honest, so they override
-the holders. A *decider*, which signs blocks alone, waits for the other voters only for a few
-rounds' time.
+the holders. A *decider*, which signs blocks alone, waits for the other voters only until they
+are gone, and for a few rounds' time at most.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import ParamRoot, PeerId, short_id
@@ -200,6 +201,35 @@ def list_closing_times_ms(state: State) -> tuple[int, ...]:
     # At the run's end the others also audit, and no training waits.
     wait_ms = state.patience_ms if is_spent(state) else state.compute_wait_ms(rounds=2)
     return earliest_ms, earliest_ms + wait_ms
+
+
+def skip_closing_wait(state: State) -> State:
+    """Return the state as if a decider's wait for the other voters had timed out.
+
+    This gives it no new power, since it could also ignore their statements until then.
+    """
+    if find_decider(state) is None:
+        raise Rejected("only a decider closes an epoch without the other voters")
+    earliest_ms, alone_ms = list_closing_times_ms(state)
+    return replace(state, phase_since_ms=state.phase_since_ms - (alone_ms - earliest_ms))
+
+
+def make_deserted_close(
+    state: State,
+    attestations: Sequence[Signed],
+    recounts: Sequence[Signed],
+    gone: frozenset[PeerId],
+) -> CloseEpoch | None:
+    """Build a decider's CloseEpoch that lacks only voters that are gone; None if there is none."""
+    if find_decider(state) is None:
+        return None
+    command = make_close_epoch(skip_closing_wait(state), attestations, recounts)
+    if command is None:
+        return None
+    awaited = list_closers(state).difference(signer.peer for signer in command.signatures)
+    if not awaited <= gone:
+        return None
+    return replace(command, is_deserted=True)
 
 
 def list_holders(state: State) -> list[frozenset[PeerId]]:

@@ -102,6 +102,7 @@ class Statements:
     verdicts: tuple[Signed, ...] = ()
     evidence: tuple[AnyCommand, ...] = ()
     sum_attestations: tuple[Signed, ...] = ()
+    gone: frozenset[PeerId] = frozenset()
 
 
 class RefusedJoins:
@@ -141,6 +142,8 @@ class Mempool:
         self.state = state
         self.time_ms = state.time_ms
         """The wall clock, set by the caller: an idle run has no blocks to advance its time."""
+        self.gone: frozenset[PeerId] = frozenset()
+        """The peers whose statements the caller's failure detector no longer expects."""
         self.places: dict[RoundIndex, frozenset[_Place]] = {}
         """The (peer, batch) pairs, of trainers and teachers, that may commit in each open round."""
         self.witnesses: dict[RoundIndex, frozenset[PeerId]] = {}
@@ -242,7 +245,7 @@ class Mempool:
         kept = {kind.name: self.list_kept(message_type) for message_type, kind in _KINDS.items()}
         sums = (signed for said in self.sharded.values() for signed in said.attestations.values())
         evidence = tuple(self._evidence.values())
-        return Statements(evidence=evidence, sum_attestations=tuple(sums), **kept)
+        return Statements(evidence=evidence, sum_attestations=tuple(sums), gone=self.gone, **kept)
 
     def list_kept(self, message_type: type[Any]) -> tuple[Signed, ...]:
         """Return the statements of one kind."""
@@ -280,6 +283,9 @@ class Mempool:
     def count_witnesses(self, round_index: RoundIndex) -> int:
         """Return the number of witnesses that have attested a round."""
         return sum(about == round_index for _, about in self._tables[Attestation])
+
+    def has_attested(self, witness: PeerId, round_index: RoundIndex) -> bool:
+        return (witness, round_index) in self._tables[Attestation]
 
     def count_attested(self, witness: PeerId, round_index: RoundIndex) -> int:
         """Return the number of a round's updates that a witness has attested."""

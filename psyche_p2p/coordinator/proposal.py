@@ -26,6 +26,7 @@ from psyche_p2p.common.ids import (
     View,
 )
 from psyche_p2p.coordinator.blocks import (
+    decode_command,
     encode_command,
     next_seed,
     seed_message,
@@ -38,7 +39,11 @@ from psyche_p2p.coordinator.epochs import (
     ready_statement,
     warm_statement,
 )
-from psyche_p2p.coordinator.final_roots import list_closing_times_ms, make_close_epoch
+from psyche_p2p.coordinator.final_roots import (
+    list_closing_times_ms,
+    make_close_epoch,
+    make_deserted_close,
+)
 from psyche_p2p.coordinator.membership import has_new_applicant
 from psyche_p2p.coordinator.mempool import HeldBlob, Statements, list_held_blobs, list_urgent
 from psyche_p2p.coordinator.rewinds import make_rewind
@@ -67,7 +72,10 @@ JOIN_BLOCK_AFTER_MS = 2000
 A shorter round ends so soon that the joins can wait for its closing block.
 """
 _VETO_AFTER_MS = 10_000
-"""The time in which a decider finds out whether a partner that lacks its update is slow or gone."""
+"""The time in which a decider finds out whether a partner that lacks its update is slow or gone.
+
+It matters only in rounds whose grace period is shorter: any other round still awaits that update.
+"""
 _MAX_SIDE_COMMANDS = 64
 _MAX_SIDE_BYTES = 4 * 1024  # once for urgent commands, once for joins
 _MIN_COMMAND_BYTES = PUBLIC_KEY_BYTES + SIGNATURE_BYTES  # every such command has both
@@ -193,7 +201,7 @@ def _phase_command(state: State, statements: Statements) -> AnyCommand | None:
         case Phase.COOLDOWN if state.awaits_full_model:
             command = _enter(state, statements)
         case Phase.COOLDOWN:
-            command = make_close_epoch(state, statements.attestations, statements.recounts)
+            command = _close_epoch(state, statements)
             if command is None or state.rewind_target is not None:
                 command = make_rewind(state, statements.attestations)
     return command if command is not None and _applies(state, command) else None
@@ -202,7 +210,34 @@ def _phase_command(state: State, statements: Statements) -> AnyCommand | None:
 def _begin_training(state: State, statements: Statements) -> wire.BeginTraining:
     entrants = {entrant.peer for entrant in state.entrants}
     warm = _signatures(statements.warm, entrants, warm_statement(state))
-    return wire.BeginTraining(state.epoch, warm)
+    command = wire.BeginTraining(state.epoch, warm)
+    awaited = entrants.difference(signer.peer for signer in warm)
+    if awaited and awaited <= statements.gone and not _applies(state, command):
+        return replace(command, is_deserted=True)
+    return command
+
+
+def list_skipped_entrants(state: State, block: Block) -> set[PeerId]:
+    """Return the peers that a block declares gone, in order to end a warm-up early."""
+    if state.phase is not Phase.WARMUP:
+        return set()
+    try:
+        commands = [decode_command(data) for data in block.commands]
+    except Rejected:  # the block is invalid, and gets no vote for that reason
+        return set()
+    for command in commands:
+        if isinstance(command, wire.BeginTraining) and command.is_deserted:
+            warm = {signer.peer for signer in command.warm}
+            return {entrant.peer for entrant in state.entrants} - warm
+    return set()
+
+
+def _close_epoch(state: State, statements: Statements) -> wire.CloseEpoch | None:
+    attestations = statements.attestations
+    command = make_close_epoch(state, attestations, statements.recounts)
+    if not statements.gone or (command is not None and _applies(state, command)):
+        return command
+    return make_deserted_close(state, attestations, statements.recounts, statements.gone) or command
 
 
 def _close_round(state: State, opened: OpenRound, statements: Statements) -> wire.CloseRound | None:

@@ -383,7 +383,8 @@ def _seal(state: State, opened: OpenRound, result: RoundResult) -> SealedRound:
         turnaround_ms = usual_ms * (state.rules.pipeline_depth + 1)
         result = replace(result, pace_ms=usual_ms, turnaround_ms=turnaround_ms, transfer_ms=0)
     # The wait for a machine that is gone says nothing about the others' pace.
-    pace_ms = state.usual_round_ms if result.is_deserted else result.pace_ms
+    is_pace_kept = result.is_deserted and state.usual_round_ms > 0
+    pace_ms = state.usual_round_ms if is_pace_kept else result.pace_ms
     return SealedRound(
         closed=_closed_round(state, opened, result),
         pace_ms=pace_ms or 0,

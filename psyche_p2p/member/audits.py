@@ -14,6 +14,7 @@ from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import (
     compute_closing_ms,
+    is_closing,
     is_convicted,
     is_of_use,
     list_judges,
@@ -21,9 +22,11 @@ from psyche_p2p.coordinator.audits import (
 from psyche_p2p.coordinator.rewinds import find_first_auditable
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import AuditAtOnce
+from psyche_p2p.member.failure_detector import STALL_MS
 from psyche_p2p.member.inputs import AuditEnded
 from psyche_p2p.member.last_audits import HEARTBEAT_MS, LastAudits
 from psyche_p2p.wire import Verdict
+from psyche_p2p.wire.messages import LastAudit
 
 _SILENCE_MS = 2 * HEARTBEAT_MS
 """The time without a heartbeat, in milliseconds, after which an auditor counts as gone."""
@@ -39,6 +42,7 @@ class AuditDuties:
         self._me = me
         self.last = last
         self._actions = actions
+        self._is_beating = False
         self._verdicts: list[Verdict] = []
         """Our verdicts that the log lacks."""
         self._offered: Verdict | None = None
@@ -65,6 +69,9 @@ class AuditDuties:
                 self._requested.add(work)
                 self._judging[work.peer] = work
                 self._actions.do(AuditAtOnce(work.peer, work))
+        if self._judging and is_closing(state) and not self._is_beating:
+            self._is_beating = True
+            self._actions.after(HEARTBEAT_MS, self._beat_while_judging)
         self.last.on_state(state)
 
     def on_ended(self, ended: AuditEnded, state: State) -> None:
@@ -99,15 +106,30 @@ class AuditDuties:
         """Return True while the run's end should wait for our audits, or for their confirmation."""
         me = state.principal_of(self._me)
         is_accusing = any(me in accusation.signers for accusation in state.accusations)
-        is_busy = bool(self._judging or self.last.running or self._verdicts) or is_accusing
+        is_working = bool(self._judging or self.last.running or self._verdicts)
+        is_busy = is_working or (is_accusing and self._may_be_judged(state, wall_ms))
         return is_busy and wall_ms < state.phase_since_ms + compute_closing_ms(state)
 
     def holds_up_recount(self, state: State, wall_ms: int) -> bool:
         """Return True while other members' audits explain why the run has not ended yet."""
         heard_ms = self.last.heartbeat_ms
         is_auditing = heard_ms is not None and self._actions.now_ms < heard_ms + _SILENCE_MS
-        is_busy = is_auditing or bool(state.accusations)
+        is_busy = is_auditing or (bool(state.accusations) and self._may_be_judged(state, wall_ms))
         return is_busy and wall_ms < state.phase_since_ms + compute_closing_ms(state)
+
+    def _may_be_judged(self, state: State, wall_ms: int) -> bool:
+        """Return False once neither a block nor a heartbeat has shown a judge at work for long."""
+        heard_ms = self.last.heartbeat_ms
+        has_heard = heard_ms is not None and self._actions.now_ms < heard_ms + STALL_MS
+        return has_heard or wall_ms < state.time_ms + STALL_MS
+
+    def _beat_while_judging(self) -> None:
+        """Tell the accusers at the run's end that a verdict is still to come."""
+        work = next(iter(self._judging.values()), None)
+        self._is_beating = work is not None
+        if work is not None:
+            self._actions.publish(LastAudit(work.peer, work.round, has_passed=False))
+            self._actions.after(HEARTBEAT_MS, self._beat_while_judging)
 
     def _list_accused(self, state: State) -> list[Verdict]:
         """List the work that this peer should judge, as the verdicts that would pass it."""

@@ -53,6 +53,13 @@ class CallFailed:
 
 
 @dataclass(frozen=True, slots=True)
+class ChunkReceived:
+    """A member has sent a verified chunk of a download that is under way."""
+
+    peer: PeerId
+
+
+@dataclass(frozen=True, slots=True)
 class BlobHeld:
     """The blob of a commitment is on disk and valid."""
 
@@ -227,6 +234,7 @@ Input: TypeAlias = (
     | BlocksReceived
     | HeightReported
     | CallFailed
+    | ChunkReceived
     | BlobHeld
     | BlobRefused
     | BlobMissing

@@ -48,6 +48,7 @@ from psyche_p2p.member.effects import (
     Stop,
     StoreParameters,
 )
+from psyche_p2p.member.failure_detector import FailureDetector
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import (
     AuditEnded,
@@ -56,6 +57,7 @@ from psyche_p2p.member.inputs import (
     BlobRefused,
     BlocksReceived,
     CallFailed,
+    ChunkReceived,
     ClockStepped,
     DifferenceFound,
     HeightReported,
@@ -173,6 +175,7 @@ class MemberCore:
         self._distillation = DistillationDuties(
             self.peer, config.distillation, self.mempool, actions
         )
+        self._detector = FailureDetector(self.peer, state, actions, self._on_gone_changed)
         self._rounds = Rounds(
             self.peer,
             state,
@@ -181,10 +184,13 @@ class MemberCore:
             persisted.commitments,
             self.mempool,
             actions,
+            self._detector,
         )
         self._seen_before = HeightBound()
         """A bound on the height of any block that opened the round of a commitment that we lost."""
-        self._shards = Shards(self.peer, keys.sign, self._own, self.mempool, actions)
+        self._shards = Shards(
+            self.peer, keys.sign, self._own, self.mempool, actions, self._detector
+        )
         self._audits = AuditDuties(self.peer, LastAudits(self.peer, history, actions), actions)
         self._membership = Membership(self.peer, join, self._own, self._audits, actions)
         self._differences = Differences(actions)
@@ -247,6 +253,11 @@ class MemberCore:
         """Return True if a peer is a voter, member or entrant of the run."""
         return self._run.is_member(peer)
 
+    def is_awaited(self, peer: PeerId) -> bool:
+        """Return True for the peers that the run may wait for: active members and entrants."""
+        is_active = any(member.peer == peer for member in self.state.active_members)
+        return is_active or any(entrant.peer == peer for entrant in self.state.entrants)
+
     def is_open(self, index: RoundIndex) -> bool:
         """Return True if this round still accepts work."""
         return self._rounds.is_open(index)
@@ -298,10 +309,8 @@ class MemberCore:
                 self._shards.on_result(event)
             case BlocksReceived(blocks):
                 self._follow([step for block in blocks for step in self._voting.on_block(block)])
-            case HeightReported(peer, height):
-                self._on_height(peer, height)
-            case CallFailed(peer):
-                self._rounds.on_failed_call(peer)
+            case HeightReported() | ChunkReceived() | CallFailed():
+                self._on_call(event)
             case UpdateTrained(commitment) | TargetsMade(commitment):
                 self._rounds.commit(commitment)
                 self._shards.on_commitments(commitment.round)
@@ -318,8 +327,27 @@ class MemberCore:
         if slept_ms > _SLEEP_MS:
             self._rounds.on_wake()
 
+    def _on_call(self, event: HeightReported | ChunkReceived | CallFailed) -> None:
+        match event:
+            case HeightReported(peer, height):
+                self._detector.on_heard(peer)
+                self._on_height(peer, height)
+            case ChunkReceived(peer):
+                self._detector.on_heard(peer)
+                self._membership.on_download()
+            case CallFailed(peer):
+                self._detector.on_failed_call(peer)
+                self._rounds.on_failed_call()
+                self._rounds.attest_if_deserted()
+
+    def _on_gone_changed(self) -> None:
+        """Look again at the waits that the failure detector ends. Those of shards poll."""
+        self.mempool.gone = self._detector.gone
+        # Not at once: the other parts may not have seen the newest state yet.
+        self._actions.after(0, self._rounds.attest_if_deserted)
+        self._voting.poll_soon()
+
     def _on_height(self, peer: PeerId, height: Height) -> None:
-        self._rounds.on_answer(peer)
         self._follow(self._voting.on_height(peer, height))
         if self._rounds.may_have_committed:
             self._seen_before.record(peer, height)
@@ -457,6 +485,7 @@ class MemberCore:
     def _update_duties(self) -> None:
         """Show the state to each part of the member. Progress restarts the retransmissions."""
         state = self.state
+        self._detector.on_state(state)
         self._rounds.on_state(state)
         if self._rounds.may_have_committed:
             self._bound_lost_commitments()

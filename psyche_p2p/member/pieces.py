@@ -26,6 +26,7 @@ from psyche_p2p.coordinator.tally import encode_held
 from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import FetchPiece, Report
+from psyche_p2p.member.failure_detector import STALL_MS
 from psyche_p2p.member.inputs import BlobHeld, PieceFetched
 from psyche_p2p.wire import AttestedBlob, Commitment, Envelope
 from psyche_p2p.wire.messages import Receipt
@@ -53,6 +54,8 @@ class _Update:
     blob: AttestedBlob
     seen_ms: int
     vouched_count: int = 0
+    vouched_ms: int | None = None
+    """The last time at which one of its pieces was vouched for."""
     half_ms: int | None = None
     """The time at which half of its pieces were vouched for."""
 
@@ -179,21 +182,41 @@ class Pieces:
         if not self._is_witness:
             return
         for place, update in self._updates.items():
-            if self._is_overdue(update, interval_ms):
-                for shard, vouched in enumerate(self._vouched):
-                    if not _has_bit(vouched, place):
-                        self._fetch_committed(shard, place)
+            if update.vouched_count == len(self._vouched) or update.signed.sender == self._me:
+                continue
+            is_overdue = self._is_overdue(update, interval_ms)
+            for shard, vouched in enumerate(self._vouched):
+                if not _has_bit(vouched, place) and (is_overdue or self._lacks_seats(shard, place)):
+                    self._fetch_committed(shard, place)
 
     def _is_overdue(self, update: _Update, interval_ms: int) -> bool:
-        """Return True if some pieces take over three times as long as half of them took."""
-        if update.vouched_count == len(self._vouched) or update.signed.sender == self._me:
-            return False
+        """Return True if some pieces take over three times as long as those that have arrived.
+
+        While none has, the trainer's link is the likely cause, and more requests would slow it.
+        """
         waited_ms = self._actions.now_ms - update.seen_ms
+        if 2 * waited_ms >= self._state.rules.max_round_ms:
+            return True
         if update.half_ms is not None:
             margin_ms = interval_ms + min(_MAX_MARGIN_MS, self._state.usual_round_ms // 8)
-            if waited_ms >= 3 * (update.half_ms - update.seen_ms) + margin_ms:
-                return True
-        return 2 * waited_ms >= self._state.rules.max_round_ms
+            return waited_ms >= 3 * (update.half_ms - update.seen_ms) + margin_ms
+        if update.vouched_ms is not None:  # a few early pieces say less about the rest
+            return waited_ms >= 3 * (update.vouched_ms - update.seen_ms) + STALL_MS
+        return False
+
+    def _lacks_seats(self, shard: int, place: int) -> bool:
+        """Return True if so many of a group are gone that the rest cannot vouch for a piece."""
+        group = self._opened.groups[shard]
+        gone = self._mempool.gone
+        if gone.isdisjoint(group.seats):
+            return False
+        able = 0
+        for seat in group.seats:
+            is_related = _has_bit(self._related.get(self._state.principal_of(seat), 0), place)
+            has_vouched = _has_bit(self._counted.get(seat, 0), place)
+            if has_vouched or not (is_related or seat in gone):
+                able += 1
+        return able < count_needed(group)
 
     def _fetch_deferred(self) -> None:
         """Fetch weak trainers' pieces once our group has them, or the other groups do."""
@@ -242,6 +265,7 @@ class Pieces:
         for place in _list_bits(new):
             update = self._updates[place]
             update.vouched_count += 1
+            update.vouched_ms = now_ms
             if update.vouched_count == (shard_count + 1) // 2:
                 update.half_ms = now_ms
             if update.vouched_count == shard_count and update.signed.sender != self._me:

@@ -13,6 +13,7 @@ from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state.signed import as_signed
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.member.actions import Actions
+from psyche_p2p.member.failure_detector import FailureDetector
 from psyche_p2p.member.inputs import BlobHeld, PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.member.parameters import OwnParameters
 from psyche_p2p.member.pieces import Pieces
@@ -21,6 +22,8 @@ from psyche_p2p.wire import Commitment, Envelope
 from psyche_p2p.wire.messages import Dispute, Receipt, Reduction
 
 _MIN_POLL_MS = 200
+_MAX_POLL_MS = 5000
+"""A round that lacks an update waits for this poll's receipts, however long it has trained."""
 _POLL_DIVISOR = 16
 """The poll interval is a phase's age divided by this, so that long rounds need few receipts."""
 
@@ -29,16 +32,23 @@ class Shards:
     """Holds the `Pieces` of every open round that has groups, and the `Sums` of a sealed one."""
 
     def __init__(
-        self, me: PeerId, sign: Sign, own: OwnParameters, mempool: Mempool, actions: Actions
+        self,
+        me: PeerId,
+        sign: Sign,
+        own: OwnParameters,
+        mempool: Mempool,
+        actions: Actions,
+        detector: FailureDetector,
     ) -> None:
         self._me = me
         self._sign = sign
         self._own = own
         self._mempool = mempool
         self._actions = actions
+        self._detector = detector
         self._pieces: dict[RoundIndex, Pieces] = {}
         self._sums: dict[RoundIndex, Sums] = {}
-        self._min_poll_ms = _MIN_POLL_MS
+        self._slowdown = 1.0
         self._started_ms: int | None = None
         """The wall-clock time from which this member has been receiving gossip."""
 
@@ -51,8 +61,7 @@ class Shards:
         actions = self._actions
         if self._started_ms is None:
             self._started_ms = mempool.time_ms
-        # each of n reducers broadcasts a receipt per poll, to n peers
-        self._min_poll_ms = int(_MIN_POLL_MS * compute_slowdown(len(state.voters)) ** 2)
+        self._slowdown = compute_slowdown(len(state.voters))
         for opened in state.open_rounds:
             index = opened.round
             if opened.groups and index not in self._pieces:
@@ -63,7 +72,9 @@ class Shards:
         if state.sealed is not None and state.sealed.closed.round not in self._sums:
             index = state.sealed.closed.round
             self._pieces[index].seal()
-            self._sums[index] = Sums(self._me, state, self._pieces[index], mempool, actions)
+            self._sums[index] = Sums(
+                self._me, state, self._pieces[index], mempool, actions, self._detector
+            )
             # A member has no randomness, but no other peer can predict its signature. So a false
             # group cannot know whether this witness will check its shard.
             secret = hash_bytes(self._sign("spot-check", state.open_rounds[0].seed))
@@ -133,4 +144,7 @@ class Shards:
             self._actions.after(interval_ms, self._poll_sums, index, began_ms)
 
     def _compute_interval_ms(self, began_ms: int) -> int:
-        return max(self._min_poll_ms, (self._actions.now_ms - began_ms) // _POLL_DIVISOR)
+        # Each of n reducers broadcasts a receipt per poll, to n peers.
+        least_ms = int(_MIN_POLL_MS * self._slowdown**2)
+        most_ms = int(_MAX_POLL_MS * self._slowdown)
+        return max(least_ms, min((self._actions.now_ms - began_ms) // _POLL_DIVISOR, most_ms))

@@ -8,6 +8,9 @@ A witness believes a sum that half of the group signed and no seat contradicts, 
 have signed or the witness's patience is over. If two sums differ, recomputing a stripe in which
 they differ refutes one of them. In every other case, such as an abstention or a dead group, the
 witness reduces the shard itself.
+
+It does not wait for a seat that the failure detector reports as gone. But attackers may have
+silenced that seat, so the witness then believes the others only if they cannot all be Byzantine.
 """
 
 from __future__ import annotations
@@ -19,18 +22,21 @@ from typing import TypeAlias
 
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import PeerId
-from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator import State, max_faulty
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state.groups import count_needed, list_seats
 from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.tally import encode_held
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import CheckSums, FetchSum, ReduceShard, Report
+from psyche_p2p.member.failure_detector import FailureDetector
 from psyche_p2p.member.inputs import ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.member.pieces import Fetch, Pieces
 from psyche_p2p.wire import Envelope, Role
 from psyche_p2p.wire.messages import Dispute, Reduction, ShardSum, SumAttestation
 
+_MIN_FETCH_MS = 60_000
+"""The least time, in ms, that an agreed sum gets to arrive before a witness computes it itself."""
 _Check: TypeAlias = tuple[tuple[ShardSum, ...], int | None]
 """The sums to compare with a recomputed stripe, and that stripe, as in `CheckSums`."""
 
@@ -51,6 +57,8 @@ class _Shard:
     is_reducing: bool = False
     fetches: dict[ShardSum, Fetch] = field(default_factory=dict)
     """The signed sums that were asked for; a refuted one is `INVALID`."""
+    fetch_ms: int = 0
+    """The time at which the last of them was first asked for."""
     stripes: list[int | None] = field(default_factory=list)
     """The disputed stripes, and None for our spot check."""
     checks: set[_Check] = field(default_factory=set)
@@ -64,7 +72,13 @@ class Sums:
     """A peer's duties from the block that seals a round to the one that settles it."""
 
     def __init__(
-        self, me: PeerId, state: State, pieces: Pieces, mempool: Mempool, actions: Actions
+        self,
+        me: PeerId,
+        state: State,
+        pieces: Pieces,
+        mempool: Mempool,
+        actions: Actions,
+        detector: FailureDetector,
     ) -> None:
         assert state.sealed is not None, "only a sealed round has sums"
         self._me = me
@@ -74,6 +88,7 @@ class Sums:
         self._mempool = mempool
         self._statements = mempool.sharded[self._closed.round]
         self._actions = actions
+        self._detector = detector
         self._patience_ms = state.sealed.patience_ms
         self._abstain_ms = actions.now_ms + self._patience_ms // 2
         self._impatient_ms = actions.now_ms + self._patience_ms
@@ -188,7 +203,7 @@ class Sums:
             # A reducer may have abstained because attackers withheld its pieces. It gets time to
             # fetch them from us.
             is_early = self._actions.now_ms < shard.own_ms + self._patience_ms
-            is_awaited = is_early and self._has_abstention(shard)
+            is_awaited = is_early and not self._list_abstaining(shard) <= self._detector.gone
             shard.believed = shard.own if is_over and not is_awaited else None
         elif shard.index == self._pieces.shard:
             self._reduce(shard, is_retry=is_retry)
@@ -200,17 +215,30 @@ class Sums:
             self._attest()
 
     def _have_all_spoken(self, shard: _Shard) -> bool:
-        """Return True if every seat that shows any sign of life has signed a sum."""
-        said = self._statements
+        """Return True if every seat that takes part in this round has signed a sum, or is gone."""
         return all(
-            said.sums.get(seat)
-            for seat in shard.seats
-            if seat in self._responsive or seat in said.receipts or seat in said.sums
+            self._statements.sums.get(seat) or seat in self._detector.gone
+            for seat in filter(self._takes_part, shard.seats)
         )
 
-    def _has_abstention(self, shard: _Shard) -> bool:
+    def _takes_part(self, seat: PeerId) -> bool:
+        said = self._statements
+        return seat in self._responsive or seat in said.receipts or seat in said.sums
+
+    def _may_be_silenced(self, seat: PeerId) -> bool:
+        """Return True if a seat has signed no sum, and is silent for less than the patience."""
+        if self._is_impatient or self._statements.sums.get(seat):
+            return False
+        return self._takes_part(seat) or self._detector.has_heard_any([seat], self._patience_ms)
+
+    def _may_hide_false_sum(self, shard: _Shard, signers: int) -> bool:
+        """Return True if all signers may be Byzantine, and may have silenced an honest seat."""
+        has_honest_signer = signers > max_faulty(len(self._state.voters))
+        return not has_honest_signer and any(map(self._may_be_silenced, shard.seats))
+
+    def _list_abstaining(self, shard: _Shard) -> set[PeerId]:
         said = self._statements.sums
-        return any(seat in said and said[seat] is None for seat in shard.seats)
+        return {seat for seat in shard.seats if seat in said and said[seat] is None}
 
     def _list_signers(self, shard: _Shard, shard_sum: ShardSum) -> tuple[PeerId, ...]:
         return tuple(seat for seat in shard.seats if self._statements.sums.get(seat) == shard_sum)
@@ -257,6 +285,8 @@ class Sums:
                 self._refute(shard, shard_sum, fault)
                 del signed[shard_sum]
             elif is_wanted and (known is None or (is_retry and known is Fetch.MISSING)):
+                if known is None:
+                    shard.fetch_ms = self._actions.now_ms
                 shard.fetches[shard_sum] = Fetch.PENDING
                 holders = self._list_sources(shard, shard_sum)
                 self._actions.do(FetchSum(self._state.epoch, self._closed, shard_sum, holders))
@@ -268,16 +298,19 @@ class Sums:
         """Believe the one sum that is left, wait, or reduce the shard."""
         held = tuple(s for s in signed if shard.fetches.get(s) is Fetch.HELD)
         self._check(shard, held)
-        has_abstention = self._has_abstention(shard)
+        has_abstention = bool(self._list_abstaining(shard))
         is_agreed = len(signed) == 1 and signed.total() >= shard.needed and not has_abstention
         is_fetching = any(shard.fetches.get(s) is Fetch.PENDING for s in signed)
         is_checking = shard.checking is not None and not self._is_impatient
-        is_believed = is_agreed and bool(held) and is_over and not is_checking
+        is_doubtful = is_over and self._may_hide_false_sum(shard, signed.total())
+        is_believed = is_agreed and bool(held) and is_over and not is_checking and not is_doubtful
         shard.believed = held[0] if is_believed else None
         # Reducing costs a piece of every update, so it waits for checks and fetches that may
-        # succeed.
-        is_busy = is_checking or (is_fetching and (is_agreed or not self._is_impatient))
-        if has_abstention or (is_over and not is_believed and not is_busy):
+        # succeed. But a sum is smaller than its pieces, so one that takes a round is trickled.
+        arrival_ms = shard.fetch_ms + max(_MIN_FETCH_MS, self._patience_ms // 2)
+        may_arrive = self._actions.now_ms < arrival_ms and (is_agreed or not self._is_impatient)
+        is_busy = is_checking or (is_fetching and may_arrive)
+        if has_abstention or is_doubtful or (is_over and not is_believed and not is_busy):
             self._reduce(shard, is_retry=is_retry)
 
     def _check(self, shard: _Shard, held: tuple[ShardSum, ...]) -> None:
@@ -320,7 +353,9 @@ class Sums:
                 continue
             for seat in shard.seats:
                 signed = self._statements.sums.get(seat)
-                if signed != shard.believed and (signed or not self._was_down):
+                # Or a brief denial of service would take an honest reducer's seat.
+                is_spared = seat in self._detector.gone and self._may_be_silenced(seat)
+                if signed != shard.believed and (signed or not (self._was_down or is_spared)):
                     yield seat
 
     def _has(self, kind: type) -> bool:

@@ -21,7 +21,7 @@ from psyche_p2p.consensus.run_application import Apply, RunApplication
 from psyche_p2p.coordinator import Sign, State, Statements, compute_quorum, due_times_ms
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.misconduct import make_ejection
-from psyche_p2p.coordinator.proposal import is_join_block_allowed
+from psyche_p2p.coordinator.proposal import is_join_block_allowed, list_skipped_entrants
 from psyche_p2p.coordinator.rounds import compute_slack_ms, grace_ms
 from psyche_p2p.coordinator.state.committee import find_decider, get_present, select_deciding
 from psyche_p2p.member.actions import Actions
@@ -73,6 +73,10 @@ class FollowedRun(RunApplication):
             least_ms = MAX_BACK_DATED_MS * self.committee().slowdown
             if due_ms - block.time_ms > max(least_ms, compute_slack_ms(self.state.usual_round_ms)):
                 return f"its time is {due_ms - block.time_ms} ms before it was due"
+        skipped = list_skipped_entrants(self.state, block)
+        # A proposer must not shut slow entrants out by calling them gone.
+        if skipped and not skipped <= self._get_statements().gone:
+            return "it ends the warm-up early, without entrants that still answer"
         return super().find_untimely(block, now_ms)
 
     def apply_block(self, block: Block) -> None:
@@ -227,7 +231,8 @@ class Voting:
             return is_late or has_joins
         if state.phase is Phase.WARMUP:
             has_waited = self._run.wall_ms(now_ms) >= due_times_ms(state)[0]
-            return has_waited or self._mempool.count(WarmupDone) >= len(state.entrants)
+            settled = self._mempool.count(WarmupDone) + len(self._mempool.gone)
+            return has_waited or settled >= len(state.entrants)
         if state.phase is Phase.TRAIN and state.head_round is not None:
             if has_joins and is_join_block_allowed(state, self._run.wall_ms(now_ms)):
                 return True
@@ -260,7 +265,10 @@ class Voting:
         if self._run.witnessed_round != opened.round:
             self._run.witnessed_round = opened.round
             self._run.witnessed_ms = now_ms
-        if count >= len(_select_expected_witnesses(state).intersection(opened.committee)):
+        expected = _select_expected_witnesses(state).intersection(opened.committee)
+        gone = expected & self._mempool.gone
+        lost = sum(not self._mempool.has_attested(peer, opened.round) for peer in gone)
+        if count + lost >= len(expected):
             return True
         until_ms = self._run.witnessed_ms + compute_slack_ms(state.usual_round_ms)
         if until_ms > now_ms:

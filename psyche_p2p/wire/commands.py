@@ -131,6 +131,8 @@ class BeginTraining:
 
     epoch: EpochIndex
     warm: tuple[PeerSignature, ...]
+    is_deserted: bool = False
+    """True if the other entrants are gone, so that the warm-up need not time out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,6 +217,8 @@ class CloseEpoch:
     param_roots: tuple[ParamRoot, ...]
     signatures: tuple[PeerSignature, ...]
     is_recounted: bool = False
+    is_deserted: bool = False
+    """True if a decider closes the epoch without waiting for voters that are gone."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from psyche_p2p.blobs.partial import count_bitmap_bytes
 from psyche_p2p.blobs.shards import HEADER_BYTES, make_excerpt
 from psyche_p2p.common.errors import StorageError
 from psyche_p2p.common.files import storage_error
-from psyche_p2p.common.ids import BlobHash, short_id
+from psyche_p2p.common.ids import BlobHash, PeerId, short_id
 from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.wire import ChunkManifest
 from psyche_p2p.wire.requests import Holding
@@ -34,6 +34,7 @@ It counts chunks and not bytes, or a run with small updates would go on filling 
 rounds, with blobs that no peer asks for again.
 """
 MAX_OPEN_BLOBS = 64
+_MAX_CALLERS = 1024
 NOTHING = Holding(0, b"")
 """The answer to a `Have` call for a blob that is absent, or is not shown to the caller."""
 _READ_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW
@@ -89,6 +90,15 @@ class ChunkReader:
         self._open: OrderedDict[BlobHash, OpenBlob] = OrderedDict()
         self._partials: dict[BlobHash, PartialBlob] = {}
         self._lock = threading.Lock()
+        self.served_s: OrderedDict[PeerId, float] = OrderedDict()
+        """The time at which each of the latest callers was last sent a chunk."""
+
+    def note_served(self, peer: PeerId, now_s: float) -> None:
+        """Record that a chunk is sent to a peer. Only the event loop calls this."""
+        self.served_s[peer] = now_s
+        self.served_s.move_to_end(peer)
+        if len(self.served_s) > _MAX_CALLERS:
+            self.served_s.popitem(last=False)
 
     def share(self, blob_hash: BlobHash, partial: PartialBlob) -> None:
         """Start serving the chunks of a download in progress."""

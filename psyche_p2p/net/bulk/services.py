@@ -146,6 +146,8 @@ class BlobMethods:
                 if self._pace is not None:
                     wait_s = self._pace.wait_s(query.blob_hash, len(chunk), call.now)
                     await call.pause(wait_s)
+                if call.caller.peer is not None:
+                    self._reader.note_served(call.caller.peer, call.now)
                 await call.send(chunk)
         except StorageError:
             await asyncio.to_thread(self._reader.recheck, query.blob_hash)

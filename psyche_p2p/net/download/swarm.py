@@ -624,6 +624,7 @@ class _Download:
                 self._fetching[number].cancel()
         if is_new:
             self._extend()
+            self._book.on_chunk(order.source)
         if is_new and self._wanted.on_progress is not None:
             total = len(self._partial.manifest.chunks)
             here = total - len(self._plan.missing)

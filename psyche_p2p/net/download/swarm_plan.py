@@ -55,6 +55,8 @@ class SourceBook:
     banned: dict[PeerId, str] = field(default_factory=dict)
     on_ban: Callable[[PeerId, str], None] = lambda _peer, _problem: None
     """Called once for each peer that is banned."""
+    on_chunk: Callable[[PeerId], None] = lambda _peer: None
+    """Called with the source of each verified new chunk of a planned download."""
 
     def of(self, peer: PeerId) -> SourceRecord:
         """Return a peer's record, and mark it as most recently used; the oldest are forgotten."""

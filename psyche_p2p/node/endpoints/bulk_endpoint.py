@@ -170,6 +170,7 @@ class BulkEndpoint:
         trust = credentials.trust
         offers = served.offers
         reader = ChunkReader(served.store)
+        self.reader = reader
         pace = BlobRateLimiter(parameters_bytes_per_s, offers.was_made)
         cache = ChunkCache()  # shared: members may fetch all that joining peers may
         self.gatekeeper = Gatekeeper(rules_of(served.config), identity.peer_id, clock, doorman)

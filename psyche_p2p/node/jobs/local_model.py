@@ -26,6 +26,7 @@ from psyche_p2p.member.effects import ApplyRounds, CountHeldout, RecountParamete
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.model.spec.json_file import read_json_object
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import tier_width
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.node.consent import count_missing
@@ -56,7 +57,12 @@ ModelWork: TypeAlias = ParameterWork | RecountParameters
 _MB = 1_000_000
 _DOWNLOAD_POLL_S = 0.5
 _LAST_SAVE_S = 60.0
-"""Seconds that a stopping peer waits for its newest weights before it settles for older ones."""
+"""Seconds that a stopping peer waits for its newest weights before it settles for older ones.
+
+Saving runs beside training, so the length of a round does not matter.
+"""
+_SAVE_S_PER_PARAMETER = 200e-9
+"""The further time for applying a round, and for writing 12 bytes a parameter at 80 MB/s."""
 _MAX_CONFIG_BYTES = 1 << 20
 _log = get_logger(__name__)
 
@@ -386,10 +392,9 @@ class ModelWorker:
         if not checkpoints.is_enabled:
             return None
         saved = None
+        limit_s = _LAST_SAVE_S + _SAVE_S_PER_PARAMETER * count_parameters(self._model.config.model)
         try:
-            saved = await asyncio.wait_for(
-                scheduler.results.save_now(freezes=freezes), _LAST_SAVE_S
-            )
+            saved = await asyncio.wait_for(scheduler.results.save_now(freezes=freezes), limit_s)
         except asyncio.TimeoutError:
             _log.warning("the newest weights were not saved", cause="the trainer is busy")
         if saved is not None:

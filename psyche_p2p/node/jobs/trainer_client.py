@@ -34,6 +34,7 @@ from psyche_p2p.training.ipc.messages import (
     Ready,
     Setup,
     Train,
+    Trained,
     Warned,
 )
 from psyche_p2p.training.ipc.pipe import MAX_LINE_BYTES, decode_message, encode_message
@@ -47,7 +48,10 @@ _MAX_DEATHS = 5
 _WAIT_S = 60.0
 """Seconds to wait for memory to become free, before another attempt to restart the trainer."""
 _STEADY_S = 300.0
-"""Seconds of uptime after which a crash counts as the first one again."""
+"""Seconds of uptime after which a crash counts as the first one again.
+
+A process that dies in its first round was not steady, however long that round had lasted.
+"""
 _ACTIVITIES = {
     "Train": "training",
     "MakeTargets": "computing a student's targets",
@@ -227,6 +231,8 @@ class TrainerClient:
         """Of the last `Train`. The next is sent only once that has left the device."""
         self._deaths = 0
         self._started_at = 0.0
+        self._has_trained = False
+        """True once the present process has completed a round."""
         self.ready: Ready | None = None
         """The trainer's report after loading the model and data."""
         self.restarts = 0
@@ -368,6 +374,8 @@ class TrainerClient:
         elif isinstance(event, Warned):
             _log.warning(event.text)
         else:
+            if isinstance(event, Trained):
+                self._has_trained = True
             self._resolve(COMMAND_OF_RESPONSE[type(event)], event)
 
     def _resolve(self, command: str, response: Event | BaseException) -> None:
@@ -439,7 +447,10 @@ class TrainerClient:
     def _count_death(self, cause: str) -> None:
         """Count a crash, and raise ResourceError if there have been too many in a row."""
         now_s = asyncio.get_running_loop().time()
-        self._deaths = 1 if now_s - self._started_at > _STEADY_S else self._deaths + 1
+        is_in_first_round = bool(self._pending[Train.__name__]) and not self._has_trained
+        was_steady = now_s - self._started_at > _STEADY_S and not is_in_first_round
+        self._deaths = 1 if was_steady else self._deaths + 1
+        self._has_trained = False
         self._started_at = now_s  # of the next process, which may die before it is ready
         if self._deaths >= _MAX_DEATHS:
             raise ResourceError(

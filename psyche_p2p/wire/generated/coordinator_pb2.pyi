@@ -168,12 +168,14 @@ class PeerSignature(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class BeginTraining(_message.Message):
-    __slots__ = ("epoch", "warm")
+    __slots__ = ("epoch", "warm", "is_deserted")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     WARM_FIELD_NUMBER: _ClassVar[int]
+    IS_DESERTED_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     warm: _containers.RepeatedCompositeFieldContainer[PeerSignature]
-    def __init__(self, epoch: _Optional[int] = ..., warm: _Optional[_Iterable[_Union[PeerSignature, _Mapping]]] = ...) -> None: ...
+    is_deserted: bool
+    def __init__(self, epoch: _Optional[int] = ..., warm: _Optional[_Iterable[_Union[PeerSignature, _Mapping]]] = ..., is_deserted: _Optional[bool] = ...) -> None: ...
 
 class Enter(_message.Message):
     __slots__ = ("epoch", "ready")
@@ -266,16 +268,18 @@ class SettleRound(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ..., witnessings: _Optional[_Iterable[_Union[SumWitnessing, _Mapping]]] = ...) -> None: ...
 
 class CloseEpoch(_message.Message):
-    __slots__ = ("epoch", "param_roots", "signatures", "is_recounted")
+    __slots__ = ("epoch", "param_roots", "signatures", "is_recounted", "is_deserted")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROOTS_FIELD_NUMBER: _ClassVar[int]
     SIGNATURES_FIELD_NUMBER: _ClassVar[int]
     IS_RECOUNTED_FIELD_NUMBER: _ClassVar[int]
+    IS_DESERTED_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     param_roots: _containers.RepeatedScalarFieldContainer[bytes]
     signatures: _containers.RepeatedCompositeFieldContainer[PeerSignature]
     is_recounted: bool
-    def __init__(self, epoch: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., signatures: _Optional[_Iterable[_Union[PeerSignature, _Mapping]]] = ..., is_recounted: _Optional[bool] = ...) -> None: ...
+    is_deserted: bool
+    def __init__(self, epoch: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., signatures: _Optional[_Iterable[_Union[PeerSignature, _Mapping]]] = ..., is_recounted: _Optional[bool] = ..., is_deserted: _Optional[bool] = ...) -> None: ...
 
 class EjectForVotes(_message.Message):
     __slots__ = ("peer", "first", "first_signature", "second", "second_signature")

@@ -1,0 +1,259 @@
+"""Ten-minute rounds with 100M parameters on home connections: what does one fault cost?"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+
+import pytest
+from lab.attacks.byzantine_peer import ByzantineDriver
+from lab.attacks.catalogue import Attack
+from lab.virtual.machine import Machine
+from lab.virtual.scaled import scale_up
+from lab.virtual.scenes import list_dropped, tiny_run
+from lab.virtual.world import World
+
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.ids import RoundIndex
+from psyche_p2p.coordinator import State
+from psyche_p2p.member.effects import AppendBlock, Effect
+from psyche_p2p.wire import Phase
+from psyche_p2p.wire.messages import ShardSum
+
+MOST_LOST_S = 60.0
+TRAINING_S = 560.0
+SHARE_TOKENS = 4 * 32
+PARAMETERS = 127e6
+"""The tiny model's updates compress better than a real one's. This gives them the bytes of 100M."""
+PAIRS = "committee.group_size=2"
+
+
+class LongRun:
+    """A run of equal trainers, with the timeouts of a large preset."""
+
+    def __init__(self, world: World, stack: ExitStack) -> None:
+        self.world = world
+        self._stack = stack
+        self.states: list[State] = []
+        """The state after each block."""
+        self.forged: set[ShardSum] = set()
+
+    def start(self, peers: int, *changes: str, parameters: float = PARAMETERS) -> list[Machine]:
+        config = tiny_run(
+            "model.max_tier=0",
+            "optimizer.bits=2",
+            f"rounds.global_batch_size={4 * peers}",
+            "rounds.max_batch_growth=1",
+            "rounds.max_round_train_s=10000",
+            "rounds.warmup_s=600",
+            "rounds.epoch_s=40000",
+            *changes,
+        )
+        world = self.world
+        run = self
+
+        class Observed(ByzantineDriver):
+            def with_negated_sum(self, honest: ShardSum, index: RoundIndex) -> ShardSum:
+                run.forged.add(false := super().with_negated_sum(honest, index))
+                return false
+
+            def _perform(self, effect: Effect) -> None:
+                super()._perform(effect)
+                if isinstance(effect, AppendBlock) and effect.after.height > len(run.states):
+                    run.states.append(effect.after)
+
+        scaled = self._stack.enter_context(scale_up(world, config, parameters))
+        for _ in range(peers):
+            machine = scaled.add(tokens_per_s=SHARE_TOKENS / TRAINING_S)
+            machine.driver_type = Observed
+            # A real round has far more samples than the held-out set, and this one has fewer.
+            machine.device.evaluation_share = 0.0
+        world.start_run(config)
+        self.until_state(lambda state: state.phase is Phase.TRAIN)
+        return list(world.machines)
+
+    def until_state(self, condition: Callable[[State], object]) -> State:
+        """Stop at the moment at which the first machine has such a state."""
+        known = len(self.states)
+        deadline_s = self.world.now_s + self.world.patience_s
+        while not any(map(condition, self.states[known:])):
+            assert self.world.now_s < deadline_s
+            self.world.timeline.step()  # a seal has no event, and the world checks them all later
+        return self.states[-1]
+
+    def time_round(self, fault: Callable[[], object] = lambda: None) -> float:
+        """Return the duration of the round that has just opened."""
+        began_s = self.world.now_s
+        index = self.world.last_round + 1
+        fault()
+        self.world.until_round(index)
+        print(
+            "ROUND",
+            index,
+            round(self.world.now_s - began_s, 1),
+            len(self.world.rounds[index].trainers),
+        )
+        return self.world.now_s - began_s
+
+    def until_trained(self, machine: Machine) -> None:
+        index = self.world.last_round + 1
+        self.world.until(lambda: machine.seen(events.Trained, round=index))
+
+    def crash(self, victim: Machine, moment: str) -> None:
+        if moment == "training":  # the later it dies, the less of the detection is hidden
+            self.world.wait(TRAINING_S - 1)
+        elif moment == "uploading":
+            self.until_trained(victim)
+            self.world.wait(6)
+        else:
+            self.until_state(lambda state: state.sealed)
+            victim.link.tamper = lambda _method, _data: None
+        victim.kill()
+
+
+@pytest.fixture
+def run(world: World) -> Iterator[LongRun]:
+    with ExitStack() as stack:
+        yield LongRun(world, stack)
+
+
+@pytest.mark.ci_cases("2-uploading", "4-reducing")
+@pytest.mark.parametrize(
+    ("peers", "moment"),
+    [
+        *((peers, moment) for peers in (2, 3, 4, 8) for moment in ("training", "uploading")),
+        (4, "reducing"),
+        (8, "reducing"),
+    ],
+)
+def test_crash_costs_a_minute_at_most(run: LongRun, peers: int, moment: str) -> None:
+    *others, victim = run.start(peers, *([PAIRS] if (peers, moment) == (4, "reducing") else []))
+    usual_s = run.time_round()
+    lost_s = run.time_round(lambda: run.crash(victim, moment)) - usual_s
+    assert lost_s <= MOST_LOST_S
+    assert run.time_round() - usual_s <= MOST_LOST_S - lost_s, "the next round does not wait again"
+    for closed in run.world.rounds.values():
+        assert {machine.id for machine in others} <= set(closed.trainers)
+        assert not closed.void_shards
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("peers", [2, 3, 4])
+def test_crash_before_any_round_is_measured(run: LongRun, peers: int) -> None:
+    *_, victim = run.start(peers)
+    assert run.time_round(lambda: run.crash(victim, "uploading")) <= TRAINING_S + 2 * MOST_LOST_S
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(("peers", "parameters"), [(2, 1.2e9), (8, PARAMETERS)])
+def test_saturated_links_with_a_queue_of_3_s_get_no_one_dropped(
+    run: LongRun, peers: int, parameters: float
+) -> None:
+    machines = run.start(peers, parameters=parameters)
+    for machine in machines:
+        machine.link.queue_s = 3.0
+    for _ in range(3):
+        run.time_round()
+    assert {len(closed.trainers) for closed in run.world.rounds.values()} == {peers}
+    assert not list_dropped(run.world)
+    assert not any(member.strikes for member in run.states[-1].members)
+
+
+def test_download_of_minutes_is_neither_aborted_nor_taken_for_silence(run: LongRun) -> None:
+    founder, friend = run.start(2)
+    friend.link.mbit = 1.0
+    run.until_trained(friend)
+    friend.link.tamper = lambda method, data: None if method == "Compare" else data
+    assert run.time_round() > 3 * MOST_LOST_S
+    assert friend.id in run.world.rounds[0].trainers
+    assert not founder.has_logged("unavailable")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("peers", [2, 4])
+@pytest.mark.parametrize("fault", ["hangs", "trickles"])
+def test_peer_that_answers_and_does_not_deliver_costs_two_rounds_at_most(
+    run: LongRun, peers: int, fault: str
+) -> None:
+    *_, culprit = run.start(peers, parameters=300e6)
+    usual_s = run.time_round()
+    if fault == "hangs":
+        culprit.device.hangs = True
+    else:  # each peer gets a chunk in 20 s, which is just enough not to count as stalled
+        culprit.link.mbit = 0.42 * (peers - 1)
+    lost_s = run.time_round() + run.time_round() - 2 * usual_s
+    assert list_dropped(run.world) == [culprit]
+    assert lost_s <= 2 * usual_s
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("peers", [2, 3, 4])
+def test_trainer_that_hangs_before_any_round_is_measured(run: LongRun, peers: int) -> None:
+    *_, culprit = run.start(peers)
+    culprit.device.hangs = True
+    assert run.time_round() <= 3 * TRAINING_S
+    assert run.time_round() <= 3 * TRAINING_S
+    assert list_dropped(run.world) == [culprit]
+
+
+def test_false_sum_is_not_believed_when_its_honest_partner_is_silenced(run: LongRun) -> None:
+    machines = {machine.id: machine for machine in run.start(4, PAIRS)}
+    attacker, partner = (machines[seat] for seat in run.states[-1].open_rounds[0].groups[0].seats)
+    witnesses = [machine for machine in machines.values() if machine not in (attacker, partner)]
+    attacker.attack(Attack.FALSE_SUM)
+    for machine in machines.values():  # no spot check is lucky
+        machine.link.tamper = lambda method, data: None if method == "Excerpt" else data
+    run.until_state(lambda state: state.sealed)
+    run.world.partition(partner)
+    run.world.wait(3 * MOST_LOST_S)
+    assert all(witness.seen(events.Reduced, shard=0) for witness in witnesses)
+    run.world.partition()
+    run.world.until(lambda: witnesses[0].seen(events.RoundClosed))
+    (settled,) = (state for state in run.states if state.closed_count == 1)
+    assert run.forged
+    assert len(settled.closed_rounds[0].sums) == 2
+    assert run.forged.isdisjoint(settled.closed_rounds[0].sums)
+    assert not any(member.strikes for member in settled.members if member.peer == partner.id)
+
+
+@pytest.mark.ci_cases("2-COOLDOWN")
+@pytest.mark.parametrize("phase", ["COOLDOWN", "WAITING_FOR_MEMBERS"])
+@pytest.mark.parametrize("peers", [2, 4])
+def test_crash_between_epochs_costs_a_minute_at_most(run: LongRun, peers: int, phase: str) -> None:
+    *_, victim = run.start(peers, "rounds.epoch_s=300")
+    run.until_state(lambda state: state.phase.name == phase)
+    victim.kill()
+    run.world.until(lambda: run.states[-1].phase is Phase.TRAIN, MOST_LOST_S)
+
+
+@pytest.mark.nightly
+def test_trainer_that_dies_late_in_every_round_is_not_restarted_for_ever(run: LongRun) -> None:
+    (machine,) = run.start(1)
+    for _ in range(5):
+        run.world.wait(TRAINING_S - 10)
+        machine.kill_trainer()
+    with pytest.raises(ResourceError, match="died 5 times"):
+        run.world.until(lambda: False, MOST_LOST_S)
+
+
+@pytest.mark.nightly
+def test_ctrl_c_in_mid_round_saves_the_newest_weights(run: LongRun) -> None:
+    (machine,) = run.start(1)
+    run.time_round()
+    run.world.wait(30)
+    machine.interrupt()
+    assert run.world.until_exit(machine).rounds == 1
+    assert not machine.has_logged("not saved")
+
+
+@pytest.mark.nightly
+def test_peers_stay_for_a_slow_peers_last_download(run: LongRun) -> None:
+    one_round = f"run.total_tokens={4 * SHARE_TOKENS}"
+    *others, slow = run.start(
+        4, one_round, "schedule.warmup_tokens=0", "committee.audit_fraction=0"
+    )
+    slow.link.down_mbit = 1.5
+    for machine in others:
+        run.world.until_exit(machine)
+    run.world.until(lambda: slow.seen(events.Finished), MOST_LOST_S)
