@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Sequence
+from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 from typing_extensions import Self
@@ -128,3 +129,34 @@ class Watchdog:
         elif self._task is not None:
             self._has_fired = True
             self._task.cancel()
+
+
+class LeasedSlots:
+    """A FIFO limit on concurrent downloads.
+
+    A slot is freed after `lease_s` even if its download goes on, so that a stalling source cannot
+    block the other downloads.
+    """
+
+    def __init__(self, size: int, lease_s: float) -> None:
+        self._slots = asyncio.Semaphore(size)
+        self._lease_s = lease_s
+
+    @asynccontextmanager
+    async def enter(self) -> AsyncIterator[Callable[[], None]]:
+        """Wait for a slot, and yield a function that returns it early."""
+        await self._slots.acquire()
+        is_held = True
+
+        def release() -> None:
+            nonlocal is_held
+            if is_held:
+                is_held = False
+                self._slots.release()
+
+        expiry = asyncio.get_running_loop().call_later(self._lease_s, release)
+        try:
+            yield release
+        finally:
+            expiry.cancel()
+            release()

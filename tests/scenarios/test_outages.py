@@ -221,7 +221,7 @@ def test_false_sum_is_not_believed_when_its_honest_partner_is_silenced(run: Long
 @pytest.mark.parametrize("phase", ["COOLDOWN", "WAITING_FOR_MEMBERS"])
 @pytest.mark.parametrize("peers", [2, 4])
 def test_crash_between_epochs_costs_a_minute_at_most(run: LongRun, peers: int, phase: str) -> None:
-    *_, victim = run.start(peers, "rounds.epoch_s=300")
+    *_, victim = run.start(peers, "rounds.epoch_s=1100", "rounds.max_round_train_s=1000")
     run.until_state(lambda state: state.phase.name == phase)
     victim.kill()
     run.world.until(lambda: run.states[-1].phase is Phase.TRAIN, MOST_LOST_S)

@@ -10,13 +10,21 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import ExitStack, aclosing, asynccontextmanager
+from contextlib import ExitStack, aclosing
 from dataclasses import dataclass
 from random import Random
+from weakref import WeakKeyDictionary
 
-from psyche_p2p.blobs import CHUNK_BYTES, BlobError, BlobStore, PartialBlob, decode_manifest
+from psyche_p2p.blobs import (
+    CHUNK_BYTES,
+    BlobError,
+    BlobStore,
+    PartialBlob,
+    SealedBlob,
+    decode_manifest,
+)
 from psyche_p2p.blobs.manifest import compute_blob_hash, compute_manifest, count_chunks
 from psyche_p2p.blobs.partial import count_bitmap_bytes
 from psyche_p2p.common.clock import Clock
@@ -35,7 +43,7 @@ from psyche_p2p.net.download.swarm_plan import (
     SourceBook,
     SwarmPlan,
 )
-from psyche_p2p.net.tasks import Watchdog, cancel_all
+from psyche_p2p.net.tasks import LeasedSlots, Watchdog, cancel_all
 from psyche_p2p.net.transport.protocol import Misbehaviour, NotHeld
 from psyche_p2p.wire import ChunkManifest
 from psyche_p2p.wire.requests import Holding
@@ -120,37 +128,6 @@ class _Found:
     chunks: Sequence[bytes] | None = None
 
 
-class _Window:
-    """A FIFO limit on concurrent downloads.
-
-    A slot is freed after `lease_s` even if its download goes on, so that a stalling source cannot
-    block the other downloads.
-    """
-
-    def __init__(self, size: int, lease_s: float) -> None:
-        self._slots = asyncio.Semaphore(size)
-        self._lease_s = lease_s
-
-    @asynccontextmanager
-    async def enter(self) -> AsyncIterator[Callable[[], None]]:
-        """Wait for a slot, and yield a function that returns it early."""
-        await self._slots.acquire()
-        is_held = True
-
-        def release() -> None:
-            nonlocal is_held
-            if is_held:
-                is_held = False
-                self._slots.release()
-
-        expiry = asyncio.get_running_loop().call_later(self._lease_s, release)
-        try:
-            yield release
-        finally:
-            expiry.cancel()
-            release()
-
-
 class Swarm:
     """A peer's blob downloader; concurrent requests for one blob share a download."""
 
@@ -173,7 +150,9 @@ class Swarm:
         self._waiting: dict[BlobHash, list[int | None]] = {}
         """For each blob, the size that each waiting caller expects; None if it expects none."""
         self._abandoned: set[asyncio.Task[None]] = set()
-        self._window = _Window(limits.window, 2 * self._rules.stall_s)
+        self._successors = WeakKeyDictionary[asyncio.Task[None], asyncio.Task[None]]()
+        """For each download that `add` has cancelled, the task that stores its blob instead."""
+        self._window = LeasedSlots(limits.window, 2 * self._rules.stall_s)
         self.book = SourceBook()
 
     async def fetch(
@@ -203,12 +182,42 @@ class Swarm:
             limit_s = self._limits.deadline_s if deadline_s is None else deadline_s
             wanted = _Wanted(blob_hash, find_sources, on_progress, limit_s)
             task = asyncio.create_task(self._fetch(wanted))
-            self._running[blob_hash] = task
-            task.add_done_callback(lambda ended: self._forget(blob_hash, ended))
+            self._register(blob_hash, task)
+        await self._wait_for(blob_hash, task, size_bytes)
+
+    async def add(self, blob: SealedBlob) -> None:
+        """Store a blob that this peer has computed, in place of any download of it.
+
+        A download locks the blob's file, so a source that trickles it could hold up our own copy.
+        """
+        blob_hash = blob.blob_hash
+        task = asyncio.create_task(self._add(blob))
+        if (download := self._running.get(blob_hash)) is not None:
+            self._successors[download] = task
+            self._abandon(blob_hash, download)
+        self._register(blob_hash, task)
+        await self._wait_for(blob_hash, task, size_bytes=None)
+
+    async def _add(self, blob: SealedBlob) -> None:
+        if self._abandoned:  # one of them may still hold the file
+            await asyncio.wait(set(self._abandoned))
+        await asyncio.to_thread(self.store.add, blob)
+
+    def _register(self, blob_hash: BlobHash, task: asyncio.Task[None]) -> None:
+        self._running[blob_hash] = task
+        task.add_done_callback(lambda ended: self._forget(blob_hash, ended))
+
+    async def _wait_for(
+        self, blob_hash: BlobHash, task: asyncio.Task[None], size_bytes: int | None
+    ) -> None:
         waiting = self._waiting.setdefault(blob_hash, [])
         waiting.append(size_bytes)
         try:
-            await asyncio.shield(task)  # other callers may still want it if this one is cancelled
+            await asyncio.wait([task])  # other callers may still want it if this one is cancelled
+            while task in self._successors:
+                task = self._successors[task]
+                await asyncio.wait([task])
+            task.result()
         finally:
             waiting.remove(size_bytes)
             if not waiting:
@@ -224,6 +233,8 @@ class Swarm:
             task.cancel()
 
     def _forget(self, blob_hash: BlobHash, task: asyncio.Task[None]) -> None:
+        if task.done() and not task.cancelled():
+            task.exception()  # mark as retrieved: its callers may all have left
         if self._running.get(blob_hash) is task:
             del self._running[blob_hash]
 

@@ -26,6 +26,7 @@ from psyche_p2p.blobs import (
     Expectation,
     Origin,
     Reason,
+    SealedBlob,
     check_blob,
     expect_run_targets,
     list_tensors,
@@ -88,6 +89,9 @@ class Fetcher(Protocol):
         size_bytes: int | None = None,
     ) -> None:
         """Download a blob; raise BlobError if no valid one has this hash, else Unavailable."""
+
+    async def add(self, blob: SealedBlob) -> None:
+        """Store a blob, and end any download of it."""
 
 
 class Contributions:
@@ -353,6 +357,12 @@ class Contributions:
         if not await self.keep_in_thread(blob, round_index):
             cause = f"blob {short_id(blob)} was evicted from the store"
             raise Unavailable(cause, "raise the store's budget")
+
+    async def add_sum(self, blob: SealedBlob, round_index: RoundIndex) -> None:
+        """Pin and store a sum that this peer has computed, and may also be downloading."""
+        # Pinned before it is added, so that the store cannot evict it in between.
+        await self.keep_in_thread(blob.blob_hash, round_index)
+        await self._swarm.add(blob)
 
     def keep_own(self, commitment: Commitment) -> None:
         """Pin a blob that this peer has made, and its pieces."""

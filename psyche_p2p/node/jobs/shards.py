@@ -166,9 +166,7 @@ class ShardWorker:
         )
         origin = self._origin(request.epoch, closed.round)
         sealed = await asyncio.to_thread(seal_sum, origin, shard, stripes)
-        # Pinned before it is added, so that the store cannot evict it in between.
-        await self._contributions.keep_in_thread(sealed.blob_hash, closed.round)
-        await asyncio.to_thread(self._store.add, sealed)
+        await self._contributions.add_sum(sealed, closed.round)
         return ShardSum(shard.index, sealed.blob_hash, sealed.manifest.size_bytes)
 
     async def _check_sums(self, request: CheckSums) -> None:

@@ -64,6 +64,9 @@ class FakeSwarm:
         self.unacceptable: set[BlobHash] = set()
         self.is_slow = False
 
+    async def add(self, blob: SealedBlob) -> None:
+        self._store.add(blob)
+
     async def fetch(
         self, blob: BlobHash, _find_sources: object, *, size_bytes: int | None = None
     ) -> None:

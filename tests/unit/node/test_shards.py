@@ -78,6 +78,9 @@ class Node:
         self.first_sources: set[PeerId] = set()
         self._source = source
 
+    async def add(self, blob: SealedBlob) -> None:
+        self.store.add(blob)
+
     async def fetch(
         self, blob: BlobHash, find: Callable[[], Awaitable[Any]], *, size_bytes: int | None = None
     ) -> None:
