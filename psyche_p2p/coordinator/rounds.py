@@ -65,6 +65,7 @@ With the open rounds, a holder then misses at most the four that even a full blo
 """
 _GRACE = 2  # stragglers are waited for this many times the usual duration of a round
 _MIN_PATIENCE_MS = 10_000  # a pause of a reducer's process must not cost it the seat
+_SHORT_GRACE_MS = 60_000  # it costs too little to be cut for a known straggler
 _US_PER_MS = 1000
 
 
@@ -176,8 +177,24 @@ def grace_ms(state: State, pace_ms: int | None = None) -> int:
         return state.rules.max_round_ms
     planned_ms = state.open_rounds[0].planned_ms if state.open_rounds else 0
     usual_grace_ms = _GRACE * max(measured_ms, planned_ms)
+    if usual_grace_ms > _SHORT_GRACE_MS and _awaits_known_straggler(state):
+        usual_grace_ms = max(_SHORT_GRACE_MS, 3 * usual_grace_ms // 4)
     allowed_ms = max(_find_allowances_ms(state).values(), default=0)
     return min(max(usual_grace_ms, allowed_ms), state.rules.max_round_ms)
+
+
+def _awaits_known_straggler(state: State) -> bool:
+    """Return True if the head round waits for a trainer that answers, and missed its last round.
+
+    That second wait is shorter, so that a hung trainer costs under two rounds until it is dropped.
+    But if more trainers have missed than may be faulty, the whole run may have slowed down.
+    """
+    opened = state.head_round
+    if opened is None:
+        return False
+    missed = {m.peer for m in state.active_members if m.missed_rounds and not m.silent_rounds}
+    stragglers = missed.intersection(slot.trainer for slot in opened.slots)
+    return 0 < len(stragglers) <= max(1, opened.fault_bound)
 
 
 def compute_slack_ms(usual_round_ms: int) -> int:

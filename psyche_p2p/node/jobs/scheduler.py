@@ -145,13 +145,16 @@ class JobQueue:
         """Wait for the oldest training job, and retry it if it was interrupted."""
         is_over = await self._trainings[0].task
         job = self._trainings.popleft().job
-        if not is_over:
-            await self._try_again(job)
+        # The round may wait hours for this update, so each crash is followed by another attempt.
+        # The trainer's client ends the peer if they go on.
+        while not is_over:
+            restarts = self._weights.trainer_restarts
+            is_over = await self._try_again(job) or restarts == self._weights.trainer_restarts
 
-    async def _try_again(self, job: Job) -> None:
+    async def _try_again(self, job: Job) -> bool:
         """Restore the weights and retry a job that a crash or a missing blob interrupted."""
         await self._restore()
-        await self._try_job(job)
+        return await self._try_job(job)
 
     async def _try_job(self, job: Job) -> bool:
         """Run a job; return False if the weights must be restored and the job retried."""

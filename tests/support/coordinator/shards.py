@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from psyche_p2p.common.ids import BlobHash, PeerId
+from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.coordinator.state.groups import list_seats
 from psyche_p2p.coordinator.tally import encode_held
@@ -23,9 +24,9 @@ def make_sum(shard: int, salt: bytes = b"") -> ShardSum:
 SUMS = (make_sum(0), make_sum(1))
 
 
-def start_sharded(voters: int = 9) -> World:
+def start_sharded(voters: int = 9, config: RunConfig = CONFIG) -> World:
     """Start a run and open its first rounds."""
-    world = World.start(CONFIG, voters)
+    world = World.start(config, voters)
     world.run_until(Phase.TRAIN)
     return world
 

@@ -8,10 +8,12 @@ from dataclasses import replace
 import pytest
 
 from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex
+from psyche_p2p.config import RunConfig
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state.groups import list_seats
 from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.member.effects import CheckSums, Effect, FetchPiece, FetchSum, ReduceShard
-from psyche_p2p.member.inputs import PieceFetched, ShardReduced, SumFetched, SumsChecked
+from psyche_p2p.member.inputs import CallFailed, PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.wire import Attestation
 from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, ShardSum, SumAttestation
 from tests.support.coordinator.shards import CONFIG, SUMS, make_sum, start_sharded
@@ -26,12 +28,14 @@ PATIENCE_MS = 33_000
 class Witness(Follower):
     """The spare voter, or a reducer, with a data plane that answers at once."""
 
-    def __init__(self, seat: int | None = None, voters: int = 9) -> None:
-        world = start_sharded(voters)
+    def __init__(
+        self, seat: int | None = None, voters: int = 9, config: RunConfig = CONFIG
+    ) -> None:
+        world = start_sharded(voters, config)
         self.opened = world.state.open_rounds[0]
         self.seats = list_seats(self.opened.groups)
         (spare,) = set(self.opened.committee).difference(self.seats)
-        super().__init__(world, CONFIG, spare if seat is None else self.seats[seat])
+        super().__init__(world, config, spare if seat is None else self.seats[seat])
         self.effects: list[Effect] = []
         self.has_pieces = True
         self.is_lucky = False
@@ -117,6 +121,43 @@ def test_witness_attests_only_the_true_sum(
     assert witness.attested[-1] == (SUMS, faulty)
     assert all(FALSE not in sums for sums, _ in witness.attested)
     assert bool(of_kind(ReduceShard, witness.effects)) == reduces
+
+
+def lose_seats(*signed: ShardSum) -> Witness:
+    """Return a witness of long rounds, for which the first group's other seats are gone."""
+    long_rounds = {"rounds.max_round_train_s": 7200.0, "rounds.epoch_s": 14400.0}
+    witness = Witness(config=with_changes(CONFIG, long_rounds))
+    witness.hear_sums(*signed)
+    for seat in witness.seats[len(signed) : 4]:
+        witness.handle(CallFailed(seat))
+    witness.serve(witness.wait(45_000))
+    return witness
+
+
+@pytest.mark.slow
+def test_silenced_reducers_neither_let_a_false_sum_pass_nor_get_a_strike() -> None:
+    assert lose_seats(FALSE, FALSE).attested == [(SUMS, 0b0011)]
+
+
+@pytest.mark.slow
+def test_more_than_f_signers_are_believed_without_a_reducer_that_is_gone() -> None:
+    witness = lose_seats(TRUE, TRUE, TRUE)
+    assert witness.attested == [(SUMS, 0)]
+    assert not of_kind(ReduceShard, witness.effects)
+
+
+@pytest.mark.slow
+def test_witness_computes_a_sum_that_trickles() -> None:
+    class Starved(Witness):
+        def serve(self, effects: list[Effect]) -> None:
+            super().serve([effect for effect in effects if not isinstance(effect, FetchSum)])
+
+    witness = Starved()
+    witness.hear_sums(TRUE, TRUE, TRUE, TRUE)
+    witness.serve(witness.wait(55_000))
+    assert not of_kind(ReduceShard, witness.effects)
+    witness.serve(witness.wait(10_000))
+    assert witness.attested[-1] == (SUMS, 0)
 
 
 def test_witness_that_was_down_at_the_seal_faults_false_sums_but_not_silence() -> None:
