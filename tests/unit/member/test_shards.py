@@ -127,6 +127,7 @@ def lose_seats(*signed: ShardSum) -> Witness:
     """Return a witness of long rounds, for which the first group's other seats are gone."""
     long_rounds = {"rounds.max_round_train_s": 7200.0, "rounds.epoch_s": 14400.0}
     witness = Witness(config=with_changes(CONFIG, long_rounds))
+    witness.wait(600_000)
     witness.hear_sums(*signed)
     for seat in witness.seats[len(signed) : 4]:
         witness.handle(CallFailed(seat))

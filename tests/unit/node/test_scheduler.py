@@ -344,7 +344,7 @@ def test_second_crash_is_also_restored_before_training(tmp_path: Path) -> None:
 
     harness.play(act)
     again = [messages.Apply, messages.Train]
-    assert harness.command_types() == [messages.Train, *again, *again]
+    assert harness.command_types() == [messages.Train, *again, *again, messages.Train]
 
 
 def test_round_is_not_applied_to_a_restarted_trainer_without_weights(
