@@ -26,6 +26,7 @@ from lab.sim.schedule import (
     random_schedule,
     return_schedule,
     sharded_schedule,
+    with_long_rounds,
 )
 from lab.sim.shrink import describe, reduce_schedule, replay_command, shrink
 from lab.sim.timeline import draw_timeline
@@ -36,6 +37,7 @@ from psyche_p2p.common.files import write_atomically
 from psyche_p2p.coordinator import max_faulty
 
 LIMIT_MS = 600_000
+_LONG_LIMIT_MS = 12 * 3_600_000
 PROGRESS_S = 2.0
 _KINDS = {
     "convictions": conviction_schedule,
@@ -116,14 +118,17 @@ def simulate(
 ) -> None:
     """Simulate a run on virtual time and check every invariant at every event.
 
+    With --random, seeds that end in 9 have rounds of five minutes and more.
     The exit code is 0 if all invariants held, and 11 otherwise.
     """
     exits = click.get_current_context().exit
 
     def draw(seed: int) -> Schedule:
         if kind:
-            return _KINDS[kind](seed, rounds or 4)
-        return random_schedule(seed, peers, byzantine, rounds or 4)
+            drawn = _KINDS[kind](seed, rounds or 4)
+        else:
+            drawn = random_schedule(seed, peers, byzantine, rounds or 4)
+        return with_long_rounds(drawn) if seed % 10 == 9 else drawn
 
     if is_random and schedules > 1:
         exits(_search(range(seed, seed + schedules), draw, kind or ""))
@@ -132,7 +137,7 @@ def simulate(
     else:
         schedule = _plain_schedule(peers or 4, byzantine or 0, loss, rounds or 10, seed, latency)
     trace = Trace(is_enabled=timeline is not None)
-    result = World(schedule, trace).run(LIMIT_MS)
+    result = _run(World(schedule, trace))
     if timeline is not None:
         _draw(schedule, trace, result, timeline)
     _print(result, as_json)
@@ -169,7 +174,7 @@ def _search(seeds: range, draw: Callable[[int], Schedule], kind: str) -> int:
     printed_s, counts = time.monotonic(), Counter[str]()
     for seed in seeds:
         world = World(schedule := draw(seed))
-        result = world.run(LIMIT_MS)
+        result = _run(world)
         counts.update(_find_features(world, result))
         if result.violations:
             smallest = shrink(schedule, _fails)
@@ -198,6 +203,7 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
     committees = {(each.round, each.committee) for state in states for each in state.open_rounds}
     features = {
         "finished": result.is_finished,
+        "with long rounds": world.schedule.has_long_rounds,
         "with a conviction": monitor.convicts,
         "with several convictions": len(monitor.convicts) > 1,
         "with a rewind": rewinds,
@@ -214,8 +220,12 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
     return {feature: int(bool(value)) for feature, value in features.items()}
 
 
+def _run(world: World) -> Result:
+    return world.run(_LONG_LIMIT_MS if world.schedule.has_long_rounds else LIMIT_MS)
+
+
 def _fails(schedule: Schedule) -> bool:
-    return bool(World(schedule).run(LIMIT_MS).violations)
+    return bool(_run(World(schedule)).violations)
 
 
 def _draw(schedule: Schedule, trace: Trace, result: Result, path: Path) -> None:

@@ -52,6 +52,7 @@ from psyche_p2p.member.inputs import (
     BlobMissing,
     BlobRefused,
     BlocksReceived,
+    CallFailed,
     HeightReported,
     Input,
     LeaveRequested,
@@ -78,6 +79,7 @@ from psyche_p2p.wire import (
 from psyche_p2p.wire.messages import Ticket
 
 PULL_MS = 1000
+_CALL_MS = 2000
 _LEAVE_ATTEMPTS, _LEAVE_MS = 4, 500
 LOAD_MS = 200
 RECOUNT_MS = 1000
@@ -218,6 +220,8 @@ class SimPeer:
         self._perform_all(self.member.start(self.now_ms))
         self.later(LOAD_MS, self._note_parameters)
         self._pull_again()
+        if world.schedule.has_long_rounds and world.peer_count > 1:
+            self.later(_CALL_MS, self._call_in_turn, 1)
         if world.schedule.audit_fraction and world.schedule.tier_of(self.index) is not None:
             self._audit_routinely(0)
 
@@ -291,6 +295,18 @@ class SimPeer:
             self._pull_offset = self._pull_offset % (self.world.peer_count - 1) + 1
             self.pull_from((self.index + self._pull_offset) % self.world.peer_count)
         self.later(max(PULL_MS, self.world.schedule.batch_ms // 20), self._pull_again)
+
+    def _call_in_turn(self, offset: int) -> None:
+        """Learn whether the next peer answers, as a node does by anti-entropy."""
+        world = self.world
+        other = world.peers[(self.index + offset) % world.peer_count]
+        self.later(_CALL_MS, self._call_in_turn, offset % (world.peer_count - 1) + 1)
+        # Unlike gossip a call is retransmitted, so only a storm is likely to make it fail.
+        is_lost = self._entropy.random() < world.network.loss**3
+        if is_lost or not (other.is_online and world.network.is_connected(self.index, other.index)):
+            self.handle(CallFailed(other.keys.peer))
+        elif not other.member.wal_state.is_recovering_at(height := Height(other.state.height + 1)):
+            self.handle(HeightReported(other.keys.peer, height))
 
     def pull_from(self, target: int) -> None:
         """Ask a peer for missing blocks, and for its height if our disk was lost."""

@@ -147,6 +147,8 @@ class Schedule:
     """The reducers of a shard; by default too many for aggregation to be sharded."""
     reduce_ms: int = 20
     stripe_count: int = 128
+    has_long_rounds: bool = False
+    """True for a preset's timeouts, and for the calls that feed the members' failure detectors."""
 
     @property
     def byzantine_indices(self) -> frozenset[int]:
@@ -216,6 +218,7 @@ _ROUND_MS = 600
 """About the duration of a round."""
 _RETURN_ROUNDS = 28
 """The fewest rounds of a `return_schedule`; a shorter run would often end before the return."""
+_LONG_BATCH_MS = 300_000
 _TIERS: tuple[int | None, ...] = (0, 0, 1, 1, 2, None)
 
 
@@ -345,6 +348,32 @@ def return_schedule(seed: int, rounds: int = 4) -> Schedule:
     drawn = random_schedule(seed, 3, 0, max(rounds, _RETURN_ROUNDS))
     links = replace(drawn.links, loss=min(drawn.links.loss, 0.02))
     return replace(drawn, links=links, faults=(first, second), orders=(), checks_determinism=False)
+
+
+def with_long_rounds(schedule: Schedule) -> Schedule:
+    """Stretch a schedule to rounds of five minutes and more, with 100M parameters on home uplinks.
+
+    Faults begin anywhere in the run, and most last long enough for the failure detector.
+    """
+    rng = random.Random(f"long rounds {schedule.seed}")
+    stretch = _LONG_BATCH_MS // _ROUND_MS // 3
+    faults = (
+        replace(fault, at_ms=stretch * fault.at_ms, duration_ms=15 * fault.duration_ms)
+        for fault in schedule.faults
+    )
+    return replace(
+        schedule,
+        has_long_rounds=True,
+        batch_ms=_LONG_BATCH_MS,
+        max_round_s=3600.0,
+        epoch_s=rng.choice((600.0, schedule.epoch_s)),
+        parameters=100_000_000,
+        bits=2,
+        uplinks=(2500,) * schedule.peers,
+        speeds=(),
+        faults=tuple(faults),
+        orders=tuple((stretch * at_ms, kind) for at_ms, kind in schedule.orders),
+    )
 
 
 def _with_orders(schedule: Schedule, rng: random.Random) -> Schedule:

@@ -370,7 +370,7 @@ class World:
 
 
 def make_config(schedule: Schedule) -> RunConfig:
-    """Configure a run with short rounds for the schedule's peers."""
+    """Configure a run for the schedule's peers."""
     batch = schedule.samples or max(4, _SAMPLES_PER_PEER * schedule.peers)
     owner = make_identity(OWNER_INDEX).peer_id if schedule.orders else ""
     values = {
@@ -389,7 +389,7 @@ def make_config(schedule: Schedule) -> RunConfig:
         },
         "rounds": {
             "epoch_s": schedule.epoch_s,
-            "warmup_s": 2.5,
+            "warmup_s": 600.0 if schedule.has_long_rounds else 2.5,
             "cooldown_s": 0.5,
             "max_round_train_s": schedule.max_round_s,
             "global_batch_size": batch,
@@ -412,7 +412,10 @@ def make_config(schedule: Schedule) -> RunConfig:
             "audit_fraction": schedule.audit_fraction,
             "group_size": schedule.group_size,
         },
-        "distillation": {"enabled": schedule.is_distilling, "targets_wait_s": 4.0},
+        "distillation": {
+            "enabled": schedule.is_distilling,
+            "targets_wait_s": 300.0 if schedule.has_long_rounds else 4.0,
+        },
     }
     return check_run_config(values, "simulation")
 

@@ -37,7 +37,7 @@ def bench(
 
     \b
     random    homes of two to five virtual peers with random faults, from --seed on;
-              --homes 1 prints the logs of one
+              seeds that end in 9 have rounds of minutes; --homes 1 prints the logs of one
     absences  seconds that a virtual owner loses when friends sleep, switch off or leave
     recovery  seconds that two real peers need after SIGSTOP, SIGKILL and a full disk
     flood     the pace of two real peers while a stranger floods the founder

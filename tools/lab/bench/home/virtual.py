@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 import multiprocessing
 import traceback
@@ -65,9 +66,12 @@ def play_homes(first_seed: int, count: int, jobs: int) -> Iterator[Figure]:
 
 
 def _find_failure(seed: int, *, prints_logs: bool) -> str | None:
+    # Audits collect garbage. Spare them torch's objects, and those of earlier scenarios.
+    gc.collect()
+    gc.freeze()
     with open_world(seed) as world:
         try:
-            play_home(world)
+            play_home(world, has_long_rounds=seed % 10 == 9)
         except Exception as error:  # noqa: BLE001 - every kind is a finding
             cause = traceback.format_exc() if prints_logs else f"{error!r:.300}"
             command = f"tools/bench home random --homes 1 --seed {seed}"
