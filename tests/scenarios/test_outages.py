@@ -88,12 +88,6 @@ class LongRun:
         index = self.world.last_round + 1
         fault()
         self.world.until_round(index)
-        print(
-            "ROUND",
-            index,
-            round(self.world.now_s - began_s, 1),
-            len(self.world.rounds[index].trainers),
-        )
         return self.world.now_s - began_s
 
     def until_trained(self, machine: Machine) -> None:
