@@ -213,6 +213,19 @@ def test_full_disk_costs_only_the_workers(network: Network) -> None:
 
 
 @pytest.mark.nightly
+def test_full_disk_stops_a_host_that_would_wait_for_its_workers(network: Network) -> None:
+    texts = {"fit.py": _FIT, "config.json": '{"slope": 1}', "rows": _PADDING}
+    write_texts(network.project, texts)
+    script = network.type(
+        "mkdir ~/.cache; mount -t tmpfs -o size=1m none ~/.cache; "
+        "! psyche-peer launch --on pc2 --machines 2 fit.py"
+    )
+    script.finish()
+    script.read("No space left(?s:.*)error: the first step waits for 2 machines.* fewer --machines")
+    assert "learned" not in script.output
+
+
+@pytest.mark.nightly
 def test_snapshot_of_a_killed_launch_is_removed_by_the_next(network: Network) -> None:
     for number, left in ((signal.SIGKILL, 1), (signal.SIGTERM, 0), (signal.SIGINT, 0)):
         script = launch_reporter(network, "--on nowhere", "print('has started', flush=True)")

@@ -44,6 +44,13 @@ def _start(rig: Rig, script: Callable[[], Any], **options: Any) -> tuple[Machine
     return rig.host(script, local_sgd=True, machines=2, **options), rig.worker(script)
 
 
+def _with_more_rows(habit: Callable[[], Any]) -> Any:
+    """Use the data for which the bound was set. docs/benchmarks.md has the result with 97 rows."""
+    scripts.TEST_ROWS = 300
+    scripts.TRAIN_ROWS = 193
+    return habit()
+
+
 def _measure_change(lines: list[dict[str, float]], key: str) -> float:
     return fmean(line[key] for line in lines[-8:]) - fmean(line[key] for line in lines[:2])
 
@@ -54,7 +61,9 @@ def _measure_change(lines: list[dict[str, float]], key: str) -> float:
         *(scripts.workers, scripts.class_weights, scripts.packing),
         *(scripts.lora_head, scripts.batch_norm, scripts.own_optimizer),
         *(scripts.lora_plus, scripts.best_model, scripts.short_epochs),
-        *(trainers.adafactor, trainers.scaler, scripts.stream, scripts.scheduler),
+        *(trainers.adafactor, trainers.scaler),
+        pytest.param(partial(_with_more_rows, scripts.stream), id="stream"),
+        pytest.param(partial(_with_more_rows, scripts.scheduler), id="scheduler"),
     ],
 )
 def test_habit_learns_with_the_worker(rig: Rig, habit: Callable[[], Any]) -> None:

@@ -43,8 +43,8 @@ ARGUMENTS = {
     "per_device_eval_batch_size": 100,
     "num_train_epochs": 2,
 }
-_TEST_ROWS = 24
-_ROWS = _TEST_ROWS + 97  # an epoch's last batch has a single row
+TEST_ROWS = 24
+TRAIN_ROWS = 97  # an epoch's last batch has a single row
 
 
 def is_worker() -> bool:
@@ -69,7 +69,7 @@ def make_rows(label: Callable[[list[int], int], Any] = lambda _ids, topic: topic
     """Return sentences on three topics, each of which has four favourite words."""
     dice = random.Random(0)
     rows = []
-    for number in range(_ROWS):
+    for number in range(TEST_ROWS + TRAIN_ROWS):
         topic = number % 3
         words = [*range(4, 64), *list(range(4 + 4 * topic, 8 + 4 * topic)) * 20]
         ids = dice.choices(words, k=dice.randrange(6, 16))
@@ -105,8 +105,8 @@ def make_trainer(
     """Return a trainer, by default of a classifier. `given` are further arguments of its class."""
     rows = rows or make_rows()
     data = {
-        "train_dataset": Dataset.from_list(rows[_TEST_ROWS:]),
-        "eval_dataset": Dataset.from_list(rows[:_TEST_ROWS]),
+        "train_dataset": Dataset.from_list(rows[TEST_ROWS:]),
+        "eval_dataset": Dataset.from_list(rows[:TEST_ROWS]),
         "processing_class": TOKENIZER,
     }
     args = config(**ARGUMENTS | settings)
@@ -136,7 +136,7 @@ def at_step(trainer: Any, event: str, step: int, action: Callable[[], object]) -
 def unseeded() -> Any:
     """It shuffles and splits with every global generator, and seeds none."""
     dice = random.Random(1)
-    names = [dice.choice(["bad", "fair", "good"]) for _ in range(_ROWS)]
+    names = [dice.choice(["bad", "fair", "good"]) for _ in range(TEST_ROWS + TRAIN_ROWS)]
     classes = list(set(names))
     rows = [r | {"labels": classes.index(n)} for r, n in zip(make_rows(), names, strict=True)]
     random.shuffle(rows)
@@ -173,7 +173,7 @@ def workers() -> Any:
 
 
 def stream() -> Any:
-    rows = Dataset.from_list(make_rows()[_TEST_ROWS:]).to_iterable_dataset(2).shuffle(seed=0)
+    rows = Dataset.from_list(make_rows()[TEST_ROWS:]).to_iterable_dataset(2).shuffle(seed=0)
     return make_trainer(given={"train_dataset": rows}, max_steps=12, dataloader_num_workers=2)
 
 

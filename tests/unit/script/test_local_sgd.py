@@ -78,6 +78,19 @@ def test_workers_first_update_is_measured_against_the_hosts() -> None:
         Guard(BLOCK, host).require_plausible(large, 0.1)
 
 
+def test_machine_moves_halfway_to_the_weighted_mean_one_round_late() -> None:
+    x = torch.full((BLOCK,), 10.0)
+    weights = Weights(Layout({"x": x}), [torch.full((1, BLOCK), 2.0)])
+    weights.end_round()
+    theirs = [quantize(torch.full((1, BLOCK), 4.0), LOSSLESS)]
+    weights.merge([weights.quantize(LOSSLESS), theirs], (1, 3))  # the mean of 8, 4, 4 and 4 is 5
+    assert (x == 10).all()
+    weights.end_round()
+    assert (x == 10 + (5 - 8) / 2).all()
+    weights.adopt()
+    assert (x == 2 + 5).all()
+
+
 def test_bf16_weights_follow_corrections_that_each_round_away() -> None:
     resting = torch.ones(BLOCK, dtype=torch.bfloat16)
     moving = torch.ones(BLOCK)
