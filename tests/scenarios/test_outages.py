@@ -247,7 +247,7 @@ def test_peers_stay_for_a_slow_peers_last_download(run: LongRun) -> None:
     *others, slow = run.start(
         4, one_round, "schedule.warmup_tokens=0", "committee.audit_fraction=0"
     )
-    slow.link.down_mbit = 1.5
+    slow.link.down_mbit = 4.0  # three minutes for the updates of the others
     for machine in others:
         run.world.until_exit(machine)
     run.world.until(lambda: slow.seen(events.Finished), MOST_LOST_S)

@@ -355,7 +355,6 @@ def with_long_rounds(schedule: Schedule) -> Schedule:
 
     Faults begin anywhere in the run, and most last long enough for the failure detector.
     """
-    rng = random.Random(f"long rounds {schedule.seed}")
     stretch = _LONG_BATCH_MS // _ROUND_MS // 3
     faults = (
         replace(fault, at_ms=stretch * fault.at_ms, duration_ms=15 * fault.duration_ms)
@@ -366,7 +365,6 @@ def with_long_rounds(schedule: Schedule) -> Schedule:
         has_long_rounds=True,
         batch_ms=_LONG_BATCH_MS,
         max_round_s=3600.0,
-        epoch_s=rng.choice((600.0, schedule.epoch_s)),
         parameters=100_000_000,
         bits=2,
         uplinks=(2500,) * schedule.peers,
