@@ -37,7 +37,7 @@ from psyche_p2p.common.files import write_atomically
 from psyche_p2p.coordinator import max_faulty
 
 LIMIT_MS = 600_000
-_LONG_LIMIT_MS = 12 * 3_600_000
+_LONG_LIMIT_MS = 4 * 3_600_000
 PROGRESS_S = 2.0
 _KINDS = {
     "convictions": conviction_schedule,
@@ -118,7 +118,7 @@ def simulate(
 ) -> None:
     """Simulate a run on virtual time and check every invariant at every event.
 
-    With --random, seeds that end in 9 have rounds of five minutes and more.
+    With --random, seeds that end in 9 have rounds of five minutes, if they draw up to 8 peers.
     The exit code is 0 if all invariants held, and 11 otherwise.
     """
     exits = click.get_current_context().exit
@@ -128,7 +128,8 @@ def simulate(
             drawn = _KINDS[kind](seed, rounds or 4)
         else:
             drawn = random_schedule(seed, peers, byzantine, rounds or 4)
-        return with_long_rounds(drawn) if seed % 10 == 9 else drawn
+        is_long = seed % 10 == 9 and drawn.peers <= 8  # idle time costs the square of the peers
+        return with_long_rounds(drawn) if is_long else drawn
 
     if is_random and schedules > 1:
         exits(_search(range(seed, seed + schedules), draw, kind or ""))

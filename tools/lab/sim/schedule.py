@@ -148,7 +148,7 @@ class Schedule:
     reduce_ms: int = 20
     stripe_count: int = 128
     has_long_rounds: bool = False
-    """True for a preset's timeouts, and for the calls that feed the members' failure detectors."""
+    """True for timeouts of minutes, and for the calls that feed the members' failure detectors."""
 
     @property
     def byzantine_indices(self) -> frozenset[int]:
@@ -364,7 +364,7 @@ def with_long_rounds(schedule: Schedule) -> Schedule:
         schedule,
         has_long_rounds=True,
         batch_ms=_LONG_BATCH_MS,
-        max_round_s=3600.0,
+        max_round_s=1800.0,
         parameters=100_000_000,
         bits=2,
         uplinks=(2500,) * schedule.peers,

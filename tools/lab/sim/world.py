@@ -389,7 +389,7 @@ def make_config(schedule: Schedule) -> RunConfig:
         },
         "rounds": {
             "epoch_s": schedule.epoch_s,
-            "warmup_s": 600.0 if schedule.has_long_rounds else 2.5,
+            "warmup_s": 90.0 if schedule.has_long_rounds else 2.5,
             "cooldown_s": 0.5,
             "max_round_train_s": schedule.max_round_s,
             "global_batch_size": batch,
