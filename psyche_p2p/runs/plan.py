@@ -10,11 +10,14 @@ from typing import Any
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.common.text import show_duration
 from psyche_p2p.config import RunConfig
+from psyche_p2p.config.schema import CommitteeConfig
+from psyche_p2p.coordinator import rules_of
 from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.memory import BF16_BYTES, FLOAT_BYTES
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.jobs.checkpoints import count_eval_samples, count_shortest_interval
+from psyche_p2p.node.storage.capacity import estimate_round_bytes
 from psyche_p2p.runs.measure import Measurement
 from psyche_p2p.runs.request import BATCH_KEY, TOKENS_KEY, Choices
 from psyche_p2p.runs.speedup import Overheads, Prediction, estimate_round, predict_speedup
@@ -47,6 +50,10 @@ learning rate schedule completes.
 _MAX_WARMUP_ROUNDS = 10
 _MIN_EPOCH_S = 600.0
 _MIN_TIMEOUT_S = 300.0
+_WAITING_FRACTION = 0.15
+"""The part of a round for which trainers still wait when rounds stop growing."""
+_LONG_EXCHANGE_S = 10.0
+"""With a shorter exchange, rounds last about a minute at most, and a rewind costs little time."""
 _LAUNCH_S = 15.0
 """The seconds allowed for starting a peer's processes and network, and writing its result."""
 _IMPORT_S = 10.0
@@ -125,16 +132,39 @@ class Planner:
     def plan_budget(self) -> RunConfig:
         """Apply the budget, if there is one, to a run file, and give a short run checkpoints."""
         if not self.choices.has_budget:
-            return self._add_checkpoints(self.config)
+            return self._plan_intervals(self.config)
         batch = self.config.rounds.global_batch_size
         return self._finish(batch, self._count_rounds(batch, is_tuned=False), is_tuned=False)
 
-    def _add_checkpoints(self, config: RunConfig) -> RunConfig:
-        """Plan periodic checkpoints if those at the ends of epochs are too few for a loss curve."""
-        epochs = self._estimate_training_s(config) / config.rounds.epoch_s
-        if config.checkpoint.every_rounds or epochs >= CHECKPOINTS:
+    def _plan_intervals(self, config: RunConfig) -> RunConfig:
+        return self._add_checkpoints(self._audit_while_waiting(config))
+
+    def _audit_while_waiting(self, config: RunConfig) -> RunConfig:
+        """Audit during a long exchange, which shortens rewinds and shrinks the blob store."""
+        is_default = config.committee.audit_fraction == CommitteeConfig().audit_fraction
+        if not is_default or not config.optimizer.traits.has_local_steps:
             return config
+        bits = rules_of(config).slow_link_bits
+        machines = len(self.choices.speeds) or config.members.init_min_members
+        round_bits = 8 * estimate_round_bytes(config, machines, bits)
+        exchange_s = round_bits / (1e6 * self.choices.link_mbit)
+        round_s = exchange_s + self._estimate_round_s(config, config.rounds.global_batch_size)
+        if exchange_s < max(_LONG_EXCHANGE_S, _WAITING_FRACTION * round_s):
+            return config
+        # The run would soon take these bits anyway, but the store is sized for the most it may use.
+        planned = {"committee.audit_fraction": _WAITING_FRACTION, "optimizer.bits": bits}
+        return self.choices.fill(config, planned)
+
+    def _add_checkpoints(self, config: RunConfig) -> RunConfig:
+        """Plan periodic checkpoints if the run would have too few for a loss curve."""
+        epochs = self._estimate_training_s(config) / config.rounds.epoch_s
         every = plan_checkpoint_interval(count_rounds(config), config.rounds.global_batch_size)
+        if config.checkpoint.every_rounds:
+            # A file's interval was meant for its own budget.
+            if not self.choices.has_budget or config.checkpoint.every_rounds <= every:
+                return config
+        elif epochs >= CHECKPOINTS:
+            return config
         return self.choices.fill(config, {"checkpoint.every_rounds": every})
 
     def estimate_duration_s(self, config: RunConfig) -> float:
@@ -242,7 +272,7 @@ class Planner:
                 "schedule.warmup_tokens": min(_MAX_WARMUP_ROUNDS, rounds // 10) * round_tokens,
                 "checkpoint.every_rounds": plan_checkpoint_interval(rounds, batch),
             }
-        return self._add_checkpoints(self.choices.fill(config, planned))
+        return self._plan_intervals(self.choices.fill(config, planned))
 
     def _finish(self, batch: int, rounds: int, *, is_tuned: bool) -> RunConfig:
         """Return the planned run, or raise ConfigError with the least budget for one round."""

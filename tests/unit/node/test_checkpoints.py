@@ -27,7 +27,7 @@ from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.node.jobs.checkpoints import Checkpoints, count_eval_samples
-from psyche_p2p.wire import AttestedBlob
+from psyche_p2p.wire import AttestedBlob, Phase
 from psyche_p2p.wire.records import ClosedRound, RewindRound
 from tests.support.coordinator.world import World, make_config
 
@@ -47,6 +47,24 @@ def test_evaluation_size_scales_with_training_time(every: int, samples: int) -> 
 
 def test_configured_evaluation_size_overrides_the_interval() -> None:
     assert count_eval_samples(make_config(checkpoint={"every_rounds": 1, "eval_samples": 56})) == 56
+
+
+@pytest.mark.parametrize(("growth", "rounds", "count"), [(1, 750, 3), (18, 347, 24), (64, 98, 24)])
+def test_growth_keeps_the_tokens_between_checkpoints(
+    tmp_path: Path, history: RoundHistory, growth: int, rounds: int, count: int
+) -> None:
+    config = make_config(checkpoint={"every_rounds": 250})
+    checkpoints = Checkpoints(tmp_path, config, Tier(0), history, DATA)
+    world = World.start(config, 1)
+    world.run_until(Phase.TRAIN)
+    grown = replace(world.state.open_rounds[0], samples=growth * config.rounds.global_batch_size)
+    due = 0
+    for index in map(RoundIndex, range(rounds)):
+        after = RoundIndex(index + 1)
+        opened = replace(grown, round=index)
+        history.on_state(replace(world.state, open_rounds=(opened,), next_round=after))
+        due += checkpoints.is_scheduled(after)
+    assert due == count
 
 
 @pytest.fixture

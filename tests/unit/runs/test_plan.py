@@ -106,6 +106,29 @@ def test_short_run_of_a_run_file_gets_a_loss_curve(
     assert fast.plan_budget().checkpoint.every_rounds == every
 
 
+def test_a_smaller_budget_shortens_the_checkpoint_interval_of_a_file() -> None:
+    planner = make_planner(tokens=90 * 32 * 1024, changes={"rounds.global_batch_size": 32})
+    config = with_changes(planner.config, {"checkpoint.every_rounds": 250})
+    assert replace(planner, config=config).plan_budget().checkpoint.every_rounds == 9
+
+
+@pytest.mark.parametrize(
+    ("name", "link_mbit", "sample_s", "expected"),
+    [
+        ("muloco", 20, 0.01, (0.15, 2)),
+        ("muloco", 1000, 0.01, (0.05, 0)),
+        ("muloco", 20, 100, (0.05, 0)),
+        ("adamw", 20, 0.01, (0.05, 0)),
+    ],
+)
+def test_trainers_audit_more_only_where_they_would_wait(
+    name: str, link_mbit: float, sample_s: float, expected: tuple[float, int]
+) -> None:
+    planner = make_planner(speeds=(1,) * 3, link_mbit=link_mbit, changes={"optimizer.name": name})
+    config = replace(planner, measured=replace(MEASURED, sample_s=sample_s)).plan_budget()
+    assert (config.committee.audit_fraction, config.optimizer.bits) == expected
+
+
 @pytest.mark.parametrize("minutes", [10, 60, 6000])
 @pytest.mark.slow
 def test_minutes_pay_for_start_up_steps_and_evaluations_too(minutes: int) -> None:
