@@ -164,7 +164,9 @@ class Planner(Generic[W]):
                 self._credit += _FORGIVEN_DEBT
             return own_s - step_s
         self._shared_in_a_row += 1
-        if len(self._single_unit_s) == 1 and self._own_unit_s[-1] < self._single_unit_s[0] / 1.5:
+        # Later, one step that happens to be fast would cost a step without workers.
+        is_early = len(self._single_unit_s) == 1 and self._shared_in_a_row <= _HISTORY
+        if is_early and self._own_unit_s[-1] < self._single_unit_s[0] / 1.5:
             self._shared_in_a_row = _CALIBRATION_STEPS  # that step was slowed, as by compiling
         single_s = self.estimate_single_s(sum(plan.works))
         gain = 1 - step_s / single_s

@@ -111,3 +111,10 @@ def test_checks_thin_out_to_two_percent_at_random_steps(monkeypatch: pytest.Monk
     assert checked[1] <= 13
     assert len(checked) / 15_000 == pytest.approx(0.02, rel=0.15)
     assert len({later - earlier for earlier, later in pairwise(checked)}) > 20
+
+
+def test_one_fast_step_after_a_cold_first_step_costs_no_step_without_workers() -> None:
+    def host(step: int, share: float) -> float:
+        return share * {1: 1.35, 10: 0.8}.get(step, 1)
+
+    assert max(simulate(_equal, host=host)[2:100]) < 0.8
