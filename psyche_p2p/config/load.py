@@ -46,8 +46,9 @@ _REFUSED = {
     "objective.scale_rewards": "it is none; batch needs the other peers' rewards",
     "objective.top_entropy_quantile": "it needs the other peers' entropies",
     "objective.num_iterations": "every round samples at the weights that it trains",
+    "optimizer.max_local_steps": "local steps stop at 32; rounds.max_batch_growth limits growth",
 }
-"""Options of TRL's `GRPOConfig` that a run cannot have."""
+"""Removed keys, and options of TRL's `GRPOConfig` that a run cannot have."""
 _FIXED_WORDING = {
     "missing": "is required",
     "finite_number": "must be a finite number",
@@ -88,7 +89,7 @@ def read_run_values(path: Path, *, without_model: bool = False) -> dict[str, Any
     _require_stated_version(values, str(path))
     if without_model:
         model = values.pop("model", None)
-        if isinstance(model, dict) and "max_tier" in model and not _is_built_in(path):
+        if isinstance(model, dict) and "max_tier" in model and not is_built_in(path):
             values["model"] = {"max_tier": model["max_tier"]}
     _require_valid_values(values, str(path))
     return values
@@ -190,7 +191,7 @@ def _parse_class(owner: type) -> ast.stmt:
     return ast.parse(inspect.getsource(owner)).body[0]
 
 
-def _is_built_in(path: Path) -> bool:
+def is_built_in(path: Path) -> bool:
     return str(path) in shipped_names() and not path.is_file()
 
 
@@ -207,7 +208,7 @@ def _refuse_earlier_run_file(path: Path) -> None:
 
 
 def _read(path: Path) -> bytes:
-    if _is_built_in(path):
+    if is_built_in(path):
         path = SHIPPED / f"{path}.toml"
     try:
         with path.open("rb") as file:

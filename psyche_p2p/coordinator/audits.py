@@ -38,10 +38,6 @@ INVITED_TOLERANCE = 0.5
 
 For scale: an update of zeros has a distance of 0.7, and one trained on other data more than 1.
 """
-MAX_AUDITED_STEPS = 32
-"""The largest number of local steps per round at which audits have convicted a cheater. At 128
-steps and the default learning rate, a cheat went unnoticed.
-"""
 _KEPT_PASSES = 8
 """The number of passes that the log keeps per trainer: enough to span the auditable rounds."""
 

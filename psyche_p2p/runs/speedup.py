@@ -8,7 +8,8 @@ trainers are busy for enough of the round. Stragglers and lost rounds are left o
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -17,8 +18,10 @@ import numpy as np
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.planner import find_max_growth
+from psyche_p2p.coordinator.planner import MIN_BUSY_PERMILLE, find_max_growth
+from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.node.storage.capacity import estimate_round_bytes, estimate_update_bytes
+from psyche_p2p.runs.efficiency import estimate_speedup_on_free_links
 from psyche_p2p.runs.measure import Measurement
 
 _CONSENSUS_S = 0.05
@@ -40,12 +43,6 @@ _LEAST_GAIN = 1.04
 """The factor by which half the bits must speed up a round for a run to keep them."""
 _MAX_MACHINES = 256
 _MAX_SPEED_RATIO = 1e6
-_MULOCO_MACHINES = (1, 2, 4, 8, 32)
-_MULOCO_SPEEDUPS = (1.0, 1.7, 2.6, 4.0, 6.0)
-"""The speedup of `muloco`, at equal loss, for each number in `_MULOCO_MACHINES`. It is less than
-that number because a mean of local steps is worth less than their sum. The values were measured by
-`tools/bench speedup pretrain`, except for the last, which is a guess.
-"""
 _BISECTIONS = 40
 
 
@@ -62,18 +59,24 @@ class Prediction:
     bits: int
     """The bits per parameter in an update."""
     growth: int
-    """The factor on a round's samples, and with `muloco` on its local steps."""
+    """The factor on a round's samples."""
+    rounds: int
+    """The number of rounds of that size in the run."""
     round_bytes: int
     """The bytes that each machine sends in a round. It receives as many."""
     round_s: float
     """The duration of a round."""
+    transfer_s: float
+    """The time that a machine needs to upload its bytes of a round."""
+    utilization: float
+    """The share of the machines' time that goes into forward and backward passes."""
 
 
 class RoundEstimate(NamedTuple):
     """The seconds of a round."""
 
     busy_s: float
-    """Those in which a trainer does not wait."""
+    """Those that the coordinator's planner counts as training."""
     round_s: float
 
 
@@ -129,13 +132,16 @@ def estimate_round(
     received = estimate_round_bytes(config, len(speeds)) / estimate_update_bytes(config)
     updates_s = measured.store_s + measured.apply_s + received * measured.receive_s
     host_s = _HOST_FACTOR * updates_s + _CONSENSUS_S
-    if len(speeds) > 1:
-        device_s *= 1 + config.committee.audit_fraction
-    turnaround_s = device_s + host_s + transfer_s
+    audit_s = config.committee.audit_fraction * device_s if len(speeds) > 1 else 0.0
     if not config.optimizer.pipeline_depth:
-        return RoundEstimate(device_s + host_s, turnaround_s)
+        training_s = _estimate_device_s(config, measured, speeds, batch, growth)
+        # A trainer audits while it waits for the others' updates.
+        return RoundEstimate(training_s, device_s + host_s + max(transfer_s, audit_s))
+    device_s += audit_s
+    turnaround_s = device_s + host_s + transfer_s
     # With overlap, two rounds are in flight. So the busiest of device, host and link sets the pace,
-    # unless a round's way through all three takes more than twice as long.
+    # unless a round's way through all three takes more than twice as long. On a CPU the host's work
+    # lowers the speed that a trainer reports, so the planner takes it for training.
     busy_s = device_s + host_s if measured.is_on_cpu else device_s
     whole_host_s = contention * (encode_s + host_s)
     turnaround_s += min(transfer_s, _MAX_QUEUED_S)  # the other round's update fills the queue
@@ -158,7 +164,9 @@ def _estimate_device_s(
 ) -> float:
     """Estimate the time in which machines compute a round's updates, and spend `between_s` each."""
     samples = batch * growth
-    steps = config.optimizer.local_steps * growth if config.optimizer.traits.has_local_steps else 1
+    steps = config.optimizer.steps_per_round
+    if growth > 1:
+        steps = rules_of(config).count_local_steps(samples)
     fixed_s = min(steps, math.ceil(samples / len(speeds))) * measured.step_s + between_s
     alone_s = (samples * measured.sample_s + fixed_s) / max(speeds) * speeds[0]
     if len(speeds) == 1:
@@ -190,41 +198,55 @@ def predict_speedup(
     Args:
         link_mbit: Each machine's bandwidth, in either direction.
     """
-    rules = rules_of(config)
     batch = config.rounds.global_batch_size
 
     def estimate(bits: int, growth: int) -> RoundEstimate:
-        transfer_s = 8 * estimate_round_bytes(config, len(speeds), bits) / (1e6 * link_mbit)
+        transfer_s = estimate_transfer_s(config, len(speeds), bits, link_mbit)
         return estimate_round(config, measured, speeds, batch, growth, transfer_s)
 
-    def is_busy(bits: int, growth: int) -> bool:
-        busy_s, round_s = estimate(bits, growth)
-        return 1000 * busy_s >= rules.min_busy_permille * round_s
-
-    bits = rules.max_bits
-    growth = 1
-    max_growth = find_max_growth(rules)
-    while bits > rules.slow_link_bits and not is_busy(bits, growth):
-        if estimate(bits, growth).round_s < _LEAST_GAIN * estimate(bits // 2, growth).round_s:
-            break  # the link is not what they wait for
-        bits //= 2
-    while growth < max_growth and not is_busy(bits, growth):
-        if 1000 * estimate(bits, growth + 1).round_s > rules.max_planned_ms:
-            break
-        growth += 1
-    rounds = config.run.total_tokens / (batch * config.data.sequence_length)
+    bits, growth = _predict_size(rules_of(config), estimate)
+    rounds = config.run.total_tokens / config.round_tokens
     round_s = estimate(bits, growth).round_s
     together_s = rounds / growth * round_s
     # Machines that take local steps need more tokens than one machine to reach the same loss.
-    if rules.has_local_steps:
+    if config.optimizer.traits.has_local_steps:
         machines = sum(speeds) / max(speeds)
-        together_s *= machines / float(np.interp(machines, _MULOCO_MACHINES, _MULOCO_SPEEDUPS))
+        together_s *= machines / estimate_speedup_on_free_links(machines, rounds / growth)
     first_speeds = speeds[: config.members.init_min_members]
     if first_speeds != speeds:
         unaided_s = rounds * estimate_round(config, measured, first_speeds, batch).round_s
         unaided_share = min(1.0, overheads.joining_s / unaided_s)
         together_s = unaided_share * unaided_s + (1 - unaided_share) * together_s
     script_s = estimate_script_s(config, measured) * speeds[0] / max(speeds)
-    speedup = (overheads.script_s + script_s) / (overheads.run_s + together_s)
-    round_bytes = estimate_round_bytes(config, len(speeds), bits)
-    return Prediction(speeds, link_mbit, speedup, bits, growth, round_bytes, round_s)
+    passes_s = batch * growth * measured.sample_s * speeds[0] / sum(speeds)
+    return Prediction(
+        speeds=speeds,
+        link_mbit=link_mbit,
+        speedup=(overheads.script_s + script_s) / (overheads.run_s + together_s),
+        bits=bits,
+        growth=growth,
+        rounds=math.ceil(rounds / growth),
+        round_bytes=estimate_round_bytes(config, len(speeds), bits),
+        round_s=round_s,
+        transfer_s=estimate_transfer_s(config, len(speeds), bits, link_mbit),
+        utilization=passes_s / round_s,
+    )
+
+
+def estimate_transfer_s(config: RunConfig, machines: int, bits: int, link_mbit: float) -> float:
+    """Estimate the time in which each of some machines uploads its bytes of a round."""
+    return 8 * estimate_round_bytes(config, machines, bits) / (1e6 * link_mbit)
+
+
+def _predict_size(rules: Rules, estimate: Callable[[int, int], RoundEstimate]) -> tuple[int, int]:
+    """Return the bits and the growth at which the planner settles, given a round of each size."""
+    bits = rules.max_bits
+    if estimate(bits, 1).round_s >= _LEAST_GAIN * estimate(rules.slow_link_bits, 1).round_s:
+        bits = rules.slow_link_bits
+
+    def is_final(growth: int) -> bool:
+        busy_s, round_s = estimate(bits, growth)
+        is_busy = 1000 * busy_s >= MIN_BUSY_PERMILLE * round_s
+        return is_busy or 1000 * estimate(bits, growth + 1).round_s > rules.max_planned_ms
+
+    return bits, 1 + bisect_left(range(1, find_max_growth(rules)), x=True, key=is_final)

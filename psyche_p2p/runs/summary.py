@@ -11,8 +11,8 @@ from psyche_p2p.common.ids import Tier
 from psyche_p2p.common.text import round_off, show_duration
 from psyche_p2p.config import LoRAConfig, ModelConfig, Quantization, RunConfig
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.audits import MAX_AUDITED_STEPS
-from psyche_p2p.coordinator.planner import MIN_ROUNDS, find_max_local_steps
+from psyche_p2p.coordinator.planner import MIN_ROUNDS
+from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
 from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.model.nn.hf_decoder import read_hf_config
 from psyche_p2p.model.spec.hf_names import has_other_names
@@ -42,10 +42,9 @@ from psyche_p2p.runs.plan import (
 )
 from psyche_p2p.runs.request import BATCH_KEY, TOKENS_KEY
 from psyche_p2p.runs.sample_length import estimate_shortest_length
+from psyche_p2p.runs.scaling_summary import HELPFUL, describe_scaling, warn_of_slow_link
 from psyche_p2p.runs.speedup import Prediction, estimate_round, estimate_script_s
 
-_HELPFUL = 1.15
-"""The smallest speedup that counts as a gain. Less is within the error of the prediction."""
 _MUCH_SLOWER = 1.5
 """The factor by which a lone peer's steps must be slower than a plain script's for a warning."""
 _NOTICED_S = 60.0
@@ -108,6 +107,7 @@ def summarize(
         ("time", _describe_time(config, planner.measured, duration_s)),
         *_describe_predicted_time(config, planner, predicted),
         *_describe_speedup(config, planner, predicted),
+        *describe_scaling(config, planner, predicted),
         *_describe_audits(config),
         *_describe_memory(config),
         ("disk", _describe_disk(config)),
@@ -115,9 +115,11 @@ def summarize(
         *_describe_bases(config, bases),
         # Warnings come last, next to the command that starts the run.
         *_warn_of_few_steps(config, planner),
+        *_warn_of_few_rounds(config),
         *_warn_of_large_steps(config, planner, rows),
         *_warn_of_low_rate(config),
         *_warn_of_slow_host(config, planner.measured),
+        *warn_of_slow_link(config, planner, predicted),
         *_warn_of_open_run(config),
     ]
     lines = tuple(_format_line(label, text) for label, text in labelled)
@@ -302,11 +304,14 @@ def _describe_speedup(
     size = f"{round_off(predicted.round_bytes / 1e6)} MB a {unit} ({predicted.bits}-bit updates)"
     growth = f"; {unit}s grow {predicted.growth} times" if predicted.growth > 1 else ""
     yield "", f"each sends and receives {size}{growth}"
-    if predicted.speedup < _HELPFUL:
+    if predicted.speedup < HELPFUL:
         yield "", f"{'a second machine' if len(speeds) == 2 else 'more machines'} will not help"
     for how, other in _list_remedies(config, planner):
-        if other.speedup >= _HELPFUL * max(1, predicted.speedup):
+        if other.speedup >= HELPFUL * max(1, predicted.speedup):
             yield "", f"{other.speedup:.1f} times with {how}"
+
+
+def _warn_of_few_rounds(config: RunConfig) -> Iterator[tuple[str, str]]:
     if config.optimizer.traits.has_local_steps and count_rounds(config) < MIN_ROUNDS:
         cause = f"{config.optimizer.name} needs {MIN_ROUNDS} rounds to gain from more machines"
         yield "warning", f"{cause}, and this run has {count_rounds(config)}: raise its budget"
@@ -340,14 +345,9 @@ def _list_remedies(config: RunConfig, planner: Planner) -> Iterator[tuple[str, P
 def _describe_audits(config: RunConfig) -> Iterator[tuple[str, str]]:
     """Warn if local steps amplify rounding until honest replays diverge."""
     rules = rules_of(config)
-    if rules.audit_permille and find_max_local_steps(rules) > MAX_AUDITED_STEPS:
-        is_always = rules.local_steps > MAX_AUDITED_STEPS
-        when = "" if is_always else " if a slow link makes rounds grow so far"
-        # The maximum limits only their growth.
-        keys = ("local_steps", "max_local_steps") if is_always else ("max_local_steps",)
-        options = " ".join(f"--set optimizer.{key}={MAX_AUDITED_STEPS}" for key in keys)
-        remedy = f"{options} keeps them sharp"
-        yield "audits", f"blind beyond about {MAX_AUDITED_STEPS} local steps{when}; {remedy}"
+    if rules.audit_permille and rules.local_steps > MAX_AUDITED_STEPS:
+        remedy = f"--set optimizer.local_steps={MAX_AUDITED_STEPS} keeps them sharp"
+        yield "audits", f"blind beyond about {MAX_AUDITED_STEPS} local steps; {remedy}"
 
 
 def _describe_memory(config: RunConfig) -> Iterator[tuple[str, str]]:

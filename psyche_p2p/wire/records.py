@@ -316,7 +316,7 @@ class Sizing:
 
     bits: int
     growth: int = 1
-    """The multiplier on the configured samples and, with MuLoCo, local steps."""
+    """The multiplier on the configured samples of a round."""
     since_round: int = 0
     """The first round of this size."""
     reason: SizeReason = SizeReason.CONFIGURED

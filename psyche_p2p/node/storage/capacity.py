@@ -60,7 +60,9 @@ def estimate_round_bytes(config: RunConfig, members: int, bits: int = 0) -> int:
     if members < 2 * group_size or rules.fixed_decider is not None:
         return (members - 1) * update_bytes
     sum_bytes = max(update_bytes, estimate_update_bytes(config, _COARSEST_SUM_BITS))
-    return group_size * update_bytes + sum_bytes
+    # A peer sends no piece to itself, and a group's own reducers need no copy of its sum.
+    pieces_bytes = group_size * update_bytes * (members - 1) // members
+    return pieces_bytes + sum_bytes * (members - group_size) // members
 
 
 def estimate_written_bytes(config: RunConfig, members: int, bits: int) -> int:

@@ -103,7 +103,7 @@ def test_steps_of_many_rows_get_a_warning_whose_options_give_more_steps(
     ((factor, options),) = re.findall(r"(\d+) times smaller.*\s+give (.*)", plan.output)
     advised = Plan(tmp_path / "again", model, rows, f"--epochs 4 {options}")
     assert advised.steps == pytest.approx(int(factor) * plan.steps, rel=0.3)
-    assert advised.config.rounds.max_batch_growth == 1
+    assert advised.config.rounds.max_batch_growth == 0
     assert "cut the ends of 5 rows" in advised.output
     assert "times smaller" not in advised.output
 

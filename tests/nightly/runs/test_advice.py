@@ -53,8 +53,8 @@ _TABLE = {
         f"{_FILE} --batch-size 64 --set optimizer.local_steps=64", "(--set .*) keeps", _ANOTHER
     ),
     "growing rounds": Advice(
-        f"{_FILE} --set optimizer.local_steps=12 --set optimizer.max_local_steps=128",
-        "(--set .*) keeps",
+        f"{_FILE} --tokens 100000000",
+        "(--set .*) prevents",
         _ANOTHER,
     ),
     "file without a base": Advice(f"{_TOKENS} --lora-rank 2", "give (--from)", r"!! \1 chat"),

@@ -51,6 +51,13 @@ def test_slow_link_does_not_keep_the_one_bit_of_a_joiner() -> None:
     assert run.list_changes(28) == [(1, 1), (2, 1)]
 
 
+@pytest.mark.slow
+def test_joiner_does_not_keep_waiting_trainers_in_short_rounds() -> None:
+    run = start_run(peers=2, max_batch_growth=16)
+    run.bit_ms = 10_000
+    assert keep_joining(run, 12)[-1] == (1, 6)
+
+
 def test_run_with_equal_batches_lends_its_bits_too() -> None:
     run = start_run(equal_batches=True)
     assert keep_joining(run, 4)[-1] == (4, 1)

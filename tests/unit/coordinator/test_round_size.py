@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 from psyche_p2p.common.errors import Rejected
+from psyche_p2p.coordinator import rules_of
+from psyche_p2p.coordinator.assignment import open_rounds
 from psyche_p2p.coordinator.mempool import Statements
 from psyche_p2p.coordinator.planner import PROBE_INTERVAL_ROUNDS
 from psyche_p2p.coordinator.proposal import make_close_round
@@ -108,19 +110,45 @@ def test_audits_during_the_exchange_do_not_hide_the_wait_for_it() -> None:
 
 
 @pytest.mark.slow
-def test_muloco_keeps_two_bits_and_trains_three_times_as_long_as_it_waits() -> None:
+def test_muloco_keeps_two_bits_and_trains_85_percent_of_the_time() -> None:
     run = start("muloco", bit_ms=TRAIN_MS * 3 // 4)
-    assert run.play(8) == [(4, 1)] * 2 + [(2, 1)] * 3 + [(2, 5)] * 3
-    assert head(run.world).local_steps == 5 * 8
+    assert run.play(8) == [(4, 1)] * 2 + [(2, 1)] * 3 + [(2, 9)] * 3
+    assert head(run.world).local_steps == 32
+
+
+@pytest.mark.parametrize(
+    ("configured", "growth", "steps"),
+    [(8, 1, 8), (8, 3, 24), (8, 64, 32), (12, 3, 32), (50, 4, 50)],
+)
+def test_local_steps_stop_at_32_and_their_batch_grows_instead(
+    configured: int, growth: int, steps: int
+) -> None:
+    rules = rules_of(make_config(optimizer={"name": "muloco", "local_steps": configured}))
+    assert rules.count_local_steps(growth * rules.batch_size) == steps
+
+
+@pytest.mark.parametrize(("fitting_growth", "steps"), [(8, 32), (2, 16)])
+def test_round_that_the_deadline_cuts_loses_its_grown_batch_before_its_steps(
+    fitting_growth: int, steps: int
+) -> None:
+    state = start("muloco").world.state
+    rules = replace(state.rules, max_round_ms=fitting_growth * TRAIN_MS * 3 // 2)
+    grown = replace(state, rules=rules, open_rounds=(), sizing=replace(state.sizing, growth=16))
+    assert open_rounds(grown).open_rounds[0].local_steps == steps
+
+
+def test_fewer_bits_are_kept_even_if_trainers_are_busy_for_under_a_permille() -> None:
+    long = {"max_round_train_s": 20_000.0, "epoch_s": 100_000.0}
+    assert start("muloco", bit_ms=1000 * TRAIN_MS, rounds=long).play(6)[-1] == (2, 31)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("sections", "expected"),
     [
-        ({}, (2, 16)),
-        ({"optimizer": {"max_local_steps": 30}}, (2, 3)),
-        ({"optimizer": {"bits": 8}}, (8, 16)),
+        ({}, (2, 31)),
+        ({"rounds": {"max_batch_growth": 3}}, (2, 3)),
+        ({"optimizer": {"bits": 8}}, (8, 20)),
         ({"run": {"total_rounds": 5 * 64}}, (2, 5)),
         ({"rounds": {"max_round_train_s": 15.0}}, (2, 5)),
         ({"distillation": {"enabled": True, "targets_wait_s": 10.0}}, (2, 1)),
@@ -170,9 +198,9 @@ def test_bits_that_did_not_help_are_tried_again_once_the_link_slows_down() -> No
 @pytest.mark.slow
 def test_growth_is_undone_at_once_if_the_waits_show_room() -> None:
     run = start("muloco", bit_ms=1000)
-    assert run.play(8)[-1] == (2, 8)
+    assert run.play(8)[-1] == (2, 15)
     run.bit_ms = 0
-    assert run.list_changes(12) == [(2, 8), (2, 4), (2, 2), (2, 1), (4, 1)]
+    assert run.list_changes(15) == [(2, 15), (2, 8), (2, 4), (2, 2), (2, 1), (4, 1)]
 
 
 @pytest.mark.slow
@@ -297,7 +325,9 @@ def test_configured_sign_updates_stay_on_any_link(bit_ms: int) -> None:
 
 def test_grace_period_grows_before_the_first_larger_round() -> None:
     """Training becomes about as long as the exchange, so twice either would leave no slack."""
-    run = start("muloco", fixed_ms=4 * TRAIN_MS, optimizer={"bits": 2, "max_local_steps": 40})
+    run = start(
+        "muloco", fixed_ms=4 * TRAIN_MS, optimizer={"bits": 2}, rounds={"max_batch_growth": 5}
+    )
     assert run.play(3)[-1] == (2, 5)
     assert grace_ms(run.world.state) > 1.5 * (4 + 5) * TRAIN_MS
 

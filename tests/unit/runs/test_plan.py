@@ -11,6 +11,7 @@ import pytest
 
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.coordinator import rules_of
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.samples import TokenSamples
 from psyche_p2p.runs.measure import Measurement
@@ -88,7 +89,7 @@ def test_batch_size_suits_the_budget(
     ],
 )
 def test_only_a_planned_batch_may_grow(choices: dict[str, Any], growth: int) -> None:
-    assert make_planner(**choices).plan_fine_tuning().rounds.max_batch_growth == growth
+    assert rules_of(make_planner(**choices).plan_fine_tuning()).max_growth == growth
 
 
 @pytest.mark.parametrize(
@@ -164,20 +165,11 @@ def test_summary_suggests_lora_only_where_it_is_supported() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("steps", "most", "rate", "line"),
-    [
-        (8, 32, 0.02, ""),
-        (8, 128, 0.001, "blind beyond about 32 local steps if a slow link"),
-        (8, 128, 0.02, "blind beyond about 32 local steps if a slow link"),
-        (64, 64, 0.02, "blind beyond about 32 local steps;"),
-    ],
-)
-def test_summary_says_where_audits_are_blind(steps: int, most: int, rate: float, line: str) -> None:
+@pytest.mark.parametrize(("steps", "line"), [(32, ""), (64, "blind beyond about 32 local steps;")])
+def test_summary_says_where_audits_are_blind(steps: int, line: str) -> None:
     planner = make_planner()
-    local = {"optimizer.local_steps": steps, "optimizer.max_local_steps": most}
-    run = {"optimizer.name": "muloco", "schedule.learning_rate": rate, "run.total_tokens": 10**9}
-    text = "\n".join(summarize(with_changes(planner.config, local | run), planner).lines)
+    run = {"optimizer.name": "muloco", "optimizer.local_steps": steps, "run.total_tokens": 10**9}
+    text = "\n".join(summarize(with_changes(planner.config, run), planner).lines)
     assert line in text
     assert ("blind" in text) == bool(line)
 

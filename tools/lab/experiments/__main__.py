@@ -35,7 +35,7 @@ _CHANGES = (
     # The run would adapt these to the machine's load, and so differently for each mix.
     "rounds.equal_batches=true",
     "optimizer.local_steps=1",
-    "optimizer.max_local_steps=1",
+    "rounds.max_batch_growth=1",
     "optimizer.bits=4",
 )
 _WARMUP_SHARE = 8

@@ -14,9 +14,8 @@ from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.common.events import Audited, MemberChanged
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.audits import MAX_AUDITED_STEPS
-from psyche_p2p.coordinator.planner import find_max_local_steps
 from psyche_p2p.coordinator.state.quorum import max_faulty
+from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
 
 ATTACKS = {
     Attack.NEGATED: "negates its updates",
@@ -49,11 +48,10 @@ def _list_obstacles(plan: Plan, config: RunConfig) -> Iterator[tuple[str, str]]:
         yield "this run has no audits", "use --set committee.audit_fraction=0.05"
     if not rules.has_ejections:
         yield "this run only reports failed audits", "use --set committee.audit_action=eject"
-    if find_max_local_steps(rules) > MAX_AUDITED_STEPS:
-        steps = min(rules.local_steps, MAX_AUDITED_STEPS)
+    if rules.local_steps > MAX_AUDITED_STEPS:
         yield (
             f"audits are unreliable beyond {MAX_AUDITED_STEPS} local steps",
-            f"use --set optimizer.local_steps={steps} --set optimizer.max_local_steps={steps}",
+            f"use --set optimizer.local_steps={MAX_AUDITED_STEPS}",
         )
     if plan.cheater is Attack.OTHER_TEXT and not rules.has_local_steps:
         # Their distance is about 0.4, for which an invited trainer is only reported.

@@ -137,7 +137,7 @@ class Schedule:
     parameters: int = 0
     """The trained parameters. With any, the sizes of updates and sums follow the round's bits."""
     bits: int = 0
-    max_batch_growth: int = 1
+    max_batch_growth: int = 0
     apply_ms: int = 0
     """The time to apply a round, for which the training of the round that opens then waits."""
     batch_ms: int = 0

@@ -35,7 +35,7 @@ from lab.trainer.commands import make_train
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import BatchInterval, Helper, Tier
 from psyche_p2p.config import LoRAConfig, ModelConfig, Quantization
-from psyche_p2p.coordinator.audits import MAX_AUDITED_STEPS
+from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint

@@ -51,7 +51,7 @@ _CHANGES = (
     "rounds.epoch_s=3600",  # the default; nano's ten minutes would be a dozen of these rounds
     # Keep the rounds as they are. The run would enlarge them, since its trainers mostly wait.
     "optimizer.local_steps=1",
-    "optimizer.max_local_steps=1",
+    "rounds.max_batch_growth=1",
     "rounds.equal_batches=true",
 )
 _CROWD = 16

@@ -83,7 +83,7 @@ class Entry:
             "schedule.final_ratio": 0.0,
             "schedule.learning_rate": recipe.learning_rate,
             "optimizer.local_steps": recipe.local_steps,
-            "optimizer.max_local_steps": recipe.local_steps,
+            "rounds.max_batch_growth": 1,
             "optimizer.bits": recipe.bits,
         }
         config = make_config(MODEL, LENGTH, rounds * sum(batches), self.seed, changes)
