@@ -15,7 +15,7 @@ from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.common.text import is_printable, redact_url
 from psyche_p2p.config import ModelConfig, OptimizerConfig, RunConfig
-from psyche_p2p.config.load import read_run_values
+from psyche_p2p.config.load import is_built_in, read_run_values
 from psyche_p2p.config.schema import MAX_INTEGER
 from psyche_p2p.data.load import (
     PREPARED_TOKENS,
@@ -186,7 +186,7 @@ def _require_plain_rows(plan: Preparation, tokenizer: Path) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _FromFile:
-    """The `Origin` of a run file. Only its budget is planned, and only if one is given."""
+    """The `Origin` of a run file. Its budget and timeouts are planned, and a preset's batch."""
 
     file: RunFile
     values: dict[str, Any]
@@ -222,7 +222,7 @@ class _FromFile:
         return None
 
     def plan(self, planner: Planner) -> RunConfig:
-        return planner.plan_budget()
+        return planner.plan_preset() if is_built_in(self.file.path) else planner.plan_budget()
 
     def find_tokenizer(self, config: RunConfig) -> TokenizerFiles:
         """Return the model's own tokenizer, or else the one that prepared the local data."""

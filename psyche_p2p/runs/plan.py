@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from psyche_p2p.common.errors import ConfigError
@@ -12,15 +12,22 @@ from psyche_p2p.common.text import show_duration
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.schema import CommitteeConfig
 from psyche_p2p.coordinator import rules_of
+from psyche_p2p.coordinator.planner import MIN_BUSY_PERMILLE, MIN_ROUNDS
+from psyche_p2p.coordinator.state.rules import MAX_STEP_TOKENS
 from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.memory import BF16_BYTES, FLOAT_BYTES
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.jobs.checkpoints import count_eval_samples, count_shortest_interval
-from psyche_p2p.node.storage.capacity import estimate_round_bytes
 from psyche_p2p.runs.measure import Measurement
-from psyche_p2p.runs.request import BATCH_KEY, TOKENS_KEY, Choices
-from psyche_p2p.runs.speedup import Overheads, Prediction, estimate_round, predict_speedup
+from psyche_p2p.runs.request import BATCH_KEY, TIMEOUT_KEY, TOKENS_KEY, Choices
+from psyche_p2p.runs.speedup import (
+    Overheads,
+    Prediction,
+    estimate_round,
+    estimate_transfer_s,
+    predict_speedup,
+)
 
 BASE_BATCH = 16
 """The batch size, in samples, from which planning starts."""
@@ -48,12 +55,28 @@ _LONGEST_DEFAULT_S = 7 * 86400.0
 learning rate schedule completes.
 """
 _MAX_WARMUP_ROUNDS = 10
+_EPOCH_KEY = "rounds.epoch_s"
 _MIN_EPOCH_S = 600.0
 _MIN_TIMEOUT_S = 300.0
-_WAITING_FRACTION = 0.15
+_WAITING_FRACTION = (1000 - MIN_BUSY_PERMILLE) / 1000
 """The part of a round for which trainers still wait when rounds stop growing."""
 _LONG_EXCHANGE_S = 10.0
 """With a shorter exchange, rounds last about a minute at most, and a rewind costs little time."""
+_MAX_TIMEOUT_S = 6 * 3600.0
+_TIMEOUT_EXCHANGES = 12
+"""The round timeout, in exchanges of updates. A round in which trainers are 85% busy lasts almost
+seven exchanges, and may take two thirds of the timeout. The rest is for the host's work.
+"""
+_HOME_MBIT = 20.0
+_LATER_MACHINES = 8
+"""A timeout cannot be amended, so it suits at least so many machines, with an uplink of at most
+`_HOME_MBIT`. From this number on, aggregation is sharded and a peer's traffic hardly grows.
+"""
+_EPOCH_TIMEOUTS = 4
+_GPU_PASSES_PER_STEP = 4
+"""On a GPU, a local step's passes should take so many times as long as its optimizer step, where
+on a CPU equal times suffice. Small micro-batches also leave a GPU waiting for kernel launches.
+"""
 _LAUNCH_S = 15.0
 """The seconds allowed for starting a peer's processes and network, and writing its result."""
 _IMPORT_S = 10.0
@@ -82,10 +105,14 @@ def find_least_batch(config: RunConfig, choices: Choices) -> int:
     return _even_out(config, choices, _MIN_BATCH)
 
 
+def _count_machines(config: RunConfig, choices: Choices) -> int:
+    """Return the number of trainers that the creator has told of."""
+    return len(choices.speeds) or config.members.init_min_members
+
+
 def _even_out(config: RunConfig, choices: Choices, batch: int) -> int:
     """Round a batch size so that it divides evenly among trainers and their local steps."""
-    trainers = len(choices.speeds) or config.members.init_min_members
-    unit = trainers * config.optimizer.steps_per_round
+    unit = _count_machines(config, choices) * config.optimizer.steps_per_round
     return unit * max(1, round(batch / unit))
 
 
@@ -136,8 +163,55 @@ class Planner:
         batch = self.config.rounds.global_batch_size
         return self._finish(batch, self._count_rounds(batch, is_tuned=False), is_tuned=False)
 
+    def plan_preset(self) -> RunConfig:
+        """Plan a built-in configuration like a run file, with a batch that suits the machines."""
+        config = self.plan_budget()
+        # The schedules of distillation count rounds, of which a larger batch would leave fewer.
+        if self.choices.is_given(BATCH_KEY) or config.distillation.enabled:
+            return config
+        batch = config.rounds.global_batch_size
+        most = min(self._count_useful_samples() // batch, count_rounds(config) // MIN_ROUNDS)
+        if most < 2:
+            return config
+        # A power of two, so that noise in the measurement rarely changes the run.
+        factor = 1 << (most.bit_length() - 1)
+        warmup_tokens = config.schedule.warmup_tokens
+        stretched_tokens = min(factor * warmup_tokens, config.run.total_tokens // 10)
+        planned = {
+            BATCH_KEY: factor * batch,
+            "schedule.warmup_tokens": max(warmup_tokens, stretched_tokens),
+        }
+        return replace(self, config=self.choices.fill(self.config, planned)).plan_budget()
+
+    def _count_useful_samples(self) -> int:
+        """Return the samples of a round with which no machine mostly takes optimizer steps."""
+        config = self.config
+        measured = self.measured
+        ratio = 1 if measured.is_on_cpu else _GPU_PASSES_PER_STEP
+        own_samples = max(1, round(ratio * measured.step_s / measured.sample_s))
+        step_samples = _count_machines(config, self.choices) * own_samples
+        most = MAX_STEP_TOKENS // config.data.sequence_length
+        return config.optimizer.steps_per_round * min(step_samples, most)
+
     def _plan_intervals(self, config: RunConfig) -> RunConfig:
-        return self._add_checkpoints(self._audit_while_waiting(config))
+        return self._add_checkpoints(self._audit_while_waiting(self._fit_timeout(config)))
+
+    def _fit_timeout(self, config: RunConfig) -> RunConfig:
+        """Raise the round timeout until it lets rounds grow to amortize the exchange of updates."""
+        choices = self.choices
+        link_mbit = min(_HOME_MBIT, choices.link_mbit)
+        bits = rules_of(config).slow_link_bits
+        exchange_s = max(
+            estimate_transfer_s(config, machines, bits, link_mbit)
+            for machines in (_count_machines(config, choices), _LATER_MACHINES)
+        )
+        timeout_s = min(_MAX_TIMEOUT_S, float(math.ceil(_TIMEOUT_EXCHANGES * exchange_s)))
+        if choices.is_given(_EPOCH_KEY):
+            timeout_s = min(timeout_s, config.rounds.epoch_s / 2)
+        if choices.is_given(TIMEOUT_KEY) or timeout_s <= config.rounds.max_round_train_s:
+            return config
+        epoch_s = max(config.rounds.epoch_s, _EPOCH_TIMEOUTS * timeout_s)
+        return choices.fill(config, {TIMEOUT_KEY: timeout_s, _EPOCH_KEY: epoch_s})
 
     def _audit_while_waiting(self, config: RunConfig) -> RunConfig:
         """Audit during a long exchange, which shortens rewinds and shrinks the blob store."""
@@ -145,9 +219,8 @@ class Planner:
         if not is_default or not config.optimizer.traits.has_local_steps:
             return config
         bits = rules_of(config).slow_link_bits
-        machines = len(self.choices.speeds) or config.members.init_min_members
-        round_bits = 8 * estimate_round_bytes(config, machines, bits)
-        exchange_s = round_bits / (1e6 * self.choices.link_mbit)
+        machines = _count_machines(config, self.choices)
+        exchange_s = estimate_transfer_s(config, machines, bits, self.choices.link_mbit)
         round_s = exchange_s + self._estimate_round_s(config, config.rounds.global_batch_size)
         if exchange_s < max(_LONG_EXCHANGE_S, _WAITING_FRACTION * round_s):
             return config
@@ -267,8 +340,8 @@ class Planner:
             timeout_s = float(round(max(_MIN_TIMEOUT_S, 3 * self._estimate_round_s(config, batch))))
             planned |= {
                 BATCH_KEY: batch,
-                "rounds.max_round_train_s": timeout_s,
-                "rounds.epoch_s": max(_MIN_EPOCH_S, 4 * timeout_s),
+                TIMEOUT_KEY: timeout_s,
+                _EPOCH_KEY: max(_MIN_EPOCH_S, _EPOCH_TIMEOUTS * timeout_s),
                 "schedule.warmup_tokens": min(_MAX_WARMUP_ROUNDS, rounds // 10) * round_tokens,
                 "checkpoint.every_rounds": plan_checkpoint_interval(rounds, batch),
             }

@@ -16,6 +16,7 @@ from psyche_p2p.data.prepare.splits import Selection
 TOKENS_KEY = "run.total_tokens"
 LENGTH_KEY = "data.sequence_length"
 BATCH_KEY = "rounds.global_batch_size"
+TIMEOUT_KEY = "rounds.max_round_train_s"
 OBJECTIVE_KEY = "objective.name"
 OWNER_DECIDES_KEY = "committee.owner_decides"
 QUANTIZATION_KEY = "model.lora.quantization"
@@ -81,7 +82,7 @@ class Choices:
 
 @dataclass(frozen=True, slots=True)
 class RunFile:
-    """A configuration file that names its own data. Only its budget is planned."""
+    """A configuration file that names its own data."""
 
     path: Path
     """A TOML file, or the name of a built-in configuration such as `nano`."""
