@@ -26,6 +26,7 @@ BENCHMARKS = {
     "speedup": "Time to equal held-out loss against one machine, DDP and DiLoCo.",
     "synergy": "Held-out loss of tier mixes with the suffix gate, distillation and helper mode.",
     "scale": "Simulated traffic and round time against the number of peers.",
+    "utilization": "Simulated GPU utilization of pre-training on 3 to 32 home connections.",
 }
 _MODULES = {
     "audits": "audits.audits",
@@ -37,6 +38,7 @@ _MODULES = {
     "fleet": "scaling.fleet",
     "scale": "scaling.scale",
     "grid": "scaling.grid",
+    "utilization": "scaling.utilization",
     "gpu": "training.gpu",
     "pace": "pace.pace",
     "plan": "training.plan",

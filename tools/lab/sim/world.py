@@ -79,11 +79,15 @@ class _Applied:
 class World:
     """A simulated run: its peers, network, monitor and ground truth."""
 
-    def __init__(self, schedule: Schedule, trace: Trace | None = None) -> None:
+    peer_type = SimPeer
+
+    def __init__(
+        self, schedule: Schedule, trace: Trace | None = None, config: RunConfig | None = None
+    ) -> None:
         self.schedule = schedule
         self.trace = trace or Trace()
         self.loop = EventLoop()
-        self.config = make_config(schedule)
+        self.config = config or make_config(schedule)
         self.run_id = run_id(self.config)
         self.notary = Notary(self.run_id, schedule.has_real_signatures)
         self.unavailable: set[BlobHash] = set()
@@ -335,7 +339,7 @@ class World:
                 seed = f"byzantine {schedule.seed} {index}"
                 self.peers.append(ByzantinePeer(self, index, peer_keys, disk, attacks[index], seed))
             else:
-                self.peers.append(SimPeer(self, index, peer_keys, disk))
+                self.peers.append(self.peer_type(self, index, peer_keys, disk))
 
     def _honest(self) -> list[SimPeer]:
         return [peer for peer in self.peers if peer.is_honest]
