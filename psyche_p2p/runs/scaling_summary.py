@@ -35,6 +35,13 @@ def describe_scaling(config: RunConfig, planner: Planner, predicted: Prediction)
     )
     yield "rounds", f"about {predicted.rounds:,} of {size}, in which {utilization}"
     yield from _describe_batch_growth(config, predicted)
+    if rules.audit_permille and rules.has_ejections:
+        undone = min(rules.intervals.count_undone_rounds(), predicted.rounds)
+        cost = f"about {undone} rounds" if undone < predicted.rounds else "up to the whole run"
+        yield (
+            "",
+            f"convicting a cheater undoes {cost} ({show_duration(undone * predicted.round_s)})",
+        )
 
 
 def _describe_useful_machines(config: RunConfig, planner: Planner, predicted: Prediction) -> Lines:

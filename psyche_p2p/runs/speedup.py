@@ -132,12 +132,13 @@ def estimate_round(
     received = estimate_round_bytes(config, len(speeds)) / estimate_update_bytes(config)
     updates_s = measured.store_s + measured.apply_s + received * measured.receive_s
     host_s = _HOST_FACTOR * updates_s + _CONSENSUS_S
-    audit_s = config.committee.audit_fraction * device_s if len(speeds) > 1 else 0.0
+    audited = config.committee.audit_fraction if len(speeds) > 1 else 0.0
     if not config.optimizer.pipeline_depth:
         training_s = _estimate_device_s(config, measured, speeds, batch, growth)
-        # A trainer audits while it waits for the others' updates.
-        return RoundEstimate(training_s, device_s + host_s + max(transfer_s, audit_s))
-    device_s += audit_s
+        # A trainer audits during the exchange. The planner does not take the excess for waiting.
+        excess_s = max(0.0, device_s * audited / (1 - audited) - transfer_s)
+        return RoundEstimate(training_s + excess_s, device_s + host_s + transfer_s + excess_s)
+    device_s *= 1 + audited
     turnaround_s = device_s + host_s + transfer_s
     # With overlap, two rounds are in flight. So the busiest of device, host and link sets the pace,
     # unless a round's way through all three takes more than twice as long. On a CPU the host's work

@@ -105,11 +105,16 @@ def make_planner(job: Job, peers: int, link_mbit: float = UPLINK_MBIT) -> Planne
 
 
 class _Peer(SimPeer):
-    """A peer whose host takes time to store its update, and to validate what it downloads."""
+    """A peer that takes time to store its update, to audit, and to validate its downloads."""
 
     def training_ms(self, train: Train) -> int:
         host_ns = (_CLIP_NS + _STORE_NS) * self.world.schedule.parameters
         return super().training_ms(train) + round(host_ns / 1e6)
+
+    def _train(self, train: Train) -> None:
+        super()._train(train)
+        audited = self.world.config.committee.audit_fraction
+        self._busy_until_ms += round(self.training_ms(train) * audited / (1 - audited))
 
     def download(
         self, blob: Hashable, size: int, origins: Iterable[int], on_done: Callable[[bool], None]
@@ -149,6 +154,7 @@ def _simulate(job: Job, config: RunConfig, peers: int, seed: int) -> list[State]
         apply_ms=round(1000 * job.copying_s + apply_ns / 1e6),
         reduce_ms=round(_REDUCE_NS * parameters / 1e6),
         group_size=group_size,
+        audit_fraction=config.committee.audit_fraction,
         # With speeds, this only spaces the polls of idle peers.
         batch_ms=round(1000 * config.rounds.max_round_train_s),
     )
