@@ -3,6 +3,7 @@
 Utilization is the share of a GPU's time that goes into the passes of accepted updates, in steady
 rounds. The plan, the members and the coordinator are the shipped ones. Compute is a delay with the
 times of a simulated RTX 4090, links of 20 Mbit/s up and 100 down are ideal, and no machine fails.
+Whole virtual nodes repeat the cell of 100M parameters and 8 peers.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import click
 
 from lab.bench.figures import Figure, print_figures, seed_option
 from lab.bench.report import check_option
+from lab.bench.scaling.whole_nodes import measure_whole_nodes
 from lab.sim.network import LinkModel
 from lab.sim.peer import SimPeer
 from lab.sim.schedule import Schedule
@@ -43,6 +45,8 @@ _SETTLED_SHARE = 0.8
 """A run has found its round size once its rounds have this share of their final samples."""
 _MAX_SETTLING_PERCENT = 5
 _MAX_PREDICTION_ERROR = 0.15
+_CONFIRMED_CELL = ("100M", 8)
+_CONFIRMED_POINTS = 10
 # The host's nanoseconds per parameter, measured on one core. More threads get no credit here.
 _CLIP_NS = 1.6
 _STORE_NS = 2.0
@@ -214,6 +218,18 @@ def list_figures(name: str, peers: int, seed: int = 0) -> list[Figure]:
     return [replace(each, name=f"{name}, {peers} peers: {each.name}") for each in figures]
 
 
+def _confirm(percent: float, seed: int) -> Iterator[Figure]:
+    """Compare the simulator's utilization in one cell with that of whole virtual nodes."""
+    name, peers = _CONFIRMED_CELL
+    planner = make_planner(JOBS[name], peers)
+    result = measure_whole_nodes(planner.plan_preset(), planner.measured, peers, seed)
+    label = f"{name}, {peers} whole nodes"
+    least = percent - _CONFIRMED_POINTS
+    most = percent + _CONFIRMED_POINTS
+    yield Figure(f"{label}: utilization", 100 * result["utilization"], "%", least, most)
+    yield Figure(f"{label}: upload", result["bits"], "bits per parameter and round")
+
+
 @click.command(help=__doc__, epilog="Example: tools/bench utilization --check")
 @click.option(
     "--model", "models", type=click.Choice(tuple(JOBS)), multiple=True, help="Only these."
@@ -227,6 +243,9 @@ def bench(
 ) -> ExitCode:
     def list_all() -> Iterator[Figure]:
         for name, peers in product(models or JOBS, counts or PEERS):
-            yield from list_figures(name, peers, seed)
+            figures = list_figures(name, peers, seed)
+            yield from figures
+            if (name, peers) == _CONFIRMED_CELL:
+                yield from _confirm(figures[0].value, seed)
 
     return print_figures("utilization", list_all(), as_json, check)

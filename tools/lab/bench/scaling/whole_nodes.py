@@ -1,0 +1,63 @@
+"""A cell of `tools/bench utilization` on whole virtual nodes, with real downloads and audits."""
+
+from __future__ import annotations
+
+from lab.bench.figures import Result
+from lab.virtual.scaled import scale_up
+from lab.virtual.scenes import tiny_run
+from lab.virtual.world import open_world
+from psyche_p2p.config import RunConfig
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.coordinator import rules_of
+from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.runs.measure import Measurement
+
+_ENTROPY_RATIO = 1.27
+"""A real model's updates take so many times the bytes per parameter of the tiny model's."""
+_SETTLING_ROUNDS = 4
+_STEADY_ROUNDS = 4
+"""These include one evaluation of the preset."""
+
+
+def _shrink(config: RunConfig, peers: int) -> RunConfig:
+    """Return a tiny run with the same settings and rounds, and a sample per peer and local step."""
+    tiny = tiny_run("model.max_tier=0")
+    batch = peers * config.optimizer.local_steps
+    rounds = config.run.total_tokens // config.round_tokens
+    sections = ("rounds", "optimizer", "committee", "checkpoint")
+    alike = tiny.model_copy(update={name: getattr(config, name) for name in sections})
+    sizes = {
+        "rounds.global_batch_size": batch,
+        "rounds.max_batch_growth": rules_of(config).max_growth,
+        "run.total_tokens": rounds * batch * tiny.data.sequence_length,
+        "schedule.learning_rate": config.schedule.learning_rate,
+    }
+    return with_changes(alike, sizes)
+
+
+def measure_whole_nodes(config: RunConfig, measured: Measurement, peers: int, seed: int) -> Result:
+    """Return the utilization of a planned run, and a peer's upload in bits per parameter."""
+    tiny = _shrink(config, peers)
+    parameters = count_parameters(config.model)
+    tokens_per_s = tiny.round_tokens / (config.rounds.global_batch_size * measured.sample_s)
+    with open_world(seed) as world, scale_up(world, tiny, _ENTROPY_RATIO * parameters) as scaled:
+        machines = [scaled.add(tokens_per_s=tokens_per_s) for _ in range(peers)]
+        for machine in machines:
+            machine.device.step_s = measured.step_s
+            machine.device.weights_s = measured.apply_s
+            # The held-out set does not shrink with the batch.
+            machine.device.evaluation_share *= tiny.round_tokens / config.round_tokens
+        world.start_run(tiny)
+
+        def read_counters(rounds: int) -> tuple[float, int, int]:
+            world.until_round(rounds - 1)
+            sent_bytes = sum(machine.link.sent_bytes for machine in machines)
+            return world.now_s, world.rounds[rounds - 1].tokens, sent_bytes
+
+        first = read_counters(_SETTLING_ROUNDS)
+        last = read_counters(_SETTLING_ROUNDS + _STEADY_ROUNDS)
+    seconds, tokens, sent_bytes = (end - start for start, end in zip(first, last, strict=True))
+    return {
+        "utilization": tokens / seconds / (peers * tokens_per_s),
+        "bits": 8 * sent_bytes / (_STEADY_ROUNDS * peers * parameters),
+    }
