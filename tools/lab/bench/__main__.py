@@ -10,6 +10,7 @@ from psyche_p2p.cli.exit_codes import run_command
 BENCHMARKS = {
     "audits": "The distances of audits, the rounds until an ejection, and the harm of attacks.",
     "chats": "CPU time to prepare chats, against datasets.map, and their padding.",
+    "competitors": "Four real peers against torchft and hivemind, with slow links and a kill.",
     "curve": "The presets' losses and their leaps, and nano against a stored curve.",
     "demo": "Held-out loss and text of the README's tools/localnet.",
     "distill": "The three stages of distillation with tiny models, against the data alone.",
@@ -31,6 +32,7 @@ BENCHMARKS = {
 _MODULES = {
     "audits": "audits.audits",
     "chats": "training.chats",
+    "competitors": "competitors.competitors",
     "curve": "training.curve",
     "demo": "training.demo",
     "distill": "training.distill",

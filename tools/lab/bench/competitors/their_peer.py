@@ -1,0 +1,230 @@
+"""One peer of torchft or hivemind, which trains until it is killed. Its arguments are `JOB PEER`.
+
+Neither library assigns samples, so the peers take their batches from a counter in a shared file.
+That costs them no traffic, and divides the work perfectly after the kill.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import torch
+from torch import Tensor
+
+from lab.bench.competitors.job import PEERS, SURVIVORS, TORCHFT, Job
+from lab.bench.competitors.recorder import Recorder
+from lab.dense import compute_gradients, make_optimizer
+from lab.trainer.patch import Wrapper, wrap
+from lab.wan.star import DEVICE, find_address
+from psyche_p2p.common.files import write_atomically
+from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.model.spec.lora import is_token_table
+
+TORCHFT_VERSION = "0.2.0"
+_POLL_S = 0.02
+# Both libraries' default timeouts of a minute would be most of a run. These suit its time scale.
+_TIMEOUT_S = 20.0
+_HEARTBEAT_S = 0.5
+_DEAD_AFTER_S = 3.0
+_MATCHMAKING_S = 4.0
+_STORE_PORT = 29500
+_LIGHTHOUSE_PORT = 29510
+_OUTER_MOMENTUM = 0.5
+"""DiLoCo's usual 0.9 is meant for hundreds of outer steps, and this job has at most 30."""
+_OVERLAPPED_SAMPLES = 12
+"""The samples that torchft trains on during a fragment's all-reduce: just enough to hide it."""
+_LOCAL_SHARE = 0.5
+"""The weight of the local parameters when a fragment is merged, as in the paper."""
+
+
+def find_torchft(cache: Path) -> Path:
+    """Return the directory into which the benchmark installs torchft."""
+    return cache / f"torchft-{TORCHFT_VERSION}"
+
+
+@contextmanager
+def open_torchft(
+    job: Job, peer: int, model: Transformer, inner: Any
+) -> Iterator[Callable[[], Any]]:
+    """Yield the step of Streaming DiLoCo (arXiv 2501.18512), with two fragments of equal size."""
+    sys.path.append(str(find_torchft(job.cache)))
+    # Its optional log exporter does not import with our version of OpenTelemetry.
+    sys.modules["torchft.otel"] = Mock()
+    from torchft import Manager, ProcessGroupGloo
+    from torchft.coordination import LighthouseServer
+    from torchft.local_sgd import DiLoCo
+
+    logging.basicConfig(level=logging.INFO)
+    os.environ["GLOO_SOCKET_IFNAME"] = DEVICE
+    host = find_address(peer)
+    # Each server runs for as long as this list refers to it.
+    servers = [torch.distributed.TCPStore(host, _STORE_PORT, is_master=True)]
+    if peer == 0:
+        lighthouse = LighthouseServer(
+            bind=f"{host}:{_LIGHTHOUSE_PORT}",
+            min_replicas=len(SURVIVORS),
+            join_timeout_ms=round(1000 * _TIMEOUT_S),
+            quorum_tick_ms=round(1000 * _POLL_S),
+            heartbeat_timeout_ms=round(1000 * _DEAD_AFTER_S),
+        )
+        servers.append(lighthouse)
+    _meet(job, peer, "lighthouse")
+    manager = Manager(
+        pg=ProcessGroupGloo(timedelta(seconds=_TIMEOUT_S)),
+        load_state_dict=model.load_state_dict,
+        state_dict=model.state_dict,
+        min_replica_size=len(SURVIVORS),
+        use_async_quorum=False,
+        timeout=timedelta(seconds=_TIMEOUT_S),
+        rank=0,
+        world_size=1,
+        store_addr=host,
+        store_port=_STORE_PORT,
+        lighthouse_addr=f"http://{find_address(0)}:{_LIGHTHOUSE_PORT}",
+        replica_id=str(peer),
+        heartbeat_interval=timedelta(seconds=_HEARTBEAT_S),
+        init_sync=False,  # all begin with the same weights
+    )
+    wrap(manager, "allreduce", _all_reduce_in_fp16)
+    embedding = torch.nn.ParameterList()
+    layers = torch.nn.ParameterList()
+    for name, parameter in model.named_parameters():
+        (embedding if is_token_table(name) else layers).append(parameter)
+    outer = [
+        torch.optim.SGD(fragment, lr=1.0, momentum=_OUTER_MOMENTUM, nesterov=True)
+        for fragment in (embedding, layers)
+    ]
+    with DiLoCo(
+        manager,
+        [embedding, layers],
+        inner,
+        outer,
+        sync_every=job.recipe.local_steps,
+        fragment_sync_delay=_OVERLAPPED_SAMPLES // job.recipe.batch,
+        fragment_update_alpha=_LOCAL_SHARE,
+    ):
+        yield inner.step  # DiLoCo runs in the inner optimizer's hooks
+
+
+@dataclass(frozen=True, slots=True)
+class _HalfWork:
+    """An all-reduce in flight, of a tensor's copy in fp16."""
+
+    work: Any
+    half: Tensor
+    tensor: Tensor
+
+    def wait(self) -> None:
+        self.work.wait()
+        self.tensor.copy_(self.half)
+
+
+def _all_reduce_in_fp16(original: Wrapper, tensor: Tensor, **options: Any) -> _HalfWork:
+    """Halve torchft's traffic. Its own compression, to fp8, needs a GPU."""
+    half = tensor.half()
+    return _HalfWork(original(half, **options), half, tensor)
+
+
+@contextmanager
+def open_hivemind(job: Job, peer: int, inner: Any) -> Iterator[Callable[[], Any]]:
+    """Yield the step of `hivemind.Optimizer`, with local updates and averaging of the weights."""
+    import hivemind
+
+    def start_dht(*known: str) -> Any:
+        listen = f"/ip4/{find_address(peer)}/tcp/0"
+        return hivemind.DHT(list(known), host_maddrs=[listen], startup_timeout=60, start=True)
+
+    if peer == 0:
+        dht = start_dht()
+        _meet(job, peer, "dht", str(dht.get_visible_maddrs()[0]))
+    else:
+        dht = start_dht(_meet(job, peer, "dht"))
+    batch = job.recipe.batch
+    optimizer = hivemind.Optimizer(
+        dht=dht,
+        run_id="competitors",
+        optimizer=inner,
+        batch_size_per_step=batch,
+        target_batch_size=job.config.rounds.global_batch_size,
+        use_local_updates=True,
+        matchmaking_time=_MATCHMAKING_S,
+        averaging_timeout=_TIMEOUT_S,
+        next_chunk_timeout=_TIMEOUT_S / 2,
+        state_averaging_compression=hivemind.compression.Float16Compression(),
+        load_state_compression=hivemind.compression.Float16Compression(),
+        averager_opts={
+            "target_group_size": PEERS,  # a full group need not wait for the matchmaking's end
+            "min_group_size": len(SURVIVORS),
+            "initialize_optimizer": False,
+        },
+        tracker_opts={"max_refresh_period": _DEAD_AFTER_S, "metadata_expiration": _TIMEOUT_S},
+        verbose=True,
+    )
+
+    def step() -> None:
+        if not optimizer.state_averager.averaging_in_progress:
+            optimizer.step()
+            return
+        # `optimizer.step` would block here. hivemind applies the average as a difference, which
+        # preserves the steps since, so it can have the same overlap as torchft.
+        inner.step()
+        samples = optimizer.local_progress.samples_accumulated + batch
+        optimizer.tracker.report_local_progress(optimizer.local_epoch, samples)
+
+    yield step
+
+
+def _meet(job: Job, peer: int, barrier: str, message: str = "") -> str:
+    """Wait until all peers have reached a barrier, and return the first peer's message."""
+    paths = [job.folder / f"peer{number}.{barrier}" for number in range(PEERS)]
+    write_atomically(paths[peer], message.encode())
+    while not all(path.exists() for path in paths):
+        time.sleep(_POLL_S)
+    return paths[0].read_text()
+
+
+def _take_batch(job: Job) -> int:
+    """Return the index of the first batch that no peer has taken. The file's size counts them."""
+    with (job.folder / "batches").open("ab", buffering=0) as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.write(b".")
+        return file.tell() - 1
+
+
+def train(job: Job, peer: int) -> None:
+    torch.set_num_threads(1)
+    setting = job.setting
+    model = setting.make_model()
+    inner = make_optimizer("muon", model, setting.samples)
+    # A first pass is slow. Our peers also have theirs before the clock starts.
+    compute_gradients(model, *setting.load_batches(0))
+    if job.system == TORCHFT:
+        system = open_torchft(job, peer, model, inner)
+    else:
+        system = open_hivemind(job, peer, inner)
+    with system as step:
+        recorder = Recorder(job, peer)
+        recorder.simulate_compute()
+        _meet(job, peer, "start")
+        # The others may need this peer for a last exchange, so it continues after the job's end.
+        while True:
+            index = _take_batch(job)
+            recorder.on_progress(index * job.recipe.batch, dict(model.named_parameters()))
+            compute_gradients(model, *setting.load_batches(index))
+            inner.param_groups[0]["lr"] = setting.compute_rate(index)
+            step()
+
+
+if __name__ == "__main__":
+    train(Job.decode(sys.argv[1]), int(sys.argv[2]))
