@@ -76,6 +76,7 @@ _VETO_AFTER_MS = 10_000
 
 It matters only in rounds whose grace period is shorter: any other round still awaits that update.
 """
+_LONG_ROUND_MS = 30_000
 _MAX_SIDE_COMMANDS = 64
 _MAX_SIDE_BYTES = 4 * 1024  # once for urgent commands, once for joins
 _MIN_COMMAND_BYTES = PUBLIC_KEY_BYTES + SIGNATURE_BYTES  # every such command has both
@@ -248,6 +249,10 @@ def _close_round(state: State, opened: OpenRound, statements: Statements) -> wir
         return None
     # After a long pause the deadline has passed, and the round would close before anyone can work.
     if state.rules.fixed_decider is not None and state.rules.fixed_decider not in result.attested:
+        return None
+    # Trainers also finish a round that has closed, so a long one would cost its time twice. Every
+    # witness attests once it has been awake for half of the deadline.
+    if opened.planned_ms > _LONG_ROUND_MS and not command.witnessings:
         return None
     if state.time_ms < _find_veto_time_ms(state) and _is_vetoed(state, opened, command, result):
         return None

@@ -231,6 +231,16 @@ def test_trainer_that_dies_late_in_every_round_is_not_restarted_for_ever(run: Lo
         run.world.until(lambda: False, MOST_LOST_S)
 
 
+def test_sleep_beyond_the_deadline_loses_no_work(run: LongRun) -> None:
+    (machine,) = run.start(1)
+    run.world.wait(100)
+    machine.close_lid()
+    run.world.wait(11_000)
+    machine.open_lid()
+    assert run.time_round() <= TRAINING_S
+    assert machine.id in run.world.rounds[0].trainers
+
+
 @pytest.mark.nightly
 def test_ctrl_c_in_mid_round_saves_the_newest_weights(run: LongRun) -> None:
     (machine,) = run.start(1)
