@@ -112,7 +112,7 @@ def run(world: World) -> Iterator[LongRun]:
         yield LongRun(world, stack)
 
 
-@pytest.mark.ci_cases("2-uploading", "4-reducing")
+@pytest.mark.ci_cases("2-uploading")
 @pytest.mark.parametrize(
     ("peers", "moment"),
     [

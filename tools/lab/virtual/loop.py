@@ -62,7 +62,6 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     # The internals of `asyncio.BaseEventLoop` that a turn uses.
     _ready: deque[asyncio.Handle]
     _scheduled: list[asyncio.TimerHandle]
-    _thread_id: int | None
     _asyncgen_firstiter_hook: Callable[[Any], None]
     _asyncgen_finalizer_hook: Callable[[Any], None]
 
@@ -77,6 +76,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self.suspended_at_s: float | None = None
         self._timeline = timeline
         self._suspended_s = 0.0
+        self._thread_id: int | None = None
         self._next_turn_s = math.inf
         super().__init__(selectors.SelectSelector())
         self.set_task_factory(partial(_NumberedTask, itertools.count()))
