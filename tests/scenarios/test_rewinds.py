@@ -71,3 +71,16 @@ def test_a_sharded_run_is_rewound(world: World) -> None:
     until_rewound(world, *machines)
     world.expect_one_root()
     assert world.rounds[world.last_round].shards == 2
+
+
+def test_a_peer_that_is_slow_to_load_its_snapshot_downloads_none_for_a_recount(
+    world: World,
+) -> None:
+    founder, slow, _ = start_run(world, (0, 0, 0))
+    world.until_round(1)
+    order(world, OwnerAction.REWIND, round=1)
+    for machine in world.machines[1:]:
+        machine.device.weights_s = 30.0
+    until_rewound(world, founder, slow)
+    assert founder.has_logged("recomputing its weights")
+    assert not slow.has_logged("recomputing its weights")
