@@ -1,0 +1,131 @@
+"""A run of 1.2B parameters on home connections, with scaled bytes, until its stores are full."""
+
+from __future__ import annotations
+
+import gc
+from itertools import pairwise
+from typing import Any
+
+import pytest
+from lab.attacks.catalogue import Attack
+from lab.virtual.machine import Machine
+from lab.virtual.scaled import Scaled, scale_up
+from lab.virtual.scenes import tiny_run, until_rewound
+from lab.virtual.world import World, open_world
+
+from psyche_p2p.blobs import BlobStore
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import RoundIndex
+from psyche_p2p.coordinator.rewinds import find_first_auditable, find_point
+from psyche_p2p.member.member import MemberCore
+from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.node.driver import Driver
+from psyche_p2p.node.jobs.snapshots import read_offers
+from psyche_p2p.node.storage.capacity import DIRECTORY_BYTES, choose_store_bytes
+from tests.unit.node.test_store_budget import LLAMA_1B
+
+_PERIOD_ROUNDS = 7
+_CONFIG = tiny_run(
+    "model.hidden_size=96",
+    "model.intermediate_size=384",
+    "model.max_tier=0",
+    "schedule.learning_rate=0.002",
+    "rounds.global_batch_size=24",
+    "rounds.max_batch_growth=3",
+    "rounds.max_round_train_s=4400",
+    "rounds.epoch_s=4500",  # each epoch ends with a snapshot, so the store fills sooner
+    "rounds.warmup_s=600",
+    "checkpoint.every_rounds=12",
+    f"optimizer.bits={LLAMA_1B.optimizer.bits}",
+    f"committee.audit_fraction={LLAMA_1B.committee.audit_fraction}",
+    f"network.anti_entropy_s={LLAMA_1B.network.anti_entropy_s}",
+)
+
+
+class Story:
+    """Three founding trainers, whose stores are checked after every round."""
+
+    def __init__(self, world: World, scaled: Scaled) -> None:
+        self.world = world
+        self._scaled = scaled
+        self._budget_bytes = round(choose_store_bytes(LLAMA_1B) / scaled.factor)
+        members: list[MemberCore] = []
+        self.members = members
+
+        class Watched(Driver):
+            def __init__(self, services: Any, synced: Any, member: MemberCore, tree: Any) -> None:
+                super().__init__(services, synced, member, tree)
+                members.append(member)
+
+        self.founders = [self.add() for _ in range(3)]
+        self.founders[0].driver_type = Watched
+
+    def add(self) -> Machine:
+        store_bytes = self._budget_bytes + DIRECTORY_BYTES
+        return self._scaled.add(tokens_per_s=0.5, micro_batch=3, store_bytes=store_bytes)
+
+    def play_until(self, index: int) -> None:
+        while self.world.last_round < index:
+            self.world.pass_rounds(1)
+            for machine in self.founders:
+                self._check(machine)
+
+    def has_round(self, machine: Machine, index: int) -> bool:
+        closed = self.members[0].history.round(RoundIndex(index))
+        assert closed is not None
+        store = self._open_store(machine)
+        return all(store.has(blob.blob_hash) for blob in closed.accepted)
+
+    def _open_store(self, machine: Machine) -> BlobStore:
+        (path,) = machine.options.home.glob("runs/*/store")
+        return BlobStore.open(path, self._budget_bytes)
+
+    def _check(self, machine: Machine) -> None:
+        state = self.members[0].state
+        store = self._open_store(machine)
+        folder = machine.open_home().newest_run()
+        assert folder is not None
+        assert store.measure_bytes() * self._scaled.factor <= 200e9
+        offers = read_offers(folder.snapshots)
+        held = {offer.param_round for offer in offers if store.has(offer.blob_hash)}
+        assert held >= {point.round for point in state.rewind_points if point.param_roots}
+        first = find_point(state, find_first_auditable(state)).round
+        assert all(self.has_round(machine, index) for index in range(first, state.closed_count - 1))
+
+
+def test_a_joiner_a_restart_and_a_conviction_within_200_gb() -> None:
+    gc.freeze()  # audits collect garbage
+    parameters = count_parameters(LLAMA_1B.model)
+    with open_world(0) as world, scale_up(world, _CONFIG, parameters, chunk_mib=8) as scaled:
+        story = Story(world, scaled)
+        founder, restarted, cheater = story.founders
+        cheater.turn_byzantine()
+        world.start_run(_CONFIG)
+        story.play_until(36)
+        routine_audits = len(founder.seen(events.Audited, verdict="pass"))
+        evaluated = [event.param_round for event in founder.seen(events.Evaluated)]
+        joiner = world.join(story.add())
+        story.play_until(40)
+        restarted.kill()
+        restarted.start()
+        story.play_until(45)
+
+        cheater.attack(Attack.OTHER_TEXT)
+        world.patience_s *= 3
+        with pytest.raises(Rejected, match="ejected"):
+            world.until_exit(cheater)
+        rewound = until_rewound(world, founder, restarted)
+        account = story.members[0].state.find_account(cheater.id)
+
+        assert not story.has_round(founder, 0), "the store has filled"
+        assert routine_audits >= 36 // _PERIOD_ROUNDS
+        assert not any(judge.seen(events.Audited, verdict="abstain") for judge in story.founders)
+        assert max(later - earlier for earlier, later in pairwise([*evaluated, 36])) == 4
+        assert {joiner.id, restarted.id} <= set(world.rounds[44].trainers)
+        assert joiner.seen(events.Resynced)[0].param_round >= 35
+        assert not any(machine.seen(events.Resynced) for machine in story.founders)
+        assert account is not None
+        assert account.failed_round is not None
+        latest = min(account.passed_rounds[-1], account.failed_round - 3 * _PERIOD_ROUNDS)
+        assert latest - 10 < rewound.to_round <= latest
