@@ -1,0 +1,90 @@
+"""The community's machines and churn, and its job: `llama-100m`, scaled down to train on a CPU."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from lab.text import tokenize_speeches
+from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.data.load import load_samples, pin_data
+
+SIMULATED_PARAMETERS = 100e6
+TOKEN_FACTOR = 2000
+"""The number of simulated tokens whose time each real token takes."""
+FASTEST_TOKENS_PER_S = 77_000 / TOKEN_FACTOR
+"""An RTX 4090 on `llama-100m`, as the simulated GPU (`lab.gpu`) estimates it."""
+FASTEST_STEP_S = 0.026
+SEQUENCE_LENGTH = 32
+DECAY_SHARE = 0.4
+_VOCAB_SIZE = 512
+_SMALL = {
+    "model.vocab_size": _VOCAB_SIZE,
+    "model.hidden_size": 64,
+    "model.intermediate_size": 256,
+    "model.num_layers": 1,
+    "model.num_attention_heads": 2,
+    "model.num_key_value_heads": 2,
+    "model.max_seq_len": SEQUENCE_LENGTH,
+    "data.sequence_length": SEQUENCE_LENGTH,
+    "rounds.global_batch_size": 128,  # one sample for each local step of sixteen peers
+    "schedule.learning_rate": 0.012,  # the schema's default; the preset's suits a wider model
+}
+
+Act = Literal["joins", "crashes", "restarts", "sleeps", "wakes", "leaves"]
+
+
+@dataclass(frozen=True, slots=True)
+class Volunteer:
+    """One member's machine. All have a downlink of 100 Mbit/s."""
+
+    tier: int
+    speed: float
+    """Its throughput at its own tier, relative to the fastest machine's."""
+    uplink_mbit: int = 20
+    acts: tuple[tuple[float, Act], ...] = ()
+    """What it does, each with the share of the token budget at which it does so."""
+
+    @property
+    def is_late(self) -> bool:
+        return any(act == "joins" for _, act in self.acts)
+
+
+COMMUNITY = (
+    Volunteer(0, 1.0, 40),  # the organizer
+    Volunteer(0, 0.8),
+    Volunteer(0, 0.6, acts=((0.2, "crashes"), (0.3, "restarts"))),
+    Volunteer(0, 0.6),
+    Volunteer(0, 0.5, 40),
+    Volunteer(1, 0.5),
+    Volunteer(1, 0.5, acts=((0.1, "joins"),)),
+    Volunteer(1, 0.4, 40),
+    Volunteer(1, 0.4, acts=((0.7, "leaves"),)),
+    Volunteer(1, 0.3),
+    Volunteer(1, 0.3),
+    Volunteer(2, 0.3, acts=((0.45, "sleeps"), (0.6, "wakes"))),
+    Volunteer(2, 0.25, 40),
+    Volunteer(2, 0.25, acts=((0.85, "crashes"),)),
+    Volunteer(2, 0.2),
+    Volunteer(2, 0.2, 8),  # too weak an uplink for a reducer
+)
+TIER_0 = tuple(volunteer for volunteer in COMMUNITY if volunteer.tier == 0)
+CHEATER = 5
+"""The index in `COMMUNITY` of the member that cheats in a separate run."""
+
+
+def make_config(tokens: int, seed: int, folder: Path) -> RunConfig:
+    """Return the run of this budget, and write its token file into `folder`."""
+    tokenize_speeches(_VOCAB_SIZE, folder)
+    changes = {
+        "run.seed": seed,
+        "run.total_tokens": tokens,
+        "data.shuffle_seed": seed,
+        "data.files": (f"speeches-{_VOCAB_SIZE}.bin",),
+        "schedule.warmup_tokens": tokens // 50,
+        "schedule.decay_tokens": round(DECAY_SHARE * tokens),
+    }
+    config = with_changes(load_run_config(Path("llama-100m")), _SMALL | changes)
+    return pin_data(config, load_samples(config, folder))
