@@ -37,6 +37,7 @@ nav:
       - how-to/join.md
       - how-to/cluster.md
       - how-to/invite.md
+      - how-to/community.md
       - how-to/nat.md
       - how-to/rent.md
       - how-to/data.md
