@@ -28,9 +28,8 @@ from psyche_p2p.data.load import load_samples
 from psyche_p2p.wire.messages import Amendment, OwnerAction
 
 _HELDOUT_SAMPLES = 1024
-_CHUNK_MIB = 2.0
-_STALL_S = 3600.0
-_ACT_WITHIN_S = 60.0
+_STALL_S = 600.0
+_ACT_WITHIN_S = 15.0
 
 
 class CommunityRun:
@@ -74,6 +73,7 @@ class CommunityRun:
                 data_dir=self._folder,
             )
             machine.device.step_s = scene.FASTEST_STEP_S / volunteer.speed
+            machine.device.start_s = scene.START_S
             self.machines.append(machine)
             self._acts += [(share, act, machine) for share, act in volunteer.acts]
             if not volunteer.is_late:
@@ -201,13 +201,13 @@ class CommunityRun:
 
 
 @contextmanager
-def _open_run(
+def open_run(
     config: RunConfig, volunteers: Sequence[Volunteer], folder: Path, cheater: int | None = None
 ) -> Iterator[CommunityRun]:
     """Yield a run that has begun to train. Its peers' logs end up in `folder`."""
     with (
         open_world(config.run.seed) as world,
-        scale_up(world, config, scene.SIMULATED_PARAMETERS, _CHUNK_MIB) as scaled,
+        scale_up(world, config, scene.SIMULATED_PARAMETERS) as scaled,
     ):
         run = CommunityRun(world, config, folder)
         try:
@@ -221,7 +221,7 @@ def _open_run(
 
 def train_community(tokens: int, seed: int, folder: Path) -> Result:
     """Train with all sixteen machines."""
-    with _open_run(scene.make_config(tokens, seed, folder), scene.COMMUNITY, folder) as run:
+    with open_run(scene.make_config(tokens, seed, folder), scene.COMMUNITY, folder) as run:
         return run.finish()
 
 
@@ -233,7 +233,7 @@ def train_tier_0(community: Result, seed: int, folder: Path) -> Result:
     """
     capacity = scene.FASTEST_TOKENS_PER_S * sum(volunteer.speed for volunteer in scene.TIER_0)
     guess = round(community["seconds"] * community["utilization"] * capacity)
-    with _open_run(scene.make_config(guess, seed, folder), scene.TIER_0, folder) as run:
+    with open_run(scene.make_config(guess, seed, folder), scene.TIER_0, folder) as run:
         run.until_share(0.9 * (1 - scene.DECAY_SHARE))
         (before_s, before), *_, (now_s, now) = run.progress[-5:]
         left_s = community["seconds"] - run.seconds
@@ -263,7 +263,7 @@ def play_cheater(tokens: int, first_round: int, seed: int, folder: Path) -> Resu
     The lost time lasts from the state to which the run returns until it trains from there again.
     """
     config = scene.make_config(tokens, seed, folder)
-    with _open_run(config, scene.COMMUNITY, folder, scene.CHEATER) as run:
+    with open_run(config, scene.COMMUNITY, folder, scene.CHEATER) as run:
         world = run.world
         cheater = run.machines[scene.CHEATER]
         run.until(lambda: world.last_round + 1 >= first_round)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from operator import attrgetter
 from pathlib import Path
 from typing import Literal
 
@@ -11,12 +12,17 @@ from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.load import load_samples, pin_data
 
-SIMULATED_PARAMETERS = 100e6
-TOKEN_FACTOR = 2000
+SIMULATED_PARAMETERS = 10e6
+"""A tenth of the preset's, whose chunks would take hours of CPU time. Passes and transfers shrink
+alike, so their ratio is the preset's. Latency and fixed timeouts weigh ten times as much.
+"""
+_SIZE = SIMULATED_PARAMETERS / 100e6
+TOKEN_FACTOR = 4000
 """The number of simulated tokens whose time each real token takes."""
-FASTEST_TOKENS_PER_S = 77_000 / TOKEN_FACTOR
-"""An RTX 4090 on `llama-100m`, as the simulated GPU (`lab.gpu`) estimates it."""
-FASTEST_STEP_S = 0.026
+# An RTX 4090's times for the preset, as the simulated GPU (`lab.gpu`) estimates them.
+FASTEST_TOKENS_PER_S = 77_000 / _SIZE / TOKEN_FACTOR
+FASTEST_STEP_S = 0.026 * _SIZE
+START_S = 60.0 * _SIZE
 SEQUENCE_LENGTH = 32
 DECAY_SHARE = 0.4
 _VOCAB_SIZE = 512
@@ -29,9 +35,17 @@ _SMALL = {
     "model.num_key_value_heads": 2,
     "model.max_seq_len": SEQUENCE_LENGTH,
     "data.sequence_length": SEQUENCE_LENGTH,
-    "rounds.global_batch_size": 128,  # one sample for each local step of sixteen peers
+    "rounds.global_batch_size": 256,  # two samples for each local step of sixteen peers
     "schedule.learning_rate": 0.012,  # the schema's default; the preset's suits a wider model
 }
+_DURATIONS = (
+    "members.waiting_for_members_extra_s",
+    "rounds.epoch_s",
+    "rounds.warmup_s",
+    "rounds.cooldown_s",
+    "rounds.max_round_train_s",
+)
+"""The preset's durations, which shrink with its passes and transfers."""
 
 Act = Literal["joins", "crashes", "restarts", "sleeps", "wakes", "leaves"]
 
@@ -86,5 +100,7 @@ def make_config(tokens: int, seed: int, folder: Path) -> RunConfig:
         "schedule.warmup_tokens": tokens // 50,
         "schedule.decay_tokens": round(DECAY_SHARE * tokens),
     }
-    config = with_changes(load_run_config(Path("llama-100m")), _SMALL | changes)
+    preset = load_run_config(Path("llama-100m"))
+    durations = {key: _SIZE * attrgetter(key)(preset) for key in _DURATIONS}
+    config = with_changes(preset, {**_SMALL, **durations, **changes})
     return pin_data(config, load_samples(config, folder))
