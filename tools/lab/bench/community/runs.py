@@ -28,7 +28,7 @@ from psyche_p2p.data.load import load_samples
 from psyche_p2p.wire.messages import Amendment, OwnerAction
 
 _HELDOUT_SAMPLES = 1024
-_STALL_S = 600.0
+_STALL_S = 1500.0
 _ACT_WITHIN_S = 15.0
 
 

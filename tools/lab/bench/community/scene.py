@@ -38,14 +38,8 @@ _SMALL = {
     "rounds.global_batch_size": 256,  # two samples for each local step of sixteen peers
     "schedule.learning_rate": 0.012,  # the schema's default; the preset's suits a wider model
 }
-_DURATIONS = (
-    "members.waiting_for_members_extra_s",
-    "rounds.epoch_s",
-    "rounds.warmup_s",
-    "rounds.cooldown_s",
-    "rounds.max_round_train_s",
-)
-"""The preset's durations, which shrink with its passes and transfers."""
+_PAUSES = ("members.waiting_for_members_extra_s", "rounds.cooldown_s")
+"""The preset's pauses between membership epochs, which shrink with its passes and transfers."""
 
 Act = Literal["joins", "crashes", "restarts", "sleeps", "wakes", "leaves"]
 
@@ -101,6 +95,6 @@ def make_config(tokens: int, seed: int, folder: Path) -> RunConfig:
         "schedule.decay_tokens": round(DECAY_SHARE * tokens),
     }
     preset = load_run_config(Path("llama-100m"))
-    durations = {key: _SIZE * attrgetter(key)(preset) for key in _DURATIONS}
-    config = with_changes(preset, {**_SMALL, **durations, **changes})
+    pauses = {key: _SIZE * attrgetter(key)(preset) for key in _PAUSES}
+    config = with_changes(preset, {**_SMALL, **pauses, **changes})
     return pin_data(config, load_samples(config, folder))
