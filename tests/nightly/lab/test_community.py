@@ -8,7 +8,7 @@ from lab.bench.community.community import list_figures
 from lab.bench.community.runs import open_run
 from lab.bench.community.scene import Volunteer, make_config
 
-_TOKENS = 12 * 256 * 32
+_TOKENS = 16 * 128 * 32
 _VOLUNTEERS = (
     Volunteer(0, 1.0),
     Volunteer(0, 1.0, acts=((0.3, "crashes"), (0.4, "restarts"))),

@@ -29,10 +29,10 @@ from lab.bench.speedup.pretrain import find_length
 from lab.localnet.options import stop_on_signals
 from psyche_p2p.common.errors import ExitCode
 
-TOKENS = 1 << 20
-QUICK_TOKENS = 1 << 17
+TOKENS = 1 << 19
+QUICK_TOKENS = 1 << 16
 _CHEATING_ROUND = 4
-_SINGLE_RECIPES = {1: (16, 0.012), 3: (32, 0.012)}
+_SINGLE_RECIPES = {1: (8, 0.012), 3: (16, 0.012)}
 """The single machine's batch size and learning rate, by its time in multiples of the run's."""
 _SAFE = {"other_roots": (0, 0), "audits_failed": (0, 0), "ejected": (0, 0)}
 _BOUNDS: dict[str, Mapping[str, tuple[float, float]]] = {

@@ -17,7 +17,7 @@ SIMULATED_PARAMETERS = 10e6
 alike, so their ratio is the preset's. Latency and fixed timeouts weigh ten times as much.
 """
 _SIZE = SIMULATED_PARAMETERS / 100e6
-TOKEN_FACTOR = 4000
+TOKEN_FACTOR = 6000
 """The number of simulated tokens whose time each real token takes."""
 # An RTX 4090's times for the preset, as the simulated GPU (`lab.gpu`) estimates them.
 FASTEST_TOKENS_PER_S = 77_000 / _SIZE / TOKEN_FACTOR
@@ -35,7 +35,8 @@ _SMALL = {
     "model.num_key_value_heads": 2,
     "model.max_seq_len": SEQUENCE_LENGTH,
     "data.sequence_length": SEQUENCE_LENGTH,
-    "rounds.global_batch_size": 256,  # two samples for each local step of sixteen peers
+    "optimizer.local_steps": 4,  # half of the preset's, to save CPU time
+    "rounds.global_batch_size": 128,  # two samples for each local step of sixteen peers
     "schedule.learning_rate": 0.012,  # the schema's default; the preset's suits a wider model
 }
 _PAUSES = ("members.waiting_for_members_extra_s", "rounds.cooldown_s")
