@@ -16,6 +16,7 @@ PARTS = {
     "local": ("local", "The loss that two machines with local steps keep, in one process."),
     "grpo": ("grpo", "GRPO on two real peers against TRL on one core."),
     "pretrain": ("pretrain", "2 to 8 peers against one machine, DDP and DiLoCo."),
+    "growth": ("growth", "The cost in loss of larger rounds, for 2, 8 and 32 peers."),
     "parity": ("recipes", "The loss of three unequal peers against peft's, at 8 bits."),
     "lora-rate": ("recipes", "The default learning rate of LoRA against others."),
 }
