@@ -26,6 +26,7 @@ from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import AuditFailed, Rejected
+from psyche_p2p.coordinator.planner import MIN_ROUNDS
 from psyche_p2p.wire.commands import RecordVerdict
 
 OFTEN = "committee.audit_fraction=0.5"
@@ -101,6 +102,38 @@ def test_two_of_three_convict_a_saboteur_whom_they_suspect(
     assert founder.has_logged("auditing a suspect")
     until_rewound(world, founder, second)
     assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}
+    world.expect_one_root()
+
+
+@pytest.mark.nightly
+def test_at_the_largest_growth_honest_work_passes_and_a_cheater_is_ejected(world: World) -> None:
+    """As in llama-100m, rounds grow to 32 local steps of 16 times the configured batch size."""
+    machines = [world.add() for _ in range(3)]
+    founder, second, cheater = machines
+    for machine in machines:
+        machine.device.tokens_per_s = 10_000
+        machine.device.step_s = 0.001
+        machine.link.mbit = 0.1
+    cheater.turn_byzantine()
+    samples = 32 * 16 * len(machines)
+    budget = f"run.total_tokens={MIN_ROUNDS * samples * tiny_run().data.sequence_length}"
+    world.start_run(tiny_run(f"rounds.global_batch_size={len(machines)}", budget))
+    grown = world.until(lambda: founder.seen(events.RoundResized, samples=samples))[0]
+    assert grown.local_steps == 32
+
+    def list_audits() -> list[events.Audited]:
+        audits = (audit for machine in machines for audit in machine.seen(events.Audited))
+        return [audit for audit in audits if audit.round >= grown.round]
+
+    world.until(lambda: len(list_audits()) >= len(machines))
+    assert {audit.verdict for audit in list_audits()} == {"pass"}
+    cheater.attack(Attack.OTHER_TEXT)
+    expect_ejection(world, cheater)
+    failed_round = min(audit.round for audit in list_audits() if audit.verdict == "fail")
+    assert [size for size in founder.seen(events.RoundResized) if size.round <= failed_round][
+        -1
+    ] == grown
+    until_rewound(world, founder, second)
     world.expect_one_root()
 
 
