@@ -20,6 +20,8 @@ _MACHINES_EXPONENT = 0.9
 _ROUNDS_EXPONENT = 0.3
 _MAX_FITTED_ROUNDS = 256
 """More rounds earn no further credit: trainers reset their momentum however often they average."""
+_MAX_GAIN = 0.7
+"""The most that a further machine adds. Two peers reached 1.74 in 96 rounds, and no more in 330."""
 
 
 def estimate_speedup_on_free_links(machines: float, rounds: float) -> float:
@@ -29,4 +31,5 @@ def estimate_speedup_on_free_links(machines: float, rounds: float) -> float:
     """
     by_machines = math.pow(machines - 1, _MACHINES_EXPONENT)
     by_rounds = math.pow(_REFERENCE_ROUNDS / min(rounds, _MAX_FITTED_ROUNDS), _ROUNDS_EXPONENT)
-    return machines / (1 + _EXTRA_TOKENS * by_machines * by_rounds)
+    speedup = machines / (1 + _EXTRA_TOKENS * by_machines * by_rounds)
+    return min(speedup, 1 + _MAX_GAIN * (machines - 1))

@@ -17,11 +17,11 @@ def test_estimate_matches_the_pretraining_benchmark(
 
 
 def test_fewer_rounds_cost_more_with_more_peers() -> None:
-    one, two, eight, many = (
+    one, four, eight, many = (
         estimate_speedup_on_free_links(peers, 391) / estimate_speedup_on_free_links(peers, 98)
-        for peers in (1, 2, 8, 32)
+        for peers in (1, 4, 8, 32)
     )
-    assert 1 == one < two < eight < many
+    assert 1 == one < four < eight < many
 
 
 def test_rounds_beyond_the_fitted_range_earn_no_credit() -> None:
