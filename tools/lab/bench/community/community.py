@@ -32,8 +32,11 @@ from psyche_p2p.common.errors import ExitCode
 TOKENS = 1 << 19
 QUICK_TOKENS = 1 << 16
 _CHEATING_ROUND = 4
-_SINGLE_RECIPES = {1: (8, 0.012), 3: (16, 0.012)}
-"""The single machine's batch size and learning rate, by its time in multiples of the run's."""
+_SINGLE_RECIPES = {1: (4, 0.012), 3: (8, 0.012)}
+"""The single machine's batch size and learning rate, by its time in multiples of the run's.
+
+They are the best of four and of two recipes, on seed 0.
+"""
 _SAFE = {"other_roots": (0, 0), "audits_failed": (0, 0), "ejected": (0, 0)}
 _BOUNDS: dict[str, Mapping[str, tuple[float, float]]] = {
     "all": {
