@@ -129,3 +129,5 @@ def test_a_joiner_a_restart_and_a_conviction_within_200_gb() -> None:
         assert account.failed_round is not None
         latest = min(account.passed_rounds[-1], account.failed_round - 3 * _PERIOD_ROUNDS)
         assert latest - 10 < rewound.to_round <= latest
+
+        world.until_training(founder, restarted, joiner)
