@@ -38,6 +38,8 @@ INVITED_TOLERANCE = 0.5
 
 For scale: an update of zeros has a distance of 0.7, and one trained on other data more than 1.
 """
+_MIN_REPLAYS_MS = 600_000
+"""The least time assumed for the last audits, which load weights however short the rounds are."""
 _KEPT_PASSES = 8
 """The number of passes that the log keeps per trainer: enough to span the auditable rounds."""
 
@@ -127,8 +129,16 @@ def is_closing(state: State) -> bool:
 
 
 def compute_closing_ms(state: State) -> int:
-    """Return the longest time for which a peer holds up the end of this epoch with audits."""
-    return 2 * state.rules.max_round_ms if is_closing(state) and state.rules.audit_permille else 0
+    """Return the longest time for which a peer holds up the end of this epoch with audits.
+
+    Heartbeats prove no progress, so the time follows the work: a member replays about f + 1 rounds
+    for last audits, and one as a judge. It may do so at half of the trainers' speed.
+    """
+    if not is_closing(state) or not state.rules.audit_permille:
+        return 0
+    deadline_ms = state.rules.max_round_ms
+    replays_ms = (max_faulty(len(state.voters)) + 2) * (state.usual_round_ms or deadline_ms)
+    return 2 * min(max(_MIN_REPLAYS_MS, replays_ms), deadline_ms)
 
 
 # Verdicts

@@ -165,19 +165,20 @@ def count_awaited(opened: OpenRound) -> int:
     return sum(slot.trust is Trust.TRUSTED for slot in opened.slots) - opened.fault_bound
 
 
-def grace_ms(state: State, pace_ms: int | None = None) -> int:
+def grace_ms(state: State, pace_ms: int | None = None, *, may_cut: bool = True) -> int:
     """Return the grace period: the age of a round at which half of its batches suffice.
 
     Without an estimate from earlier rounds, the round's own `pace_ms` is used if it is known. The
     planned time is a floor, since a round gets longer at once when a fast trainer leaves. No claim
-    can raise it: a slow trainer only gets fewer samples.
+    can raise it: a slow trainer only gets fewer samples. With `may_cut`, a known straggler gets
+    less time.
     """
     measured_ms = state.usual_round_ms or pace_ms
     if not measured_ms:
         return state.rules.max_round_ms
     planned_ms = state.open_rounds[0].planned_ms if state.open_rounds else 0
     usual_grace_ms = _GRACE * max(measured_ms, planned_ms)
-    if usual_grace_ms > _SHORT_GRACE_MS and _awaits_known_straggler(state):
+    if may_cut and usual_grace_ms > _SHORT_GRACE_MS and _awaits_known_straggler(state):
         usual_grace_ms = max(_SHORT_GRACE_MS, 3 * usual_grace_ms // 4)
     allowed_ms = max(_find_allowances_ms(state).values(), default=0)
     return min(max(usual_grace_ms, allowed_ms), state.rules.max_round_ms)
@@ -393,7 +394,9 @@ def _eject_equivocators(state: State, equivocators: Iterable[PeerId]) -> State:
 def _seal(state: State, opened: OpenRound, result: RoundResult) -> SealedRound:
     """Fix the round's accepted updates and measurements, and the waits for its sums."""
     most_ms = state.rules.max_round_ms
-    patience_ms = min(max(_MIN_PATIENCE_MS, grace_ms(state, result.pace_ms)), most_ms // 2)
+    # A straggler must not shorten the time for which attackers have to silence an honest reducer.
+    whole_grace_ms = grace_ms(state, result.pace_ms, may_cut=False)
+    patience_ms = min(max(_MIN_PATIENCE_MS, whole_grace_ms), most_ms // 2)
     if result.was_halted or _is_long_overdue(state):
         # It had no quorum for a while, and says nothing about link or pace.
         usual_ms = state.usual_round_ms or opened.planned_ms

@@ -27,8 +27,15 @@ LEEWAY_MS = 15_000
 _ANSWER_MS = 3000
 """The time, in milliseconds, within which a machine that is there answers a call."""
 _CALL_INTERVAL_MS = 2000
-"""Anti-entropy calls the members in turn, and goes on to the next after this time at most."""
+"""Anti-entropy calls the members in turn, and waits this long at most for a call that hangs."""
 _CHECK_MS = 1000
+_SLOW_BYTES_PER_MS = 125
+"""The rate, 1 Mbit/s, that an upload is allowed on a link that may not have been measured yet."""
+
+
+def compute_hung_ms(allowed_ms: int, upload_bytes: int) -> int:
+    """Return the wait after which a trainer that answers and does not deliver counts as hung."""
+    return max(allowed_ms + upload_bytes // _SLOW_BYTES_PER_MS, STALL_MS)
 
 
 class FailureDetector:
@@ -36,15 +43,22 @@ class FailureDetector:
 
     Args:
         on_change: Called whenever `gone` has changed.
+        anti_entropy_ms: The least time between two calls.
     """
 
     def __init__(
-        self, me: PeerId, state: State, actions: Actions, on_change: Callable[[], None]
+        self,
+        me: PeerId,
+        state: State,
+        actions: Actions,
+        on_change: Callable[[], None],
+        anti_entropy_ms: int,
     ) -> None:
         self._me = me
         self._state = state
         self._actions = actions
         self._on_change = on_change
+        self._call_interval_ms = max(_CALL_INTERVAL_MS, anti_entropy_ms)
         self._heard_ms: dict[PeerId, int] = {}
         """The time of each peer's last sign of life."""
         self._failed_ms: dict[PeerId, int] = {}
@@ -63,7 +77,7 @@ class FailureDetector:
     def turn_ms(self) -> int:
         """The time within which every member that is there has been called, and has answered."""
         peers = max(len(self._state.active_members), len(self._state.entrants))
-        return _ANSWER_MS + _CALL_INTERVAL_MS * max(1, peers - 1)
+        return _ANSWER_MS + self._call_interval_ms * max(1, peers - 1)
 
     def has_heard_any(self, peers: Iterable[PeerId], within_ms: int) -> bool:
         """Return True if one of these is this peer, or has shown a sign of life that recently."""

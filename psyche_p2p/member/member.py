@@ -135,6 +135,8 @@ class MemberConfig:
     """Wall-clock time minus the driver's monotonic time, until a `ClockStepped`."""
     apply_to: Apply | None = None
     """A replacement for `coordinator.apply`, so that simulated peers can share its results."""
+    anti_entropy_ms: int = 0
+    """The least time between two of the driver's calls to other members."""
 
 
 class MemberCore:
@@ -175,7 +177,9 @@ class MemberCore:
         self._distillation = DistillationDuties(
             self.peer, config.distillation, self.mempool, actions
         )
-        self._detector = FailureDetector(self.peer, state, actions, self._on_gone_changed)
+        self._detector = FailureDetector(
+            self.peer, state, actions, self._on_gone_changed, config.anti_entropy_ms
+        )
         self._rounds = Rounds(
             self.peer,
             state,

@@ -48,12 +48,17 @@ class Shards:
         self._detector = detector
         self._pieces: dict[RoundIndex, Pieces] = {}
         self._sums: dict[RoundIndex, Sums] = {}
+        self._epoch = 0
+        self._spared: dict[PeerId, RoundIndex] = {}
         self._slowdown = 1.0
         self._started_ms: int | None = None
         """The wall-clock time from which this member has been receiving gossip."""
 
     def on_state(self, state: State) -> None:
         """Drop the rounds that have closed, and begin those that have opened or were sealed."""
+        if state.epoch != self._epoch:
+            self._epoch = state.epoch
+            self._spared = {}
         first = state.closed_count
         self._pieces = {index: pieces for index, pieces in self._pieces.items() if index >= first}
         self._sums = {index: sums for index, sums in self._sums.items() if index >= first}
@@ -73,7 +78,7 @@ class Shards:
             index = state.sealed.closed.round
             self._pieces[index].seal()
             self._sums[index] = Sums(
-                self._me, state, self._pieces[index], mempool, actions, self._detector
+                self._me, state, self._pieces[index], mempool, actions, self._detector, self._spared
             )
             # A member has no randomness, but no other peer can predict its signature. So a false
             # group cannot know whether this witness will check its shard.

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from psyche_p2p.common import events
-from psyche_p2p.common.ids import PeerId
+from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.coordinator import State, max_faulty
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state.groups import count_needed, list_seats
@@ -69,7 +69,11 @@ class _Shard:
 
 
 class Sums:
-    """A peer's duties from the block that seals a round to the one that settles it."""
+    """A peer's duties from the block that seals a round to the one that settles it.
+
+    Args:
+        spared: The round of this epoch in which each seat was spared a strike; it is added to.
+    """
 
     def __init__(
         self,
@@ -79,6 +83,7 @@ class Sums:
         mempool: Mempool,
         actions: Actions,
         detector: FailureDetector,
+        spared: dict[PeerId, RoundIndex],
     ) -> None:
         assert state.sealed is not None, "only a sealed round has sums"
         self._me = me
@@ -89,6 +94,7 @@ class Sums:
         self._statements = mempool.sharded[self._closed.round]
         self._actions = actions
         self._detector = detector
+        self._spared = spared
         self._patience_ms = state.sealed.patience_ms
         self._abstain_ms = actions.now_ms + self._patience_ms // 2
         self._impatient_ms = actions.now_ms + self._patience_ms
@@ -353,10 +359,19 @@ class Sums:
                 continue
             for seat in shard.seats:
                 signed = self._statements.sums.get(seat)
-                # Or a brief denial of service would take an honest reducer's seat.
-                is_spared = seat in self._detector.gone and self._may_be_silenced(seat)
-                if signed != shard.believed and (signed or not (self._was_down or is_spared)):
+                if signed != shard.believed and (
+                    signed or not (self._was_down or self._spare(seat))
+                ):
                     yield seat
+
+    def _spare(self, seat: PeerId) -> bool:
+        """Excuse a seat that a brief denial of service may have silenced; return True if so.
+
+        That happens in one round of an epoch, or a reducer could go offline after every seal.
+        """
+        if seat not in self._detector.gone or not self._may_be_silenced(seat):
+            return False
+        return self._spared.setdefault(seat, self._closed.round) == self._closed.round
 
     def _has(self, kind: type) -> bool:
         return kind in self.published

@@ -186,9 +186,19 @@ def test_peer_that_answers_and_does_not_deliver_costs_two_rounds_at_most(
 def test_trainer_that_hangs_before_any_round_is_measured(run: LongRun, peers: int) -> None:
     *_, culprit = run.start(peers)
     culprit.device.hangs = True
-    assert run.time_round() <= 3 * TRAINING_S
-    assert run.time_round() <= 3 * TRAINING_S
+    lost_s = run.time_round() + run.time_round() - 2 * TRAINING_S
+    assert lost_s <= 2 * TRAINING_S
     assert list_dropped(run.world) == [culprit]
+
+
+@pytest.mark.nightly
+def test_hang_beside_a_crash_costs_two_rounds_at_most(run: LongRun) -> None:
+    _, culprit, victim = run.start(3)
+    usual_s = run.time_round()
+    culprit.device.hangs = True
+    lost_s = run.time_round(victim.kill) + run.time_round() - 2 * usual_s
+    assert lost_s <= 2 * usual_s
+    assert set(list_dropped(run.world)) == {culprit, victim}
 
 
 def test_false_sum_is_not_believed_when_its_honest_partner_is_silenced(run: LongRun) -> None:
@@ -257,7 +267,7 @@ def test_peers_stay_for_a_slow_peers_last_download(run: LongRun) -> None:
     *others, slow = run.start(
         4, one_round, "schedule.warmup_tokens=0", "committee.audit_fraction=0"
     )
-    slow.link.down_mbit = 4.0  # three minutes for the updates of the others
+    slow.link.down_mbit = 1.5  # seven minutes for the updates of the others
     for machine in others:
         run.world.until_exit(machine)
     run.world.until(lambda: slow.seen(events.Finished), MOST_LOST_S)

@@ -22,6 +22,11 @@ LONGEST_STALL_S = 30.0
 """The most seconds that a slow source gets to deliver one chunk."""
 _STALL_FACTOR = 4
 """A source may take this many times its usual time for a chunk, up to `LONGEST_STALL_S`."""
+_STANDBY_S = 120.0
+"""The seconds after a long stall in which a source is used only if no other is sending.
+
+The cause may be our own downlink, split among so many streams that none completes a chunk.
+"""
 _FIRST_ORDER_CHUNKS = 2
 """The chunks in an order to a source that is not measured yet. A short order measures it soon."""
 _SMOOTHING = 0.2
@@ -42,6 +47,7 @@ class SourceRecord:
     failures: int = 0
     retry_at: float = 0.0
     last_problem: str | None = None
+    standby_until: float = 0.0
 
 
 @dataclass(slots=True)
@@ -80,6 +86,7 @@ class SourceBook:
         record.bytes_per_s = 1 / (known_s + _SMOOTHING * (measured_s - known_s))
         record.failures = 0
         record.last_problem = None
+        record.standby_until = 0.0
 
     def note_stall(self, peer: PeerId, size_bytes: int, seconds: float) -> None:
         """Record that a chunk has not arrived in `seconds`, so that the next one gets more time.
@@ -126,6 +133,7 @@ class SourceBook:
         record = self.of(peer)
         record.failures = 0
         record.retry_at = 0.0
+        record.standby_until = 0.0
         record.bytes_per_s = None
 
     def explain(self, peer: PeerId) -> str:
@@ -224,6 +232,8 @@ class SwarmPlan:
         orders: list[Order] = []
         ready = [peer for peer in self._sources if self._book.is_usable(peer, now)]
         for peer in sorted(ready, key=self._speed, reverse=True):
+            if self._orders and now < self._book.of(peer).standby_until:
+                continue
             while len(self._sources[peer].orders) < self._count_orders(peer):
                 chunks = self._choose(peer) or self._choose_endgame(peer, now)
                 if not chunks:
@@ -275,6 +285,8 @@ class SwarmPlan:
             # The wait is capped because this machine may have been suspended meanwhile.
             waited_s = min(now - order.last_progress_at, LONGEST_STALL_S)
             self._book.note_stall(order.source, self._chunk_bytes, waited_s)
+            if 2 * waited_s > LONGEST_STALL_S:
+                self._book.of(order.source).standby_until = now + _STANDBY_S
         return orders
 
     def _choose(self, peer: PeerId) -> tuple[int, ...]:

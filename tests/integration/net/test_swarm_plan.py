@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.net.download.swarm_plan import MAX_REMEMBERED, PlanRules, SourceBook, SwarmPlan
 from tests.support.net.builders import make_person
 from tests.support.net.swarm_world import CHUNK_BYTES, Source, World
@@ -166,3 +167,15 @@ def test_source_book_evicts_the_oldest() -> None:
     book.of(peers[0])
     assert len(book.records) == MAX_REMEMBERED
     assert "peer0" not in book.records
+
+
+def test_sources_that_have_stalled_for_long_send_one_at_a_time_for_a_while() -> None:
+    plan = SwarmPlan(1 << 20, range(100), SourceBook(), PlanRules())
+    for number in range(3):
+        plan.add_source(PeerId(bytes([number]) * 32))
+    for began_s, stalled_s in ((0.0, 5.0), (5.0, 25.0)):
+        assert len({order.source for order in plan.next_orders(began_s)}) == 3
+        for order in plan.stalled(stalled_s):
+            plan.close_order(order.number)
+    assert len(plan.next_orders(25.0)) == 1
+    assert len(plan.next_orders(145.0)) == 2

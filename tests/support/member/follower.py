@@ -57,6 +57,7 @@ class Follower:
             config.distillation,
             SignatureChecker(world.state.genesis),
             START_MS,
+            anti_entropy_ms=round(1000 * config.network.anti_entropy_s),
         )
         self.member = MemberCore(member_config, world.state, history, persisted or PersistedState())
         self._timer_ms: int | None = None

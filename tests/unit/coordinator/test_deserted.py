@@ -12,8 +12,8 @@ from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import CloseRound
-from tests.support.coordinator.closing import commitments_of, head, in_training
-from tests.support.coordinator.world import World
+from tests.support.coordinator.closing import close, commitments_of, head, in_training
+from tests.support.coordinator.world import World, make_config
 
 
 @pytest.fixture
@@ -82,3 +82,16 @@ def test_round_is_not_measured_if_its_quorum_needed_a_sleeper(
     world.wait(50)
     state = world.decide(make_close_round(world.state, opened, statements))
     assert (state.usual_round_ms > usual_ms) == is_measured
+
+
+def test_straggler_shortens_the_grace_and_not_the_wait_for_reducers() -> None:
+    rounds = {"max_round_train_s": 7200.0, "epoch_s": 14400.0}
+    world = World.start(make_config(committee={"group_size": 2}, rounds=rounds), 4)
+    world.run_until(Phase.TRAIN)
+    straggler, *others = world.state.members
+    members = (replace(straggler, missed_rounds=1), *others)
+    world.state = replace(world.state, members=members, usual_round_ms=600_000)
+    assert grace_ms(world.state) == 900_000
+    sealed = world.decide(close(world)).sealed
+    assert sealed is not None
+    assert sealed.patience_ms == 1_200_000

@@ -8,17 +8,26 @@ import pytest
 
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import View
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import Statements, build_block, due_commands, proposer_at
+from psyche_p2p.coordinator.audits import compute_closing_ms
 from psyche_p2p.coordinator.final_roots import skip_closing_wait
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.failure_detector import STALL_MS
-from psyche_p2p.member.inputs import AuditEnded, CallFailed, ChunkReceived, ParametersMissing
+from psyche_p2p.member.inputs import (
+    AuditEnded,
+    CallFailed,
+    ChunkReceived,
+    ParametersMissing,
+    UpdateTrained,
+)
 from psyche_p2p.member.voting import FollowedRun
-from psyche_p2p.wire import Phase
+from psyche_p2p.wire import Attestation, Phase
 from psyche_p2p.wire.messages import LastAudit, OwnerAction
 from tests.support.coordinator.audits import sign_order, sign_verdict
+from tests.support.coordinator.closing import head
 from tests.support.coordinator.invited import OWNER
-from tests.support.coordinator.world import World, make_config
+from tests.support.coordinator.world import World, make_commitment, make_config
 from tests.support.member.follower import Follower, of_kind, published
 from tests.unit.coordinator.test_audits import CHEAT, FOUNDER, JUDGE, failure
 from tests.unit.member.test_audits import list_finals
@@ -106,3 +115,57 @@ def test_accusation_holds_up_the_end_while_a_judge_is_at_work() -> None:
     accuser.receive(world.sign(JUDGE, beat))
     assert list_finals([*effects, *accuser.wait(STALL_MS - 1)]) == []
     assert list_finals(accuser.wait(5000)) == [3]
+
+
+@pytest.mark.parametrize(("round_s", "closing_s"), [(1, 1200), (600, 3600), (3600, 14400)])
+def test_heartbeats_hold_up_the_end_for_a_few_rounds_at_most(round_s: int, closing_s: int) -> None:
+    state = replace(start(Phase.COOLDOWN).state, usual_round_ms=1000 * round_s)
+    assert compute_closing_ms(state) == 1000 * closing_s
+
+
+def test_peer_that_is_rarely_called_gets_a_whole_turn() -> None:
+    config = with_changes(CONFIG, {"network.anti_entropy_s": 10.0})
+    peer = Follower(start(Phase.TRAIN), config, JUDGE)
+    peer.start()
+    peer.handle(ChunkReceived(CHEAT))
+    peer.wait(50_000)
+    peer.handle(CallFailed(CHEAT))
+    assert not peer.member.mempool.gone
+    peer.wait(20_000)
+    assert peer.member.mempool.gone == {CHEAT}
+
+
+@pytest.mark.parametrize(
+    ("trainers", "usual_ms", "planned_ms", "is_announced", "minutes"),
+    [
+        pytest.param(2, 0, 360_000, False, 12, id="a hang"),
+        pytest.param(2, 0, 360_000, True, 16, id="a withheld update"),
+        pytest.param(3, 420_000, 360_000, False, 14, id="a hang and a crash"),
+        pytest.param(2, 0, 0, False, None, id="equal batches"),
+    ],
+)
+def test_witness_gives_up_on_a_trainer_that_only_answers(
+    trainers: int, usual_ms: int, planned_ms: int, is_announced: bool, minutes: int | None
+) -> None:
+    world = World.start(CONFIG, trainers)
+    world.run_until(Phase.TRAIN)
+    opened = replace(head(world), planned_ms=planned_ms)
+    rounds = (opened, *world.state.open_rounds[1:])
+    state = world.state = replace(world.state, open_rounds=rounds, usual_round_ms=usual_ms)
+    ours, hung, *crashed = opened.slots
+    peer = Follower(world, CONFIG, ours.trainer)
+    peer.start()
+    peer.handle(UpdateTrained(replace(make_commitment(state, opened, ours), size_bytes=30_000_000)))
+    if is_announced:
+        peer.receive(world.sign(hung.trainer, make_commitment(state, opened, hung)))
+    for slot in crashed:
+        peer.handle(CallFailed(slot.trainer))
+
+    def gives_up_within(wait_ms: int) -> bool:
+        effects = []
+        for _ in range(wait_ms // 4000):
+            effects += [*peer.handle(ChunkReceived(hung.trainer)), *peer.wait(4000)]
+        return any(said.is_deserted for said in published(Attestation, effects))
+
+    assert not gives_up_within(60_000 * (minutes or 20))
+    assert gives_up_within(120_000) == (minutes is not None)

@@ -10,13 +10,14 @@ import pytest
 from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.coordinator import due_commands
 from psyche_p2p.coordinator.state.groups import list_seats
 from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.member.effects import CheckSums, Effect, FetchPiece, FetchSum, ReduceShard
 from psyche_p2p.member.inputs import CallFailed, PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.wire import Attestation
 from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, ShardSum, SumAttestation
-from tests.support.coordinator.shards import CONFIG, SUMS, make_sum, start_sharded
+from tests.support.coordinator.shards import CONFIG, SUMS, attest_sums, make_sum, start_sharded
 from tests.support.coordinator.world import make_commitment
 from tests.support.member.follower import Follower, of_kind, published
 
@@ -51,13 +52,13 @@ class Witness(Follower):
                         self.handle(PieceFetched(opened.round, blob, shard, self.has_pieces))
                     )
                 case FetchSum(sum=wanted):
-                    self.serve(self.handle(SumFetched(ROUND, wanted, is_held=True)))
+                    self.serve(self.handle(SumFetched(self.index, wanted, is_held=True)))
                 case ReduceShard(shard=shard):
-                    self.serve(self.handle(ShardReduced(ROUND, shard, SUMS[shard])))
+                    self.serve(self.handle(ShardReduced(self.index, shard, SUMS[shard])))
                 case CheckSums(shard=shard, sums=sums, stripe=stripe):
                     is_found = len(sums) > 1 or stripe == 6 or self.is_lucky
                     refuted = tuple(s for s in sums if s not in SUMS and is_found)
-                    self.serve(self.handle(SumsChecked(ROUND, shard, 6, refuted)))
+                    self.serve(self.handle(SumsChecked(self.index, shard, 6, refuted)))
 
     def hear(self, sender: PeerId, message: object) -> None:
         self.serve(self.receive(self.world.sign(sender, message)))
@@ -68,6 +69,10 @@ class Witness(Follower):
         signed = [*zip(self.seats, first, strict=False), *((p, SUMS[1]) for p in self.seats[4:])]
         for seat, shard_sum in signed:
             self.hear(seat, Reduction(self.world.state.epoch, ROUND, shard_sum))
+
+    @property
+    def index(self) -> RoundIndex:
+        return self.world.state.closed_count
 
     @property
     def attested(self) -> list[tuple[tuple[ShardSum, ...], int]]:
@@ -145,6 +150,24 @@ def test_more_than_f_signers_are_believed_without_a_reducer_that_is_gone() -> No
     witness = lose_seats(TRUE, TRUE, TRUE)
     assert witness.attested == [(SUMS, 0)]
     assert not of_kind(ReduceShard, witness.effects)
+
+
+@pytest.mark.slow
+def test_reducer_that_is_gone_after_a_second_seal_gets_a_strike() -> None:
+    witness = lose_seats(TRUE, TRUE, TRUE)
+    absent = witness.seats[3]
+    world = witness.world
+    attested = attest_sums(world, witness.opened.committee)
+    statements = replace(world.statements(), sum_attestations=tuple(attested))
+    witness.serve(witness.follow(*due_commands(world.state, statements, world.clock_ms)))
+    witness.serve(witness.follow())
+    state = witness.world.state
+    groups = state.open_rounds[0].groups
+    for group, shard_sum in zip(groups, SUMS, strict=True):
+        for seat in group.seats:
+            if seat not in (absent, witness.me):
+                witness.hear(seat, Reduction(state.epoch, witness.index, shard_sum))
+    assert witness.attested == [(SUMS, 0), (SUMS, 1 << list_seats(groups).index(absent))]
 
 
 @pytest.mark.slow
