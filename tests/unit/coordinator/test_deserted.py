@@ -10,6 +10,7 @@ import pytest
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.rounds import grace_ms
+from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import CloseRound
 from tests.support.coordinator.closing import close, commitments_of, head, in_training
@@ -95,3 +96,20 @@ def test_straggler_shortens_the_grace_and_not_the_wait_for_reducers() -> None:
     sealed = world.decide(close(world)).sealed
     assert sealed is not None
     assert sealed.patience_ms == 1_200_000
+
+
+def test_hung_partner_that_attests_no_pace_misses_the_first_round() -> None:
+    world = in_training(2)
+    opened = head(world)
+    decider = find_decider(world.state)
+    held = [(each.sender, each.message) for each in commitments_of(world) if each.sender == decider]
+    attestations = []
+    for witness in opened.committee:
+        said = replace(world.attestation(opened, held, witness), pace_ms=0)
+        given_up = replace(said, pace_ms=10_000, is_deserted=True)
+        attestations.append(world.sign(witness, given_up if witness == decider else said))
+    statements = replace(world.statements(), attestations=tuple(attestations))
+    world.wait(21)
+    state = world.decide(make_close_round(world.state, opened, statements))
+    assert state.usual_round_ms == 10_000
+    assert [member.missed_rounds for member in state.members if member.peer != decider] == [1]

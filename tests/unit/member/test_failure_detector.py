@@ -167,5 +167,5 @@ def test_witness_gives_up_on_a_trainer_that_only_answers(
             effects += [*peer.handle(ChunkReceived(hung.trainer)), *peer.wait(4000)]
         return any(said.is_deserted for said in published(Attestation, effects))
 
-    assert not gives_up_within(60_000 * (minutes or 20))
-    assert gives_up_within(120_000) == (minutes is not None)
+    assert not gives_up_within(60_000 * (minutes or 20) - 4000)
+    assert gives_up_within(4000) == (minutes is not None)
