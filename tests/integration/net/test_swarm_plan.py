@@ -172,7 +172,7 @@ def test_source_book_evicts_the_oldest() -> None:
 def test_sources_that_have_stalled_for_long_send_one_at_a_time_for_a_while() -> None:
     plan = SwarmPlan(1 << 20, range(100), SourceBook(), PlanRules())
     for number in range(3):
-        plan.add_source(PeerId(bytes([number]) * 32))
+        plan.add_source(PeerId(f"source {number}"))
     for began_s, stalled_s in ((0.0, 5.0), (5.0, 25.0)):
         assert len({order.source for order in plan.next_orders(began_s)}) == 3
         for order in plan.stalled(stalled_s):

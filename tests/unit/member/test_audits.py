@@ -243,6 +243,8 @@ def test_a_recount_from_before_a_rewind_is_void_and_made_anew() -> None:
     old = ParametersRecounted(peer.world.state.epoch, RoundIndex(5), param_roots(5))
     assert published(Recount, peer.handle(old))
     assert published(Recount, [*peer.follow(), *peer.handle(old)]) == []
+    assert of_kind(RecountParameters, peer.wait(RECOUNT_AFTER_MS + 10_000)) == [], "it is loading"
+    peer.catch_up()
     (request,) = of_kind(RecountParameters, peer.wait(RECOUNT_AFTER_MS + 10_000))
     assert request == RecountParameters(old.epoch, Tier(0), RoundIndex(6))
     new = replace(old, rounds=RoundIndex(6), roots=param_roots(0))
