@@ -237,7 +237,7 @@ def _train_with_fault(fault: str, model: _Model) -> None:
     [
         ("killed", "worker has left"),
         ("hung", "done after"),
-        pytest.param("suspended", "worker does not answer", marks=pytest.mark.nightly),
+        ("suspended", "worker does not answer"),
         ("late", "done after"),
         ("disconnected", "(?s)has joined.*has joined"),
         ("out_of_memory", "worker has failed with OutOfMemoryError"),
