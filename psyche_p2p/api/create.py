@@ -13,9 +13,8 @@ from psyche_p2p.api.run import Run
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.data.prepare.records import TEXT_FIELD
 from psyche_p2p.data.prepare.splits import Selection
-from psyche_p2p.runs.create import CreatedRun, make_run
-from psyche_p2p.runs.progress import Progress
-from psyche_p2p.runs.request import (
+from psyche_p2p.runs.creation.create import CreatedRun, make_run
+from psyche_p2p.runs.creation.request import (
     BATCH_KEY,
     LENGTH_KEY,
     OBJECTIVE_KEY,
@@ -28,7 +27,8 @@ from psyche_p2p.runs.request import (
     Request,
     RunFile,
 )
-from psyche_p2p.runs.rewards import Reward, describe_rewards
+from psyche_p2p.runs.creation.rewards import Reward, describe_rewards
+from psyche_p2p.runs.progress import Progress
 
 
 @dataclass(frozen=True, kw_only=True)

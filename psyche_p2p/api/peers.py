@@ -33,8 +33,8 @@ from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER, PeerOptions
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.observe.dashboard import write_report
 from psyche_p2p.observe.run_history import PeerHistory, RunHistory
+from psyche_p2p.runs.creation.rewards import REWARD_FILE, Reward, read_source
 from psyche_p2p.runs.result import export_result, find_newer_result
-from psyche_p2p.runs.rewards import REWARD_FILE, Reward, read_source
 
 _POLL_S = 0.2
 OnEvent = Callable[[Event], None]

@@ -16,11 +16,11 @@ from psyche_p2p.common.errors import ConfigError, ExitCode, PsycheError
 from psyche_p2p.common.events import Event, Restarted, Stopped
 from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.data.hosts import host_of
-from psyche_p2p.node.consent import Prompt
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.joining.invite_code import addresses_of, parse_invite_code, trusted_block_of
 from psyche_p2p.node.options import RUN_FILE, PeerOptions, find_host_name
+from psyche_p2p.node.permission.consent import Prompt
 from psyche_p2p.node.run_directory import add_files_beside
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.home_version import open_home

@@ -18,9 +18,9 @@ from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.coordinator.state.payouts import count_points, get_paid_epoch
 from psyche_p2p.node.blocks.catch_up import replay_own
 from psyche_p2p.node.blocks.light_client import LightClient
-from psyche_p2p.node.reporting import report_losses, run_event, summarize_log
-from psyche_p2p.node.slowdown import explain_slowdown
-from psyche_p2p.node.stalls import MOVING, explain_stall
+from psyche_p2p.node.status.reporting import report_losses, run_event, summarize_log
+from psyche_p2p.node.status.slowdown import explain_slowdown
+from psyche_p2p.node.status.stalls import MOVING, explain_stall
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.home import EVENTS, Home, RunFolder
 from psyche_p2p.observe.event_log import follow_events, skim_events

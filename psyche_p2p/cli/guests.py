@@ -25,7 +25,7 @@ from psyche_p2p.remote.host import HostNode, HostScript
 from psyche_p2p.remote.jobs import Plan, choose_hosts_card, plan_peer, plan_script, read_variables
 from psyche_p2p.remote.machines import Remote, parse_machines
 from psyche_p2p.remote.selection import Selection, select_files
-from psyche_p2p.runs.request import OWNER_DECIDES_KEY, OWNER_DECIDES_PRICE
+from psyche_p2p.runs.creation.request import OWNER_DECIDES_KEY, OWNER_DECIDES_PRICE
 from psyche_p2p.script.session import say
 
 _log = get_logger(__name__)

@@ -32,7 +32,6 @@ from psyche_p2p.cli.terminal import has_terminal
 from psyche_p2p.common.errors import ConfigError, ExitCode
 from psyche_p2p.common.ids import Helper
 from psyche_p2p.config import load_run_config
-from psyche_p2p.node.following import read_following, unfollow, write_following
 from psyche_p2p.node.joining.invite_code import (
     SCHEME,
     parse_invite_code,
@@ -40,6 +39,7 @@ from psyche_p2p.node.joining.invite_code import (
 from psyche_p2p.node.options import (
     PeerOptions,
 )
+from psyche_p2p.node.permission.following import read_following, unfollow, write_following
 from psyche_p2p.node.run_directory import add_files_beside
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.script.environment import parse_code_file

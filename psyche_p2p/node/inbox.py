@@ -15,8 +15,8 @@ from psyche_p2p.member.inputs import Input, MessageReceived
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.gossip.pubsub import Gossip, Validation, ignore, validate_sender
 from psyche_p2p.net.gossip.statement_pool import StatementPool
-from psyche_p2p.node.reporting import log_event
-from psyche_p2p.node.waits import WaitWatch
+from psyche_p2p.node.status.reporting import log_event
+from psyche_p2p.node.status.waits import WaitWatch
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.wire import Envelope
 

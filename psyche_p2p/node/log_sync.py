@@ -17,7 +17,7 @@ from psyche_p2p.node.blocks.catch_up import follow_one_log, replay_own
 from psyche_p2p.node.blocks.genesis import OtherPeers, make_genesis, require_matching_genesis
 from psyche_p2p.node.founding import BEGIN_ANEW, record_founding
 from psyche_p2p.node.services import RunServices
-from psyche_p2p.node.stalls import MOVING, advise_continuing
+from psyche_p2p.node.status.stalls import MOVING, advise_continuing
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.storage.log_backup import read_backup
 from psyche_p2p.node.storage.wal import CommitmentFile, FileWal, open_wal

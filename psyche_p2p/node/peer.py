@@ -15,7 +15,6 @@ from psyche_p2p.common.errors import DiskFull, PsycheError, Unavailable
 from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import RunConfig
 from psyche_p2p.node.connect import LocalRun
-from psyche_p2p.node.consent import Prompt
 from psyche_p2p.node.driver import Driver
 from psyche_p2p.node.follower import Follower
 from psyche_p2p.node.host import Host
@@ -33,6 +32,7 @@ from psyche_p2p.node.participation import (
     Replaced,
     Spoiled,
 )
+from psyche_p2p.node.permission.consent import Prompt
 from psyche_p2p.node.storage.capacity import count_spare_bytes, wait_for_room
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.succession.retirement import retire_predecessors

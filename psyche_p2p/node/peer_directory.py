@@ -20,10 +20,10 @@ from psyche_p2p.common.ids import PeerId, RunId, short_id
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State
+from psyche_p2p.net.bulk.auth import MemberTrust, PinnedCertificate, pin_certificate
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.dht.records import FoundPeer
 from psyche_p2p.net.network import Registry
-from psyche_p2p.net.transport.auth import MemberTrust, PinnedCertificate, pin_certificate
 from psyche_p2p.wire import Join, Phase
 from psyche_p2p.wire.records import MemberStatus
 

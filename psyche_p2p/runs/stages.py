@@ -27,10 +27,10 @@ from psyche_p2p.data.prepare.harmony import Dialect
 from psyche_p2p.data.tokens import read_dataset_info
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.node.run_directory import write_run_file
-from psyche_p2p.runs.create import CreatedRun, make_run
-from psyche_p2p.runs.plan import CHECKPOINTS
+from psyche_p2p.runs.creation.create import CreatedRun, make_run
+from psyche_p2p.runs.creation.plan import CHECKPOINTS
+from psyche_p2p.runs.creation.request import BATCH_KEY, Request, RunFile
 from psyche_p2p.runs.progress import SILENT, Progress
-from psyche_p2p.runs.request import BATCH_KEY, Request, RunFile
 
 RESCORED = "rescored"
 ON_POLICY = "on-policy"

@@ -3,7 +3,7 @@
 Only pinned files are requested, and only their pinned number of bytes. The hub's client library is
 not used: it would send the operator's token, follow any redirect and write outside the run's
 directory. So a gated model comes from the operator's cache or --base, or from peers. A file that
-the node has linked from the cache (`node/cached_base.py`) is not downloaded.
+the node has linked from the cache (`node/permission/cached_base.py`) is not downloaded.
 
 The configuration pins one hash per file. So a file is fetched from one peer for as long as that
 peer serves it, is verified once complete, and on a mismatch is fetched again from the next peer.

@@ -18,7 +18,7 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.runs.create import pin_initial_weights
+from psyche_p2p.runs.creation.create import pin_initial_weights
 
 BATCHES = 256
 BATCH_TOKENS = 16 * 2

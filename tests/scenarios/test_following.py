@@ -17,9 +17,9 @@ from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import Roster, rules_of
 from psyche_p2p.coordinator.state.invitations import make_ticket
 from psyche_p2p.node.blocks.orders import revoke_invitation
-from psyche_p2p.node.following import read_following, unfollow
 from psyche_p2p.node.joining.invite_code import open_voucher
 from psyche_p2p.node.options import Limits
+from psyche_p2p.node.permission.following import read_following, unfollow
 from psyche_p2p.node.storage.home import OWNER_KEY
 from psyche_p2p.node.storage.issued import Issued, IssuedInvitation
 from psyche_p2p.wire.messages import Amendment, Denial, InviteCode, OwnerAction

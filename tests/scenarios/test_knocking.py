@@ -12,8 +12,8 @@ from lab.virtual.world import World
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.node.blocks.light_client import require_begun
-from psyche_p2p.node.following import read_following
 from psyche_p2p.node.joining.knock import admit, parse_knock_code
+from psyche_p2p.node.permission.following import read_following
 from psyche_p2p.node.storage.issued import Issued
 
 

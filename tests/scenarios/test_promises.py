@@ -12,8 +12,8 @@ from lab.virtual.world import World
 
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.member.rounds import Rounds
-from psyche_p2p.node import stalls
-from psyche_p2p.node.waits import WaitWatch
+from psyche_p2p.node.status import stalls
+from psyche_p2p.node.status.waits import WaitWatch
 
 
 @pytest.mark.quick

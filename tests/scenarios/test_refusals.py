@@ -27,7 +27,7 @@ from psyche_p2p.common.errors import (
 from psyche_p2p.common.ids import RunId
 from psyche_p2p.coordinator.state.invitations import make_ticket
 from psyche_p2p.data.load import load_samples, pin_data
-from psyche_p2p.net.transport.protocol import Busy, NotTrusted
+from psyche_p2p.net.bulk.protocol import Busy, NotTrusted
 from psyche_p2p.node.blocks.orders import revoke_invitation
 from psyche_p2p.node.endpoints import bulk_endpoint
 from psyche_p2p.node.joining.admission import Gatekeeper, make_pass

@@ -13,7 +13,7 @@ from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.run.control import directory_argument, find_target, owners_options, print_order
 from psyche_p2p.cli.run.report import describe_amendment
 from psyche_p2p.config.schema import MAX_INTEGER
-from psyche_p2p.node.reporting import run_event
+from psyche_p2p.node.status.reporting import run_event
 from psyche_p2p.observe.units import find_units
 
 _POSITIVE = click.FloatRange(0, MAX_INTEGER, min_open=True)

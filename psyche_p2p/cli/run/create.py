@@ -27,11 +27,11 @@ from psyche_p2p.config.load import parse_changes
 from psyche_p2p.config.schema import ObjectiveConfig
 from psyche_p2p.data.prepare.formats import LAUNCH
 from psyche_p2p.node.storage.capacity import estimate_update_bytes
+from psyche_p2p.runs.creation.request import OWNER_DECIDES_PRICE
 from psyche_p2p.runs.progress import Progress, Tracker
-from psyche_p2p.runs.request import OWNER_DECIDES_PRICE
 
 if TYPE_CHECKING:
-    from psyche_p2p.runs.create import CreatedRun
+    from psyche_p2p.runs.creation.create import CreatedRun
 
 QUANTIZATIONS = click.Choice([quantization.value for quantization in Quantization])
 _POSITIVE = click.FloatRange(0, 1e9, min_open=True)
@@ -295,7 +295,7 @@ def show_through(relabel: Callable[[str], None]) -> Progress:
 
 def _create_run(options: dict[str, Any], progress: Progress) -> CreatedRun:
     from psyche_p2p.api.create import create_run  # imported late: torch takes seconds to load
-    from psyche_p2p.runs.speedup import parse_machines
+    from psyche_p2p.runs.creation.speedup import parse_machines
 
     speeds = options.pop("predict_for")
     return create_run(

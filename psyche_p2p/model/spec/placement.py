@@ -13,7 +13,15 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
-from psyche_p2p.config import ModelConfig, Quantization, RunConfig
+from psyche_p2p.config import (
+    DataConfig,
+    ModelConfig,
+    OptimizerConfig,
+    Quantization,
+    RoundsConfig,
+    RunConfig,
+    RunSection,
+)
 from psyche_p2p.model.spec.lora import (
     NF4_BLOCK,
     BaseForm,
@@ -341,3 +349,14 @@ def _measure(model: ModelConfig, precision: BasePrecision) -> _Sizes:
         else:
             rest += count * FLOAT_BYTES
     return _Sizes(tuple(layers), head, embeddings, rest, largest)
+
+
+def imagine_run(model: ModelConfig, sequence_length: int) -> RunConfig:
+    """Return a run of a LoRA model with rounds of one sample, to plan memory outside a real run."""
+    return RunConfig(
+        run=RunSection(name="run", total_tokens=1),
+        model=model,
+        rounds=RoundsConfig(global_batch_size=1),
+        data=DataConfig(sequence_length=min(sequence_length, model.max_seq_len)),
+        optimizer=OptimizerConfig(name="adamw"),
+    )

@@ -23,7 +23,7 @@ from psyche_p2p.blobs.shards import HEADER_BYTES, make_excerpt
 from psyche_p2p.common.errors import StorageError
 from psyche_p2p.common.files import storage_error
 from psyche_p2p.common.ids import BlobHash, PeerId, short_id
-from psyche_p2p.net.transport.protocol import NotHeld
+from psyche_p2p.net.bulk.protocol import NotHeld
 from psyche_p2p.wire import ChunkManifest
 from psyche_p2p.wire.requests import Holding
 

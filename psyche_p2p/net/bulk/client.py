@@ -22,9 +22,8 @@ from psyche_p2p.common.errors import WireError
 from psyche_p2p.common.ids import BlobHash, Height, PeerId, RunId, Tier, short_id
 from psyche_p2p.config.canonical import require_config_version
 from psyche_p2p.crypto.hashing import hash_bytes
-from psyche_p2p.net.tasks import Watchdog
-from psyche_p2p.net.transport.auth import PinnedCertificate
-from psyche_p2p.net.transport.protocol import (
+from psyche_p2p.net.bulk.auth import PinnedCertificate
+from psyche_p2p.net.bulk.protocol import (
     JOINER_SERVICE,
     MAX_ANCHOR_PIECES,
     MAX_BLOCKS_PER_CALL,
@@ -41,6 +40,7 @@ from psyche_p2p.net.transport.protocol import (
     Unreachable,
     from_rpc_error,
 )
+from psyche_p2p.net.tasks import Watchdog
 from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock, FrameDecoder, decode, encode
 from psyche_p2p.wire.codec import max_encoded_bytes, peek_described_config
 from psyche_p2p.wire.messages import Anchor

@@ -19,17 +19,17 @@ from psyche_p2p.common.clock import SYSTEM_ENTROPY
 from psyche_p2p.common.ids import short_id
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.crypto.certificate import TlsCertificate
-from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact, MakePass
-from psyche_p2p.net.bulk.server import BulkServer, ServerLimits
-from psyche_p2p.net.streams.stream import STREAM_ERRORS, Stream, Transport, UnixListener, splice
-from psyche_p2p.net.tasks import spawn
-from psyche_p2p.net.transport.auth import (
+from psyche_p2p.net.bulk.auth import (
     MemberTrust,
     joiner_server_credentials,
     member_server_credentials,
     open_channel,
 )
-from psyche_p2p.net.transport.protocol import Unreachable
+from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact, MakePass
+from psyche_p2p.net.bulk.protocol import Unreachable
+from psyche_p2p.net.bulk.server import BulkServer, ServerLimits
+from psyche_p2p.net.streams.stream import STREAM_ERRORS, Stream, Transport, UnixListener, splice
+from psyche_p2p.net.tasks import spawn
 from psyche_p2p.wire.requests import Service
 
 MAX_CHANNELS = 320

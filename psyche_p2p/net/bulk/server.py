@@ -21,11 +21,11 @@ from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.errors import PsycheError, ResourceError
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.crypto.hashing import hash_bytes
+from psyche_p2p.net.bulk.auth import Caller, Gate
+from psyche_p2p.net.bulk.protocol import server_options, status_code
 from psyche_p2p.net.limits import CallLimiter, CallLimits
 from psyche_p2p.net.streams.stream import Stream, Transport, connect_unix, splice
 from psyche_p2p.net.tasks import Watchdog, cancel_all, spawn
-from psyche_p2p.net.transport.auth import Caller, Gate
-from psyche_p2p.net.transport.protocol import server_options, status_code
 from psyche_p2p.wire.requests import Service
 
 _STOP_GRACE_S = 0.5

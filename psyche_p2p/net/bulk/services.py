@@ -13,9 +13,7 @@ from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.errors import StorageError, WireCode, WireError
 from psyche_p2p.common.ids import MAX_TIER, BlobHash, Height, RunId, Tier, short_id
 from psyche_p2p.net.bulk.chunks import NOTHING, ChunkCache, ChunkReader, OpenBlob
-from psyche_p2p.net.bulk.server import Call, CallWrapper
-from psyche_p2p.net.limits import BlobRateLimiter
-from psyche_p2p.net.transport.protocol import (
+from psyche_p2p.net.bulk.protocol import (
     JOINER_SERVICE,
     MAX_ANCHORS_PER_CALL,
     MAX_BLOCKS_PER_CALL,
@@ -28,6 +26,8 @@ from psyche_p2p.net.transport.protocol import (
     UnknownRun,
     limit_statements,
 )
+from psyche_p2p.net.bulk.server import Call, CallWrapper
+from psyche_p2p.net.limits import BlobRateLimiter
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, AntiEntropyDigest, DecidedBlock, decode, encode
 from psyche_p2p.wire.framing import encode_frame
 from psyche_p2p.wire.requests import (

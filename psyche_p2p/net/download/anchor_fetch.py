@@ -21,8 +21,8 @@ from psyche_p2p.consensus.anchors import find_first_needed_round, verify_anchor
 from psyche_p2p.coordinator import State
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.bulk.protocol import MAX_ANCHORS_PER_CALL
 from psyche_p2p.net.download.log_fetch import fetch_log
-from psyche_p2p.net.transport.protocol import MAX_ANCHORS_PER_CALL
 from psyche_p2p.wire import DecidedBlock
 from psyche_p2p.wire.messages import Anchor
 

@@ -20,7 +20,7 @@ from psyche_p2p.consensus.run_application import make_follower
 from psyche_p2p.coordinator import State
 from psyche_p2p.net.ask import Answers, ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.transport.protocol import Unreachable
+from psyche_p2p.net.bulk.protocol import Unreachable
 from psyche_p2p.wire import DecidedBlock
 
 RANGE_BLOCKS = 32

@@ -20,7 +20,7 @@ from psyche_p2p.coordinator.log_format import BrokenLog, LogHead, begin_log
 from psyche_p2p.coordinator.state.rules import MAX_ADMIT_BYTES
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.transport.protocol import MAX_OFFERS, Misbehaviour
+from psyche_p2p.net.bulk.protocol import MAX_OFFERS, Misbehaviour
 from psyche_p2p.wire import decode
 from psyche_p2p.wire.commands import Genesis
 from psyche_p2p.wire.requests import LossReport, ParameterOffer, RunDescription

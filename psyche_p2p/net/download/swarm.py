@@ -36,6 +36,7 @@ from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.bulk.protocol import Misbehaviour, NotHeld
 from psyche_p2p.net.download.swarm_plan import (
     LONGEST_STALL_S,
     Order,
@@ -44,7 +45,6 @@ from psyche_p2p.net.download.swarm_plan import (
     SwarmPlan,
 )
 from psyche_p2p.net.tasks import LeasedSlots, Watchdog, cancel_all
-from psyche_p2p.net.transport.protocol import Misbehaviour, NotHeld
 from psyche_p2p.wire import ChunkManifest
 from psyche_p2p.wire.requests import Holding
 

@@ -17,9 +17,9 @@ from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.common.ids import Height, PeerId, short_id
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.bulk.protocol import limit_statements
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.tasks import cancel_all
-from psyche_p2p.net.transport.protocol import limit_statements
 from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock
 from psyche_p2p.wire.requests import PullRequest
 

@@ -22,12 +22,12 @@ from psyche_p2p.coordinator import (
 from psyche_p2p.coordinator.log_format import begin_log
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.ask import ask_peers
+from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.download.anchor_fetch import fetch_epochs
 from psyche_p2p.net.download.run_description import median_losses, most_common_head
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.network import Network
-from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.blocks.catch_up import catch_up
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.joining.find_run import describe, fetch_config, find_run

@@ -21,7 +21,7 @@ from psyche_p2p.coordinator.state.payouts import mark_paid
 from psyche_p2p.node.blocks.catch_up import replay_own
 from psyche_p2p.node.founding import copy_founding, records_founding
 from psyche_p2p.node.options import RUN_FILE
-from psyche_p2p.node.stalls import advise_continuing
+from psyche_p2p.node.status.stalls import advise_continuing
 from psyche_p2p.node.storage.block_log import copied_log, read_log_head
 from psyche_p2p.node.storage.home import Home, RunFolder, format_command
 from psyche_p2p.wire import Envelope, Phase, open_envelope

@@ -26,7 +26,14 @@ from psyche_p2p.crypto.certificate import TlsCertificate
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.data.serving import BaseModelServer, DataServer
 from psyche_p2p.model.spec.schema import encode_schema, model_schema
+from psyche_p2p.net.bulk.auth import (
+    AddressGate,
+    MemberGate,
+    MemberTrust,
+    PassGate,
+)
 from psyche_p2p.net.bulk.chunks import ChunkCache, ChunkReader
+from psyche_p2p.net.bulk.protocol import Busy, NotHeld
 from psyche_p2p.net.bulk.rpc import Rpc
 from psyche_p2p.net.bulk.server import CallWrapper, JoinedServices, ServerLimits
 from psyche_p2p.net.bulk.services import (
@@ -42,16 +49,9 @@ from psyche_p2p.net.download.parameters import ParameterOffers
 from psyche_p2p.net.download.swarm import Swarm, SwarmLimits
 from psyche_p2p.net.gossip.statement_pool import Frontier, StatementPool
 from psyche_p2p.net.limits import BlobRateLimiter, CallLimiter, CallLimits
-from psyche_p2p.net.transport.auth import (
-    AddressGate,
-    MemberGate,
-    MemberTrust,
-    PassGate,
-)
-from psyche_p2p.net.transport.protocol import Busy, NotHeld
 from psyche_p2p.node.joining.admission import Gatekeeper, make_pass
 from psyche_p2p.node.joining.knock import Doorman
-from psyche_p2p.node.reporting import report_losses
+from psyche_p2p.node.status.reporting import report_losses
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.wire import DecidedBlock, Phase, encode
 from psyche_p2p.wire.messages import Ticket

@@ -31,8 +31,8 @@ from psyche_p2p.common.log import get_logger
 from psyche_p2p.data.http import RESPONSE_TIMEOUT_S
 from psyche_p2p.data.serving import PIECE_BYTES
 from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.bulk.protocol import Busy
 from psyche_p2p.net.tasks import cancel_all
-from psyche_p2p.net.transport.protocol import Busy
 
 FindContacts: TypeAlias = Callable[[], Awaitable[Sequence[Contact]]]
 _PEERS = 4

@@ -37,7 +37,7 @@ from psyche_p2p.member.member import MemberCore
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.jobs.suspicion import Suspicion, measure_cosines
 from psyche_p2p.node.jobs.trainer_client import TrainerFailed
-from psyche_p2p.node.stalls import name_peers
+from psyche_p2p.node.status.stalls import name_peers
 from psyche_p2p.training.ipc.messages import (
     Rebuild,
     Rebuilt,

@@ -29,10 +29,8 @@ from psyche_p2p.model.spec.json_file import read_json_object
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import tier_width
 from psyche_p2p.net.tasks import cancel_all
-from psyche_p2p.node.consent import count_missing
 from psyche_p2p.node.endpoints.bulk_endpoint import BulkEndpoint, ServedRun
 from psyche_p2p.node.endpoints.data_mirror import DataMirror
-from psyche_p2p.node.footprint import Footprint, estimate_node_bytes
 from psyche_p2p.node.jobs.checkpoints import Checkpoints, TrainedModel
 from psyche_p2p.node.jobs.contributions import Contributions
 from psyche_p2p.node.jobs.evaluation import Evaluator, HeldoutListener
@@ -46,7 +44,9 @@ from psyche_p2p.node.jobs.uploads import Uploader
 from psyche_p2p.node.jobs.weights import Dispatch
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.peer_directory import PeerDirectory
-from psyche_p2p.node.reporting import log_configuration, write_model_card
+from psyche_p2p.node.permission.consent import count_missing
+from psyche_p2p.node.permission.footprint import Footprint, estimate_node_bytes
+from psyche_p2p.node.status.reporting import log_configuration, write_model_card
 from psyche_p2p.node.storage.capacity import require_room
 from psyche_p2p.node.storage.home import RunFolder
 from psyche_p2p.node.tasks import TaskTree

@@ -23,11 +23,11 @@ from psyche_p2p.coordinator.state.invitations import explain_denial, is_authenti
 from psyche_p2p.crypto.identity import Identity, verify
 from psyche_p2p.net.ask import Answers, ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.transport.protocol import Busy, NotTrusted, UnknownRun
-from psyche_p2p.node.following import read_following
+from psyche_p2p.net.bulk.protocol import Busy, NotTrusted, UnknownRun
 from psyche_p2p.node.joining.invite_code import invite_by_name, open_voucher
 from psyche_p2p.node.joining.knock import Doorman, Knocker
 from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.permission.following import read_following
 from psyche_p2p.node.storage.home import OWNER_KEY, Home
 from psyche_p2p.node.storage.records import read_record
 from psyche_p2p.wire.messages import Denial, SignedInvitation, Ticket

@@ -32,7 +32,7 @@ from psyche_p2p.coordinator.state.rules import MAX_NAME_CHARACTERS
 from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.crypto.identity import Identity, verify
 from psyche_p2p.net.tasks import end_tasks
-from psyche_p2p.node.consent import Prompt
+from psyche_p2p.node.permission.consent import Prompt
 from psyche_p2p.node.storage.home import Home, format_command
 from psyche_p2p.node.storage.records import read_record, write_record
 from psyche_p2p.node.tasks import finish_unless

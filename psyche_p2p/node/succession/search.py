@@ -16,17 +16,17 @@ from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.crypto.identity import Identity
+from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.download.run_description import Description
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.network import Network
-from psyche_p2p.net.transport.auth import MemberTrust
-from psyche_p2p.node.following import Following
 from psyche_p2p.node.founding import is_successor, read_successor
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.joining.find_run import STRAGGLER_S, describe
 from psyche_p2p.node.joining.invite_code import addresses_of, parse_invite_code
 from psyche_p2p.node.options import PeerOptions, read_options
 from psyche_p2p.node.peer_directory import PeerDirectory
+from psyche_p2p.node.permission.following import Following
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home import Home, RunFolder
 

@@ -18,7 +18,7 @@ from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.node.run_directory import add_files_beside
 from psyche_p2p.runs import infer
-from psyche_p2p.runs.chat_template import describe_frozen_tokens, find_chat_template
+from psyche_p2p.runs.creation.chat_template import describe_frozen_tokens, find_chat_template
 from psyche_p2p.runs.result import export_result
 from tests.integration.cli.test_run_from_data import create
 from tests.support.cli import shell

@@ -19,7 +19,7 @@ from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.prepare.harmony import VOCAB_SIZE, gpt_oss_dialect
 from psyche_p2p.model.spec.packing import read_weights
 from psyche_p2p.observe.event_log import read_events
-from psyche_p2p.runs.request import BATCH_KEY
+from psyche_p2p.runs.creation.request import BATCH_KEY
 from psyche_p2p.runs.stages import STAGES, StagedPlan, configure_stage
 from tests.integration.annotators.test_teachers import save_tiny_model
 from tests.support.data.synth_rows import write_synth

@@ -23,7 +23,7 @@ from psyche_p2p.model.checkpoint.peft import ADAPTER_CONFIG
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
-from psyche_p2p.runs.chat_template import find_chat_template
+from psyche_p2p.runs.creation.chat_template import find_chat_template
 from psyche_p2p.training.lora_base import save_adapters
 from tests.support.model.model_hub import NAME, ModelHub
 from tests.support.model.pretrained_models import store_pretrained_model
@@ -94,7 +94,7 @@ def test_model_is_refused_before_its_weights_are_downloaded(
 def test_all_weights_of_a_large_model_are_refused_before_the_download(
     hub: ModelHub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.runs.create.available_bytes", lambda _: 8 * 10**9)
+    monkeypatch.setattr("psyche_p2p.runs.creation.create.available_bytes", lambda _: 8 * 10**9)
     publish(hub, SUPPORTED)
     with pytest.raises(ResourceError, match="no --full"):
         run(f"{CREATE} --full")
@@ -119,7 +119,7 @@ def test_model_that_does_not_suit_the_run_is_refused_before_the_download(
     options: str,
     message: str,
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.runs.create.available_bytes", lambda _: 1)
+    monkeypatch.setattr("psyche_p2p.runs.creation.create.available_bytes", lambda _: 1)
     Path("prompts.jsonl").write_text(json.dumps({"question": "Who jumps?"}))
     folder = hub.add_commit()
     store_pretrained_model(folder, family)

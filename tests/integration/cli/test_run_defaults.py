@@ -16,10 +16,10 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.data.prepare import preparation
 from psyche_p2p.data.tokens import read_dataset_info
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
-from psyche_p2p.runs import create as run_create
-from psyche_p2p.runs.lora_defaults import choose_method
-from psyche_p2p.runs.plan import count_rounds
-from psyche_p2p.runs.request import Choices, Dataset, Request
+from psyche_p2p.runs.creation import create as run_create
+from psyche_p2p.runs.creation.lora_defaults import choose_method
+from psyche_p2p.runs.creation.plan import count_rounds
+from psyche_p2p.runs.creation.request import Choices, Dataset, Request
 from tests.integration.cli.test_run_from_data import create
 from tests.support.data.tokenizers_here import TEXT
 from tests.support.model.chat_model import (

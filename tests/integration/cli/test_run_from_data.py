@@ -35,10 +35,10 @@ from psyche_p2p.model.checkpoint import reader as checkpoint
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_tensor
 from psyche_p2p.model.spec.init import initial_roots
-from psyche_p2p.node.footprint import compute_footprint
+from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.node.run_directory import add_files_beside
-from psyche_p2p.runs import create as run_create
-from psyche_p2p.runs import datasets, measure
+from psyche_p2p.runs.creation import create as run_create
+from psyche_p2p.runs.creation import datasets, measure
 from psyche_p2p.runs.result import export_result
 from psyche_p2p.training.state import open_training_state
 from tests.support.cli import shell
@@ -179,7 +179,7 @@ def test_kept_checkpoints_of_lora_are_counted_by_the_adapter(
     tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     base_bytes = (model / "model.safetensors").stat().st_size
-    monkeypatch.setattr("psyche_p2p.runs.defaults._CHECKPOINT_BYTES", 2 * base_bytes)
+    monkeypatch.setattr("psyche_p2p.runs.creation.defaults._CHECKPOINT_BYTES", 2 * base_bytes)
     chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
     assert create(model, chats, tmp_path / "run", "--lora-rank", "1").exit_code == 0
     assert load_run_config(tmp_path / "run" / "run.toml").checkpoint.keep == 10

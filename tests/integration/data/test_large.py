@@ -17,7 +17,7 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.prepare.encoders import ByteEncoder
 from psyche_p2p.data.prepare.preparation import plan_preparation
-from psyche_p2p.runs.datasets import limit_to_budget, tokenize_dataset
+from psyche_p2p.runs.creation.datasets import limit_to_budget, tokenize_dataset
 from psyche_p2p.runs.progress import SILENT
 from tests.support.data.web_server import Request, WebServer
 from tests.support.paths import ROOT

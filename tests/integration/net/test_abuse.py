@@ -19,15 +19,15 @@ import pytest
 from psyche_p2p.common.ids import BlobHash, Height
 from psyche_p2p.crypto.certificate import TLS_SERVER_NAME
 from psyche_p2p.net.bulk.client import BulkClient
-from psyche_p2p.net.bulk.server import ServerLimits
-from psyche_p2p.net.limits import CallLimits
-from psyche_p2p.net.transport.protocol import (
+from psyche_p2p.net.bulk.protocol import (
     MAX_CHUNKS_PER_CALL,
     MEMBER_SERVICE,
     Busy,
     NotHeld,
     Unreachable,
 )
+from psyche_p2p.net.bulk.server import ServerLimits
+from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.wire import encode
 from psyche_p2p.wire.requests import BlobRequest, ChunkRange, ChunkRequest, LogRequest
 from tests.support.net.builders import (

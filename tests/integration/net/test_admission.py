@@ -13,15 +13,15 @@ import pytest
 
 from psyche_p2p.common.errors import RemoteError
 from psyche_p2p.crypto.certificate import TLS_SERVER_NAME, make_certificate
-from psyche_p2p.net.bulk.server import ServerLimits
-from psyche_p2p.net.transport.auth import MemberTrust, pin_certificate
-from psyche_p2p.net.transport.protocol import (
+from psyche_p2p.net.bulk.auth import MemberTrust, pin_certificate
+from psyche_p2p.net.bulk.protocol import (
     JOINER_SERVICE,
     MEMBER_SERVICE,
     NotAdmitted,
     NotHeld,
     Unreachable,
 )
+from psyche_p2p.net.bulk.server import ServerLimits
 from tests.support.manual_clock import ManualClock
 from tests.support.net.builders import (
     NO_DIGEST,

@@ -15,13 +15,13 @@ from psyche_p2p.config import canonical_bytes, run_id
 from psyche_p2p.config.rules import InvalidConfigError
 from psyche_p2p.coordinator.log_format import sign_genesis
 from psyche_p2p.crypto.hashing import hash_bytes
+from psyche_p2p.net.bulk.protocol import MAX_OFFERS, Misbehaviour, UnknownRun
 from psyche_p2p.net.bulk.services import DescriptionSource
 from psyche_p2p.net.download.run_description import (
     Description,
     fetch_description,
     median_losses,
 )
-from psyche_p2p.net.transport.protocol import MAX_OFFERS, Misbehaviour, UnknownRun
 from psyche_p2p.wire import encode
 from psyche_p2p.wire.requests import LossReport, ParameterOffer, RunDescription
 from tests.support.coordinator.recorded import Recorded

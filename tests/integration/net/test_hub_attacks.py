@@ -13,14 +13,14 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact
+from psyche_p2p.net.bulk.protocol import Busy, Unreachable
 from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.net.streams import hub as hubs
 from psyche_p2p.net.streams.stream import STREAM_ERRORS, Stream, splice
-from psyche_p2p.net.transport.auth import MemberTrust
-from psyche_p2p.net.transport.protocol import Busy, Unreachable
 from psyche_p2p.node.endpoints import bulk_endpoint
 from psyche_p2p.node.endpoints.bulk_endpoint import (
     NO_FRONTIER,

@@ -37,6 +37,7 @@ from psyche_p2p.common.ids import (
 from psyche_p2p.config import canonical_bytes, run_id
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.bulk.protocol import NotHeld
 from psyche_p2p.net.download import parameters, swarm
 from psyche_p2p.net.download.parameters import (
     FetchedParameters,
@@ -48,7 +49,6 @@ from psyche_p2p.net.download.parameters import (
 from psyche_p2p.net.download.run_description import Description, fetch_description
 from psyche_p2p.net.download.swarm import FetchProgress, Swarm, SwarmLimits
 from psyche_p2p.net.limits import CallLimits
-from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.wire import BlobKind, ChunkManifest, encode
 from psyche_p2p.wire.requests import ParameterOffer, RunDescription
 from tests.support.coordinator.recorded import Recorded

@@ -28,11 +28,11 @@ from psyche_p2p.common.ids import (
 )
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.bulk.protocol import MEMBER_SERVICE, Misbehaviour
 from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.gossip.anti_entropy import AntiEntropy, Reconciler
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.tasks import cancel_all
-from psyche_p2p.net.transport.protocol import MEMBER_SERVICE, Misbehaviour
 from psyche_p2p.wire import Block, Certificate, DecidedBlock, Envelope, encode
 from psyche_p2p.wire.requests import PullRequest, StatementSet, Topic
 from tests.support.net.builders import (

@@ -19,7 +19,7 @@ from psyche_p2p.blobs.shards import Shard, seal_sum
 from psyche_p2p.common.errors import StorageError
 from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.net.bulk.chunks import ChunkReader
-from psyche_p2p.net.transport.protocol import NotHeld
+from psyche_p2p.net.bulk.protocol import NotHeld
 from psyche_p2p.wire import ChunkManifest, encode
 from tests.support.blobs.builders import ORIGIN, make_large
 from tests.support.net.builders import make_person, member_client, serve_members

@@ -17,10 +17,10 @@ from psyche_p2p.common.errors import StorageError, Unavailable
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import CallTimeouts, Contact
+from psyche_p2p.net.bulk.protocol import MEMBER_SERVICE
 from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.download.swarm_plan import PlanRules, SourceBook
 from psyche_p2p.net.limits import CallLimits
-from psyche_p2p.net.transport.protocol import MEMBER_SERVICE
 from tests.support.net import tricks
 from tests.support.net.builders import Host, make_blob, make_person, member_client, serve_members
 from tests.support.net.fetcher import ALICE, BLOB, CHUNKS, PATIENT, SHORT_STALL, Fetcher

@@ -12,9 +12,9 @@ from psyche_p2p.common.ids import Height
 from psyche_p2p.config import canonical_bytes, run_id
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import CallTimeouts
+from psyche_p2p.net.bulk.protocol import MEMBER_SERVICE
 from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.limits import CallLimits
-from psyche_p2p.net.transport.protocol import MEMBER_SERVICE
 from psyche_p2p.node.joining.find_run import describe
 from psyche_p2p.wire.requests import RunDescription
 from tests.support.coordinator.world import make_config

@@ -28,7 +28,7 @@ from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.prepare.prompts import decode_prompt
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.gradients import accumulate_gradients
-from psyche_p2p.runs.create import CreatedRun
+from psyche_p2p.runs.creation.create import CreatedRun
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.runs.resume import count_epoch_tokens
 from psyche_p2p.training.ipc import messages as ipc

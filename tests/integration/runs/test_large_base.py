@@ -23,7 +23,8 @@ from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.memory import Device
 from psyche_p2p.model.spec.placement import Placement, estimate_least_bytes, plan_placement
-from psyche_p2p.runs import infer, measure
+from psyche_p2p.runs import infer
+from psyche_p2p.runs.creation import measure
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.training import lora_base
 from psyche_p2p.training.devices import memory

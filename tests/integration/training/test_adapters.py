@@ -22,7 +22,7 @@ from psyche_p2p.member.inputs import Roots
 from psyche_p2p.model.checkpoint.base_model import load_merged
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.tokenizer_files import make_byte_tokenizer_files
-from psyche_p2p.runs.lora_defaults import with_quantization
+from psyche_p2p.runs.creation.lora_defaults import with_quantization
 from psyche_p2p.training.ipc.messages import Evaluate, Save
 from psyche_p2p.training.state import open_training_state, settle_setup
 from psyche_p2p.training.trainer import Trainer

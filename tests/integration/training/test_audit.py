@@ -15,7 +15,7 @@ from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import Quantization
 from psyche_p2p.model.nn import precision as precisions
 from psyche_p2p.model.nn.precision import Precision
-from psyche_p2p.runs.lora_defaults import with_quantization
+from psyche_p2p.runs.creation.lora_defaults import with_quantization
 from psyche_p2p.training.audits import replay
 from tests.support.model.pretrained_models import make_pretrained_run
 from tests.unit.training.test_audit import check_interleaving

@@ -24,7 +24,7 @@ from psyche_p2p.model.nn import quantized
 from psyche_p2p.model.nn.hf_config import read_values
 from psyche_p2p.model.spec.placement import count_quantized_bytes
 from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerProcess
-from psyche_p2p.runs.lora_defaults import with_quantization
+from psyche_p2p.runs.creation.lora_defaults import with_quantization
 from psyche_p2p.training.ipc.messages import Evaluate, Trained
 from tests.support.model.pretrained_models import (
     FAMILIES,

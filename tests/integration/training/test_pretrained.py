@@ -19,7 +19,7 @@ from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.node.jobs.snapshots import find_parameters_fault
-from psyche_p2p.runs.lora_defaults import describe_lora
+from psyche_p2p.runs.creation.lora_defaults import describe_lora
 from psyche_p2p.training.ipc.messages import Load, Save, Snapshot
 from psyche_p2p.training.state import open_training_state
 from psyche_p2p.training.trainer import Trainer

@@ -16,6 +16,13 @@ from psyche_p2p.common.ids import BlobHash, BlockHash, Height, PeerId, RunId, Ti
 from psyche_p2p.crypto.certificate import TlsCertificate, make_certificate
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.crypto.identity import Identity
+from psyche_p2p.net.bulk.auth import (
+    AddressGate,
+    MemberGate,
+    MemberTrust,
+    PinnedCertificate,
+    pin_certificate,
+)
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts
 from psyche_p2p.net.bulk.rpc import StreamRpc
@@ -30,13 +37,6 @@ from psyche_p2p.net.bulk.services import (
     member_service,
 )
 from psyche_p2p.net.limits import CallLimiter, CallLimits
-from psyche_p2p.net.transport.auth import (
-    AddressGate,
-    MemberGate,
-    MemberTrust,
-    PinnedCertificate,
-    pin_certificate,
-)
 from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock
 from psyche_p2p.wire.requests import PullRequest, RunDescription, Service
 from tests.support.blobs.builders import make_large

@@ -10,8 +10,8 @@ import grpc
 
 from psyche_p2p.common.ids import Height
 from psyche_p2p.net.bulk.chunks import ChunkReader
+from psyche_p2p.net.bulk.protocol import MEMBER_SERVICE
 from psyche_p2p.net.bulk.server import Call, CallWrapper
-from psyche_p2p.net.transport.protocol import MEMBER_SERVICE
 from psyche_p2p.wire import DecidedBlock, decode, encode
 from psyche_p2p.wire.requests import LogRequest
 from tests.support.net.builders import MakeService

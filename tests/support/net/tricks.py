@@ -9,6 +9,7 @@ from itertools import count
 import grpc
 
 from psyche_p2p.net.bulk.chunks import ChunkReader
+from psyche_p2p.net.bulk.protocol import MEMBER_SERVICE
 from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.bulk.services import (
     BlobMethods,
@@ -16,7 +17,6 @@ from psyche_p2p.net.bulk.services import (
     DescriptionSource,
     expand_ranges,
 )
-from psyche_p2p.net.transport.protocol import MEMBER_SERVICE
 from psyche_p2p.wire import decode
 from psyche_p2p.wire.requests import ChunkRequest
 from tests.support.net.builders import MakeService

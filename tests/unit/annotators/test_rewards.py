@@ -13,7 +13,7 @@ import pytest
 from psyche_p2p.annotators.rewards import BUILT_IN, OWN, Completion, OwnReward, RewardFailed
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config.schema import RewardName
-from psyche_p2p.runs.rewards import read_source
+from psyche_p2p.runs.creation.rewards import read_source
 from tests.support.paths import ROOT
 
 WORD = "fox"

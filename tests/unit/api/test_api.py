@@ -9,10 +9,10 @@ import pytest
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config import load_run_config
-from psyche_p2p.runs.create import make_run
+from psyche_p2p.runs.creation.create import make_run
+from psyche_p2p.runs.creation.request import Choices, Request, RunFile
 from psyche_p2p.runs.infer import evaluate, generate, load_checkpoint
 from psyche_p2p.runs.progress import Progress
-from psyche_p2p.runs.request import Choices, Request, RunFile
 
 
 @pytest.mark.slow

@@ -16,13 +16,13 @@ from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.errors import ConfigError, ExitCode
 from psyche_p2p.coordinator.state.invitations import ANY_RUN
 from psyche_p2p.crypto.identity import save_key
-from psyche_p2p.node.following import Following, read_following, write_following
 from psyche_p2p.node.founding import Lineage
 from psyche_p2p.node.joining.invite_code import invite_by_name
 from psyche_p2p.node.options import Limits, parse_limits
+from psyche_p2p.node.permission.following import Following, read_following, write_following
+from psyche_p2p.node.permission.terms import Consent
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.issued import Issued, IssuedInvitation
-from psyche_p2p.node.terms import Consent
 from tests.support.cli import shell
 from tests.support.coordinator.world import identity
 

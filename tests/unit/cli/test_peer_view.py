@@ -22,7 +22,7 @@ from psyche_p2p.cli import peer_view
 from psyche_p2p.cli.peer_view import PeerView, render_status
 from psyche_p2p.common.events import Evaluated, Event, MembersListed, Recorded, Restarted, Sampled
 from psyche_p2p.common.log import PROGRESS_LOGGER, ROOT_LOGGER, Activity, activity, get_logger
-from psyche_p2p.node.consent import confirm
+from psyche_p2p.node.permission.consent import confirm
 from psyche_p2p.observe.run_history import PeerHistory
 from tests.support.observe.run_events import grpo_events, resume, run_events, to_lines
 

@@ -21,7 +21,7 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.net.bulk import services
-from psyche_p2p.net.transport.protocol import Misbehaviour
+from psyche_p2p.net.bulk.protocol import Misbehaviour
 from psyche_p2p.node.joining.find_run import describe
 from psyche_p2p.node.joining.invite_code import choose_run, parse_invite_code
 from psyche_p2p.node.storage.home import Home

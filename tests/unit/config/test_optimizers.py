@@ -30,7 +30,7 @@ def test_only_the_table_and_the_defaults_decide_by_a_name() -> None:
         is_named = any(f'"{name}"' in source for name in TRAITS)
         if is_named and TRAITS.keys() & set(find_tested_values(source)):
             deciding.add(f"{path.parent.name}/{path.name}")
-    assert deciding == {"config/optimizers.py", "runs/defaults.py"}
+    assert deciding == {"config/optimizers.py", "runs/creation/defaults.py"}
 
 
 @pytest.mark.parametrize("name", get_args(OptimizerName))

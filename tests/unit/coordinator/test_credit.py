@@ -10,7 +10,7 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import EpochIndex
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.payouts import VestingHistory, count_points
-from psyche_p2p.node.reporting import report_step
+from psyche_p2p.node.status.reporting import report_step
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import OwnerCommand

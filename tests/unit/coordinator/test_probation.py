@@ -15,7 +15,7 @@ from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import committee_at
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.coordinator.state.intervals import LONGEST
-from psyche_p2p.node.reporting import report_step
+from psyche_p2p.node.status.reporting import report_step
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import ClosedRound, Trust
 from tests.support.coordinator.audits import make_verdict, record

@@ -20,9 +20,9 @@ from psyche_p2p.data.prepare.documents import Cursor, find_sources, read_pieces
 from psyche_p2p.data.prepare.encoders import ByteEncoder
 from psyche_p2p.data.prepare.preparation import plan_preparation
 from psyche_p2p.data.prepare.splits import Selection
-from psyche_p2p.runs import origins
+from psyche_p2p.runs.creation import origins
+from psyche_p2p.runs.creation.request import Dataset, Request
 from psyche_p2p.runs.progress import Progress
-from psyche_p2p.runs.request import Dataset, Request
 from tests.support.node.builders import make_config
 
 LOGIN = "SECRET-user:SECRET-password"

@@ -15,9 +15,9 @@ from lab.virtual.loop import run_virtually
 from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.common.ids import Height
 from psyche_p2p.coordinator.log_format import begin_log
+from psyche_p2p.net.bulk.protocol import Unreachable
 from psyche_p2p.net.download import log_fetch
 from psyche_p2p.net.download.log_fetch import END_GRACE_S, HEDGE_S, REQUEST_S, fetch_log
-from psyche_p2p.net.transport.protocol import Unreachable
 from psyche_p2p.wire import DecidedBlock
 from tests.support.coordinator.recorded import Recorded
 from tests.support.coordinator.world import make_config

@@ -19,8 +19,8 @@ from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.bulk.protocol import NotHeld
 from psyche_p2p.net.download import swarm
-from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.wire import encode
 from psyche_p2p.wire.requests import Holding
 from tests.support.net.builders import make_person, open_store

@@ -15,7 +15,7 @@ from psyche_p2p.blobs.manifest import split_chunks
 from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.transport.protocol import NotHeld
+from psyche_p2p.net.bulk.protocol import NotHeld
 from psyche_p2p.wire import encode
 from psyche_p2p.wire.requests import Holding
 from tests.support.net.builders import make_blob, make_person

@@ -16,12 +16,12 @@ from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import Roster, rules_of
 from psyche_p2p.coordinator.state.invitations import make_ticket
 from psyche_p2p.crypto.identity import Identity
+from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.bulk.protocol import Busy, NotAdmitted, NotHeld
 from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.download.parameters import ParameterOffers
 from psyche_p2p.net.gossip.statement_pool import StatementPool
-from psyche_p2p.net.transport.auth import MemberTrust
-from psyche_p2p.net.transport.protocol import Busy, NotAdmitted, NotHeld
 from psyche_p2p.node.endpoints.bulk_endpoint import (
     NO_FRONTIER,
     BulkEndpoint,

@@ -13,9 +13,9 @@ import pytest
 from psyche_p2p.blobs import SealedBlob
 from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.ids import RoundIndex, Tier
+from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool
-from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.endpoints.bulk_endpoint import (
     NO_FRONTIER,
     BulkEndpoint,

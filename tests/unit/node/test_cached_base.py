@@ -14,13 +14,13 @@ from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.checkpoint.pretrained import find_revision
-from psyche_p2p.node.cached_base import link_cached_base
-from psyche_p2p.node.consent import obtain_consent
-from psyche_p2p.node.following import Following, write_following
-from psyche_p2p.node.footprint import Footprint, compute_footprint
 from psyche_p2p.node.options import Limits, PeerOptions
+from psyche_p2p.node.permission.cached_base import link_cached_base
+from psyche_p2p.node.permission.consent import obtain_consent
+from psyche_p2p.node.permission.following import Following, write_following
+from psyche_p2p.node.permission.footprint import Footprint, compute_footprint
+from psyche_p2p.node.permission.terms import Consent
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.terms import Consent
 from psyche_p2p.training.base_files import download_base
 from tests.support.data.web_server import Request, WebServer
 from tests.support.node.builders import options_of

@@ -17,14 +17,14 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
 from psyche_p2p.model.spec.memory import estimate_bytes
-from psyche_p2p.node.consent import is_agreed, obtain_consent
-from psyche_p2p.node.following import Following, write_following
-from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.founding import sign_run
 from psyche_p2p.node.options import Limits, PeerOptions
+from psyche_p2p.node.permission.consent import is_agreed, obtain_consent
+from psyche_p2p.node.permission.following import Following, write_following
+from psyche_p2p.node.permission.footprint import compute_footprint
+from psyche_p2p.node.permission.terms import Consent
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.records import write_record
-from psyche_p2p.node.terms import Consent
 from psyche_p2p.wire.messages import InviteCode
 from tests.support.coordinator.world import identity
 from tests.support.node.builders import make_config, options_of

@@ -16,7 +16,7 @@ from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.http import Mirror, MirrorFailed, Mirrors
 from psyche_p2p.data.serving import PIECE_BYTES
 from psyche_p2p.net.bulk.client import Contact
-from psyche_p2p.net.transport.protocol import Busy
+from psyche_p2p.net.bulk.protocol import Busy
 from psyche_p2p.node.endpoints.data_mirror import DataMirror
 
 PIECES = 12

@@ -11,8 +11,8 @@ import pytest
 from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.common.ids import RunId
 from psyche_p2p.crypto.identity import Identity
+from psyche_p2p.net.bulk.auth import pin_certificate
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
-from psyche_p2p.net.transport.auth import pin_certificate
 from psyche_p2p.node.storage.home import Home
 from tests.support.manual_clock import ManualClock
 

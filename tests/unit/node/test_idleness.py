@@ -11,7 +11,7 @@ from psyche_p2p.common import events
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.membership import with_members
-from psyche_p2p.node.idleness import IdleWatch, explain_idleness
+from psyche_p2p.node.status.idleness import IdleWatch, explain_idleness
 from psyche_p2p.wire import Phase, Role
 from tests.support.coordinator.world import World, identity, make_config, make_join
 

@@ -27,7 +27,7 @@ psyche_p2p.training.__path__.insert(0, sys.argv[1] + "/training")
 
 from psyche_p2p.cli.start import read_peer_options, start
 from psyche_p2p.config import load_run_config, run_id
-from psyche_p2p.node.footprint import compute_footprint
+from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.jobs.local_model import make_setup
 from psyche_p2p.training.ipc.pipe import decode_message, encode_message

@@ -12,9 +12,9 @@ from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.common.ids import PeerId, RunId, Signature, Tier
 from psyche_p2p.coordinator.membership import eject
+from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.dht.records import FoundPeer
-from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node import peer_directory
 from psyche_p2p.node.peer_directory import PeerDirectory
 from psyche_p2p.wire import PeerRecord, Phase, Role

@@ -10,7 +10,7 @@ import pytest
 from psyche_p2p.common.events import Evaluated, MemberChanged, RoundClosed, RoundResized
 from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator import State
-from psyche_p2p.node.reporting import (
+from psyche_p2p.node.status.reporting import (
     format_generate_command,
     log_event,
     members_event,

@@ -12,10 +12,10 @@ from psyche_p2p.common.ids import Tier
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.data.tokens import open_token_files
-from psyche_p2p.net.transport.protocol import Busy, NotHeld
+from psyche_p2p.net.bulk.protocol import Busy, NotHeld
 from psyche_p2p.node.endpoints.bulk_endpoint import ServedRun
-from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.jobs.local_model import LocalModel
+from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.node.storage.home import RunFolder
 from tests.support.node.builders import make_config, options_of
 from tests.support.training.messages import make_ready

@@ -11,8 +11,8 @@ from psyche_p2p.api.status import report_run
 from psyche_p2p.cli.run.report import run_sheets
 from psyche_p2p.common import events
 from psyche_p2p.coordinator.timing import JUDGED_ROUNDS
-from psyche_p2p.node.reporting import report_step
-from psyche_p2p.node.slowdown import explain_slowdown
+from psyche_p2p.node.status.reporting import report_step
+from psyche_p2p.node.status.slowdown import explain_slowdown
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.observe.summary import describe_figures
 from psyche_p2p.wire.records import RoundTiming

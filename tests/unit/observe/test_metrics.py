@@ -13,7 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from psyche_p2p.common.events import Metrics, encode_event
 from psyche_p2p.common.log import configure_logging
-from psyche_p2p.node.reporting import log_event
+from psyche_p2p.node.status.reporting import log_event
 from psyche_p2p.objectives.distillation import DistillationStats
 from psyche_p2p.observe.dashboard import Dashboard
 from psyche_p2p.observe.metrics import render_metrics

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from psyche_p2p.runs.efficiency import estimate_speedup_on_free_links
+from psyche_p2p.runs.creation.efficiency import estimate_speedup_on_free_links
 
 
 @pytest.mark.parametrize(

@@ -14,9 +14,9 @@ from psyche_p2p.config import Quantization, RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.runs.fit import CardFit, fit_base, fit_card
-from psyche_p2p.runs.lora_defaults import choose_quantization
-from psyche_p2p.runs.summary import summarize
+from psyche_p2p.runs.creation.fit import CardFit, fit_base, fit_card
+from psyche_p2p.runs.creation.lora_defaults import choose_quantization
+from psyche_p2p.runs.creation.summary import summarize
 from tests.unit.runs.test_plan import make_planner
 
 pytestmark = pytest.mark.slow

@@ -14,10 +14,10 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.samples import TokenSamples
-from psyche_p2p.runs.measure import Measurement
-from psyche_p2p.runs.plan import Planner
-from psyche_p2p.runs.request import Choices
-from psyche_p2p.runs.summary import summarize
+from psyche_p2p.runs.creation.measure import Measurement
+from psyche_p2p.runs.creation.plan import Planner
+from psyche_p2p.runs.creation.request import Choices
+from psyche_p2p.runs.creation.summary import summarize
 from tests.unit.config.test_families import make_run
 
 SMOLLM2_135M = {

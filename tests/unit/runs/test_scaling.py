@@ -14,8 +14,8 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import shipped_names, with_changes
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.planner import find_max_growth
-from psyche_p2p.runs.plan import Planner
-from psyche_p2p.runs.summary import summarize
+from psyche_p2p.runs.creation.plan import Planner
+from psyche_p2p.runs.creation.summary import summarize
 
 
 def given(planner: Planner, changes: dict[str, Any]) -> Planner:

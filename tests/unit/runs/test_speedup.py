@@ -9,9 +9,9 @@ import pytest
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.runs.measure import Measurement
-from psyche_p2p.runs.speedup import Overheads, Prediction, parse_machines, predict_speedup
-from psyche_p2p.runs.summary import summarize
+from psyche_p2p.runs.creation.measure import Measurement
+from psyche_p2p.runs.creation.speedup import Overheads, Prediction, parse_machines, predict_speedup
+from psyche_p2p.runs.creation.summary import summarize
 from tests.unit.config.test_families import make_run
 from tests.unit.runs.test_plan import make_planner
 

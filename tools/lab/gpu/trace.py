@@ -41,7 +41,7 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.replica import Replica
-from psyche_p2p.runs.lora_defaults import choose_quantization, with_quantization
+from psyche_p2p.runs.creation.lora_defaults import choose_quantization, with_quantization
 from psyche_p2p.training import lora_base, step
 from psyche_p2p.training import state as states
 from psyche_p2p.training.batches import BatchMaker

@@ -257,7 +257,7 @@ def _keep_model(checkpoint: Path, former: Path) -> Path | None:
 
 
 def _describe_trial(model: Path, config: RunConfig) -> Iterator[str]:
-    from psyche_p2p.node.reporting import format_generate_command  # slow to import
+    from psyche_p2p.node.status.reporting import format_generate_command  # slow to import
 
     command = format_generate_command(model)
     if is_byte_level(config.model):

@@ -18,7 +18,7 @@ from psyche_p2p.config.load import apply_changes, check_run_config, parse_change
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.data.hosts import host_of
 from psyche_p2p.data.load import Downloads, list_places, load_samples, pin_data
-from psyche_p2p.runs.plan import plan_checkpoint_interval
+from psyche_p2p.runs.creation.plan import plan_checkpoint_interval
 
 DEFAULT_STEPS = 300
 PSYCHE_PEER = module_command("psyche_p2p.cli")

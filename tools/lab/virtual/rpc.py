@@ -17,9 +17,9 @@ from grpc.aio import EOF, AioRpcError, Metadata
 from lab.virtual.links import Port
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.crypto.certificate import TlsCertificate
+from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact, MakePass
 from psyche_p2p.net.bulk.server import ServerLimits
-from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.wire.requests import Service
 
 _KINDS = ("unary_unary", "unary_stream", "stream_unary")

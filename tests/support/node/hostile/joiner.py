@@ -43,10 +43,10 @@ from psyche_p2p.config import RunConfig, decode_run_config, run_id
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
 from psyche_p2p.member.history import RoundHistory
-from psyche_p2p.node.consent import obtain_consent
 from psyche_p2p.node.jobs.local_model import load_model
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.reporting import write_model_card
+from psyche_p2p.node.permission.consent import obtain_consent
+from psyche_p2p.node.status.reporting import write_model_card
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.training.base_files import fetch_base

@@ -43,7 +43,7 @@ from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
-from psyche_p2p.runs.lora_defaults import with_quantization
+from psyche_p2p.runs.creation.lora_defaults import with_quantization
 from psyche_p2p.training.audits.distance import measure_distance
 from psyche_p2p.training.batches import RoundBatch
 from psyche_p2p.training.gradients import GradientAccumulator

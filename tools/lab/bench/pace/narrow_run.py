@@ -19,10 +19,10 @@ from psyche_p2p.common.files import write_atomically
 from psyche_p2p.config import load_run_config
 from psyche_p2p.node.options import RUN_FILE
 from psyche_p2p.node.storage.capacity import estimate_written_bytes
-from psyche_p2p.runs.create import make_run
-from psyche_p2p.runs.measure import Measurement
-from psyche_p2p.runs.request import BATCH_KEY, LENGTH_KEY, Choices, Dataset, Request
-from psyche_p2p.runs.speedup import Overheads, predict_speedup
+from psyche_p2p.runs.creation.create import make_run
+from psyche_p2p.runs.creation.measure import Measurement
+from psyche_p2p.runs.creation.request import BATCH_KEY, LENGTH_KEY, Choices, Dataset, Request
+from psyche_p2p.runs.creation.speedup import Overheads, predict_speedup
 
 RANK = 16
 _HIDDEN_SIZE = 16

@@ -30,10 +30,10 @@ from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
 from psyche_p2p.data.samples import NoSamples
 from psyche_p2p.member.effects import Train
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.runs.efficiency import estimate_speedup_on_free_links
-from psyche_p2p.runs.measure import Measurement
-from psyche_p2p.runs.plan import Planner
-from psyche_p2p.runs.request import Choices
+from psyche_p2p.runs.creation.efficiency import estimate_speedup_on_free_links
+from psyche_p2p.runs.creation.measure import Measurement
+from psyche_p2p.runs.creation.plan import Planner
+from psyche_p2p.runs.creation.request import Choices
 
 UPLINK_MBIT = 20
 DOWNLINK_MBIT = 100

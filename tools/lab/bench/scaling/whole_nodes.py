@@ -10,7 +10,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.runs.measure import Measurement
+from psyche_p2p.runs.creation.measure import Measurement
 
 _ENTROPY_RATIO = 1.27
 """A real model's updates take so many times the bytes per parameter of the tiny model's."""

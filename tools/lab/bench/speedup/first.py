@@ -57,7 +57,7 @@ from psyche_p2p.data.load import load_samples
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.node.options import ADAPTER_FOLDER, RUN_FILE, TOKENS_FOLDER
-from psyche_p2p.runs.plan import count_rounds
+from psyche_p2p.runs.creation.plan import count_rounds
 
 _EPOCHS = 2
 CREATE = f"run create --from {MODEL} --data my-data/ --epochs {_EPOCHS} --out my-run"

@@ -33,7 +33,7 @@ from lab.simulate_training import Setting, Simulation, train_dense
 from lab.text import make_samples, tokenize_speeches
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.optim import muloco
-from psyche_p2p.runs.efficiency import estimate_speedup_on_free_links
+from psyche_p2p.runs.creation.efficiency import estimate_speedup_on_free_links
 
 SAMPLES = 12_544
 LEARNING_RATE = 0.012

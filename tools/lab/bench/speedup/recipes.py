@@ -34,8 +34,8 @@ from psyche_p2p.data.tokens import READ_ONLY
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
-from psyche_p2p.runs.defaults import LORA_OPTIMIZER, with_default_rate
-from psyche_p2p.runs.request import Choices
+from psyche_p2p.runs.creation.defaults import LORA_OPTIMIZER, with_default_rate
+from psyche_p2p.runs.creation.request import Choices
 
 MAX_DISTANCE, MIN_RATE_SHARE = 0.003, 0.9
 AS_DDP = {"optimizer.bits": 8, "optimizer.overlap": False, "optimizer.max_grad_norm": 0.0}

@@ -36,7 +36,7 @@ from psyche_p2p.data.tokens import READ_ONLY, open_token_files, read_dataset_inf
 from psyche_p2p.model.spec.packing import mark_begin, to_ids
 from psyche_p2p.node.options import Listen, PeerOptions
 from psyche_p2p.objectives.cross_entropy import find_spans, span_shares
-from psyche_p2p.runs.request import BATCH_KEY
+from psyche_p2p.runs.creation.request import BATCH_KEY
 from psyche_p2p.runs.stages import STAGES, StagedPlan
 
 _CAPITALS = {

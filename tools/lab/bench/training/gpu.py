@@ -119,7 +119,7 @@ def _offload(meter: Meter, folder: Path) -> Iterator[Figure]:
 def _sample(meter: Meter, folder: Path) -> Iterator[Figure]:
     from lab.gpu import trace
     from lab.gpu.sampling import trace_sampling
-    from psyche_p2p.runs.lora_defaults import with_quantization
+    from psyche_p2p.runs.creation.lora_defaults import with_quantization
 
     for quantization in Quantization:
         config = with_quantization(trace.make_run("4B", "adamw", _RANK), quantization)
@@ -136,7 +136,7 @@ def _sample(meter: Meter, folder: Path) -> Iterator[Figure]:
 
 def _time_passes(meter: Meter, folder: Path) -> Iterator[Figure]:
     from lab.gpu import trace
-    from psyche_p2p.runs.lora_defaults import with_quantization
+    from psyche_p2p.runs.creation.lora_defaults import with_quantization
 
     for name, batches in _PACED.items():
         config = with_quantization(trace.make_run(name, "adamw", _RANK), Quantization.NONE)

@@ -49,23 +49,32 @@ from psyche_p2p.model.spec.tokenizer_files import (
 )
 from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
 from psyche_p2p.node.options import TOKENS_FOLDER
-from psyche_p2p.runs.chat_template import (
+from psyche_p2p.runs.creation.chat_template import (
     describe_frozen_tokens,
     find_chat_template,
     require_answer_end,
 )
-from psyche_p2p.runs.datasets import is_large, limit_to_budget, plan_dataset, tokenize_dataset
-from psyche_p2p.runs.defaults import FULL_OPTIMIZER, choose_kept_checkpoints, with_late_decay
-from psyche_p2p.runs.lora_defaults import Method, choose_method
-from psyche_p2p.runs.plan import ENOUGH_STEPS, FEW_STEPS, Planner
-from psyche_p2p.runs.progress import SILENT, Progress
-from psyche_p2p.runs.request import LENGTH_KEY, OBJECTIVE_KEY, Dataset, Request, RunFile
-from psyche_p2p.runs.rewards import find_stop_tokens, measure_prompts
-from psyche_p2p.runs.sample_length import (
+from psyche_p2p.runs.creation.datasets import (
+    is_large,
+    limit_to_budget,
+    plan_dataset,
+    tokenize_dataset,
+)
+from psyche_p2p.runs.creation.defaults import (
+    FULL_OPTIMIZER,
+    choose_kept_checkpoints,
+    with_late_decay,
+)
+from psyche_p2p.runs.creation.lora_defaults import Method, choose_method
+from psyche_p2p.runs.creation.plan import ENOUGH_STEPS, FEW_STEPS, Planner
+from psyche_p2p.runs.creation.request import LENGTH_KEY, OBJECTIVE_KEY, Dataset, Request, RunFile
+from psyche_p2p.runs.creation.rewards import find_stop_tokens, measure_prompts
+from psyche_p2p.runs.creation.sample_length import (
     choose_chat_length,
     choose_longest_length,
     choose_text_length,
 )
+from psyche_p2p.runs.progress import SILENT, Progress
 
 _MAX_DESCRIPTION_LENGTH = 500
 _TRIAL_TOKENS = 100_000

@@ -30,7 +30,7 @@ from psyche_p2p.crypto.certificate import (
     certificate_fingerprint,
     is_certificate_of,
 )
-from psyche_p2p.net.transport.protocol import PASS_METADATA, NotTrusted, channel_options
+from psyche_p2p.net.bulk.protocol import PASS_METADATA, NotTrusted, channel_options
 from psyche_p2p.wire import decode
 from psyche_p2p.wire.requests import JoinerPass
 

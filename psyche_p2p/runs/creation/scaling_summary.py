@@ -9,8 +9,8 @@ from psyche_p2p.common.text import show_count, show_duration
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.planner import find_max_growth
-from psyche_p2p.runs.plan import Planner, name_round
-from psyche_p2p.runs.speedup import Prediction
+from psyche_p2p.runs.creation.plan import Planner, name_round
+from psyche_p2p.runs.creation.speedup import Prediction
 
 HELPFUL = 1.15
 """The smallest speedup that counts as a gain. Less is within the error of the prediction."""

@@ -11,9 +11,9 @@ from psyche_p2p.common.files import storage_error
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.node.founding import get_number, is_announced
 from psyche_p2p.node.options import Limits
+from psyche_p2p.node.permission.terms import Consent
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.records import read_record, write_record
-from psyche_p2p.node.terms import Consent
 from psyche_p2p.wire.messages import Ticket
 
 _HOUR_MS = 3_600_000

@@ -6,8 +6,8 @@ from psyche_p2p.config import CheckpointConfig, ModelConfig, RunConfig
 from psyche_p2p.config.optimizers import OptimizerName
 from psyche_p2p.model.spec.memory import FLOAT_BYTES
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.runs.plan import CHECKPOINTS
-from psyche_p2p.runs.request import RATE_KEY, Choices
+from psyche_p2p.runs.creation.plan import CHECKPOINTS
+from psyche_p2p.runs.creation.request import RATE_KEY, Choices
 
 LORA_OPTIMIZER: OptimizerName = "adamw"
 FULL_OPTIMIZER: OptimizerName = "adamw"

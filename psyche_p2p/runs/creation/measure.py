@@ -38,7 +38,7 @@ from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from psyche_p2p.optim.working import WorkingCopy
-from psyche_p2p.runs.fit import count_multiplied
+from psyche_p2p.runs.creation.fit import count_multiplied
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.training.batches import ASSUMED_SAMPLING
 from psyche_p2p.training.devices.memory import (

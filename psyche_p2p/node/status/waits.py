@@ -21,7 +21,7 @@ from psyche_p2p.common.text import show_duration
 from psyche_p2p.coordinator import Signed, State, Statements, closing_voters, warm_statement
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.tasks import cancel_all, report_bug
-from psyche_p2p.node.stalls import explain_wait, name_peers
+from psyche_p2p.node.status.stalls import explain_wait, name_peers
 from psyche_p2p.wire import Phase
 
 # A wait is reported after this many seconds or this many rounds, whichever takes longer. With the

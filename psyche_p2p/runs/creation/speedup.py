@@ -21,8 +21,8 @@ from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.planner import MIN_BUSY_PERMILLE, find_max_growth
 from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.node.storage.capacity import estimate_round_bytes, estimate_update_bytes
-from psyche_p2p.runs.efficiency import estimate_speedup_on_free_links
-from psyche_p2p.runs.measure import Measurement
+from psyche_p2p.runs.creation.efficiency import estimate_speedup_on_free_links
+from psyche_p2p.runs.creation.measure import Measurement
 
 _CONSENSUS_S = 0.05
 """The host's seconds in a round of any size: for gossip, the round's block and the logs."""

@@ -15,16 +15,16 @@ from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.common.text import round_off, show_some
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.node.cached_base import CachedBase, find_cached_base
-from psyche_p2p.node.following import Following, read_following
-from psyche_p2p.node.footprint import Footprint, compute_footprint
 from psyche_p2p.node.founding import is_announced, locate_owner_key
 from psyche_p2p.node.options import Limits, PeerOptions
-from psyche_p2p.node.reporting import name_model
+from psyche_p2p.node.permission.cached_base import CachedBase, find_cached_base
+from psyche_p2p.node.permission.following import Following, read_following
+from psyche_p2p.node.permission.footprint import Footprint, compute_footprint
+from psyche_p2p.node.permission.terms import Consent, name_cache_term
+from psyche_p2p.node.status.reporting import name_model
 from psyche_p2p.node.storage.capacity import estimate_written_bytes
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.storage.records import read_record, write_record
-from psyche_p2p.node.terms import Consent, name_cache_term
 
 Prompt: TypeAlias = Callable[[str], Coroutine[Any, Any, str]]
 """Asks the operator a question, and returns the line that was typed."""

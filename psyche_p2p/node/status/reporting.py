@@ -29,8 +29,8 @@ from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import helper_width
 from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.slowdown import explain_slowdown
-from psyche_p2p.node.stalls import name_peers
+from psyche_p2p.node.status.slowdown import explain_slowdown
+from psyche_p2p.node.status.stalls import name_peers
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, describe_model
 from psyche_p2p.observe.notices import CATCH_UP_REMEDY, advise_ban
 from psyche_p2p.observe.overfitting import find_warnings

@@ -75,9 +75,8 @@ from psyche_p2p.node.run_directory import (
     write_run_file,
 )
 from psyche_p2p.node.storage.capacity import estimate_update_bytes
-from psyche_p2p.runs.defaults import LORA_OPTIMIZER, with_default_rate
-from psyche_p2p.runs.infer import find_checkpoint
-from psyche_p2p.runs.lora_defaults import (
+from psyche_p2p.runs.creation.defaults import LORA_OPTIMIZER, with_default_rate
+from psyche_p2p.runs.creation.lora_defaults import (
     LORA_OPTIONS,
     choose_quantization,
     describe_lora,
@@ -86,13 +85,14 @@ from psyche_p2p.runs.lora_defaults import (
     supports_lora,
     with_quantization,
 )
-from psyche_p2p.runs.measure import Measurement, measure_model
-from psyche_p2p.runs.origins import Origin, Source, open_source
-from psyche_p2p.runs.plan import Planner
+from psyche_p2p.runs.creation.measure import Measurement, measure_model
+from psyche_p2p.runs.creation.origins import Origin, Source, open_source
+from psyche_p2p.runs.creation.plan import Planner
+from psyche_p2p.runs.creation.request import QUANTIZATION_KEY, Dataset, Request
+from psyche_p2p.runs.creation.rewards import REWARD_FILE
+from psyche_p2p.runs.creation.summary import RunEstimates, summarize
+from psyche_p2p.runs.infer import find_checkpoint
 from psyche_p2p.runs.progress import SILENT, Progress
-from psyche_p2p.runs.request import QUANTIZATION_KEY, Dataset, Request
-from psyche_p2p.runs.rewards import REWARD_FILE
-from psyche_p2p.runs.summary import RunEstimates, summarize
 from psyche_p2p.training.devices.memory import available_bytes
 from psyche_p2p.training.devices.select import choose_device
 from psyche_p2p.training.ipc.formats import require_possible_size

@@ -31,8 +31,8 @@ from psyche_p2p.model.spec.placement import (
 )
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import bundled_files
-from psyche_p2p.node.cached_base import CachedBase
 from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.permission.cached_base import CachedBase
 from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_update_bytes
 
 _FLOAT_BYTES = 4

@@ -19,8 +19,8 @@ from psyche_p2p.data.prepare.preparation import Preparation, plan_preparation, p
 from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.samples import Permutation
 from psyche_p2p.data.tokens import DatasetInfo, read_dataset_info
+from psyche_p2p.runs.creation.request import Dataset
 from psyche_p2p.runs.progress import Progress
-from psyche_p2p.runs.request import Dataset
 
 _BUDGETS_READ = 2
 """The tokens that are kept of a large dataset, as a multiple of the budget. The surplus supplies

@@ -19,20 +19,20 @@ from psyche_p2p.model.spec.hf_names import has_other_names
 from psyche_p2p.model.spec.memory import FLOAT_BYTES, estimate_replay_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.node.footprint import estimate_peer_bytes
-from psyche_p2p.node.reporting import describe_distillation
+from psyche_p2p.node.permission.footprint import estimate_peer_bytes
+from psyche_p2p.node.status.reporting import describe_distillation
 from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_written_bytes
-from psyche_p2p.runs.defaults import LORA_OPTIMIZER, choose_rate
-from psyche_p2p.runs.fit import BaseFit, fit_base
-from psyche_p2p.runs.lora_defaults import (
+from psyche_p2p.runs.creation.defaults import LORA_OPTIMIZER, choose_rate
+from psyche_p2p.runs.creation.fit import BaseFit, fit_base
+from psyche_p2p.runs.creation.lora_defaults import (
     DEFAULT_RANK,
     LORA_OPTIONS,
     can_train_all_weights,
     choose_quantization,
     with_quantization,
 )
-from psyche_p2p.runs.measure import Measurement
-from psyche_p2p.runs.plan import (
+from psyche_p2p.runs.creation.measure import Measurement
+from psyche_p2p.runs.creation.plan import (
     ENOUGH_STEPS,
     FEW_STEPS,
     Planner,
@@ -40,10 +40,10 @@ from psyche_p2p.runs.plan import (
     find_least_batch,
     name_round,
 )
-from psyche_p2p.runs.request import BATCH_KEY, TOKENS_KEY
-from psyche_p2p.runs.sample_length import estimate_shortest_length
-from psyche_p2p.runs.scaling_summary import HELPFUL, describe_scaling, warn_of_slow_link
-from psyche_p2p.runs.speedup import Prediction, estimate_round, estimate_script_s
+from psyche_p2p.runs.creation.request import BATCH_KEY, TOKENS_KEY
+from psyche_p2p.runs.creation.sample_length import estimate_shortest_length
+from psyche_p2p.runs.creation.scaling_summary import HELPFUL, describe_scaling, warn_of_slow_link
+from psyche_p2p.runs.creation.speedup import Prediction, estimate_round, estimate_script_s
 
 _MUCH_SLOWER = 1.5
 """The factor by which a lone peer's steps must be slower than a plain script's for a warning."""

@@ -24,7 +24,7 @@ from psyche_p2p.model.spec.placement import (
     plan_placement,
 )
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.node.footprint import estimate_node_bytes
+from psyche_p2p.node.permission.footprint import estimate_node_bytes
 
 _CARDS_GB = (4, 6, 8, 12, 16, 24, 32, 48, 80)
 """The sizes in which GPUs are sold, which count in GiB."""

@@ -21,9 +21,9 @@ from psyche_p2p.data.prepare.preparation import Preparation, count_packed_sample
 from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.samples import SlotSamples
 from psyche_p2p.model.spec.packing import find_begins
-from psyche_p2p.runs.datasets import is_large
-from psyche_p2p.runs.plan import DEFAULT_EPOCHS, ENOUGH_STEPS, find_least_batch
-from psyche_p2p.runs.request import Choices
+from psyche_p2p.runs.creation.datasets import is_large
+from psyche_p2p.runs.creation.plan import DEFAULT_EPOCHS, ENOUGH_STEPS, find_least_batch
+from psyche_p2p.runs.creation.request import Choices
 
 _MAX_LENGTH = 1024
 _LENGTH_UNIT = 32

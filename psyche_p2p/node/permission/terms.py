@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.data.load import list_places
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.node.footprint import Footprint
 from psyche_p2p.node.founding import Lineage
 from psyche_p2p.node.options import Limits, PeerOptions
+from psyche_p2p.node.permission.footprint import Footprint
 
 _DOWNLOAD_DATA = "download data"
 _DOWNLOAD_BASE = "download base model"

@@ -7,14 +7,10 @@ from typing import Any, NamedTuple
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import (
-    DataConfig,
     LoRAConfig,
     ModelConfig,
-    OptimizerConfig,
     Quantization,
-    RoundsConfig,
     RunConfig,
-    RunSection,
 )
 from psyche_p2p.config.families import keeps_towers
 from psyche_p2p.model.checkpoint.base_model import describe_base
@@ -23,10 +19,9 @@ from psyche_p2p.model.nn.hf_config import read_values
 from psyche_p2p.model.spec.hf_names import has_other_names
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.memory import CPU
-from psyche_p2p.model.spec.placement import estimate_least_bytes
-from psyche_p2p.runs.defaults import LORA_OPTIMIZER
-from psyche_p2p.runs.fit import fit_card
-from psyche_p2p.runs.request import RANK_KEY, Request
+from psyche_p2p.model.spec.placement import estimate_least_bytes, imagine_run
+from psyche_p2p.runs.creation.fit import fit_card
+from psyche_p2p.runs.creation.request import RANK_KEY, Request
 from psyche_p2p.training.ipc.formats import require_possible_size
 
 DEFAULT_RANK = 8
@@ -124,17 +119,6 @@ def choose_quantization(config: RunConfig) -> Quantization:
     card = fit_card(with_quantization(config, Quantization.NONE), _COMMON_CARD_GB)
     is_resident = card is not None and not card.offloaded_layers
     return Quantization.NONE if is_resident else Quantization.NF4
-
-
-def imagine_run(model: ModelConfig, sequence_length: int) -> RunConfig:
-    """Return a run of a LoRA model with rounds of one sample, to plan memory outside a real run."""
-    return RunConfig(
-        run=RunSection(name="run", total_tokens=1),
-        model=model,
-        rounds=RoundsConfig(global_batch_size=1),
-        data=DataConfig(sequence_length=min(sequence_length, model.max_seq_len)),
-        optimizer=OptimizerConfig(name=LORA_OPTIMIZER),
-    )
 
 
 def estimate_min_lora_bytes(model: ModelConfig) -> int:

@@ -19,9 +19,9 @@ from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.memory import BF16_BYTES, FLOAT_BYTES
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.jobs.checkpoints import count_eval_samples, count_shortest_interval
-from psyche_p2p.runs.measure import Measurement
-from psyche_p2p.runs.request import BATCH_KEY, TIMEOUT_KEY, TOKENS_KEY, Choices
-from psyche_p2p.runs.speedup import (
+from psyche_p2p.runs.creation.measure import Measurement
+from psyche_p2p.runs.creation.request import BATCH_KEY, TIMEOUT_KEY, TOKENS_KEY, Choices
+from psyche_p2p.runs.creation.speedup import (
     Overheads,
     Prediction,
     estimate_round,

@@ -1,1 +1,0 @@
-"""gRPC settings, errors and TLS authentication, shared by the bulk plane's two ends."""

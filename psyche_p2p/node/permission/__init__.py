@@ -1,0 +1,1 @@
+"""What the operator allows a run to do on this machine, and how a peer asks for it."""
