@@ -73,7 +73,17 @@ nav:
       - reference/python-api.md
       - reference/exit-codes.md
       - reference/protocol.md
-  - benchmarks.md
+  - Benchmarks:
+      - benchmarks.md
+      - benchmarks/competitors.md
+      - benchmarks/pre-training.md
+      - benchmarks/fine-tuning.md
+      - benchmarks/overhead.md
+      - benchmarks/launch.md
+      - benchmarks/tiers.md
+      - benchmarks/fault-tolerance.md
+      - benchmarks/memory.md
+      - benchmarks/running.md
   - Internals:
       - internals/code-tour.md
       - internals/extending.md

@@ -5,7 +5,8 @@ To reach the same loss in r rounds, n equal machines need more tokens than a sin
     extra tokens = 0.18 * (n - 1)^0.9 * (64 / r)^0.3, as a fraction of that machine's tokens
 
 This is fitted to runs of 2 to 32 peers and 48 to 256 rounds, on models of at most 262k parameters
-(docs/benchmarks.md, "Larger rounds"). It ignores a real model's critical batch size, beyond which
+(docs/benchmarks/pre-training.md, "Larger rounds").
+It ignores a real model's critical batch size, beyond which
 larger rounds cost more.
 """
 

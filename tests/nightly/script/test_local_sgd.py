@@ -45,7 +45,7 @@ def _start(rig: Rig, script: Callable[[], Any], **options: Any) -> tuple[Machine
 
 
 def _with_more_rows(habit: Callable[[], Any]) -> Any:
-    """Use the data for which the bound was set. docs/benchmarks.md has the result with 97 rows."""
+    """Use the data for which the bound was set. For 97 rows, see docs/benchmarks/launch.md."""
     scripts.TEST_ROWS = 300
     scripts.TRAIN_ROWS = 193
     return habit()

@@ -19,7 +19,8 @@ from lab.sim.__main__ import simulate
 from psyche_p2p.common.errors import ExitCode
 from tests.support.paths import ROOT
 
-RESULTS = (ROOT / "docs" / "benchmarks.md").read_text()
+PAGES = [ROOT / "docs" / "benchmarks.md", *sorted((ROOT / "docs" / "benchmarks").glob("*.md"))]
+RESULTS = "\n".join(page.read_text() for page in PAGES)
 TOOLS = {"bench": bench, "experiments": experiments, "sim": simulate}
 
 
