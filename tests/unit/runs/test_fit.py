@@ -45,7 +45,7 @@ def show_cell(card: CardFit | None) -> str:
 
 
 def list_table() -> Iterator[str]:
-    cards = [f"{size} GB card" for size in CARDS_GB]
+    cards = [f"{size} GB GPU" for size in CARDS_GB]
     rows = [["Model", "Quantization", "Download", "Disk", *cards], ["---"] * (4 + len(cards))]
     for name, quantization in ROWS:
         config = make_lora_run(name, quantization)
