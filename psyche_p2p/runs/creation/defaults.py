@@ -20,8 +20,6 @@ _SCRATCH_RATE_TIMES_WIDTH = {"adamw": 0.4, "muloco": 1.3}
 """Learning rate times hidden size when training from random weights."""
 _ALIGNMENT_DIVISOR = 10
 """The factor by which DPO and GRPO fine-tune at a lower learning rate than cross-entropy."""
-_DECAY_SHARE = 0.2
-"""The last part of a small dataset's run, over which the learning rate decays."""
 _CHECKPOINT_BYTES = 20e9
 """The disk space, in bytes, within which all planned checkpoints are kept. Keeping all is preferred
 because the last one may not be the best.
@@ -50,17 +48,3 @@ def choose_rate(config: RunConfig, *, is_pretrained: bool) -> float:
     else:
         rate = _SCRATCH_RATE_TIMES_WIDTH[name] / model.hidden_size
     return float(f"{rate:.1g}")  # one significant digit
-
-
-def with_late_decay(config: RunConfig, choices: Choices) -> RunConfig:
-    """Hold the peak learning rate for most of a short run, unless the creator shapes the schedule.
-
-    A cosine spends its last third below a third of the peak. A row of a small dataset comes up only
-    two or three times, so whether it is learned would depend on its place in the order.
-    """
-    shape = ("schedule.kind", "schedule.warmup_tokens", "schedule.decay_tokens")
-    if any(map(choices.is_given, shape)):
-        return config
-    decay_tokens = round(_DECAY_SHARE * config.run.total_tokens)
-    planned = {"schedule.kind": "warmup_stable_decay", "schedule.decay_tokens": decay_tokens}
-    return choices.fill(config, planned)

@@ -37,7 +37,7 @@ from psyche_p2p.data.prepare.preparation import Preparation
 from psyche_p2p.data.prepare.prompts import read_prompts
 from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.prepare.splits import find_hub_name
-from psyche_p2p.data.samples import SampleSource
+from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.data.tokens import TOKENIZER, read_dataset_info
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.spec.tokenizer_files import (
@@ -60,13 +60,10 @@ from psyche_p2p.runs.creation.datasets import (
     plan_dataset,
     tokenize_dataset,
 )
-from psyche_p2p.runs.creation.defaults import (
-    FULL_OPTIMIZER,
-    choose_kept_checkpoints,
-    with_late_decay,
-)
+from psyche_p2p.runs.creation.defaults import FULL_OPTIMIZER, choose_kept_checkpoints
 from psyche_p2p.runs.creation.lora_defaults import Method, choose_method
-from psyche_p2p.runs.creation.plan import ENOUGH_STEPS, FEW_STEPS, Planner
+from psyche_p2p.runs.creation.plan import ENOUGH_STEPS, Planner
+from psyche_p2p.runs.creation.recipe import plan_recipe, uses_recipe, with_late_decay
 from psyche_p2p.runs.creation.request import LENGTH_KEY, OBJECTIVE_KEY, Dataset, Request, RunFile
 from psyche_p2p.runs.creation.rewards import find_stop_tokens, measure_prompts
 from psyche_p2p.runs.creation.sample_length import (
@@ -303,7 +300,7 @@ class _FromDataset:
     def complete_data(self, planner: Planner, progress: Progress) -> Planner:
         if not self._awaits_speed:
             return planner
-        budget_tokens = self.plan(planner).run.total_tokens
+        budget_tokens = self._plan_training(planner, rows=None).run.total_tokens
         # Undo what followed from the first rows: later prompts, for one, may be longer.
         bound = {LENGTH_KEY: self._find_max_length()}
         config = self.request.choices.fill(unpin_data(planner.config), bound)
@@ -353,18 +350,26 @@ class _FromDataset:
         return read_dataset_info(self.request.out / TOKENS_FOLDER).documents
 
     def plan(self, planner: Planner) -> RunConfig:
-        is_shortened = (
-            self.preparation.content is not Content.PROMPT
-            and not self.request.choices.is_given(LENGTH_KEY)
-            and planner.config.data.sequence_length < self._find_max_length()
-        )
-        # A larger batch must not take back the steps for which the samples were shortened.
-        config = planner.plan_fine_tuning(ENOUGH_STEPS if is_shortened else FEW_STEPS)
-        if is_shortened and config.objective.name == "cross_entropy":
-            config = with_late_decay(config, self.request.choices)
+        config = self._plan_training(planner, self.count_rows())
         # By the run's model, not by the base: a LoRA run's checkpoints hold only the adapter.
         kept = choose_kept_checkpoints(config.model)
         return self.request.choices.fill(config, {"checkpoint.keep": kept})
+
+    def _plan_training(self, planner: Planner, rows: int | None) -> RunConfig:
+        config = planner.config
+        choices = planner.choices
+        if uses_recipe(config):
+            assert isinstance(planner.samples, SlotSamples), "a dataset is no mixture"
+            samples = planner.samples.train_count + planner.samples.heldout_count
+            return plan_recipe(planner, sample_rows=1 if rows is None else rows / samples)
+        is_short = config.data.sequence_length < self._find_max_length()
+        if not config.distillation.enabled or not is_short or choices.is_given(LENGTH_KEY):
+            return planner.plan_fine_tuning()
+        # A larger batch must not take back the steps for which the samples were shortened.
+        config = planner.plan_fine_tuning(ENOUGH_STEPS)
+        if choices.is_given("schedule.warmup_tokens"):
+            return config
+        return with_late_decay(config, choices)
 
     def find_tokenizer(self, _config: RunConfig) -> TokenizerFiles:
         """Return the model's tokenizer. After chats, generation must stop where a reply ends."""

@@ -20,7 +20,7 @@ from psyche_p2p.model.spec.memory import BF16_BYTES, FLOAT_BYTES
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.jobs.checkpoints import count_eval_samples, count_shortest_interval
 from psyche_p2p.runs.creation.measure import Measurement
-from psyche_p2p.runs.creation.request import BATCH_KEY, TIMEOUT_KEY, TOKENS_KEY, Choices
+from psyche_p2p.runs.creation.request import BATCH_KEY, GROWTH_KEY, TIMEOUT_KEY, TOKENS_KEY, Choices
 from psyche_p2p.runs.creation.speedup import (
     Overheads,
     Prediction,
@@ -30,7 +30,7 @@ from psyche_p2p.runs.creation.speedup import (
 )
 
 BASE_BATCH = 16
-"""The batch size, in samples, from which planning starts."""
+"""The batch size, in samples, from which `Planner.plan_fine_tuning` starts."""
 CHECKPOINTS = 10
 """The number of checkpoints in a planned run. Each of them is evaluated."""
 ENOUGH_STEPS = 40
@@ -39,15 +39,13 @@ steps, and did not in 11 steps over the same tokens.
 """
 FEW_STEPS = 30
 """A budget with fewer steps gets a smaller batch, and then a warning."""
-_MIN_BATCH = 4
-_MAX_BATCH = 256
+MIN_BATCH = 4
+MAX_BATCH = 256
 _TARGET_ROUNDS = 1000
 """The planned batch size is doubled while the budget has more rounds than this."""
 _MAX_ROUNDS = 1 << 32
-_MAX_GROWTH = 16
-"""The `rounds.max_batch_growth` of a run whose batch size is planned here. The coordinator's
-planner (`coordinator/planner.py`) keeps enough steps when it grows the batch.
-"""
+MAX_GROWTH = 16
+"""The largest factor by which a planned batch size may grow while trainers wait."""
 DEFAULT_EPOCHS = 3
 """The default budget, in passes over the training data."""
 _LONGEST_DEFAULT_S = 7 * 86400.0
@@ -88,6 +86,11 @@ def count_rounds(config: RunConfig) -> int:
     return math.ceil(config.run.total_tokens / config.round_tokens)
 
 
+def count_steps(config: RunConfig) -> int:
+    """Count a run's optimizer steps at its configured batch size, including local ones."""
+    return count_rounds(config) * config.optimizer.steps_per_round
+
+
 def plan_checkpoint_interval(rounds: int, batch_size: int) -> int:
     """Return the rounds between evaluated checkpoints that give a run this long a loss curve."""
     return max(rounds // CHECKPOINTS, count_shortest_interval(batch_size))
@@ -102,17 +105,17 @@ def find_least_batch(config: RunConfig, choices: Choices) -> int:
     """Return the given batch size, or the least that would be planned."""
     if choices.is_given(BATCH_KEY):
         return config.rounds.global_batch_size
-    return _even_out(config, choices, _MIN_BATCH)
+    return _even_out(config, choices, MIN_BATCH)
 
 
-def _count_machines(config: RunConfig, choices: Choices) -> int:
+def count_machines(config: RunConfig, choices: Choices) -> int:
     """Return the number of trainers that the creator has told of."""
     return len(choices.speeds) or config.members.init_min_members
 
 
 def _even_out(config: RunConfig, choices: Choices, batch: int) -> int:
     """Round a batch size so that it divides evenly among trainers and their local steps."""
-    unit = _count_machines(config, choices) * config.optimizer.steps_per_round
+    unit = count_machines(config, choices) * config.optimizer.steps_per_round
     return unit * max(1, round(batch / unit))
 
 
@@ -128,7 +131,7 @@ def _estimate_download_bytes(config: RunConfig) -> int:
 class Planner:
     """The planner of one run. It never overrides a key of `choices.changes`.
 
-    The caller validates a planned run. In the private methods, `is_tuned` means that batch size,
+    The caller validates a planned run. In the methods, `is_tuned` means that batch size,
     warm-up, checkpoints and timeouts are planned too, and not only the budget.
     """
 
@@ -138,7 +141,7 @@ class Planner:
     choices: Choices
 
     def plan_fine_tuning(self, min_rounds: int = FEW_STEPS) -> RunConfig:
-        """Choose batch size, rounds, warm-up, checkpoints and timeouts for the budget.
+        """Plan a fine-tuning to which `recipe.py` does not apply: GRPO or distillation.
 
         Args:
             min_rounds: The batch size is halved while the budget has fewer rounds.
@@ -148,20 +151,24 @@ class Planner:
         """
         is_given = self.choices.is_given(BATCH_KEY)
         batch = self.config.rounds.global_batch_size if is_given else self._choose_batch(min_rounds)
-        rounds = self._count_rounds(batch, is_tuned=True)
-        if not self.choices.has_budget:
-            rounds = max(FEW_STEPS, rounds)
-        config = self._finish(batch, rounds, is_tuned=True)
+        config = self.plan_with_batch(batch)
         if is_given or config.optimizer.traits.has_local_steps:
             return config
-        return self.choices.fill(config, {"rounds.max_batch_growth": _MAX_GROWTH})
+        return self.choices.fill(config, {GROWTH_KEY: MAX_GROWTH})
+
+    def plan_with_batch(self, batch: int) -> RunConfig:
+        """Choose rounds, warm-up, checkpoints and timeouts for the budget and a batch size."""
+        rounds = self.count_budget_rounds(batch, is_tuned=True)
+        if not self.choices.has_budget:
+            rounds = max(FEW_STEPS, rounds)
+        return self._finish(batch, rounds, is_tuned=True)
 
     def plan_budget(self) -> RunConfig:
         """Apply the budget, if there is one, to a run file, and give a short run checkpoints."""
         if not self.choices.has_budget:
             return self._plan_intervals(self.config)
         batch = self.config.rounds.global_batch_size
-        return self._finish(batch, self._count_rounds(batch, is_tuned=False), is_tuned=False)
+        return self._finish(batch, self.count_budget_rounds(batch, is_tuned=False), is_tuned=False)
 
     def plan_preset(self) -> RunConfig:
         """Plan a built-in configuration like a run file, with a batch that suits the machines."""
@@ -189,7 +196,7 @@ class Planner:
         measured = self.measured
         ratio = 1 if measured.is_on_cpu else _GPU_PASSES_PER_STEP
         own_samples = max(1, round(ratio * measured.step_s / measured.sample_s))
-        step_samples = _count_machines(config, self.choices) * own_samples
+        step_samples = count_machines(config, self.choices) * own_samples
         most = MAX_STEP_TOKENS // config.data.sequence_length
         return config.optimizer.steps_per_round * min(step_samples, most)
 
@@ -203,7 +210,7 @@ class Planner:
         bits = rules_of(config).slow_link_bits
         exchange_s = max(
             estimate_transfer_s(config, machines, bits, link_mbit)
-            for machines in (_count_machines(config, choices), _LATER_MACHINES)
+            for machines in (count_machines(config, choices), _LATER_MACHINES)
         )
         timeout_s = min(_MAX_TIMEOUT_S, float(math.ceil(_TIMEOUT_EXCHANGES * exchange_s)))
         if choices.is_given(_EPOCH_KEY):
@@ -219,7 +226,7 @@ class Planner:
         if not is_default or not config.optimizer.traits.has_local_steps:
             return config
         bits = rules_of(config).slow_link_bits
-        machines = _count_machines(config, self.choices)
+        machines = count_machines(config, self.choices)
         exchange_s = estimate_transfer_s(config, machines, bits, self.choices.link_mbit)
         round_s = exchange_s + self._estimate_round_s(config, config.rounds.global_batch_size)
         if exchange_s < max(_LONG_EXCHANGE_S, _WAITING_FRACTION * round_s):
@@ -294,12 +301,14 @@ class Planner:
         """Choose a batch size that leaves neither too many nor too few rounds in the budget."""
 
         def fit_rounds(batch: int) -> int:
-            return self._count_rounds(_even_out(self.config, self.choices, batch), is_tuned=True)
+            return self.count_budget_rounds(
+                _even_out(self.config, self.choices, batch), is_tuned=True
+            )
 
         batch = BASE_BATCH
-        while batch < _MAX_BATCH and fit_rounds(batch) > _TARGET_ROUNDS:
+        while batch < MAX_BATCH and fit_rounds(batch) > _TARGET_ROUNDS:
             batch *= 2
-        while batch > _MIN_BATCH and fit_rounds(batch) < min_rounds:
+        while batch > MIN_BATCH and fit_rounds(batch) < min_rounds:
             batch //= 2
         return _even_out(self.config, self.choices, batch)
 
@@ -307,7 +316,7 @@ class Planner:
         speeds = (1.0,) * config.members.init_min_members
         return estimate_round(config, self.measured, speeds, batch).round_s
 
-    def _count_rounds(self, batch: int, *, is_tuned: bool) -> int:
+    def count_budget_rounds(self, batch: int, *, is_tuned: bool) -> int:
         """Return the rounds of this batch size that the budget has room for."""
 
         def count_within(seconds: float, most: int) -> int:

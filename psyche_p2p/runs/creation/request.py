@@ -16,6 +16,7 @@ from psyche_p2p.data.prepare.splits import Selection
 TOKENS_KEY = "run.total_tokens"
 LENGTH_KEY = "data.sequence_length"
 BATCH_KEY = "rounds.global_batch_size"
+GROWTH_KEY = "rounds.max_batch_growth"
 TIMEOUT_KEY = "rounds.max_round_train_s"
 OBJECTIVE_KEY = "objective.name"
 OWNER_DECIDES_KEY = "committee.owner_decides"

@@ -1,16 +1,17 @@
-"""Choose the sequence length of a new run, so that a small dataset gets enough steps to be learned.
+"""Choose the sequence length of a new run, so that its steps can be as small as `recipe.py` wants.
 
-A batch counts samples, and a sample packs as many chats as fit. At 1,024 tokens, two epochs over
-200 short chats would be five steps: the loss falls, and the model has learned none of the answers.
-Shorter samples divide the same tokens into more steps.
+A batch counts samples, and a sample packs as many chats as fit. At 1,024 tokens, even the smallest
+batch would hold 65 short chats, and two epochs over 200 of them would be five steps. Shorter
+samples divide the same tokens into more steps.
 """
 
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 
 import numpy as np
 
@@ -22,7 +23,8 @@ from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.samples import SlotSamples
 from psyche_p2p.model.spec.packing import find_begins
 from psyche_p2p.runs.creation.datasets import is_large
-from psyche_p2p.runs.creation.plan import DEFAULT_EPOCHS, ENOUGH_STEPS, find_least_batch
+from psyche_p2p.runs.creation.plan import DEFAULT_EPOCHS, ENOUGH_STEPS, MIN_BATCH, find_least_batch
+from psyche_p2p.runs.creation.recipe import AMPLE_STEPS, STEP_ROWS, uses_recipe
 from psyche_p2p.runs.creation.request import Choices
 
 _MAX_LENGTH = 1024
@@ -32,6 +34,8 @@ _MIN_SAMPLES = 16
 """With fewer, the one sample that is held out would be a large part of the data."""
 _ROWS_PER_CUT = 100
 """One chat in so many may be cut. Otherwise one long chat would cost all others their steps."""
+_MAX_STEP_ROWS = 1.25 * STEP_ROWS
+"""A step of so many rows is close enough to the recipe's. Shorter samples have more padding."""
 _SURVEYED_SAMPLES = 256
 """The samples from which the lengths of packed chats are estimated."""
 
@@ -42,26 +46,48 @@ def choose_longest_length(model: ModelConfig) -> int:
 
 
 def choose_chat_length(config: RunConfig, choices: Choices, plan: Preparation) -> int:
-    """Choose the sequence length for chats or pairs. It reads all rows of a small dataset."""
+    """Choose the sequence length for chats or pairs. To shorten it, all rows must be read."""
     longest = choose_longest_length(config.model)
     if is_large(plan):
         return longest
-    read = read_chats(replace(plan, sample_tokens=longest), _count_small_tokens(config, choices))
+    most_tokens = _count_small_tokens(config, choices)
+    if uses_recipe(config):
+        # From this size on, one epoch has ample steps without shorter samples.
+        most_tokens = AMPLE_STEPS * MIN_BATCH * longest
+    read = read_chats(replace(plan, sample_tokens=longest), most_tokens)
     if read is None:
         return longest
     chats, rows = read
     # A pair that does not fit is not cut, but lost.
     cuts = 0 if plan.content is Content.PAIR else rows // _ROWS_PER_CUT
     whole = sorted(map(len, chats), reverse=True)[cuts:]
-    shortest = max(whole, default=longest)
-    return _shorten(config, choices, shortest, partial(count_packed_samples, chats))
+    lengths = _list_lengths(longest, shortest=max(whole, default=longest))
+    count_samples = cache(partial(count_packed_samples, chats))
+
+    def allows_small_steps(length: int) -> bool:
+        # A given batch size plays no part here, or shorter samples would cancel a larger one.
+        samples = count_samples(length)
+        if MIN_BATCH * rows <= _MAX_STEP_ROWS * samples:
+            return True
+        if choices.minutes:  # the steps are unknown until the speed is measured on these samples
+            return False
+        return _count_budget_samples(choices, length, samples) >= AMPLE_STEPS * MIN_BATCH
+
+    if uses_recipe(config) and not allows_small_steps(longest):
+        first = bisect_left(lengths, x=True, hi=len(lengths) - 1, key=allows_small_steps)
+        lengths = lengths[first:]
+    return _find_length_with_enough_steps(config, choices, lengths, count_samples)
 
 
 def choose_text_length(config: RunConfig, choices: Choices, tokens: int) -> int:
     """Choose the sequence length for plain text of so many tokens."""
+    longest = choose_longest_length(config.model)
     if tokens > _count_small_tokens(config, choices):
-        return choose_longest_length(config.model)
-    return _shorten(config, choices, _LENGTH_UNIT, lambda length: (tokens - 1) // length)
+        return longest
+    lengths = _list_lengths(longest, shortest=_LENGTH_UNIT)
+    return _find_length_with_enough_steps(
+        config, choices, lengths, lambda length: (tokens - 1) // length
+    )
 
 
 def estimate_shortest_length(samples: SlotSamples) -> int:
@@ -83,23 +109,30 @@ def _count_small_tokens(config: RunConfig, choices: Choices) -> int:
     return round(samples * choose_longest_length(config.model))
 
 
-def _shorten(
-    config: RunConfig, choices: Choices, shortest: int, count_samples: Callable[[int], int]
+def _list_lengths(longest: int, shortest: int) -> list[int]:
+    """List the allowed sequence lengths, in descending order."""
+    shorter = [length for length in range(0, longest, _LENGTH_UNIT) if length >= shortest]
+    return [longest, *reversed(shorter)]
+
+
+def _count_budget_samples(choices: Choices, length: int, samples: int) -> float:
+    """Return a lower bound on the budget's samples. Minutes count as the default budget."""
+    if choices.tokens:
+        return choices.tokens // length
+    trained = samples - int(samples * MAX_HELDOUT_FRACTION)
+    return (choices.epochs or DEFAULT_EPOCHS) * trained
+
+
+def _find_length_with_enough_steps(
+    config: RunConfig, choices: Choices, lengths: list[int], count_samples: Callable[[int], int]
 ) -> int:
-    """Return the longest length at which the budget has enough steps, or the shortest allowed."""
+    """Return the first length at which the budget has `ENOUGH_STEPS`, or else the last."""
     wanted_samples = ENOUGH_STEPS * find_least_batch(config, choices)
 
     def is_enough(length: int) -> bool:
         samples = count_samples(length)
         if samples < _MIN_SAMPLES:
             return False
-        if choices.tokens:
-            return choices.tokens // length >= wanted_samples
-        # A budget in minutes counts as the default, since the speed is measured on these samples.
-        trained = samples - int(samples * MAX_HELDOUT_FRACTION)
-        return (choices.epochs or DEFAULT_EPOCHS) * trained >= wanted_samples
+        return _count_budget_samples(choices, length, samples) >= wanted_samples
 
-    longest = choose_longest_length(config.model)
-    shorter = [length for length in range(0, longest, _LENGTH_UNIT) if length >= shortest]
-    lengths = [longest, *reversed(shorter)]
     return next(filter(is_enough, lengths), lengths[-1])

@@ -37,9 +37,10 @@ from psyche_p2p.runs.creation.plan import (
     FEW_STEPS,
     Planner,
     count_rounds,
-    find_least_batch,
+    count_steps,
     name_round,
 )
+from psyche_p2p.runs.creation.recipe import AMPLE_STEPS, STEP_ROWS, uses_recipe
 from psyche_p2p.runs.creation.request import BATCH_KEY, TOKENS_KEY
 from psyche_p2p.runs.creation.sample_length import estimate_shortest_length
 from psyche_p2p.runs.creation.scaling_summary import HELPFUL, describe_scaling, warn_of_slow_link
@@ -49,11 +50,8 @@ _MUCH_SLOWER = 1.5
 """The factor by which a lone peer's steps must be slower than a plain script's for a warning."""
 _NOTICED_S = 60.0
 """The seconds that they must also lose in all. No remedy is worth the trouble for less."""
-_TRAINER_ROWS = 8
-"""The default batch of transformers' Trainer."""
-_MANY_ROWS = 4 * _TRAINER_ROWS
-_AMPLE_STEPS = 500
-"""From so many steps on, a large batch gets no warning: the planner doubles it down to this."""
+_MANY_ROWS = 2 * STEP_ROWS
+"""Planned steps of more rows than this get a warning, unless the run has ample steps."""
 _FASTER_LINK = 10
 """The factor by which a suggested link is faster."""
 _LARGER = 4
@@ -196,7 +194,7 @@ def _describe_distillation(config: RunConfig) -> Iterator[tuple[str, str]]:
 
 def _warn_of_few_steps(config: RunConfig, planner: Planner) -> Iterator[tuple[str, str]]:
     """Warn of a budget that is too small to learn from, and name a better one in its own unit."""
-    steps = count_rounds(config) * config.optimizer.steps_per_round
+    steps = count_steps(config)
     if steps >= FEW_STEPS:
         return
     tokens = math.ceil(ENOUGH_STEPS / config.optimizer.steps_per_round) * config.round_tokens
@@ -214,28 +212,30 @@ def _warn_of_few_steps(config: RunConfig, planner: Planner) -> Iterator[tuple[st
 def _warn_of_large_steps(
     config: RunConfig, planner: Planner, rows: int | None
 ) -> Iterator[tuple[str, str]]:
-    """Warn if packing leaves short chats far fewer steps than a Trainer would take.
-
-    Small steps are not the default, since on a GPU each takes less time than handling its update.
-    The advice names the batch too: a planned one would grow, and take the steps back.
-    """
+    """Warn if long samples leave short rows far fewer steps than a Trainer would take."""
     samples = planner.samples
     if rows is None or not isinstance(samples, SlotSamples) or planner.choices.is_given(BATCH_KEY):
         return
-    if config.objective.name != "cross_entropy" or config.optimizer.traits.has_local_steps:
+    local_steps = config.optimizer.steps_per_round
+    step_rows = _count_batch_rows(config, samples, rows) // local_steps
+    if step_rows <= _MANY_ROWS or count_steps(config) >= AMPLE_STEPS:
         return
-    batch_rows = _count_batch_rows(config, samples, rows)
-    if batch_rows <= _MANY_ROWS or count_rounds(config) >= _AMPLE_STEPS:
+    yield (
+        "warning",
+        f"a step has about {step_rows} rows, where transformers' Trainer has {STEP_ROWS},",
+    )
+    yield "", "and fewer, larger steps usually give a worse model"
+    length = config.data.sequence_length
+    # A pair that does not fit would be lost, so pairs are never advised a shorter length.
+    shortest = length if config.objective.name == "dpo" else estimate_shortest_length(samples)
+    if 2 * shortest <= length and uses_recipe(config):
+        yield "", "shorter samples may truncate about 1% of the rows"
+        yield "", f"for smaller steps, pass --sequence-length {shortest}"
         return
-    length = min(estimate_shortest_length(samples), config.data.sequence_length)
-    batch = find_least_batch(config, planner.choices)
-    factor = config.round_tokens // (batch * length)
-    if factor < 2:  # long chats among the short ones allow nothing much smaller
-        return
-    cause = f"steps of {batch_rows} rows learn less in an epoch than a Trainer's of {_TRAINER_ROWS}"
-    yield "warning", f"{cause} (a tiny model lost 0.3 nats at 73)"
-    yield "", f"for steps {factor} times smaller, which gain less from a GPU or a second machine,"
-    yield "", f"give --sequence-length {length} --batch-size {batch}"
+    step_samples = config.rounds.global_batch_size / local_steps
+    batch = local_steps * max(1, round(step_samples * STEP_ROWS / step_rows))
+    yield "", f"each sample packs as many rows as fit in {length:,} tokens"
+    yield "", f"for smaller steps, which occupy fewer machines, pass --batch-size {batch}"
 
 
 def _warn_of_low_rate(config: RunConfig) -> Iterator[tuple[str, str]]:

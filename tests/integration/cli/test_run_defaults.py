@@ -38,6 +38,8 @@ LONGEST = 256
 LONG_REPLY = turn("assistant", "7" * 170)
 SHORT = {"messages": turn("user", "Who?") + turn("assistant", "The fox.")}
 LONG = {"messages": turn("user", "Who?") + LONG_REPLY}
+DISTILLATION = "--set distillation.enabled=true --set model.max_tier=1"
+GRPO = "--reward exact-match --max-completion-length 8"
 
 
 @pytest.fixture(scope="module")
@@ -86,31 +88,58 @@ def test_small_dataset_gets_forty_steps(
     assert "warning" not in plan.output
 
 
-def test_large_dataset_keeps_long_samples_also_with_a_small_budget(
-    tmp_path: Path, model: Path
-) -> None:
-    plan = Plan(tmp_path, model, [SHORT] * 2000, "--epochs 0.1")
-    assert (plan.length, plan.config.schedule.kind) == (LONGEST, "cosine")
-    assert "learns little" in plan.output
+@pytest.mark.parametrize("rows", [[SHORT] * 1000, list(make_pairs(500, "a", "b", "c"))])
+def test_step_has_about_eight_rows(tmp_path: Path, model: Path, rows: list[Any]) -> None:
+    plan = Plan(tmp_path, model, rows, "--epochs 2")
+    assert plan.steps == pytest.approx(2 * len(rows) / 8, rel=0.3)
+    assert plan.config.schedule.kind == "warmup_stable_decay"
+    assert plan.config.rounds.max_batch_growth == 1
+    assert not plan.lost_rows
 
 
-def test_steps_of_many_rows_get_a_warning_whose_options_give_more_steps(
-    tmp_path: Path, model: Path
+def test_larger_batch_is_not_cancelled_by_shorter_samples(tmp_path: Path, model: Path) -> None:
+    planned = Plan(tmp_path, model, [SHORT] * 600).config
+    batch = 4 * planned.rounds.global_batch_size
+    given = Plan(tmp_path / "again", model, [SHORT] * 600, f"--batch-size {batch}").config
+    assert given.round_tokens == 4 * planned.round_tokens
+
+
+@pytest.mark.parametrize(
+    ("long_rows", "given", "option"),
+    [(10, "", "--batch-size"), (0, f"--sequence-length {LONGEST}", "--sequence-length")],
+)
+def test_steps_of_many_rows_get_a_warning_whose_option_gives_more_steps(
+    tmp_path: Path, model: Path, long_rows: int, given: str, option: str
 ) -> None:
-    longer = {"messages": turn("user", "Who?") + turn("assistant", "7" * 50)}
-    rows = [SHORT] * 1900 + [longer] * 95 + [LONG] * 5
-    plan = Plan(tmp_path, model, rows, "--epochs 4")
-    ((factor, options),) = re.findall(r"(\d+) times smaller.*\s+give (.*)", plan.output)
-    advised = Plan(tmp_path / "again", model, rows, f"--epochs 4 {options}")
-    assert advised.steps == pytest.approx(int(factor) * plan.steps, rel=0.3)
-    assert advised.config.rounds.max_batch_growth == 0
-    assert "cut the ends of 5 rows" in advised.output
-    assert "times smaller" not in advised.output
+    rows = [SHORT] * 600 + [LONG] * long_rows
+    plan = Plan(tmp_path, model, rows, given)
+    assert not plan.lost_rows
+    (advice,) = re.findall(f"for smaller steps.* pass ({option} .*)", plan.output)
+    advised = Plan(tmp_path / "again", model, rows, advice)
+    assert advised.steps == pytest.approx(3 * len(rows) / 8, rel=0.35)
+    assert "smaller steps" not in advised.output
+
+
+@pytest.mark.parametrize(
+    ("rows", "options", "expected"),
+    [
+        ([SHORT] * 200, DISTILLATION, (64, 4, 67, 16, "warmup_stable_decay")),
+        ([SHORT] * 2000, DISTILLATION, (256, 16, 30, 16, "cosine")),
+        ([{"prompt": "Who?", "answer": "7"}] * 400, GRPO, (136, 16, 69, 16, "cosine")),
+    ],
+)
+def test_distillation_and_grpo_do_not_get_the_recipe(
+    tmp_path: Path, model: Path, rows: list[Any], options: str, expected: tuple[object, ...]
+) -> None:
+    plan = Plan(tmp_path, model, rows, options)
+    rounds = plan.config.rounds
+    sizes = (plan.length, rounds.global_batch_size, plan.steps, rounds.max_batch_growth)
+    assert (*sizes, plan.config.schedule.kind) == expected
 
 
 def test_given_schedule_stays(tmp_path: Path, model: Path) -> None:
     schedule = Plan(tmp_path, model, [SHORT] * 40, "--set schedule.kind=linear").config.schedule
-    assert (schedule.kind, schedule.decay_tokens) == ("linear", 0)
+    assert (schedule.kind, schedule.decay_tokens, schedule.final_ratio) == ("linear", 0, 0.1)
 
 
 def test_one_chat_in_a_hundred_is_cut_and_reported(tmp_path: Path, model: Path) -> None:

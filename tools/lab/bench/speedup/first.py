@@ -6,8 +6,8 @@ The speedup is against a faster rival: a plain peft loop over the run's own pack
 
 \b
   tutorial   200 chats on two peers, timed from `run create` to the last exit (20 minutes)
-  long-chat  the same with one chat of 900 tokens, on one peer (6 minutes)
-  many       2,000 chats on one peer, with a tiny model: as planned, and as advised (4 minutes)
+  one-peer   the same chats on one peer, which is only asked for the name (6 minutes)
+  long-chat  like one-peer, with one chat of 900 tokens (6 minutes)
 
 Each machine has one core, so the times need an idle machine. The friend joins when the invite code
 is printed, and has neither model nor data. With --keep, `output.txt` has all that the commands have
@@ -62,9 +62,8 @@ from psyche_p2p.runs.creation.plan import count_rounds
 _EPOCHS = 2
 CREATE = f"run create --from {MODEL} --data my-data/ --epochs {_EPOCHS} --out my-run"
 """The README's command."""
-_PARTS = ("tutorial", "long-chat", "many")
-_FEW_CHATS = 200
-_MANY_CHATS = 2000
+_PARTS = ("tutorial", "one-peer", "long-chat")
+_CHATS = 200
 _UNSEEN_CHATS = 200
 _MIN_NAMED = 7
 _MAX_LOSS_GAP = 0.05
@@ -80,8 +79,6 @@ class Trial:
     model: str
     chats: list[Chat]
     unseen: list[Chat]
-    options: str = ""
-    """What is added to the README's command."""
 
     @property
     def work(self) -> Path:
@@ -118,7 +115,6 @@ def _time_peers(trial: Trial, machines: int) -> Result:
     trial.data.parent.mkdir(parents=True)
     trial.data.write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in trial.chats))
     words = [trial.model if word == MODEL else word for word in CREATE.split()]
-    words += trial.options.split()
     if trial.model != MODEL:  # the tiny one would be trained before a friend has started
         words += ["--machines", str(machines)]
     peers = [
@@ -209,32 +205,23 @@ def _compare_tutorial(trial: Trial) -> Iterator[Figure]:
     yield Figure("planned", peers["planned_speedup"], least=speedup - margin, most=speedup + margin)
 
 
-def _compare_many(trial: Trial) -> Iterator[Figure]:
-    peer = trial.measure_peers(machines=1)
-    script = trial.measure_script()
-    yield Figure("many.loss_gap", peer["loss"] - script["loss"], "nats")
-    (options,) = re.findall("give (--sequence-length.*)", (trial.folder / "output.txt").read_text())
-    advised = replace(trial, folder=trial.folder / "advised", options=options)
-    gap = advised.measure_peers(machines=1)["loss"] - script["loss"]
-    yield Figure("many.advised.loss_gap", gap, "nats", most=_MAX_LOSS_GAP)
-
-
 def _measure_part(
     part: str, folder: Path, model: str, chats: list[Chat], seed: int
 ) -> Iterator[Figure]:
     unseen = chats[-_UNSEEN_CHATS:]
     base = find_model(model)  # downloads it before any clock starts
     if part == "tutorial":
-        rows = first_task.teach_name(chats[:_FEW_CHATS], seed)
+        rows = first_task.teach_name(chats[:_CHATS], seed)
         yield from _compare_tutorial(Trial(folder, model, rows, unseen))
-    elif part == "long-chat":
-        long_chat = first_task.make_long_chat(base)
-        rows = first_task.teach_name([*chats[: _FEW_CHATS - 1], long_chat], seed)
-        peer = Trial(folder, model, rows, unseen=[]).measure_peers(machines=1)
-        yield Figure("long_chat.named", peer["named"], f"of {len(QUESTIONS)}", least=_MIN_NAMED)
-    else:
-        trial = Trial(folder, model, first_task.teach_name(chats[:_MANY_CHATS], seed), unseen)
-        yield from _compare_many(trial)
+        return
+    rows = chats[:_CHATS]
+    if part == "long-chat":
+        rows[-1] = first_task.make_long_chat(base)
+    trial = Trial(folder, model, first_task.teach_name(rows, seed), unseen=[])
+    peer = trial.measure_peers(machines=1)
+    label = part.replace("-", "_")
+    yield Figure(f"{label}.steps", peer["steps"])
+    yield Figure(f"{label}.named", peer["named"], f"of {len(QUESTIONS)}", least=_MIN_NAMED)
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench speedup first --keep results --check")
@@ -251,7 +238,7 @@ def first(only: tuple[str, ...], seed: int, keep: Path | None, **flags: bool) ->
         tiny = kept.absolute() / "tiny"
         for part in only or _PARTS:
             model = MODEL
-            if flags["quick"] or part == "many":
+            if flags["quick"]:
                 remember(kept, "tiny", lambda: first_task.pretrain_tiny_model(tiny))
                 model = str(tiny)
             folder = kept.absolute() / f"{part}-{Path(model).name}-seed-{seed}"
