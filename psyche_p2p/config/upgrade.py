@@ -87,7 +87,10 @@ def _get(value: Any, *keys: str) -> Any:
 def advise_run_directory(run: EarlierRun, folder: Path, presets: Collection[str]) -> str:
     """Say how to go on from an earlier release's run directory."""
     if run.is_of_script:
-        return "it holds a script's run, and `psyche-peer launch` needs no run directory"
+        return (
+            "it holds a script's run, which only that release can resume; `psyche-peer launch` "
+            "now needs no run directory"
+        )
     if (result := find_folder(folder, RESULT_FOLDERS)) is not None:
         command = format_create_command(run.values, result, presets)
         return f"start a new run from its model: {command}"

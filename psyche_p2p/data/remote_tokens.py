@@ -23,7 +23,8 @@ import numpy as np
 
 from psyche_p2p.common.errors import DataError, PsycheError
 from psyche_p2p.common.files import make_folder, map_file, storage_error, write_atomically
-from psyche_p2p.config.schema import MAX_INTEGER, DataPlace
+from psyche_p2p.config.fields import MAX_INTEGER
+from psyche_p2p.config.schema import DataPlace
 from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.data.http import Mirrors
 from psyche_p2p.data.manifest import (

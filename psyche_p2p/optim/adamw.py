@@ -17,7 +17,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from psyche_p2p.config import OptimizerConfig
-from psyche_p2p.config.schema import MAX_GRAD_NORM
+from psyche_p2p.config.fields import MAX_GRAD_NORM
 from psyche_p2p.optim.optimizer import (
     Descending,
     LocalWork,

@@ -20,8 +20,8 @@ from psyche_p2p.annotators.scores import Scores, write_weighted
 from psyche_p2p.common.errors import DataError, ModelError
 from psyche_p2p.common.files import link_or_copy, new_folder
 from psyche_p2p.config import RunConfig
+from psyche_p2p.config.fields import MAX_INTEGER
 from psyche_p2p.config.load import apply_changes, check_run_config, with_changes
-from psyche_p2p.config.schema import MAX_INTEGER
 from psyche_p2p.data.load import describe_tokens
 from psyche_p2p.data.prepare.harmony import Dialect
 from psyche_p2p.data.tokens import read_dataset_info

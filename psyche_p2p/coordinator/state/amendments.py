@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import EpochIndex
-from psyche_p2p.config.schema import MAX_FLOAT, MAX_INTEGER
+from psyche_p2p.config.fields import MAX_FLOAT, MAX_INTEGER
 from psyche_p2p.coordinator.state.budget import count_committed, is_spent, trim_returned
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import amend_rules

@@ -13,7 +13,7 @@ from pathlib import Path
 from psyche_p2p.common.errors import DataError, ModelError
 from psyche_p2p.common.files import open_regular_file, storage_error
 from psyche_p2p.common.text import make_printable, show_some
-from psyche_p2p.config.schema import MAX_TEMPLATE_CHARACTERS
+from psyche_p2p.config.fields import MAX_TEMPLATE_CHARACTERS
 from psyche_p2p.data.prepare.encoders import ChatTemplate, find_answer_end, load_tokenizer
 from psyche_p2p.data.tokens import TOKENIZER
 from psyche_p2p.model.checkpoint.pretrained import find_files

@@ -22,7 +22,7 @@ from psyche_p2p.common.errors import ConfigError, ResourceError
 from psyche_p2p.common.ids import BatchInterval, EpochIndex, RoundIndex
 from psyche_p2p.common.text import make_printable
 from psyche_p2p.config import ModelConfig, RunConfig
-from psyche_p2p.config.schema import MAX_BLOB_BYTES
+from psyche_p2p.config.fields import MAX_BLOB_BYTES
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.data.samples import SampleSource

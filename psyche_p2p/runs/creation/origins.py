@@ -15,8 +15,8 @@ from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.common.text import is_printable, redact_url
 from psyche_p2p.config import ModelConfig, OptimizerConfig, RunConfig
+from psyche_p2p.config.fields import MAX_INTEGER
 from psyche_p2p.config.load import is_built_in, read_run_values
-from psyche_p2p.config.schema import MAX_INTEGER
 from psyche_p2p.data.load import (
     PREPARED_TOKENS,
     Downloads,

@@ -12,7 +12,8 @@ from typing import Any, NamedTuple, TypeAlias
 
 from psyche_p2p.annotators.rewards import ANSWERS, BUILT_IN, OWN, Completion, read_reward_file
 from psyche_p2p.common.errors import ConfigError, DataError
-from psyche_p2p.config.schema import MAX_ROW_BYTES, RunConfig
+from psyche_p2p.config.fields import MAX_ROW_BYTES
+from psyche_p2p.config.schema import RunConfig
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.prepare.documents import Cursor
 from psyche_p2p.data.prepare.encoders import ChatTemplate, load_tokenizer

@@ -12,7 +12,7 @@ import pytest
 
 from psyche_p2p.annotators.rewards import BUILT_IN, OWN, Completion, OwnReward, RewardFailed
 from psyche_p2p.common.errors import ConfigError
-from psyche_p2p.config.schema import RewardName
+from psyche_p2p.config.fields import RewardName
 from psyche_p2p.runs.creation.rewards import read_source
 from tests.support.paths import ROOT
 

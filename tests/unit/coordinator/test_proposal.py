@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from psyche_p2p.common.ids import MAX_TIER, BlobHash, EpochIndex, ParamRoot, RoundIndex, Signature
-from psyche_p2p.config.schema import MAX_BLOB_BYTES
+from psyche_p2p.config.fields import MAX_BLOB_BYTES
 from psyche_p2p.coordinator import Statements, due_commands, due_times_ms, encode_command
 from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE
 from psyche_p2p.coordinator.state.rules import (
