@@ -83,46 +83,54 @@ def create_run(
     with_checkpoint: bool = True,
     progress: Progress | None = None,
 ) -> NewRun:
-    """Create the directory of a run, as `psyche-peer run create` does. `train` then begins it.
+    """Plan a run and create its directory, as `psyche-peer run create` does.
+
+    Pass the result to `train` to start training.
 
     Args:
         out: The directory to create.
         model: The model to fine-tune: a hub name, or the directory of a model, adapter or run.
         data: A hub name, file, directory or URL of text, chats or preference pairs.
-        run_file: In place of `data`, a TOML file or the name of a preset such as `nano`.
+        run_file: A TOML configuration, or the name of a preset such as `nano`. Use it instead of
+            `data`.
         split: The dataset's split, or a slice of it such as `train[:10%]`. Default: `train`.
         subset: The dataset's subset, if it has several.
-        field: The column of the text or chats, if it has no usual name.
-        chat_template: A Jinja file, or another model, whose chat template `model` is to learn.
-        objective: `cross_entropy`, `dpo` or `grpo`. Default: by `reward` and the data's columns.
-        reward: For GRPO, one or more: the name of a built-in reward, a function with TRL's
-            signature, or a file that defines `reward`. Every trainer must be given your own too.
+        field: The column that contains the text or chats, if its name is not a standard one.
+        chat_template: A Jinja file, or another model whose chat template is used for training.
+        objective: `cross_entropy`, `dpo` or `grpo`. Default: inferred from `reward` and the data's
+            columns.
+        reward: One or more rewards for GRPO. Each is the name of a built-in reward, a function with
+            TRL's signature, or a file that defines `reward`. A custom reward must also be passed to
+            `train` or `join` on every machine.
         reward_weights: The weight of each reward. Default: 1.
-        num_generations: The rollouts of each prompt.
-        max_completion_length: The most tokens of a rollout.
-        full: Train all weights. With `data`, the default is LoRA wherever it can learn the data.
+        num_generations: The number of completions to sample per prompt.
+        max_completion_length: The maximum number of tokens per completion.
+        full: Use full fine-tuning. With `data`, the default is LoRA if the model and the chat
+            template allow it.
         lora_rank: Train LoRA adapters of this rank, and freeze the model. Default with `data`: 8.
         lora_alpha: As in peft. Default: twice the rank.
-        quantization: Of LoRA's frozen model: `none`, or `nf4` as in QLoRA. Default: `nf4` if the
-            model would otherwise not stay resident on a card of 12 GB.
-        minutes: The budget in time on this machine.
+        quantization: The quantization of LoRA's base model: `none`, or `nf4` as in QLoRA. Default:
+            `nf4` if the model would otherwise need offloading on a 12 GB GPU.
+        minutes: The budget in minutes of wall-clock time on this machine.
         epochs: The budget in passes over the data. Default: 3.
         tokens: The budget in tokens.
         learning_rate: The peak learning rate.
-        sequence_length: The tokens of a sample.
-        batch_size: The samples of a step, over all machines.
+        sequence_length: The number of tokens per sample.
+        batch_size: The global batch size: samples per step, summed over all machines.
         settings: Any other keys of the configuration, such as `{"objective.beta": 0.2}`.
         machines: The number of machines that the first step waits for.
         speeds: The relative speeds of the machines to predict the speedup for.
-        link_mbit: The bandwidth of these machines.
+        link_mbit: The bandwidth per machine that the plan assumes, in Mbit/s.
         is_open: Admit peers without an invitation (experimental).
-        owner_decides: The founding machine alone decides every block. Friends then wait while it
-            is away, and cannot eject it. Not with `is_open`.
+        owner_decides: Let the machine that starts the run make all consensus decisions. The others
+            wait while that machine is offline, and cannot eject it. Cannot be combined with
+            `is_open`.
         private_data: Do not serve the data to joining peers, which then need a copy of it.
         data_dir: The directory of the data that `run_file` names.
         allowed_hosts: Private hosts from which that data may be downloaded.
         with_checkpoint: Write initial weights even if every peer can compute them.
-        progress: Callbacks. Default: messages, such as the count of cut rows, go to stderr.
+        progress: Progress callbacks. By default, messages such as the number of truncated rows go
+            to stderr.
 
     Returns:
         A `Run`. Printing it shows the plan, with its time, memory and speedup.

@@ -65,7 +65,10 @@ async def examine_upnp() -> Finding:
     try:
         gateway = await find_gateway()
     except PsycheError as error:
-        return Finding("router", f"{error.cause}. Without a forwarded port this peer is no hub")
+        return Finding(
+            "router",
+            f"{error.cause}. Without a forwarded port, this peer cannot relay for peers behind NAT",
+        )
     return Finding("router", f"it offers {gateway.name}; its address is {gateway.outside}")
 
 
@@ -125,7 +128,7 @@ async def _measure(paths: Paths, peer: PeerId) -> str:
         hub = paths.describe()[peer].hub
         stream.close()
         if hub:
-            kind = f"relayed; to its hub {short_id(hub)}"
+            kind = f"relayed; to its relay {short_id(hub)}"
             end = hub
     round_trip_s, bytes_per_s = await paths.measure(end)
     return f"{kind}: {1000 * round_trip_s:.0f} ms, at least {8e-6 * bytes_per_s:.1f} Mbit/s"

@@ -23,8 +23,8 @@ from psyche_p2p.api.doctor import Finding
 from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.common.ids import BatchInterval, EpochIndex, RoundIndex
 from psyche_p2p.config import LoRAConfig, RunConfig, canonical_bytes, load_run_config
+from psyche_p2p.config.fields import MAX_BLOB_BYTES
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.model.checkpoint.base_model import describe_base
@@ -63,7 +63,7 @@ _TIMED_STEPS = 3
 _UPDATE_BITS = 4  # per parameter
 _RATE_BITS = learning_rate_to_bits(1e-3)
 _LEAST_SPEED = 0.8  # the lowest acceptable speed, as a fraction of eager peft's
-_REPORT = "please report this block; meanwhile try --no-compile, or --device cpu"
+_REPORT = "please report this output; meanwhile try --no-compile, or --device cpu"
 
 
 class _Peer:
@@ -150,7 +150,7 @@ def _examine_lora(folder: Path, device: torch.device) -> Iterator[Finding]:
     peft_s = _time_step(_make_peft_step(base, tokens_bt, precision), device)
     detail = f"{tokens_bt.numel() / step_s:,.0f} tokens/s, {peft_s / step_s:.2f} times eager peft's"
     is_slow = peft_s < _LEAST_SPEED * step_s
-    yield Finding("speed", detail, "please report this block" if is_slow else None)
+    yield Finding("speed", detail, "please report this output" if is_slow else None)
 
 
 def _examine_pretraining(folder: Path, device: torch.device) -> Iterator[Finding]:
@@ -170,7 +170,7 @@ def _change_nano(changes: dict[str, Any]) -> RunConfig:
 def _list_warnings(peer: _Peer) -> Iterator[Finding]:
     for event in peer.events:
         if isinstance(event, Warned):
-            yield Finding("warning", event.text, "please report this block")
+            yield Finding("warning", event.text, "please report this output")
 
 
 def _compare_devices(subject: str, gpu: _Peer, folder: Path, steps: int) -> Finding:
@@ -200,7 +200,7 @@ def _compare_memory(device: torch.device, planned: int) -> Finding:
         peak = torch.mps.driver_allocated_memory()
     remedy = None
     if peak > planned:
-        remedy = "please report this block; a lower --micro-batch avoids retries"
+        remedy = "please report this output; a lower --micro-batch avoids retries"
     return Finding("peak memory", f"{peak / 1e9:.2f} GB, planned {planned / 1e9:.2f}", remedy)
 
 

@@ -42,12 +42,12 @@ OnEvent = Callable[[Event], None]
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The outcome of a peer's part in a run."""
+    """The result of `train` or `join`."""
 
     model: Path | None = None
     """The trained model or LoRA adapter, for `load_model`; None if nothing was trained."""
     report: Path | None = None
-    """A web page with the run's curves."""
+    """An HTML report with the run's loss curves."""
     rounds: int = 0
     """The number of rounds that the model was trained for."""
     is_finished: bool = False
@@ -55,7 +55,7 @@ class Result:
     heldout_losses: dict[int, float] = field(default_factory=dict)
     """The held-out loss of the largest evaluated model, keyed by the number of rounds trained.
 
-    In a GRPO run it is 1 less the reward.
+    In a GRPO run it is 1 minus the reward.
     """
 
 
@@ -67,15 +67,15 @@ def train(
     on_event: OnEvent | None = None,
     verbose: bool = True,
 ) -> Result:
-    """Begin or resume a run, as `psyche-peer start` does, and return when it is finished.
+    """Start or resume a run, as `psyche-peer start` does, and return when it is finished.
 
-    It prints the code with which other machines join. An interrupt leaves the run in order and
-    writes the model before KeyboardInterrupt is raised; the same call resumes.
+    The function prints an invite code for other machines. On Ctrl-C, the peer leaves the run
+    gracefully and saves the model before KeyboardInterrupt is raised. Repeat the call to resume.
 
     Args:
         run: The result of `create_run`, or its directory.
         options: This machine's settings, such as `PeerOptions(device="cuda:1")`.
-        reward: Your own reward of a GRPO run: the function or file that `create_run` was given.
+        reward: The custom reward of a GRPO run: the function or file passed to `create_run`.
         on_event: Receives every event (docs/reference/events.md), on the caller's thread.
         verbose: Show a progress bar and the log on stderr.
 
@@ -101,13 +101,18 @@ def join(
     on_event: OnEvent | None = None,
     verbose: bool = True,
 ) -> Result:
-    """Train in another machine's run, as `psyche-peer join` does; otherwise like `train`.
+    """Join another machine's run, as `psyche-peer join` does, and train until it is finished.
+
+    Ctrl-C and resuming work as for `train`.
 
     Args:
-        code: An invite code. Without one, knock at the LAN's only run.
-        options: This machine's settings. `assume_yes=True` accepts the run's footprint unasked.
-        reward: The run's own reward, if it has one: the same function, or the run's reward.py.
-        confirm: Shows the footprint with a question, and returns the answer.
+        code: An invite code. Without one, the peer sends a join request to the only run on the LAN,
+            and shows a short code for the run's owner to type.
+        options: This machine's settings. `assume_yes=True` accepts the run's downloads and resource
+            use without a prompt.
+        reward: The run's custom reward, if it has one: the same function, or the run's reward.py.
+        confirm: Called with a prompt that describes the run's downloads and resource use. It
+            returns the user's answer, as `input` does.
         on_event: Receives every event, on the caller's thread.
         verbose: Show a progress bar and the log on stderr.
 

@@ -50,7 +50,7 @@ def report_run(
         **asdict(run_event(config)),
         "owner": config.run.owner,
         "phase": NOT_BEGUN,
-        "standstill": "waiting for the founder to begin the run",
+        "standstill": "waiting for the first peer to start the run",
         "remedy": None,
         "is_stalled": False,
         "seconds_left": None,

@@ -50,8 +50,8 @@ _log = get_logger(__name__)
     "--listen",
     multiple=True,
     metavar="ADDRESS",
-    help="A TCP multiaddr to listen on; its port also takes QUIC. Repeatable.  "
-    "[default: all interfaces, a free port]",
+    help="A TCP multiaddr to listen on. QUIC uses the same port. Repeatable.  [default: all "
+    "interfaces, a free port]",
 )
 @click.option(
     "--announce",
@@ -76,9 +76,10 @@ def bootstrap(
 ) -> None:
     """Run a bootstrap peer, through which other peers discover the network.
 
-    It belongs to no run. It stores DHT records, forwards the gossip of the network's runs, and
-    connects peers behind NAT, by hole punching or else by relaying their encrypted streams. It
-    prints its multiaddrs, for other peers' --bootstrap, and runs until it is interrupted.
+    A bootstrap peer is not a member of any run. It stores DHT records, forwards gossip messages,
+    and connects peers behind NAT. If hole punching fails, it relays their encrypted streams. The
+    command prints the addresses that other peers pass as --bootstrap, and runs until you press
+    Ctrl-C.
 
     Exit codes: 3: invalid address. 6: no --peer is reachable. 10: a port is in use, or the system
     clock is wrong.

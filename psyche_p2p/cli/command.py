@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import click
+
+_RANGE_WITH_HUGE_MAXIMUM = re.compile(r"([\d.]+)<(=?)x<=\d{10,}(\.0)?")
+"""Such a maximum only prevents an overflow, so `--help` shows just the minimum."""
 
 
 class Command(click.Command):
@@ -41,7 +45,7 @@ class Command(click.Command):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         rows = {
-            option.opts[0]: row
+            option.opts[0]: (row[0], _RANGE_WITH_HUGE_MAXIMUM.sub(r"x>\2\1", row[1]))
             for option in self.get_params(ctx)
             if isinstance(option, click.Option) and (row := option.get_help_record(ctx))
         }

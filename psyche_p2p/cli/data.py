@@ -46,14 +46,14 @@ from psyche_p2p.node.storage.home_version import open_newest_run
     lazy={
         "score": LazyCommand(
             "psyche_p2p.cli.model.teacher:score",
-            "Store a teacher's logprobs of prepared conversations.",
+            "Precompute a teacher's log-probabilities for distillation.",
             is_slow=True,
         )
     },
     epilog="Example: psyche-peer data prepare books/ --tokenizer tokenizer.json --out tokens",
 )
 def data() -> None:
-    """Tokenize or score a large dataset ahead of a run."""
+    """Tokenize or score a large dataset before training."""
 
 
 @click.command(
@@ -62,7 +62,7 @@ def data() -> None:
     epilog="Example: psyche-peer inspect data run.toml --data-dir d --out mine.txt",
 )
 @click.argument("path", metavar="[PATH]", type=PATH, required=False)
-@home_option("Without PATH: the state directory whose newest run replaces the run file.")
+@home_option("The peer's state directory. Without PATH, the data of its newest run is validated.")
 @click.option("--check", is_flag=True, help="For a directory: verify every token file.")
 @click.option("--data-dir", type=PATH, help="For a run file: the local directory of its data.")
 @allow_host_option
@@ -71,16 +71,17 @@ def data() -> None:
     "--diff",
     "other_path",
     type=PATH,
-    help="For a run file: name the file that differs from this manifest of another peer.",
+    help="For a run file: compare the data with this manifest from another peer, and name the "
+    "file that differs.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def inspect_data(path: Path | None, home: Path, check: bool, as_json: bool, **of_run: Any) -> int:
     """Describe a directory from `data prepare` or a parquet file, or validate a run file's data.
 
-    For a run file it prints the hash that data.manifest pins. Of data on mirrors, only the manifest
-    is fetched.
+    For a run file, the command prints the hash of the data manifest, which must equal the key
+    data.manifest. If the data is on HTTP mirrors, only the manifest is downloaded.
 
-    Exit codes: 0: the data is valid, intact and identical, as far as asked. 9: it is not.
+    Exit codes: 0: all requested checks passed. 9: the data is invalid, corrupted or different.
     """
     if path is None:
         run = open_newest_run(home)
@@ -165,8 +166,9 @@ def _require_same(local_manifest: Manifest, other_path: Path) -> None:
 @click.option(
     "--sample-tokens",
     type=click.IntRange(min=1),
-    help="The run's data.sequence_length: no conversation is split across samples. Longer ones "
-    "are cut, and longer pairs and SYNTH rows skipped.",
+    help="The sequence length of the run (data.sequence_length). No conversation is split across "
+    "samples: longer conversations are truncated, and longer preference pairs and SYNTH rows are "
+    "skipped.",
 )
 @click.option(
     "--megatron",
@@ -191,18 +193,22 @@ def prepare_data(
     again: bool,
     as_json: bool,
 ) -> None:
-    """Tokenize IN...: text, JSON, CSV, parquet, PDF or docx files, or directories of these.
+    """Tokenize text, JSON, CSV, parquet, PDF or docx files.
 
-    IN can also be a hub name or an s3:// or gs:// URL, and files can be compressed. Chats (lists
-    of messages, ShareGPT, or questions and answers) are rendered with the chat template beside the
-    tokenizer, and get a completion-only loss mask. Every skipped file is named.
+    Each IN is a file, a directory, a dataset on the Hugging Face Hub, or an s3:// or gs:// URL.
+    Files can be compressed. Chats (lists of messages, ShareGPT, or questions and answers) are
+    rendered with the chat template in the tokenizer's directory, and get a completion-only loss
+    mask. The command lists every file that it skips.
 
     After an interruption or a crash, the same command resumes and gives identical output. Use OUT
     as a peer's --data-dir, or put it on a web server for data.provider = http.
     """
     if kind == "synth":
         if as_bytes or tokenizer or separator is not None:
-            raise click.UsageError("--format synth has its own vocabulary: no --tokenizer")
+            raise click.UsageError(
+                "--format synth has its own vocabulary, so omit --tokenizer, --bytes and "
+                "--separator"
+            )
         plan = plan_synth(inputs, selection=Selection(split, subset))
     elif for_megatron:
         raise click.UsageError("--megatron is for --format synth")
@@ -269,7 +275,7 @@ def _choose_encoder(tokenizer: Path | None, separator: str | None, *, as_bytes: 
     if as_bytes == has_tokenizer:  # both, or neither
         raise click.UsageError("give either --tokenizer FILE or --bytes")
     if as_bytes and separator is not None:
-        raise click.UsageError("--bytes puts a zero byte after every document: no --separator")
+        raise click.UsageError("--bytes puts a zero byte after every document, so omit --separator")
     return ByteEncoder() if tokenizer is None else load_encoder(tokenizer, separator)
 
 

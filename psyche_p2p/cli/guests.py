@@ -53,8 +53,9 @@ def _claim_new_run(run_file: Path) -> None:
         _log.info(f"with --on, {OWNER_DECIDES_PRICE}")
     else:
         _log.info(
-            f"this run has no {OWNER_DECIDES_KEY}, so the machines of --on vote: Ctrl-C lets "
-            "them leave first, but after a crash the run may need them to go on"
+            f"this run has no {OWNER_DECIDES_KEY}, so the machines of --on vote in consensus. "
+            "After Ctrl-C they leave gracefully, but after a crash the run may stall until they "
+            "return"
         )
 
 
@@ -102,4 +103,7 @@ def _say_notices(selection: Selection, outside: Sequence[str]) -> None:
     for notice in selection.list_notices():
         say(notice)
     if outside:
-        say(f"outside this directory, so each machine needs its own: {', '.join(outside)}")
+        say(
+            "these paths are outside this directory, so each machine needs its own copy: "
+            f"{', '.join(outside)}"
+        )

@@ -56,7 +56,8 @@ _SECRET = re.compile(r"(token|key|secret|password)(=|$)|^hf_\w{20}", re.IGNORECA
 @click.option(
     "--dry-run",
     is_flag=True,
-    help="Only list the files that --on would copy and withhold, without connecting.",
+    help="List the files that --on would copy and those that it would exclude, and exit without "
+    "connecting.",
 )
 @click.option(
     "--join",
@@ -64,25 +65,28 @@ _SECRET = re.compile(r"(token|key|secret|password)(=|$)|^hf_\w{20}", re.IGNORECA
     metavar="CODE",
     envvar=JOIN_VARIABLE,
     show_envvar=True,
-    help="Be a worker of the host that has printed this code. Without it, this machine hosts.",
+    help="Run as a worker of the host that printed this join code. Without this option, this "
+    "machine is the host.",
 )
 @click.option(
     "--resume",
     is_flag=True,
-    help="Continue from the Trainer's newest complete checkpoint, and keep the workers' code.",
+    help="Resume from the Trainer's newest complete checkpoint. The join code stays valid.",
 )
 @click.option(
     "--local-sgd",
     is_flag=True,
-    help="Let each machine take whole steps, and merge the weights periodically. This suits short "
-    "steps and slow connections, and costs some quality.",
+    help="Use Local SGD: each machine takes several optimizer steps, and the weights are then "
+    "averaged. This reduces the communication overhead of short steps and slow connections, at "
+    "some cost in quality.",
 )
 @click.option(
     "--python",
     metavar="PATH",
     envvar=PYTHON_VARIABLE,
-    help="The script's interpreter or environment, which does not need psyche-p2p.  [default: the "
-    "active one if it has torch, or else that of psyche-peer]",
+    help="The Python interpreter or environment that runs the script. psyche-p2p does not have to "
+    "be installed there.  [default: the active environment if it has torch, otherwise the "
+    "environment of psyche-peer]",
 )
 @click.option("-m", "is_module", is_flag=True, help="SCRIPT is a module, as for python -m.")
 @click.option(
@@ -96,20 +100,22 @@ _SECRET = re.compile(r"(token|key|secret|password)(=|$)|^hf_\w{20}", re.IGNORECA
     "--bits",
     type=click.Choice(["4", "8", "32"]),
     callback=lambda _context, _option, text: None if text is None else int(text),
-    help="The bits per transferred value; 32 is lossless.  [default: 8 or 4, by the bandwidth]",
+    help="Gradient and weight compression, in bits per transferred value; 32 is lossless.  "
+    "[default: 8 or 4, depending on the bandwidth]",
 )
 @click.option(
     "--allow-divergence",
     is_flag=True,
-    help="Keep using workers even if they may compute other gradients than the host.",
+    help="Keep using workers even if their gradients may differ from those that the host would "
+    "compute.",
 )
 @click.option(
     "--seed",
     type=click.IntRange(0, 2**32 - 1),
     default=0,
     show_default=True,
-    help="The seed of random, numpy, torch and string hashes, until the script sets its own. "
-    "All machines need the same.",
+    help="The seed of random, numpy, torch and string hashes, until the script sets its own. All "
+    "machines must use the same seed.",
 )
 @click.option(
     "--name", help="A worker's display name in the host's output.  [default: its host name]"
@@ -124,37 +130,45 @@ _SECRET = re.compile(r"(token|key|secret|password)(=|$)|^hf_\w{20}", re.IGNORECA
 @click.option(
     "--announce",
     metavar="HOST[:PORT]",
-    help="The public address that is forwarded to that of --listen. TCP suffices.",
+    help="The host's public address, if a port is forwarded to the port of --listen. Forwarding "
+    "TCP is enough.",
 )
 @click.option(
     "--upnp/--no-upnp",
     default=None,
     envvar="PSYCHE_UPNP",
-    help="Ask the home router to forward the host's port.  [default: unless --on is given]",
+    help="Ask the router to forward the host's port (UPnP or NAT-PMP).  [default: on, unless --on "
+    "is given]",
 )
 @click.option(
     "--home",
     type=PATH,
     default=DEFAULT_HOME,
     show_default=True,
-    help="The state directory, for keys and codes. Launches can share one.",
+    help="The state directory, which stores keys and join codes. Several launches can share it.",
 )
 @click.option(
     "--notebook",
     is_flag=True,
-    help="Only print the line with which a notebook in another environment imports psyche_p2p.",
+    help="Print a line of Python that makes psyche_p2p importable in a notebook with another "
+    "environment, and exit.",
 )
 @click.option("--channel", type=int, hidden=True, help="The socket to a caller of `attach`.")
 @click.argument("script", required=False, metavar="SCRIPT")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def launch(script: str | None, arguments: tuple[str, ...], **args: Any) -> int:
-    """Run a training script unchanged, with its work divided among several machines.
+    """Run an unmodified training script with data parallelism across machines that you trust.
 
-    SCRIPT trains a transformers or TRL Trainer, or calls psyche_p2p.distribute. It gets all
-    arguments after its name. This machine, the host, trains at once. --on copies the working
-    directory to your other machines, and runs the script there as workers. Other workers run their
-    own copy with the code that the host prints, and join and leave at any time. Ctrl-C on the host
-    saves a Trainer's checkpoint, and --resume continues from it.
+    SCRIPT must use a transformers or TRL Trainer, or call psyche_p2p.distribute. All arguments
+    after its name are passed to the script.
+
+    This machine is the host: it runs the script's training loop, and starts immediately. The other
+    machines are workers, which compute gradients and can join or leave at any time. --on copies the
+    working directory to a machine, and starts a worker there. To add a worker without ssh, run a
+    copy of the script with --join and the code that the host prints.
+
+    With a Trainer, Ctrl-C on the host saves a checkpoint, and --resume continues from that
+    checkpoint.
 
     The exit code is the script's own. A worker exits with 3 if the host refuses it, and with 6 if
     the host finishes without it.

@@ -17,9 +17,10 @@ _COMMANDS = {
     "run": LazyCommand(
         "psyche_p2p.cli.run.group:run", "Create a run, invite machines, and change or continue it."
     ),
-    "start": LazyCommand("psyche_p2p.cli.start:start", "Train a run on this machine."),
+    "start": LazyCommand("psyche_p2p.cli.start:start", "Start or resume training on this machine."),
     "join": LazyCommand(
-        "psyche_p2p.cli.start:join", "Add this machine to a run, over the LAN or with a code."
+        "psyche_p2p.cli.start:join",
+        "Add this machine to a run, over the LAN or with an invite code.",
     ),
     "launch": LazyCommand(
         "psyche_p2p.cli.launch:launch", "Run your own training script on several machines."
@@ -31,18 +32,18 @@ _COMMANDS = {
     ),
     "eval": LazyCommand(
         "psyche_p2p.cli.model.inference:evaluate_checkpoint",
-        "Measure a model's loss, beside that of its base model.",
+        "Evaluate a model, and compare it with its base model.",
         is_slow=True,
     ),
     "dashboard": LazyCommand(
         "psyche_p2p.cli.inspection.dashboard:dashboard",
-        "Show a finished or running run in the browser, or write its report.",
+        "Show a run in the browser, or write an HTML report.",
     ),
     "doctor": LazyCommand(
         "psyche_p2p.cli.inspection.doctor:doctor", "Check this machine and its connections."
     ),
     "data": LazyCommand(
-        "psyche_p2p.cli.data:data", "Tokenize or score a large dataset ahead.", _MORE
+        "psyche_p2p.cli.data:data", "Tokenize or score a large dataset before training.", _MORE
     ),
     "checkpoint": LazyCommand(
         "psyche_p2p.cli.model.checkpoint:checkpoint",
@@ -52,12 +53,12 @@ _COMMANDS = {
     ),
     "distill": LazyCommand(
         "psyche_p2p.cli.model.distill:distill",
-        "Distill a teacher into a student, in three runs.",
+        "Distill a teacher model into a student, in three stages.",
         _MORE,
         is_slow=True,
     ),
     "witness": LazyCommand(
-        "psyche_p2p.cli.start:witness", "Verify a run's contributions without training.", _MORE
+        "psyche_p2p.cli.start:witness", "Verify a run's updates without training.", _MORE
     ),
     "bootstrap": LazyCommand(
         "psyche_p2p.cli.bootstrap:bootstrap",
@@ -66,7 +67,7 @@ _COMMANDS = {
     ),
     "inspect": LazyCommand(
         "psyche_p2p.cli.inspection.group:inspect",
-        "Look into run files, models, data, blobs, logs and keys.",
+        "Inspect run files, models, data, blobs, logs and keys.",
         _MORE,
     ),
 }
@@ -90,7 +91,12 @@ _COMMANDS = {
     help="The minimum level of the log lines on standard error.",
 )
 def cli(log_json: bool, log_level: str) -> None:
-    """Train a transformer on several ordinary machines, with no server."""
+    """Train a transformer on a peer-to-peer network of ordinary machines, with no server.
+
+    A run is one training job, and a peer is a machine that takes part in it. Create a run with `run
+    create`, train it with `start`, and add machines with `join`. To distribute your own training
+    script across machines that you trust, use `launch` instead.
+    """
     configure_logging(level=getattr(logging, log_level.upper()), as_json=log_json)
 
 

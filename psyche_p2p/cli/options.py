@@ -29,8 +29,8 @@ open_option = click.option(
     "--open",
     "is_open",
     is_flag=True,
-    help="Experimental: admit any peer without an invitation. Its updates count once it has passed "
-    "audits.",
+    help="Experimental: admit any peer without an invitation. Such a peer's updates are used only "
+    "after it has passed audits.",
 )
 
 
@@ -132,16 +132,18 @@ guest_options = with_options(
         "guests",
         multiple=True,
         metavar="MACHINE",
-        help="Also train there: [USER@]HOST[:PORT][:PATH] over ssh, where PATH is its Python "
-        "environment if that is not found; or cuda:1 or cpu of this PC. Repeatable.",
+        help="Also train on this machine or device. For a remote machine, give "
+        "[USER@]HOST[:PORT][:PATH], which is reached over ssh; PATH is its Python environment, if "
+        "that is not found automatically. For another local device, give its name, such as cuda:1 "
+        "or cpu. Repeatable.",
     ),
     click.option(
         "--env",
         "variables",
         multiple=True,
         metavar="NAME[=VALUE]",
-        help="Give the machines of --on this environment variable, such as HF_TOKEN. No other "
-        "travels. Repeatable.",
+        help="Pass this environment variable, such as HF_TOKEN, to the machines of --on. No other "
+        "variables are forwarded. Repeatable.",
     ),
 )
 
@@ -157,6 +159,7 @@ selection_options = with_options(
     click.option(
         "--field",
         default="text",
-        help="The column of the text or chats.  [default: by TRL's conventions]",
+        help="The column that contains the text or chats.  [default: detected from TRL's standard "
+        "column names]",
     ),
 )

@@ -90,7 +90,7 @@ _display_options = with_options(
         "--track",
         type=click.Choice(("wandb", "trackio", "tensorboard")),
         help="Log this peer's metrics to an experiment tracker. TensorBoard files go to "
-        "HOME/tensorboard.",
+        "tensorboard/ in the state directory.",
     ),
 )
 _helper_option = click.option(
@@ -98,8 +98,8 @@ _helper_option = click.option(
     type=float,
     default=0.0,
     metavar="0..1",
-    help="With --tier 1 or more: also train this fraction of the FFN neurons that the tier "
-    "lacks, other ones in each round. The full weights stay in host memory.",
+    help="With --tier 1 or higher: also train this fraction of the FFN neurons outside the tier, "
+    "rotating through them from round to round. The full model's weights stay in CPU memory.",
 )
 
 
@@ -125,15 +125,18 @@ class _PeerCommand(Command):
 @bootstrap_option
 @_peer_options("start")
 def start(directory: Path | None, **args: Any) -> int:
-    """Train in a run until it finishes or you press Ctrl-C.
+    """Train on this machine until the run finishes or you press Ctrl-C.
 
-    RUN is the directory that `psyche-peer run create` wrote. Training begins at once, unless the
-    run was created with --machines, and other machines join later with `psyche-peer join`. Without
-    RUN, pass a peer's address as --bootstrap: the configuration, block log and weights are then
-    downloaded from peers and verified, once the run's owner has typed the short code that this
-    command shows. Ctrl-C leaves the run gracefully; a second Ctrl-C exits at once, or skips the
-    evaluation that follows an early stop. After Ctrl-C and at the end, the trained model is written
-    into RUN, or else into HOME.
+    RUN is a directory written by `psyche-peer run create`. Training starts immediately, unless the
+    run was created with --machines. Other machines can join later with `psyche-peer join`.
+
+    To join an existing run, omit RUN and pass a peer's address as --bootstrap. The command shows a
+    short code, which the run's owner types to admit this machine. It then downloads and verifies
+    the configuration, the weights and the block log (the run's history, as agreed by consensus).
+
+    Ctrl-C leaves the run gracefully, and the same command resumes. A second Ctrl-C exits
+    immediately, or skips the evaluation that follows an early stop. When training ends or is
+    stopped, the model is saved in RUN or, without RUN, in the state directory.
 
     \b
     Exit codes:
@@ -145,7 +148,7 @@ def start(directory: Path | None, **args: Any) -> int:
       7    rejected by the run: denylisted, not invited or ejected
       8    model mismatch
       9    training data mismatch
-      10   memory, device, port or clock problem; home or identity in use
+      10   memory, device, port or clock problem; state directory or identity in use
       12   the loss diverged, or the weights differed from the run's three times in a row
       130  second Ctrl-C, unless it only skips an evaluation
     """
@@ -175,27 +178,36 @@ def start(directory: Path | None, **args: Any) -> int:
 @click.argument("invitation", metavar="[psyche:...]", required=False)
 @_peer_options("join")
 @click.option(
-    "--witness", is_flag=True, help="Join as a witness: verify contributions, with no model or GPU."
+    "--witness",
+    is_flag=True,
+    help="Join as a witness, which verifies updates and needs no model or GPU.",
 )
 @click.option(
     "--service",
     is_flag=True,
-    help="With --follow, in a home that follows already: write a user service that runs this "
-    "command. It declines the runs that it would have to ask about.",
+    help="With --follow: write a systemd or launchd user service that runs this command. Run the "
+    "command once without --service first, to give your consent. The service skips runs that "
+    "would need a confirmation.",
 )
-@click.option("--unfollow", "unfollows", is_flag=True, help="Stop following, and exit.")
+@click.option(
+    "--unfollow",
+    "unfollows",
+    is_flag=True,
+    help="Stop joining the owner's runs automatically, and exit.",
+)
 def join(invitation: str | None, witness: bool, service: bool, unfollows: bool, **args: Any) -> int:
     """Join a run as a trainer, with an invite code from its owner.
 
-    Without a code, join the only run on this LAN: this command shows a short code, and the run's
-    owner types it. If the LAN has no run, rejoin the last one.
+    Without an invite code, the command joins the only run on this LAN. It shows a short code, which
+    the run's owner types to admit this machine. If the LAN has no run, it rejoins this machine's
+    last run.
 
-    The code holds the run id, bootstrap addresses, a trusted block and your invitation. The
-    configuration, block log and weights are downloaded from peers and verified. Repeat the command
-    to rejoin later, even after the invitation has expired.
+    An invite code contains the run id, bootstrap addresses, a trusted block and your invitation.
+    The configuration, block log and weights are downloaded from peers and verified. Repeat the
+    command to rejoin later, even after the invitation has expired.
 
-    Before the first download, it shows the run's owner, model, hosts and resource use, and asks for
-    consent.
+    Before the first download, the command shows the run's owner, model, hosts and resource use, and
+    asks for consent.
 
     Exit codes: as for `psyche-peer start`; 3 also means a corrupted code or refused consent.
     """
@@ -255,9 +267,10 @@ def _write_service(options: PeerOptions, *, is_agreed: bool) -> int:
 @bootstrap_option
 @_peer_options("witness")
 def witness(**args: Any) -> int:
-    """Verify a run's contributions without training. Needs no model and no GPU.
+    """Verify a run's updates without training. Needs no model and no GPU.
 
-    Without --bootstrap, it looks for the only run on this LAN, as `psyche-peer join` does.
+    A witness checks each update against its author's signed commitment and the model's schema hash.
+    Without --bootstrap, the command looks for the only run on this LAN, as `psyche-peer join` does.
 
     A witness has voting rights if the owner invited it, or if it is listed in members.allowlist or
     committee.authorities.
@@ -279,7 +292,7 @@ def _parse_run_selection(args: dict[str, Any]) -> dict[str, Any]:
     if not args["bootstrap"] and args["run_file"] is None:
         raise ConfigError(
             "neither a run nor --bootstrap is given",
-            "join a run with: psyche-peer join, or begin one with: psyche-peer start RUN",
+            "join a run with: psyche-peer join, or start one with: psyche-peer start RUN",
         )
     codes = [parse_invite_code(text) for text in args["bootstrap"] if text.startswith(SCHEME)]
     return {

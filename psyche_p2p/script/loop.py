@@ -36,11 +36,12 @@ P = ParamSpec("P")
 
 
 def distribute(model: nn.Module, loss_fn: Callable[P, Tensor]) -> Callable[P, Tensor]:
-    """Split each call of a loss function by rows among the machines of `psyche-peer launch`.
+    """Make a plain PyTorch training loop data-parallel under `psyche-peer launch`.
 
-    The loop keeps its own `backward`, scaler, accumulation, clipping and optimizer. On a worker,
-    the first call serves the host, and exits the script when the host's has ended. Without
-    `launch`, the function is returned as it is.
+    Each call of the returned function splits its batch among the machines. The loop keeps its own
+    `backward`, gradient scaler, accumulation, clipping and optimizer. On a worker, the first call
+    never returns: it computes gradients for the host, and exits when the host's script ends.
+    Without `launch`, `loss_fn` is returned unchanged.
 
     Args:
         model: The model that is trained.

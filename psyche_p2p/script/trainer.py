@@ -61,10 +61,11 @@ def attach(
     resume: bool = False,
     options: Sequence[str] = (),
 ) -> None:
-    """Make `trainer.train()` distribute its work as under `psyche-peer launch`, in a notebook.
+    """Distribute `trainer.train()` across machines from a notebook, as `psyche-peer launch` does.
 
-    Unlike `launch`, this comes too late to seed the script, so call `transformers.set_seed` before
-    creating the model. Under `launch`, it does nothing.
+    `launch` seeds a script before it starts, which `attach` cannot do. So call
+    `transformers.set_seed` on every machine before you create the model. In a script that runs
+    under `launch`, `attach` does nothing.
 
     Args:
         trainer: A `transformers.Trainer`, or one of TRL's.

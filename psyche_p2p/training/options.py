@@ -40,38 +40,48 @@ class TrainingOptions:
     """The operator's settings for a peer that trains."""
 
     device: Annotated[str, Flag()] = "auto"
-    """The training device: auto, cpu, cuda, cuda:N or mps. auto is the GPU if it works, else the
-    CPU. A list such as cuda:0,cuda:1 shards the model and the optimizer across them (FSDP2), as one
-    peer.
+    """The training device: auto, cpu, cuda, cuda:N or mps. auto selects a working GPU, and falls
+    back to the CPU. With a list such as cuda:0,cuda:1, this peer shards the model and the optimizer
+    state across those GPUs (FSDP2).
     """
     remote_ranks: Annotated[int, Flag(minimum=0)] = 0
-    """The number of further devices, on other machines, that join through torchrun."""
+    """For a multi-node peer: the number of additional ranks that join from other machines through
+    torchrun.
+    """
     rendezvous: Annotated[str, Flag(metavar="HOST:PORT")] = ""
-    """Where remote ranks reach this peer. It has no authentication: use a private network."""
+    """The address at which remote ranks connect to this peer. Connections are not authenticated, so
+    use a private network.
+    """
     threads: Annotated[
         int, Flag(minimum=0, default_text="OMP_NUM_THREADS, or 3/4 of the cores")
     ] = 0
     """CPU threads for training."""
     micro_batch: Annotated[int, Flag(minimum=0)] = 0
-    """The micro-batch size. 0: on a GPU the largest that fits; on a CPU as many samples as take
-    0.3 GB, or one.
+    """The number of samples per forward and backward pass. 0 chooses automatically: on a GPU, the
+    largest micro-batch that fits; on a CPU, as many samples as fit in 0.3 GB, and at least one.
     """
     max_memory_bytes: Annotated[
         int,
         Flag(
-            "--max-memory", "GB", minimum=0.001, maximum=1e6, unit=1e9, default_text="what is free"
+            "--max-memory",
+            "GB",
+            minimum=0.001,
+            maximum=1e6,
+            unit=1e9,
+            default_text="the available memory",
         ),
     ] = 0
-    """The host memory that all of this peer's processes may use. To fit, the trainer checkpoints
-    activations, offloads a LoRA base model, and declines audits that are too large.
+    """The limit on CPU memory (RAM) for all of this peer's processes together. To stay within it,
+    the trainer uses activation checkpointing, offloads a LoRA base model to disk, and skips audits
+    that need too much memory.
     """
     data_dir: Annotated[Path | None, Flag(metavar="DIR")] = None
-    """The local directory of the run's data. It is never written to: downloads go into the run's
-    directory in HOME.
+    """The local directory of the run's data. It is never written to: downloads go into the state
+    directory.
     """
     share_data: Annotated[bool, Flag()] = False
-    """Serve the run's files in --data-dir to machines that may join, if the run has
-    data.serve_to_peers.
+    """Let machines that are allowed to join download the run's files from --data-dir. Requires
+    data.serve_to_peers in the run's configuration.
     """
     allowed_hosts: Annotated[
         tuple[str, ...], Flag("--allow-host", "HOST[:PORT]", parse=str.lower, is_repeatable=True)
@@ -80,40 +90,43 @@ class TrainingOptions:
     redirect. Repeatable.
     """
     upload: Annotated[str | None, Flag(metavar="REPO")] = None
-    """Upload checkpoints to this Hugging Face hub repository, which is created private if it is
-    new. Needs HF_TOKEN or `hf auth login`.
+    """Upload checkpoints to this Hugging Face hub repository, which is created as a private
+    repository if it does not exist. Requires HF_TOKEN or `hf auth login`.
     """
-    compile: Annotated[bool | None, Flag(default_text="on a single CUDA GPU")] = None
+    compile: Annotated[bool | None, Flag(default_text="on when training on a single CUDA GPU")] = (
+        None
+    )
     """Compile the decoder layers with torch.compile. If that fails, they run eagerly."""
     base: Annotated[str, Flag(metavar="MODEL")] = ""
     """The base model of a LoRA run: its directory, or its name in the local Hugging Face cache. By
-    default it is taken from that cache, or else from the hub, or else from the run's peers.
+    default, the peer tries that cache, then the Hub, and then the run's other peers.
     """
     share_base: Annotated[bool, Flag()] = False
-    """Serve the LoRA base model in --base or in the Hugging Face cache to machines that may join,
-    if the run has data.serve_to_peers.
+    """Let machines that are allowed to join download the LoRA base model from --base or from your
+    Hugging Face cache. Requires data.serve_to_peers in the run's configuration.
     """
     reward: Annotated[Path | None, Flag(metavar="FILE")] = None
-    """The Python file with the function `reward`, for a GRPO run that pins one by its hash. It runs
-    with your rights, so read it first.
+    """The Python file that defines `reward`, for a GRPO run with a custom reward function. Its hash
+    must match the run's configuration. The file is executed with your permissions, so read it
+    first.
     """
     canary: Annotated[Path | None, Flag(metavar="FILE")] = None
     """Out-of-domain text that is never trained on. The loss on its first 20,000 characters is shown
     with each evaluation, and rises if the model forgets.
     """
     teacher: Annotated[str, Flag(metavar="DIR|URL")] = ""
-    """The teacher model of a peer that the run names as a teacher: a model directory, or the URL of
-    an inference server.
+    """The teacher model, if this peer is listed in distillation.teachers: a model directory, or the
+    URL of an inference server.
     """
     teacher_api: Annotated[Literal["vllm", "sglang"], Flag()] = "vllm"
     """The API of the inference server in --teacher."""
     checkpoint: Annotated[Path | None, Flag(metavar="DIR", only=("start",))] = None
-    """The initial weights, for the founder of a run that starts from a pretrained model; of a
-    successor, its snapshot.blob.
+    """The initial weights, for the first peer of a run that starts from a pretrained model. For a
+    run created by `run continue`, give its snapshot.blob.
     """
     load_strategy: Annotated[Literal["auto", "universal", "sliced"], Flag(only=("start",))] = "auto"
-    """The required form of the initial weights. universal: the full model, which is sliced to
-    --tier. sliced: sliced to --tier already. auto: either.
+    """How to load the initial weights. universal: expect the full model, and slice it to --tier.
+    sliced: expect a model that is already sliced to --tier. auto: accept either.
     """
 
 

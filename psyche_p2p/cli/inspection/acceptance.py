@@ -102,7 +102,10 @@ class UpdateHistory:
                 return UpdateStatus.ROLLED_BACK, f"{accepted}, but a rollback undid {undone}"
         if closed.void_shards:
             void = f"{len(closed.void_shards)} of {closed.shard_count} shards"
-            return UpdateStatus.ACCEPTED, f"{accepted}, but {void} had no sum and took no step"
+            return (
+                UpdateStatus.ACCEPTED,
+                f"{accepted}, but {void} were not aggregated, so their weights were not updated",
+            )
         return UpdateStatus.ACCEPTED, accepted
 
     def _note_state(self, state: State) -> None:

@@ -21,7 +21,7 @@ from psyche_p2p.runs.audit import PeerAudit, audit_run
 
 @click.command(epilog="Example: psyche-peer inspect audit --home ~/.psyche-p2p --data-dir data")
 @click.argument("peers", metavar="[PEER]...", nargs=-1)
-@home_option("The home directory of a trainer of the run. The trainer may be running.")
+@home_option("The state directory of a trainer of the run. The trainer may be running.")
 @click.option("--data-dir", type=PATH, metavar="DIR", help="The local directory of the run's data.")
 @click.option(
     "--base",
@@ -34,7 +34,7 @@ from psyche_p2p.runs.audit import PeerAudit, audit_run
     "--round",
     "round_index",
     type=click.IntRange(0),
-    help="The round to audit.  [default: the newest closed one]",
+    help="The round to audit.  [default: the last completed round]",
 )
 @click.option(
     "--threads",
@@ -56,9 +56,11 @@ def audit(
 ) -> int:
     """Re-execute a round of each PEER, or of all trainers, and compare the updates.
 
-    An honest trainer's update follows from the block log, a snapshot and the updates since, which
-    are all in a trainer's home directory. The audit takes as much CPU time as the round's training.
-    The distance is close to 0 for honest work, and above 1 for other data.
+    An honest trainer's update can be reproduced from the block log, a snapshot of the weights and
+    the updates since that snapshot. Any trainer's state directory contains all three. An audit
+    takes as much CPU time as training the round. The reported distance is the relative error
+    between the published and the reproduced update: close to 0 for honest work, and above 1 for an
+    update computed on different data.
 
     Exit codes: 0: no audit failed. 5: there is nothing to re-execute. 11: an audit failed.
     """

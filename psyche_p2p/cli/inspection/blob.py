@@ -72,16 +72,20 @@ def inspect_blob(
     against: Path | None,
     home: Path,
 ) -> int:
-    """List the stored blobs, or show and validate one: a FILE, or the start of a HASH.
+    """List the stored blobs, or show and validate one of them.
 
-    The list has each blob's kind, round, author, tier, size and status. It checks every file
-    against its hash, and changes nothing. Where --home has the run's log, an update's status says
-    whether the run accepted it, and inspecting the update names the peers that attested it.
+    A blob is a content-addressed file, such as a trainer's update or a snapshot of the weights.
+    Select one by its FILE, or by the first digits of its HASH.
 
-    For one blob, it prints the header and sections. For each tensor of an update it also prints the
-    shape, the slice, the number of values that are not zero, their density, the number of positive
-    ones, and the norm. In a sharded run an update lists its pieces, and a piece or a sum its
-    stripes.
+    Without an argument, the command lists each blob's kind, round, author, tier, size and status.
+    It checks every file against its hash, and changes nothing. If --home contains the run's block
+    log, the status says whether the run accepted an update, and inspecting that update names the
+    peers that attested it.
+
+    For a single blob, the command prints the header and sections. For each tensor of an update, it
+    also prints the shape, the tier's slice, the number and density of nonzero values, the number of
+    positive values, and the norm. With sharded aggregation, an update lists its pieces (one per
+    shard), and a piece or a sum lists the parameter ranges (stripes) that it covers.
 
     Exit codes: 0: valid. 5: not found or unreadable. 11: invalid, or it does not fit the
     checkpoint, or a listed blob is damaged.

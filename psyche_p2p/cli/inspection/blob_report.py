@@ -225,7 +225,7 @@ def blob_sheets(report: Report) -> Iterator[Sheet]:
     if "totals" in report:
         rows = tuple(_update_row(tensor) for tensor in report["tensors"])
         total = ("total", "", "", *_counts(report["totals"]))
-        title = f"tensors, at {report['bits_per_parameter']:.2f} bits a parameter"
+        title = f"tensors, at {report['bits_per_parameter']:.2f} bits per parameter"
         yield Sheet(title, _UPDATE_COLUMNS, (*rows, total))
     elif "tensors" in report:
         yield Sheet("tensors", _DENSE_COLUMNS, tuple(map(_dense_row, report["tensors"])))

@@ -29,12 +29,13 @@ from psyche_p2p.observe.dashboard import Dashboard, write_report
     "--report", type=PATH, metavar="FILE", help="Write the page as one HTML file, and exit."
 )
 def dashboard(place: Path, port: int, report: Path | None) -> None:
-    """Serve the dashboard of a peer's last run until Ctrl-C, also after the peer has exited.
+    """Serve the dashboard of a peer's last run until Ctrl-C. The peer need not be running.
 
-    HOME is the peer's home directory (default: that of `psyche-peer start`), an event log, or the
-    directory of `tools/localnet --keep`.
+    HOME is the peer's state directory (default: ~/.psyche-p2p), an event log, or the directory of
+    `tools/localnet --keep`.
 
-    Exit codes: 3: HOME is of another release. 5: there is no event log. 10: the port is in use.
+    Exit codes: 3: HOME was written by another release. 5: there is no event log. 10: the port is in
+    use.
     """
     place = open_home(place).path
     paths = [path for path in (place, place / EVENTS) if path.is_file()]
@@ -43,7 +44,7 @@ def dashboard(place: Path, port: int, report: Path | None) -> None:
     if not paths:
         raise StorageError(
             f"there is no {EVENTS} in {str(place)!r}",
-            "name the home of a peer that has run: psyche-peer dashboard HOME",
+            "name the state directory of a peer that has run: psyche-peer dashboard HOME",
         )
     if report is not None:
         write_report(paths, report)

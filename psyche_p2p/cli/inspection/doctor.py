@@ -14,7 +14,7 @@ from psyche_p2p.cli.network import home_option
 
 @click.command(epilog="Example: psyche-peer doctor psyche:...")
 @click.argument("code", required=False)
-@home_option("The directory whose disk is checked.")
+@home_option("The state directory to check for free disk space and compatibility.")
 @click.option(
     "--upnp/--no-upnp",
     default=True,
@@ -26,14 +26,16 @@ from psyche_p2p.cli.network import home_option
 @click.option("--gpu", is_flag=True, help="Check only the GPU, by training on it.")
 @click.option("--json", "as_json", is_flag=True, help="Print each finding as a line of JSON.")
 def doctor(code: str | None, home: Path, upnp: bool, gpu: bool, as_json: bool) -> None:
-    """Check this machine's device, memory, disk and router, and name a remedy for each problem.
+    """Check this machine's device, memory, disk and router, and suggest a fix for each problem.
 
-    With an invite code, also check the clock, the kind of NAT, and the path to the run's peers.
-    Bandwidth is measured by an echo, so it is the slower direction's. Nothing is joined or changed.
-    The exit code is 0 even if there are problems.
+    With an invite code, the command also checks the clock, the NAT type and the connections to the
+    run's peers. Bandwidth is measured by echoing data, so the result is that of the slower
+    direction. The command does not join the run or change anything. The exit code is 0 even if it
+    finds problems.
 
-    With --gpu, train for up to about two minutes, audit against the CPU, and compare speed with
-    peft and memory with the plan. Paste the output into a bug report.
+    With --gpu, the command trains for up to about two minutes. It compares the GPU's updates with
+    the CPU's, the throughput with peft's, and the peak memory with the estimate. Include the output
+    in bug reports.
     """
     from psyche_p2p.api import doctor as checks  # torch is slow to load
 

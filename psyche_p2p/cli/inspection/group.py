@@ -46,7 +46,7 @@ _LAZY = {
 
 @click.group(cls=LazyGroup, lazy=_LAZY, epilog="Example: psyche-peer inspect log --verify")
 def inspect() -> None:
-    """Look into and verify run files, models, data, blobs, logs and keys."""
+    """Inspect and verify run files, models, data, blobs, logs and keys."""
 
 
 @inspect.command("run", epilog="Example: psyche-peer inspect run my-run/run.toml")
@@ -56,7 +56,8 @@ def inspect() -> None:
 def inspect_run(path: Path | None, home: Path, as_json: bool) -> int:
     """Print a run file's id and whole configuration, or every problem in it.
 
-    A template gets its id when its founder starts it.
+    A run file has no id until the run's first peer has started. Until then, it is shown as a
+    template.
 
     Exit codes: 0: valid. 3: invalid.
     """

@@ -57,12 +57,15 @@ def _find_log(path: Path) -> Path:
 @click.option(
     "--verify",
     is_flag=True,
-    help="Replay the log from genesis, checking every certificate, signature and state root. Where "
-    "blocks are pruned, their anchor is checked.",
+    help="Replay the log from genesis, checking every certificate, signature and state root. For "
+    "pruned blocks, the certified state snapshot (anchor) that replaces them is checked.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, with the hashes of the updates.")
 def log(path: Path | None, home: Path, verify: bool, as_json: bool) -> int:
-    """Print one line per block of a log FILE, or of a HOME's newest run, or verify the log.
+    """Print or verify a run's block log, which is its history as agreed by consensus.
+
+    The argument is a log FILE, or a state directory (HOME) whose newest run is shown. Each line of
+    the output is one block.
 
     A peer is admitted again whenever it reports a new speed or rejoins. A state root is the hash of
     the replicated state after a block; `inspect blob` lists the hashes of updates.

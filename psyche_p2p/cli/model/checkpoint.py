@@ -57,7 +57,8 @@ def checkpoint() -> None:
     """Export, merge or upcycle a checkpoint.
 
     A checkpoint is a directory in Hugging Face format (config.json, model.safetensors, tokenizer
-    files), plus psyche.json, which holds the hash of every file and the param root.
+    files), plus psyche.json, which holds the hash of every file and the param root (the Merkle root
+    of the weights).
     """
 
 
@@ -98,7 +99,10 @@ def _slice(tier: int, source: Path, out: Path, *, replace_old: bool) -> None:
 @click.argument("out", metavar="OUT", type=PATH)
 @_replace
 def merge(sliced: Path, universal: str, out: Path, replace_old: bool) -> None:
-    """Merge the LoRA adapter or slice PART into MODEL, a directory or hub name, and write OUT.
+    """Merge a LoRA adapter or a tier's slice into a model.
+
+    PART is the adapter or slice, and MODEL is a directory or a name on the Hugging Face Hub. The
+    result is written to OUT.
 
     An adapter, from a run or from peft, is merged into the weights. A slice replaces the weights
     that it holds; the remaining FFN neurons come from MODEL.
@@ -144,7 +148,10 @@ def merge(sliced: Path, universal: str, out: Path, replace_old: bool) -> None:
 @click.argument("source", metavar="IN", type=PATH)
 @click.argument("out", metavar="OUT", type=PATH)
 def upcycle_(experts: int, top_k: int, source: Path, out: Path) -> None:
-    """Turn the dense Llama IN into a mixture of experts that computes the same, and write OUT."""
+    """Convert a dense Llama into a mixture of experts.
+
+    The new model is written to OUT, and initially computes the same outputs as IN.
+    """
     require_free_name(out)
     dense = _open(source)
     pretrained = PretrainedConfig(files=dense.config.pretrained.files)
@@ -186,7 +193,8 @@ def _require_slice(part: Checkpoint, full: Checkpoint) -> None:
     "--slice",
     "slices",
     is_flag=True,
-    help="With --tier: write a slice that a peer can start from, which proves its param root.",
+    help="With --tier: write a slice that a peer of that tier can start from. It includes a "
+    "Merkle proof that it is part of the full model.",
 )
 @click.argument("source", metavar="IN", type=PATH)
 @click.argument("out", metavar="OUT", type=PATH)
@@ -195,10 +203,11 @@ def _require_slice(part: Checkpoint, full: Checkpoint) -> None:
 def export(
     tier: int | None, slices: bool, source: Path, out: Path, dtype: StoredDtype, replace_old: bool
 ) -> None:
-    """Export the checkpoint IN to OUT as a plain Hugging Face model: no tiers, no psyche.json.
+    """Export a checkpoint as a plain Hugging Face model.
 
-    IN may be a run's directory, which stands for its result. A partly open suffix gate and its
-    learnable scalars are folded into the weights.
+    IN is a checkpoint, or a run directory whose trained model is exported. OUT has no tiers and no
+    psyche.json. If the run scales FFN neurons with a suffix gate (distillation.suffix_gate) or with
+    learned gates, these factors are folded into the weights.
     """
     source = _resolve_run(source)
     if is_adapter(source):  # such as the result of a LoRA run that was not merged
@@ -251,7 +260,8 @@ def inspect_model(
 
     The schema hash describes the full model, so peers at different tiers agree on it.
 
-    Exit codes: 0: as asked. 8: corrupted, no such tier, or not a slice. 11: the schemas differ.
+    Exit codes: 0: all requested checks passed. 8: corrupted, no such tier, or not a slice. 11: the
+    schemas differ.
     """
     source = _find_latest_checkpoint(home) if source is None else _resolve_run(source)
     schema = _read_schema(source, None if tier is None else Tier(tier))

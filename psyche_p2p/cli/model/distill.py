@@ -30,8 +30,12 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
 )
 @click.argument("data", metavar="DATA", type=PATH)
 @click.option("--student", type=PATH, required=True, help="The student's initial checkpoint.")
-@click.option("--scores", type=PATH, help="From psyche-peer data score, for the second stage.")
-@click.option("--teacher", metavar="PLACE", help=f"For the third stage. {TEACHER_HELP}")
+@click.option(
+    "--scores",
+    type=PATH,
+    help="The teacher's log-probabilities for stage 2, from `psyche-peer data score`.",
+)
+@click.option("--teacher", metavar="PLACE", help=f"The teacher for stage 3. {TEACHER_HELP}")
 @click.option(
     "--api",
     type=click.Choice(["vllm", "sglang"]),
@@ -45,17 +49,21 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
     nargs=3,
     default=(1e9, 2e9, 8e9),
     metavar="N N N",
-    help="The total budget of each stage; 0 leaves one out.  [default: 1e9 2e9 8e9]",
+    help="The total budget of each stage in tokens; 0 skips a stage.  [default: 1e9 2e9 8e9]",
 )
 @click.option(
     "--scored-share",
     type=click.FloatRange(0.01, 0.99),
     default=StagedPlan.scored_share,
     show_default=True,
-    help="The fraction of weighted samples in the second stage.",
+    help="The fraction of stage 2's samples that are weighted by the teacher's scores.",
 )
 @changes_option
-@click.option("--canary", type=PATH, help="Out-of-domain text, as for psyche-peer start.")
+@click.option(
+    "--canary",
+    type=PATH,
+    help="Out-of-domain text whose loss measures forgetting, as for `psyche-peer start`.",
+)
 @click.option(
     "--device",
     default="auto",
@@ -64,15 +72,15 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
 )
 @click.option(
     "--teacher-device",
-    help="The device that samples rollouts and holds a local teacher.  "
-    "[default: the student's first]",
+    help="The device that samples rollouts and holds a local teacher.  [default: the student's "
+    "first device]",
 )
 @click.option(
     "--listen",
     metavar="HOST",
     default="127.0.0.1",
     show_default=True,
-    help="With 0.0.0.0, other machines can join each stage.",
+    help="The listen address. With 0.0.0.0, other machines can join each stage.",
 )
 @click.option("--out", type=PATH, required=True, help="The directory for the three runs.")
 def distill(
@@ -90,12 +98,12 @@ def distill(
     listen: str,
     out: Path,
 ) -> None:
-    """Distill a large teacher into a small student, in three runs.
+    """Distill a large teacher into a small student, in three stages that are separate runs.
 
     DATA is a directory from psyche-peer data prepare --format synth --sample-tokens N. Stage 1
     trains on it with cross-entropy, stage 2 weights its tokens by the teacher's logprobs, and stage
-    3 is on-policy distillation on the student's rollouts. It prints the model of each stage. After
-    an interruption, the same command resumes.
+    3 is on-policy distillation on the student's rollouts. The command prints the path of each
+    stage's model. After an interruption, the same command resumes.
     """
     _, scored_tokens, on_policy_tokens = tokens
     if scored_tokens and scores is None:

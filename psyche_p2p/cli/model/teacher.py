@@ -48,7 +48,10 @@ _SCORE_BYTES = 4  # one float32 per token
     help="Skip conversations with more tokens than this.",
 )
 @click.option(
-    "--device", default="auto", show_default=True, help=f"{DEVICE_HELP}; for a local model."
+    "--device",
+    default="auto",
+    show_default=True,
+    help=f"The device of a local teacher model: {DEVICE_HELP}.",
 )
 @click.option("--out", type=PATH, required=True, help="The output directory.")
 @click.option(

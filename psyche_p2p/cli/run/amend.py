@@ -12,7 +12,7 @@ import click
 from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.run.control import directory_argument, find_target, owners_options, print_order
 from psyche_p2p.cli.run.report import describe_amendment
-from psyche_p2p.config.schema import MAX_INTEGER
+from psyche_p2p.config.fields import MAX_INTEGER
 from psyche_p2p.node.status.reporting import run_event
 from psyche_p2p.observe.units import find_units
 
@@ -33,41 +33,45 @@ _CHANGES = ("tokens", "epochs", "minutes", "learning_rate", "period")
 )
 @click.option("--epochs", type=_POSITIVE, help="The new total budget in epochs.")
 @click.option(
-    "--minutes", type=_POSITIVE, help="The new budget, in minutes from now at the run's speed."
+    "--minutes",
+    type=_POSITIVE,
+    help="The new budget in minutes from now, estimated from the run's current throughput.",
 )
 @click.option("--learning-rate", type=_POSITIVE, help="The new peak learning rate.")
 @click.option(
     "--period",
     type=click.IntRange(0, MAX_INTEGER),
-    help="The membership period from which the change holds.  "
-    "[default: the next; the current one then ends early]",
+    help="The membership period (a range of rounds with a fixed set of voters) in which the "
+    "change takes effect.  [default: the next one; the current one then ends early]",
 )
 @click.option(
     "--pause/--resume",
     "pauses",
     default=None,
-    help="In place of a change: pause the run, after the steps that have begun, or resume it.",
+    help="Pause the run after the steps in progress, or resume it. Cannot be combined with other "
+    "changes.",
 )
 @click.option(
     "--drop-full-model",
     is_flag=True,
-    help="In place of a change: stop waiting for the last machine that holds the full model. "
-    "The narrower tiers continue, and the full model is no longer trained.",
+    help="Stop waiting for the last machine that holds the full model. The narrower tiers "
+    "continue, and the full model is no longer trained. Cannot be combined with other changes.",
 )
 @directory_argument
 @owners_options
 def amend(**args: Any) -> None:
-    """Change a run's budget or learning rate, or pause it, as its owner.
+    """Change a run's budget or learning rate, or pause it. Requires the owner's key.
 
-    The run keeps its id, weights, members and points. Steps that have begun are finished, and the
+    The run keeps its id, weights, members and points. Steps in progress are completed, and the
     learning rate then follows the schedule of the new budget. RUN_DIR is the directory that `run
     create` wrote; the default is the run of this machine's peer.
 
-    The run must be up. A finished run cannot be amended: use `psyche-peer run continue`.
+    The run's peers must be running. A finished run cannot be amended: use `psyche-peer run
+    continue`.
 
-    Exit codes: 3: the budget cannot be computed. 6: the run is not up, or the order was not
-    committed in time. 7: the key is not the owner's, or the run is finished or cannot take this
-    order now.
+    Exit codes: 3: the budget cannot be computed. 6: the run is offline, or the change was not
+    committed in time. 7: the key is not the owner's, or the run is finished or cannot accept this
+    change now.
     """
     if args["drop_full_model"]:
         if any(args[name] is not None for name in (*_CHANGES, "pauses")):

@@ -28,14 +28,15 @@ from psyche_p2p.observe.summary import PHASES
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 run_home_option = home_option(
-    "The home directory of this machine's peer. Its run is the default without --bootstrap."
+    "The state directory of this machine's peer. Without --bootstrap, the command uses that "
+    "peer's run."
 )
 key_option = click.option(
     "--key",
     "key_path",
     type=PATH,
     metavar="FILE",
-    help="The key of the run's owner.  [default: HOME/owner.key]",
+    help="The key of the run's owner.  [default: owner.key in the state directory]",
 )
 owners_options = with_options(
     bootstrap_option, run_option, key_option, run_home_option, json_option
@@ -68,9 +69,10 @@ def status(
 ) -> None:
     """Show a run's progress, loss, machines, time left and verification, without joining it.
 
-    The default is the run of this machine's peer. The block log is fetched from the run's peers and
-    verified from genesis, so the report does not depend on trusting them. If no peer is left, the
-    report comes from this machine's copy of the log.
+    By default, the command shows the run of this machine's peer. It downloads the block log (the
+    run's history, as agreed by consensus) and verifies it from the first block, so you do not have
+    to trust the peers that serve it. Losses are shown as the peers report them. If no peer is
+    reachable, this machine's copy of the log is used.
 
     Exit codes: 6: no such network or run.
     """
@@ -87,14 +89,16 @@ def status(
     "--failed-round",
     type=click.IntRange(0),
     metavar="ROUND",
-    help="A round in which it cheated. The run is then rewound, as after a conviction.",
+    help="A round in which the peer cheated. The run is then rolled back, as when a peer is "
+    "ejected for a failed audit.",
 )
 @owners_options
 def ban(peer: str, failed_round: RoundIndex | None, **args: Any) -> None:
     """Ban PEER from a run permanently, as the run's owner. PEER need not have joined yet.
 
-    The peer loses its voting rights, its delegates and its unvested points, and the
-    invite code that admitted it is revoked. Only `psyche-peer run invite PEER` lifts a ban.
+    The peer loses its voting rights, the machines that it invited as delegates, and its points
+    (credit for work) that have not vested yet. The invite code that admitted it is revoked. Only
+    `psyche-peer run invite PEER` lifts a ban.
 
     Exit codes: as for `psyche-peer run amend`.
     """
@@ -105,11 +109,14 @@ def ban(peer: str, failed_round: RoundIndex | None, **args: Any) -> None:
 @click.argument("to_round", metavar="ROUND", type=click.IntRange(0))
 @owners_options
 def rewind(to_round: RoundIndex, **args: Any) -> None:
-    """Return a run to its last rewind point at or before ROUND, as its owner.
+    """Roll a run back to its last rewind point at or before ROUND. Requires the owner's key.
 
-    The weights, the optimizer's state, the data position, the schedule and the budget return, and
-    later checkpoints are deleted. Round numbers, points and bans go on. `psyche-peer run status
-    --verbose` lists the rewind points. A paused run is rewound once it resumes.
+    A rewind point is an earlier state of which all trainers keep a snapshot. `psyche-peer run
+    status --verbose` lists them.
+
+    The weights, optimizer state, data position, learning rate schedule and budget are restored, and
+    later checkpoints are deleted. Round numbers keep counting up, and points and bans are kept. A
+    paused run is rolled back when it resumes.
 
     Exit codes: as for `psyche-peer run amend`.
     """
@@ -149,5 +156,5 @@ def _format_result(values: Mapping[str, Any]) -> str:
     if values["order"] == "drop_full_model":
         return line + "the run continues without the machines that held it"
     if values["is_pause_pending"]:
-        return line + "the run pauses after the steps that have begun"
+        return line + "the run pauses after the steps in progress"
     return line + f"the run is {PHASES[values['phase']]}"

@@ -38,8 +38,9 @@ _POSITIVE = click.FloatRange(0, 1e9, min_open=True)
 owner_decides_option = click.option(
     "--owner-decides",
     is_flag=True,
-    help="The founding machine alone decides every block, and trains on whoever else is gone. "
-    "Friends then wait while it is away, and cannot eject it. Not for open runs.",
+    help="Let the machine that starts the run make all consensus decisions, so that it keeps "
+    "training however many other machines go offline. In return, the others wait while that "
+    "machine is offline, and cannot eject it. Cannot be combined with --open.",
 )
 
 
@@ -93,40 +94,53 @@ class _CreateCommand(Command):
 @click.option(
     "--data",
     metavar="SOURCE",
-    help="The dataset to fine-tune MODEL on, in place of FILE: a Hugging Face hub name, or a file, "
-    "directory or URL of text, JSON, CSV or parquet.",
+    help="The dataset to fine-tune MODEL on, instead of giving FILE: a Hugging Face hub name, or "
+    "a file, directory or URL of text, JSON, CSV or parquet.",
 )
 @selection_options
 @click.option(
     "--chat-template",
     metavar="FILE|MODEL",
-    help="Write the chats with this Jinja template, or with that of another model. The result "
-    "keeps it.  [default: the template of --from]",
+    help="Format chats with this Jinja template, or with the chat template of another model. The "
+    "trained model is saved with this template.  [default: the template of --from]",
 )
 @click.option(
     "--objective",
     type=click.Choice(get_args(ObjectiveConfig.model_fields["name"].annotation)),
-    help="The loss; dpo needs LoRA.  [default: by --reward and the data's columns]",
+    help="The training objective. dpo requires LoRA.  [default: inferred from --reward and the "
+    "dataset's columns]",
 )
 @click.option(
     "--reward",
     metavar="NAME|FILE",
     multiple=True,
-    help="For GRPO: exact-match, last-number, choice, tags, length or json, or a Python file that "
-    "defines `reward` as for TRL. Repeatable; the first measures accuracy.",
+    help="A reward function for GRPO: exact-match, last-number, choice, tags, length, json, or a "
+    "Python file that defines `reward` with TRL's signature. Repeatable; the first reward is "
+    "reported as accuracy.",
 )
 @click.option(
-    "--reward-weight", "reward_weights", type=float, multiple=True, help="One for each --reward."
+    "--reward-weight",
+    "reward_weights",
+    type=float,
+    multiple=True,
+    help="The weight of a reward. Give one for each --reward.  [default: 1]",
 )
-@click.option("--num-generations", type=int, help="GRPO's rollouts of each prompt.  [default: 8]")
 @click.option(
-    "--max-completion-length", type=int, help="The most tokens of a rollout.  [default: 256]"
+    "--num-generations",
+    type=int,
+    help="The number of completions to sample per prompt.  [default: 8]",
+)
+@click.option(
+    "--max-completion-length",
+    type=int,
+    help="The maximum number of tokens per completion.  [default: 256]",
 )
 @click.option("--out", type=PATH, required=True, help="The run directory to create.")
 @click.option(
     "--minutes",
     type=_POSITIVE,
-    help="The budget in time, from start to exit on this machine. More machines finish sooner.",
+    help="The budget in minutes of wall-clock time, from start to exit on this machine. With more "
+    "machines, the same work finishes sooner.",
 )
 @click.option(
     "--epochs",
@@ -137,15 +151,15 @@ class _CreateCommand(Command):
 @click.option(
     "--tokens",
     type=click.IntRange(1),
-    help="The total budget in tokens. With it or --minutes, data above 100 MB is read only until "
-    "twice the budget is kept.",
+    help="The total budget in tokens. With --tokens or --minutes, a dataset larger than 100 MB is "
+    "read only until it has supplied twice the budget.",
 )
 @click.option(
     "--learning-rate",
     type=_POSITIVE,
-    help="The peak learning rate. A higher one learns more of the data, and forgets more of the "
-    "rest.  [default: 1e-3 for LoRA; 0.04 / hidden size, at most 1e-4, for all weights; "
-    "a tenth of these for DPO and GRPO]",
+    help="The peak learning rate. A higher rate fits the data more closely, but causes more "
+    "forgetting.  [default: 1e-3 for LoRA; 0.04 / hidden size, at most 1e-4, for full "
+    "fine-tuning; a tenth of these for DPO and GRPO]",
 )
 @click.option(
     "--sequence-length",
@@ -156,8 +170,8 @@ class _CreateCommand(Command):
 @click.option(
     "--batch-size",
     type=click.IntRange(1),
-    help="Samples per step, over all machines.  "
-    "[default: about 16; 4 to 256 to suit the budget, and more if trainers would wait]",
+    help="The global batch size: samples per step, summed over all machines.  [default: about 16; "
+    "4 to 256 to suit the budget, and more if trainers would wait]",
 )
 @changes_option
 @click.option(
@@ -169,15 +183,16 @@ class _CreateCommand(Command):
 @click.option(
     "--predict-for",
     metavar="N|SPEEDS",
-    help="The machines to predict the speedup for: their number, or their relative speeds with "
-    "this machine's first, such as 4:1:1.  [default: --machines, and at least 2]",
+    help="Estimate the speedup for this number of machines, or for machines with these relative "
+    "speeds, such as 4:1:1 (this machine first).  [default: --machines, and at least 2]",
 )
 @click.option(
     "--link-mbit",
     type=click.FloatRange(1e-3, 1e9),
     default=100.0,
     show_default=True,
-    help="The bandwidth of each of these machines in Mbit/s; if it is asymmetric, the uplink.",
+    help="The bandwidth per machine that the plan assumes, in Mbit/s. For an asymmetric "
+    "connection, give the upload bandwidth.",
 )
 @open_option
 @owner_decides_option
@@ -192,8 +207,9 @@ class _CreateCommand(Command):
 @click.option(
     "--full",
     is_flag=True,
-    help="Train all weights, in place of LoRA. This is the default for FILE, tiers, distillation, "
-    "a family without LoRA, and a chat template with tokens that MODEL has yet to learn.",
+    help="Use full fine-tuning instead of LoRA. This is the default with FILE, tiers or "
+    "distillation, for a model family without LoRA support, and if the chat template uses tokens "
+    "that MODEL was not trained on.",
 )
 @click.option(
     "--lora-rank",
@@ -209,26 +225,26 @@ class _CreateCommand(Command):
 @click.option(
     "--quantization",
     type=QUANTIZATIONS,
-    help="With LoRA: every peer computes with MODEL's own values, or with MODEL in 4 bits, "
-    "as in QLoRA.  [default: nf4 if MODEL would otherwise not stay resident on a card of 12 GB]",
+    help="The quantization of LoRA's frozen base model, on every peer. nf4 uses 4 bits, as in "
+    "QLoRA.  [default: nf4 if MODEL would otherwise need offloading on a 12 GB GPU]",
 )
 @click.option("--no-checkpoint", is_flag=True, help="Do not write the initial weights to disk.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def create(as_json: bool, **options: Any) -> None:
     """Create a run from a pretrained model and a dataset, or from the run file FILE.
 
-    FILE can also be the name of a built-in configuration, such as nano or small.
+    FILE is a TOML configuration, or the name of a built-in preset such as nano or small.
 
-    It measures the model on this machine, fits the steps to the budget, and prints the time and
-    memory that the run will take, and the speedup of more machines. Chat data is trained with a
-    completion-only loss. For other losses, models or shapes of data, run your own script with
+    The command benchmarks the model on this machine, and plans the training for your budget. It
+    prints the estimated time and memory, and the speedup from adding machines. Chat data is trained
+    with a completion-only loss. For other losses, models or data formats, run your own script with
     `psyche-peer launch`.
 
     \b
     OUT contains:
       run.toml      the values that differ from the defaults, with the data pinned by hash
       manifest.txt  the data manifest
-      speed.json    this machine's speed, which its peer starts with
+      speed.json    this machine's measured throughput, as its peer's initial estimate
       checkpoint/   the initial weights (not with LoRA)
       tokens/       the tokenized dataset (with --data)
       base          a link to MODEL (with LoRA)
@@ -251,7 +267,10 @@ def create(as_json: bool, **options: Any) -> None:
     if config.committee.owner_decides:
         click.echo(OWNER_DECIDES_PRICE)
     if (machines := options["machines"] or 1) > 1:
-        click.echo(f"training begins once {machines} machines are in; --predict-for only predicts")
+        click.echo(
+            f"training begins once {machines} machines have joined; to only estimate their "
+            "speedup, use --predict-for"
+        )
     _print_next_steps(options["out"], config, options["data_dir"])
 
 
@@ -273,7 +292,9 @@ def _require_consistent(options: dict[str, Any]) -> None:
     if options["chat_template"] is not None and not has_data:
         raise click.UsageError("--chat-template is for --data SOURCE")
     if has_model and options["no_checkpoint"]:
-        raise click.UsageError("--no-checkpoint: the founder needs the checkpoint of --from.")
+        raise click.UsageError(
+            "--no-checkpoint cannot be combined with --from, whose weights the first peer needs"
+        )
 
 
 def show_through(relabel: Callable[[str], None]) -> Progress:
@@ -346,5 +367,8 @@ def _print_next_steps(out: Path, config: RunConfig, data_dir: Path | None) -> No
     if config.objective.reward_hash:
         words += ["--reward", str(out / "reward.py")]
         click.echo("every trainer needs a copy of the reward file, and passes it as --reward")
-    click.echo(f"begin it with: {shlex.join(words)}")
-    click.echo("others on this LAN: psyche-peer join; elsewhere with the invite code it prints")
+    click.echo(f"start it with: {shlex.join(words)}")
+    click.echo(
+        "other machines join with: psyche-peer join (outside this LAN, add the invite code that "
+        "start prints)"
+    )

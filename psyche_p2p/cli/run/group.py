@@ -6,7 +6,7 @@ import click
 
 from psyche_p2p.cli import LazyCommand, LazyGroup
 
-_OWNERS = "Commands of the run's owner"
+_OWNERS = "Commands for the run's owner"
 _LAZY = {
     "create": LazyCommand(
         "psyche_p2p.cli.run.create:create",
@@ -27,16 +27,16 @@ _LAZY = {
     ),
     "continue": LazyCommand(
         "psyche_p2p.cli.run.resume:continue_run",
-        "Go on with a stalled, interrupted or finished run.",
+        "Continue a stalled, interrupted or finished run.",
         _OWNERS,
     ),
     "ban": LazyCommand("psyche_p2p.cli.run.control:ban", "Ban a peer from a run.", _OWNERS),
     "rewind": LazyCommand(
-        "psyche_p2p.cli.run.control:rewind", "Return a run to an earlier state.", _OWNERS
+        "psyche_p2p.cli.run.control:rewind", "Roll a run back to an earlier state.", _OWNERS
     ),
     "payout": LazyCommand(
         "psyche_p2p.cli.run.payout:payout",
-        "Divide an amount among members by their points.",
+        "Calculate each member's share of a payment.",
         _OWNERS,
     ),
 }

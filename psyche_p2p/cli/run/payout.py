@@ -38,7 +38,10 @@ from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 
 _CONFIRMATION = "confirmation"
 _MAX_BYTES = 16 << 20
-_ASK_AGAIN = "do not pay by it; make one from the log: psyche-peer run payout --amount N"
+_ASK_AGAIN = (
+    "do not use it for a payment; create a new statement from the log: psyche-peer run payout "
+    "--amount N"
+)
 
 
 class InvalidStatement(RemoteError):
@@ -53,7 +56,9 @@ class InvalidStatement(RemoteError):
     renamed={"--verify": "--statement"},
     epilog="Example: psyche-peer run payout --amount 100.00 --out statement.json",
 )
-@click.option("--amount", metavar="N", help="Make a statement for this amount: 100 or 99.50.")
+@click.option(
+    "--amount", metavar="N", help="Create a payout statement for this amount, such as 100 or 99.50."
+)
 @click.option("--out", type=PATH, metavar="FILE", help="With --amount: write the statement here.")
 @click.option(
     "--statement",
@@ -63,16 +68,23 @@ class InvalidStatement(RemoteError):
     help="Verify this statement against the log.",
 )
 @click.option(
-    "--paid", type=PATH, metavar="FILE", help="Verify this statement and log it as paid (owner)."
+    "--paid",
+    type=PATH,
+    metavar="FILE",
+    help="Verify this statement, and record it as paid. Requires the owner's key.",
 )
 @click.option("--log", type=PATH, metavar="FILE", help="Read this copy of the run's block log.")
 @directory_argument
 @owners_options
 def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: Any) -> None:
-    """Divide an amount among a run's members, by their vested points that are not paid yet.
+    """Calculate each member's share of a payment, in proportion to its unpaid work.
 
-    The statement follows from the block log, which is verified from genesis: that in --home, or in
-    --log, or from the peers at --bootstrap. No money moves, and a statement proves no payment.
+    Members earn points for accepted updates. Only vested points count: those that a failed audit or
+    a ban can no longer take away.
+
+    The payout statement is computed from the run's block log, which is verified from its first
+    block. The log is read from --home or --log, or downloaded from the peers at --bootstrap. This
+    command transfers no money, and a statement is not a proof of payment.
 
     Exit codes: 7: no points have vested, the key is not the owner's, or the statement is paid
     already. 11: the log is invalid, or the statement does not follow from it.
@@ -128,7 +140,7 @@ def _mark_paid(target: Run, statement: Statement) -> tuple[Envelope, str]:
     require_owner(config, key)
     signed = sign_order(state, key, order)
     keep_confirmation(folder, signed)
-    return signed, "signed as paid, in this file and home only"
+    return signed, "signed as paid, in this file and this state directory only"
 
 
 def _replay(target: Run, log: Path | None, on_state: OnState) -> State:

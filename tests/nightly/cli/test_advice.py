@@ -129,7 +129,7 @@ def test_ban_and_pardon(world: World) -> None:
     status = find_command(refuse(owner, "run ban laptop"))
     assert friend.machine.id in owner.enter(f"{status} {owner.home}")
     friend.machine.kill()
-    assert "give its --home" in refuse(owner, ban)
+    assert "give that as --home" in refuse(owner, ban)
     owner.enter(f"{ban} {owner.home}")
     world.until(lambda: owner.machine.seen(events.Rewound))
     owner.enter(f"{find_command(refuse(friend, join))} {owner.home}")
@@ -139,7 +139,7 @@ def test_ban_and_pardon(world: World) -> None:
 
 def test_invitations(world: World) -> None:
     owner = found(world)
-    assert "give its --home" in refuse(owner, "run invite")
+    assert "give that as --home" in refuse(owner, "run invite")
     friend = add(world)
     join = f"{owner.read('join')} {friend.home}"
     listed = owner.enter(find_command(refuse(owner, f"run invite --revoke x {owner.home}")))

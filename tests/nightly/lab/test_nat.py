@@ -32,5 +32,10 @@ def test_doctor_sees_its_nat_and_each_path(tmp_path: Path) -> None:
         homes.join(code)
         command = homes.internet.command(2, [*PSYCHE_PEER, "doctor", code, "--upnp"])
         screen = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    for words in ("UPnP: no router answers", "port-preserving", "direct: ", "relayed; to its hub"):
+    for words in (
+        "UPnP: no router answers",
+        "port-preserving",
+        "direct: ",
+        "relayed; to its relay",
+    ):
         assert words in screen

@@ -50,7 +50,9 @@ def test_guest_of_on_trains_lora_with_a_reward_through_an_amendment_and_a_succes
 
         script = network.type(f"psyche-peer start run-2 {options}")
         wait_for_trainers(network, script, 2)
-        ask(network, "run amend run --pause", ExitCode.REJECTED).read("goes on in a successor")
+        ask(network, "run amend run --pause", ExitCode.REJECTED).read(
+            "has been continued as a new run"
+        )
         ask(network, "run amend run-2 --minutes 0.5")
         script.finish()
         script.read("pc2: has the final weights")

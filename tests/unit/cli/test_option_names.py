@@ -19,7 +19,7 @@ _MEANINGS = {
     "--against": "this checkpoint",
     "--announce": "public (address|multiaddr)",
     "--api": "server's API",
-    "--base": "base model|began from",
+    "--base": "base model",
     "--canary": "Out-of-domain text",
     "--dashboard-port": "http://127.0.0.1:PORT",
     "--data": "dataset|data to train on|Text or chats",
@@ -86,6 +86,13 @@ def test_help_leads_with_a_few_options_and_omits_none() -> None:
         first_group = text.partition("\n\n")[0]
         assert 0 < len(re.findall("(?m)^  -", first_group)) <= _MOST_IN_ONE_LIST, command
         assert {option.opts[0] for option in options} <= set(re.findall(r"(?m)^  (-[\w-]+)", text))
+
+
+def test_help_shows_only_limits_that_a_user_can_reach() -> None:
+    text = peer("run", "create", "--help").stdout
+    assert "1000000000" not in text
+    for shown in ("[x>0]", "x>=0.001]", "[1<=x<=1024]"):
+        assert shown in text
 
 
 def test_only_a_budget_is_in_epochs() -> None:

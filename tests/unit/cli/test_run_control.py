@@ -95,7 +95,7 @@ def test_missing_owner_key_error_names_its_location(
 ) -> None:
     """The hint must not suggest generating a new key, which the run would reject."""
     assert run("amend", "--pause", "--key", str(tmp_path / "owner.key")) == ExitCode.IDENTITY
-    assert "owner.key in the home of the run's founder" in capsys.readouterr().err
+    assert "owner.key in the state directory of the run's first peer" in capsys.readouterr().err
 
 
 def test_run_discovery_uses_the_local_peer_or_the_lan(
@@ -146,7 +146,7 @@ def test_report_lists_member_status_voting_rights_tier_and_points() -> None:
     )
     assert members.rows[0][1:6] == ("", "active", "yes", "0", "trainer+witness")
     slow, _ = run_sheets(report | {"growth": 4})
-    added = ("batch size", "4 times the configured size, to wait less")
+    added = ("batch size", "4 times the configured size, to reduce communication overhead")
     assert set(slow.rows) - set(facts.rows) == {added}
     losses = [{"tier": None, "rounds": 3, "loss": 2.5}, {"tier": 0, "rounds": 2, "loss": 2.75}]
     with_losses, _ = run_sheets(report | {"losses": losses})
@@ -196,5 +196,5 @@ def test_report_before_genesis_has_no_members() -> None:
     assert report["phase"] == "NOT_BEGUN"
     facts, members = run_sheets(report, is_verbose=True)
     assert ("answered (height)", "none") in facts.rows
-    assert ("state", "waiting for the founder to begin the run") in facts.rows
+    assert ("state", "waiting for the first peer to start the run") in facts.rows
     assert members.rows == ()

@@ -76,7 +76,7 @@ def test_existing_directory_is_left_untouched(tmp_path: Path) -> None:
 def test_pretrained_model_requires_a_checkpoint(tmp_path: Path) -> None:
     result = create("--out", str(tmp_path / "run"), "--from", "x", "--no-checkpoint")
     assert result.exit_code == 2
-    assert "the founder needs the checkpoint of --from" in result.output
+    assert "--no-checkpoint cannot be combined with --from" in result.output
 
 
 @pytest.mark.slow

@@ -364,4 +364,4 @@ def test_report_shows_a_rollback_and_a_failed_audit_within_a_phones_width(
 
 def test_dashboard_command_needs_an_event_log(tmp_path: Path) -> None:
     error = CliRunner().invoke(dashboard, [str(tmp_path)]).exception
-    assert re.search(r"there is no events.jsonl in .*; name the home", str(error))
+    assert re.search(r"there is no events.jsonl in .*; name the state directory", str(error))

@@ -227,12 +227,14 @@ def test_result_names_unaudited_trainers_and_a_failed_audit(
 ) -> None:
     trained.history.names[ME] = "anna"
     conclude(replace(trained, unaudited=(ME,)), tmp_path / "events", tmp_path / "out")
-    assert "Not audited anna: no other member" in " ".join(capsys.readouterr().out.split())
+    assert "Not audited anna: this work has not passed an audit" in " ".join(
+        capsys.readouterr().out.split()
+    )
     conclude(
         replace(trained, failure=AuditFailed("a cheat")), tmp_path / "events", tmp_path / "out"
     )
     printed = capsys.readouterr().out
-    assert printed.startswith("A trainer failed its audit. The result is from before its cheat")
+    assert printed.startswith("A trainer failed its audit. The result is from before it cheated")
     assert "Resume" not in printed
 
 

@@ -61,7 +61,8 @@ _PROMPT = "The people of the "
     default="0,1,1",
     show_default=True,
     callback=parse_tiers,
-    help="The trainers to start, as a comma-separated list of their tiers.",
+    help="The trainers to start, as a comma-separated list of their tiers. Tier 0 trains the full "
+    "model, and each further tier halves the FFN width (MatFormer).",
 )
 @click.option(
     "--helper-fractions",
@@ -82,7 +83,7 @@ _PROMPT = "The people of the "
     type=click.IntRange(0, 64),
     default=1,
     show_default=True,
-    help="The number of witnesses, which verify and do not train.",
+    help="The number of witnesses, which verify updates without training.",
 )
 @click.option(
     "--cheater",
@@ -107,8 +108,9 @@ _PROMPT = "The people of the "
 @click.option(
     "--synergy-phase-a-rounds",
     type=click.IntRange(1),
-    help="Switch the suffix gate and distillation on, but keep the gate closed and distill nothing "
-    "for so many rounds. Requires --synergy-ramp-rounds.",
+    help="The length of an initial phase in which all tiers train only the FFN neurons that they "
+    "share, without distillation. Enables distillation and the suffix gate, which later phases in "
+    "the remaining neurons. Requires --synergy-ramp-rounds.",
 )
 @click.option(
     "--synergy-ramp-rounds",
@@ -127,8 +129,9 @@ _PROMPT = "The people of the "
 @click.option(
     "--exit-after-steps",
     type=click.IntRange(1),
-    help="The token budget, in rounds of the configured batch size; missing updates add rounds.  "
-    f"[default: {DEFAULT_STEPS} local steps, without --exit-after-s]",
+    help="The token budget, in rounds of the configured batch size. If updates are missed, the "
+    f"run takes more rounds.  [default: {DEFAULT_STEPS} local steps, unless --exit-after-s is "
+    "given]",
 )
 @click.option(
     "--exit-after-s", type=SECONDS, help="Stop after this many seconds, including start-up."
@@ -166,9 +169,9 @@ def localnet(
     Without --config, a model of 1.1M parameters learns English from the State of the Union
     addresses.
 
-    Each peer is a separate process with its own home directory. The first gets the run file; the
+    Each peer is a separate process with its own state directory. The first gets the run file; the
     others find the run by the first peer's address and the run's name. All peers stop when this
-    command exits. After a failure, the directory with all homes and logs is kept and its path is
+    command exits. After a failure, all state directories and logs are kept, and their path is
     printed. After a success, the trained model is kept until the next localnet replaces it.
 
     \b

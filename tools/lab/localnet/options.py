@@ -96,7 +96,7 @@ network_options = with_options(
     click.option(
         "--keep",
         type=PATH,
-        help="Put the peers' homes and logs in this new directory, and keep it.",
+        help="Put the peers' state directories and logs in this new directory, and keep it.",
     ),
     click.option(
         "--program", hidden=True, callback=_parse_program, help="The peer command, for tests."
@@ -107,7 +107,7 @@ network_options = with_options(
 
 @dataclass(slots=True)
 class WorkFolder:
-    """The directory of the peers' homes and logs. It is kept unless the run succeeds."""
+    """Holds the peers' state directories and logs. It is kept unless the run succeeds."""
 
     path: Path
     is_kept: bool = True
