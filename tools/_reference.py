@@ -48,9 +48,11 @@ _BUILDING_BLOCKS = {
 }
 """The methods of `Run` that are public only for the command line."""
 _API_OPENING = """\
-`psyche_p2p` does from Python what `psyche-peer` does from a shell, also in a notebook. Errors are \
-those of `psyche_p2p.common.errors`. The scripts and the notebook in `examples/` are run by the \
-tests. `attach` and `distribute` are for [your own script](../how-to/own-trainer.md).
+The `psyche_p2p` package lets you create, train and administer runs from a script or a notebook, \
+as `psyche-peer` does from a shell. To distribute [your own training script]\
+(../how-to/own-trainer.md), see `attach` and `distribute`. Exceptions are defined in \
+`psyche_p2p.common.errors`. The examples below assume `import psyche_p2p`, and `examples/` in the \
+repository has complete programs.
 
 ```python
 import psyche_p2p
@@ -230,8 +232,8 @@ def _describe_fields(owner: Any) -> Iterator[str]:
     meanings = read_field_docs(owner)
     if owner is psyche_p2p.PeerOptions:
         yield (
-            "Each keyword is an option of [the command line](cli.md#psyche-peer-start). Where a "
-            "name says `bytes`, that is its unit."
+            "Each keyword is an option of [the command line](cli.md#psyche-peer-start). Fields "
+            "with `bytes` in their name are in bytes, even if the option is in GB or Mbit/s."
         )
         meanings = dict(_list_flags(owner))
     rows = [
@@ -296,11 +298,15 @@ def _show_signature(name: str, function: Callable[..., Any]) -> str:
 
 
 def _describe_docstring(value: object) -> Iterator[str]:
-    """Yield a docstring's prose, and its sections in Google's style as tables."""
+    """Yield a docstring's prose, and its Google-style sections as tables and code."""
     text = inspect.getdoc(value) or ""
-    prose, *sections = re.split(r"^(Args|Returns|Raises):\n", text, flags=re.MULTILINE)
+    prose, *sections = re.split(r"^(Args|Returns|Raises|Example):\n", text, flags=re.MULTILINE)
     yield prose.strip()
     for title, body in zip(sections[::2], sections[1::2], strict=True):
+        if title == "Example":
+            yield "**Example:**"
+            yield textwrap.dedent(body).strip()
+            continue
         if title == "Returns":
             yield f"**Returns:** {_flatten(body)}"
             continue

@@ -141,6 +141,18 @@ def create_run(
         ModelError: The model is unsupported or cannot be found.
         ResourceError: The model does not fit in this machine's memory.
         StorageError: `out` exists, or a file cannot be read or written.
+
+    Example:
+        ```python
+        run = psyche_p2p.create_run(
+            "my-run",
+            model="HuggingFaceTB/SmolLM2-135M-Instruct",
+            data="chats.jsonl",
+            epochs=2,
+            lora_rank=16,
+        )
+        print(run)  # the plan, with the estimated time and memory
+        ```
     """
     if private_data and data is None:
         raise ConfigError("`private_data` is for `data`", "a run file has data.serve_to_peers")

@@ -22,6 +22,14 @@ def load_model(path: str | Path, **options: Any) -> tuple[Any, Any]:
 
     Raises:
         ModelError: There is no such model.
+
+    Example:
+        ```python
+        model, tokenizer = psyche_p2p.load_model("my-run/model")
+        prompt = tokenizer("Once upon a time", return_tensors="pt")
+        output = model.generate(**prompt, max_new_tokens=20)
+        print(tokenizer.decode(output[0]))
+        ```
     """
     from transformers import AutoModelForCausalLM, AutoTokenizer
 

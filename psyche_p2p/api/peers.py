@@ -42,7 +42,15 @@ OnEvent = Callable[[Event], None]
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The result of `train` or `join`."""
+    """The result of `train` or `join`.
+
+    Example:
+        ```python
+        result = psyche_p2p.train("my-run")
+        for step, loss in result.heldout_losses.items():
+            print(f"step {step}: held-out loss {loss:.3f}")
+        ```
+    """
 
     model: Path | None = None
     """The trained model or LoRA adapter, for `load_model`; None if nothing was trained."""
@@ -84,6 +92,12 @@ def train(
 
     Raises:
         PsycheError: The peer cannot take part; the message has the cause and the remedy.
+
+    Example:
+        ```python
+        result = psyche_p2p.train("my-run", psyche_p2p.PeerOptions(device="cuda:0"))
+        print(f"saved the model in {result.model}")
+        ```
     """
     if isinstance(run, Run):
         options = options or PeerOptions(home=Path(run.home))
@@ -121,6 +135,12 @@ def join(
 
     Raises:
         PsycheError: The peer cannot take part; the message has the cause and the remedy.
+
+    Example:
+        ```python
+        code = "psyche:..."  # the invite code from the run's owner
+        result = psyche_p2p.join(code, psyche_p2p.PeerOptions(name="laptop"))
+        ```
     """
     options = with_invitation(options or PeerOptions(), code)
     return _take_part(options, reward, on_event, confirm=confirm, verbose=verbose)

@@ -53,6 +53,24 @@ def distribute(model: nn.Module, loss_fn: Callable[P, Tensor]) -> Callable[P, Te
 
     Raises:
         ConfigError: With `--local-sgd`, which needs a Trainer, and under torchrun.
+
+    Example:
+        ```python
+        # Run this script with: psyche-peer launch --on pc2 train.py
+        import torch
+        from torch.nn.functional import mse_loss
+
+        model = torch.nn.Linear(8, 1)
+        optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+        loss_fn = psyche_p2p.distribute(model, lambda x, y: mse_loss(model(x), y))
+
+        for step in range(100):
+            x = torch.randn(64, 8)
+            loss = loss_fn(x, x.sum(dim=1, keepdim=True))
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        ```
     """
     session = find_session()
     return loss_fn if session is None else distribute_in(session, model, loss_fn)

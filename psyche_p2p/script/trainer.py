@@ -78,6 +78,17 @@ def attach(
 
     Raises:
         ConfigError: From `train()`, under torchrun, DeepSpeed or FSDP, and on an excluded worker.
+
+    Example:
+        ```python
+        # In the host's notebook, which prints a join code:
+        psyche_p2p.attach(trainer)
+        trainer.train()
+
+        # In a copy of the notebook on each worker:
+        psyche_p2p.attach(trainer, join="CODE")
+        trainer.train()
+        ```
     """
     if find_session() is not None:
         return
