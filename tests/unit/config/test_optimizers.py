@@ -29,7 +29,7 @@ def test_only_the_table_and_the_defaults_decide_by_a_name() -> None:
         source = path.read_text()
         is_named = any(f'"{name}"' in source for name in TRAITS)
         if is_named and TRAITS.keys() & set(find_tested_values(source)):
-            deciding.add(f"{path.parent.name}/{path.name}")
+            deciding.add(path.relative_to(ROOT / "psyche_p2p").as_posix())
     assert deciding == {"config/optimizers.py", "runs/creation/defaults.py"}
 
 
