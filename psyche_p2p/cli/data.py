@@ -71,8 +71,8 @@ def data() -> None:
     "--diff",
     "other_path",
     type=PATH,
-    help="For a run file: compare the data with this manifest from another peer, and name the "
-    "file that differs.",
+    help="For a run file: name the data file that differs from this manifest, which another peer "
+    "wrote with --out.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def inspect_data(path: Path | None, home: Path, check: bool, as_json: bool, **of_run: Any) -> int:
