@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ import pytest
 from click.testing import CliRunner
 from lab.bench import report
 from lab.bench.__main__ import BENCHMARKS, bench
+from lab.bench.figures import REGRESSION_MARGIN, Figure, Shortfall, print_figures
 from lab.bench.report import check_bounds
 from lab.experiments.__main__ import experiments
 from lab.sim.__main__ import simulate
@@ -81,6 +83,37 @@ def test_missed_bound_is_named_and_fails_a_check(capsys: pytest.CaptureFixture[s
     assert check_bounds({"loss": True, "time": False}, is_enforced=True) is ExitCode.INVALID
     assert capsys.readouterr().err == "out of bounds: time\n"
     assert check_bounds({"time": False}, is_enforced=False) is ExitCode.OK
+
+
+@pytest.mark.parametrize(
+    ("measured", "passing"), [(0.8, [0.77, 0.99, 1.5]), (3.0, [1.5, 2.01, 3.14]), (1.01, [1.5])]
+)
+def test_shortfall_moves_only_the_bound_that_it_misses(
+    measured: float, passing: list[float]
+) -> None:
+    values = (0.75, 0.77, 0.99, 1.5, 2.01, 3.14, 3.16)
+    figures = [Figure("ratio", each, least=1, most=2, known=Shortfall(measured)) for each in values]
+    assert [figure.value for figure in figures if figure.is_met] == passing
+
+
+def test_missed_aim_is_printed_beside_its_bound(capsys: pytest.CaptureFixture[str]) -> None:
+    figures = [Figure("speedup", 1.5, least=1.7, known=Shortfall(1.4))]
+    assert print_figures("part", figures, as_json=False, check=True) is ExitCode.OK
+    assert "aim MISSED: at least 1.7; regression bound: at least 1.33" in capsys.readouterr().out
+    print_figures("part", figures, as_json=True, check=True)
+    line = json.loads(capsys.readouterr().out)
+    assert (line["aim"], line["documented"], line["least"]) == ({"least": 1.7}, 1.4, 1.33)
+
+
+def test_table_of_missed_aims_has_exactly_the_shortfalls_of_the_code() -> None:
+    code = "".join(path.read_text() for path in Path(report.__file__).parent.rglob("*.py"))
+    in_code = [float(each) for each in re.findall(r"Shortfall\(([\d.]+)\)", code)]
+    table = PAGES[0].read_text().partition("## Missed aims")[2]
+    rows = re.findall(r"\| ([\d.]+) \| ([\d.]+) \| ([\d.]+) \|$", table, re.MULTILINE)
+    assert sorted(float(measured) for _, measured, _ in rows) == sorted(in_code)
+    for aim, measured, bound in (map(float, row) for row in rows):
+        margin = REGRESSION_MARGIN if measured > aim else -REGRESSION_MARGIN
+        assert bound == pytest.approx(measured * (1 + margin), abs=0.0051)
 
 
 @pytest.mark.slow

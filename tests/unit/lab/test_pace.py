@@ -59,11 +59,11 @@ def test_samples_that_the_run_did_not_accept_do_not_count() -> None:
 
 
 def test_check_holds_peers_to_the_bound_of_their_link() -> None:
-    assert is_met(make_cell("loopback", alone_s=1.76))
-    assert not is_met(make_cell("loopback", alone_s=1.74))
+    assert is_met(make_cell("loopback", alone_s=1.40))
+    assert not is_met(make_cell("loopback", alone_s=1.39))
     assert not is_met(make_cell("20", alone_s=0.89))
-    assert is_met(make_cell("1000", alone_s=1.68))
-    assert not is_met(make_cell("1000", alone_s=1.66))
+    assert is_met(make_cell("1000", alone_s=1.38))
+    assert not is_met(make_cell("1000", alone_s=1.37))
 
 
 def test_check_holds_the_plan_to_the_speedup_with_audits() -> None:

@@ -16,6 +16,8 @@ from psyche_p2p.cli.options import PATH, with_options
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.files import write_atomically
 
+REGRESSION_MARGIN = 0.05
+"""The fraction by which a figure that misses its aim may be worse than its documented result."""
 Result = dict[str, float]
 shared_options = with_options(
     click.option("--quick", is_flag=True, help="A smaller size, of five minutes at most."),
@@ -31,18 +33,69 @@ seed_option = click.option("--seed", type=click.IntRange(0), default=0, show_def
 
 
 @dataclass(frozen=True, slots=True)
+class Shortfall:
+    """The documented result of a figure that misses its aim (docs/benchmarks.md, "Missed aims").
+
+    A check that always fails cannot detect a regression, so --check compares such a figure with
+    this result. Never use it for a safety check, such as one on faults, roots or convictions.
+    """
+
+    measured: float
+
+
+@dataclass(frozen=True, slots=True)
 class Figure:
-    """A result, and the bounds that --check holds it to."""
+    """A result, and its aim: a value from `least` to `most`."""
 
     name: str
     value: float
     unit: str = ""
     least: float = -math.inf
     most: float = math.inf
+    known: Shortfall | None = None
+
+    @property
+    def bounds(self) -> tuple[float, float]:
+        """The range that --check enforces. A shortfall moves only the side that it misses."""
+        if self.known is not None:
+            measured = self.known.measured
+            margin = REGRESSION_MARGIN * abs(measured)
+            if measured < self.least:
+                return measured - margin, self.most
+            if measured > self.most:
+                return self.least, measured + margin
+        return self.least, self.most
 
     @property
     def is_met(self) -> bool:
-        return self.least <= self.value <= self.most
+        """Whether the figure passes --check."""
+        least, most = self.bounds
+        return least <= self.value <= most
+
+    def format_line(self) -> str:
+        line = f"{self.name:40}{self.value:10.5g} {self.unit}"
+        bounds = _describe_range(*self.bounds)
+        if self.known is None:
+            return f"{line}  ({bounds})" if bounds else line
+        aim = _describe_range(self.least, self.most)
+        verdict = "reached" if self.least <= self.value <= self.most else "MISSED"
+        regression = f"regression bound: {bounds}, from the documented {self.known.measured:g}"
+        return f"{line}  (aim {verdict}: {aim}; {regression})"
+
+    def print_json(self, part: str, **details: object) -> None:
+        details.update(_name_sides(*self.bounds))
+        if self.known is not None:
+            details.update(aim=_name_sides(self.least, self.most), documented=self.known.measured)
+        report(f"{part}.{self.name}", round(self.value, 4), self.unit, **details)
+
+
+def _name_sides(least: float, most: float) -> dict[str, float]:
+    sides = {"least": least, "most": most}
+    return {side: round(bound, 4) for side, bound in sides.items() if math.isfinite(bound)}
+
+
+def _describe_range(least: float, most: float) -> str:
+    return " and ".join(f"at {side} {bound:g}" for side, bound in _name_sides(least, most).items())
 
 
 def remember(folder: Path, name: str, compute: Callable[[], Result]) -> Result:
@@ -59,12 +112,9 @@ def print_figures(part: str, figures: Iterable[Figure], as_json: bool, check: bo
     """Print figures as they come, and return the benchmark's exit code."""
     is_met = {}
     for figure in figures:
-        named = (("least", figure.least), ("most", figure.most))
-        bounds = {side: round(bound, 4) for side, bound in named if math.isfinite(bound)}
         if as_json:
-            report(f"{part}.{figure.name}", round(figure.value, 4), figure.unit, **bounds)
+            figure.print_json(part)
         else:
-            wanted = "".join(f"  (at {side} {bound:g})" for side, bound in bounds.items())
-            click.echo(f"{figure.name:40}{figure.value:10.5g} {figure.unit}{wanted}")
+            click.echo(figure.format_line())
         is_met[figure.name] = figure.is_met
     return check_bounds(is_met, check)

@@ -11,7 +11,7 @@ from itertools import groupby, pairwise
 from pathlib import Path
 from statistics import fmean
 
-from lab.bench.figures import Figure, Result, remember
+from lab.bench.figures import Figure, Result, Shortfall, remember
 from lab.bench.pace.workloads import LINKS, Machine
 from lab.scripts.machines import Script, open_machines
 from lab.wan.cable import limit_rate
@@ -30,12 +30,13 @@ class Row:
     step_s: float
     steps: int
     link: str = "loopback"
+    known: Shortfall | None = None
 
 
 ROWS = {
     "5.6m-0.4": Row(5.6, 0.4, steps=160),
-    "5.6m-0.1": Row(5.6, 0.1, steps=720, link="20"),
-    "110m-0.1": Row(110, 0.1, steps=3840),
+    "5.6m-0.1": Row(5.6, 0.1, steps=720, link="20", known=Shortfall(1.745)),
+    "110m-0.1": Row(110, 0.1, steps=3840, known=Shortfall(1.70)),
 }
 
 
@@ -51,8 +52,9 @@ def list_figures(name: str, machines: Sequence[Machine], folder: Path) -> Iterat
     single_s = play(1)["steady_s"]
     pair = play(2)
     label = f"local_sgd.{name}"
-    unit = "times the steps"
-    yield Figure(f"{label}.steady", single_s / pair["steady_s"], unit, least=_LEAST_STEADY)
+    unit = "times a single machine's steps per second"
+    steady = single_s / pair["steady_s"]
+    yield Figure(f"{label}.steady", steady, unit, least=_LEAST_STEADY, known=row.known)
     yield Figure(f"{label}.all_steps", single_s / pair["all_s"], unit)
     yield Figure(f"{label}.with_final_merge", single_s / pair["with_final_s"], unit)
     yield Figure(f"{label}.rounds", pair["rounds"], least=MIN_ROUNDS)

@@ -116,22 +116,26 @@ def _confined(machine: Machine) -> Iterator[None]:
         pin_this_process(cores)
 
 
-def _measure_local_sgd(rows: Sequence[str], keep: Path | None, *, check: bool) -> ExitCode:
+def _measure_local_sgd(
+    rows: Sequence[str], keep: Path | None, *, as_json: bool, check: bool
+) -> ExitCode:
     with ExitStack() as stack:
         folder = stack.enter_context(bench_folder(keep)).absolute()
         needs_cable = any(local_sgd.ROWS[name].link != "loopback" for name in rows)
         plugs = stack.enter_context(lay_cable()) if needs_cable else (Plug(), Plug())
         machines = split_cores(plugs)
         figures = (each for name in rows for each in local_sgd.list_figures(name, machines, folder))
-        return print_figures("pace", figures, as_json=False, check=check)
+        return print_figures("pace", figures, as_json, check)
 
 
-def _measure_scripts(rows: Sequence[str], keep: Path | None, *, check: bool) -> ExitCode:
+def _measure_scripts(
+    rows: Sequence[str], keep: Path | None, *, as_json: bool, check: bool
+) -> ExitCode:
     with bench_folder(keep) as folder, lay_cable() as plugs, ExitStack() as stack:
         comparison = launched.Comparison(split_cores(plugs), folder.absolute(), stack)
         names = launched.ROWS if "all" in rows else rows
         figures = (each for name in names for each in comparison.list_figures(name))
-        return print_figures("pace", figures, as_json=False, check=check)
+        return print_figures("pace", figures, as_json, check)
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench pace --workload 1b-1.3 --link loopback")
@@ -153,6 +157,7 @@ def _measure_scripts(rows: Sequence[str], keep: Path | None, *, check: bool) -> 
     help="Keep homes and logs in this directory, and reuse its rivals' times and created runs.",
 )
 @seed_option
+@click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON.")
 @check_option
 def bench(
     scripts: tuple[str, ...],
@@ -168,9 +173,9 @@ def bench(
         raise LocalError("pinning two peers takes Linux and two cores", "use another machine")
     stop_on_signals()
     if scripts:
-        return _measure_scripts(scripts, keep, check=flags["check"])
+        return _measure_scripts(scripts, keep, as_json=flags["as_json"], check=flags["check"])
     if rows:
-        return _measure_local_sgd(rows, keep, check=flags["check"])
+        return _measure_local_sgd(rows, keep, as_json=flags["as_json"], check=flags["check"])
     if flags["quick"]:
         names = names or (_QUICK_WORKLOAD,)
         links = links or ("loopback",)
@@ -192,9 +197,9 @@ def bench(
             for cell in contest.play(steps_s, problems):
                 click.echo(format_line(cell), err=True)
                 cells.append(cell)
-    click.echo(format_tables(cells))
+    click.echo(format_tables(cells), err=flags["as_json"])
     figures = (figure for cell in cells for figure in cell.list_bounded())
-    code = print_figures("pace", figures, as_json=False, check=flags["check"])
+    code = print_figures("pace", figures, as_json=flags["as_json"], check=flags["check"])
     if problems:
         raise LocalError("; ".join(problems), "run it with --keep, and read the peers' logs")
     return code

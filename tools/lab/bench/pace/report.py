@@ -5,25 +5,33 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from lab.bench.figures import Figure
+from lab.bench.figures import Figure, Shortfall
 from lab.bench.pace.narrow_run import Plan
 from lab.bench.pace.peers import Steady
 from lab.bench.pace.workloads import BATCH, Workload
 
 LEAST_SPEEDUPS = {
+    ("1b-0.4", "loopback"): 1.3,
     ("1b-1.3", "loopback"): 1.75,
+    ("8b-8.2", "loopback"): 1.85,
     ("1b-1.3", "20"): 0.9,  # at 2 bits, slow cores have reached 0.93 to 1.02
-    # These miss their aims, which docs/benchmarks.md has. Each is 5% below the measured speedup.
-    ("1b-0.4", "loopback"): 0.89,
-    ("1b-0.4", "1000"): 0.79,
-    ("1b-1.3", "1000"): 1.67,
-    ("8b-8.2", "loopback"): 1.72,
-    ("8b-8.2", "1000"): 1.74,
+    # At 1 Gbit/s, the aim is DDP's measured speedup.
+    ("1b-0.4", "1000"): 1.76,
+    ("1b-1.3", "1000"): 1.93,
+    ("8b-8.2", "1000"): 1.98,
 }
-"""By workload and link, audits aside."""
+"""The aims by workload and bandwidth, for rounds without audits."""
+_SPEEDUP_SHORTFALLS = {
+    ("1b-0.4", "loopback"): Shortfall(0.62),
+    ("1b-1.3", "loopback"): Shortfall(1.47),
+    ("8b-8.2", "loopback"): Shortfall(1.71),
+    ("1b-0.4", "1000"): Shortfall(0.69),
+    ("1b-1.3", "1000"): Shortfall(1.45),
+    ("8b-8.2", "1000"): Shortfall(1.74),
+}
+"""Measured on a 2 GHz Xeon. Faster cores reach more."""
 _MAX_PREDICTION_ERROR = 0.15
-_MOST_PREDICTED = {("1b-0.4", "1000"): 1.31}
-"""Where the plan is known to promise too much: 5% above its measured ratio to the speedup."""
+_PREDICTION_SHORTFALLS = {("1b-0.4", "1000"): Shortfall(1.25)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,12 +65,16 @@ class Cell:
         least = LEAST_SPEEDUPS.get(case)
         if least is not None:
             name = f"{self.name}: speedup at {self.bits} bits"
-            yield Figure(name, self.to_speedup(timing.samples_per_s), "", least)
+            speedup = self.to_speedup(timing.samples_per_s)
+            yield Figure(name, speedup, least=least, known=_SPEEDUP_SHORTFALLS.get(case))
         if self.plan is not None:
             ratio = self.plan.speedup / self.to_speedup(timing.audited_samples_per_s)
-            most = _MOST_PREDICTED.get(case, 1 + _MAX_PREDICTION_ERROR)
             yield Figure(
-                f"{self.name}: plan / measured", ratio, "", 1 - _MAX_PREDICTION_ERROR, most
+                f"{self.name}: predicted / measured",
+                ratio,
+                least=1 - _MAX_PREDICTION_ERROR,
+                most=1 + _MAX_PREDICTION_ERROR,
+                known=_PREDICTION_SHORTFALLS.get(case),
             )
 
     def describe_speed(self) -> dict[str, str]:

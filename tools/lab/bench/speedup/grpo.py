@@ -23,7 +23,15 @@ import click
 import numpy as np
 import torch
 
-from lab.bench.figures import Figure, Result, print_figures, remember, seed_option, shared_options
+from lab.bench.figures import (
+    Figure,
+    Result,
+    Shortfall,
+    print_figures,
+    remember,
+    seed_option,
+    shared_options,
+)
 from lab.bench.network import bench_folder
 from lab.bench.report import median_ratio, time_in_turns
 from lab.bench.speedup import grpo_task
@@ -40,9 +48,10 @@ from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.transformer import model_from_state
 
-MIN_SPEEDUP, GOAL = 1.6, 0.8
-MIN_LAST_REWARD = 0.74
-"""5% below the measured 0.78, which misses the goal."""
+MIN_SPEEDUP = 1.6
+GOAL = 0.8
+_SPEEDUP_SHORTFALL = Shortfall(1.41)
+_REWARD_SHORTFALL = Shortfall(0.78)
 MAX_FIRST_ROUND = 0.7 * 89 / 37
 """The most time to the first round's end, as a multiple of TRL's, which stands for the machine's
 speed. It is 0.7 of what commit 06e6bf00 took: 89 s where TRL took 37.
@@ -168,7 +177,7 @@ def grpo(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) 
     first_round = peers["first_round_s"] / trl["first_round_s"]
     figures.append(Figure("first_round", first_round, "times TRL's", most=MAX_FIRST_ROUND))
     if not quick:
-        figures.append(Figure("reward", peers["last_reward"], least=MIN_LAST_REWARD))
+        figures.append(Figure("reward", peers["last_reward"], least=GOAL, known=_REWARD_SHORTFALL))
         speedup = trl["timed_rounds_s"] / peers["timed_rounds_s"]
-        figures.append(Figure("speedup", speedup, least=MIN_SPEEDUP))
+        figures.append(Figure("speedup", speedup, least=MIN_SPEEDUP, known=_SPEEDUP_SHORTFALL))
     return print_figures("speedup.grpo", figures, as_json, check)

@@ -15,6 +15,7 @@ for distilgpt2 is known to be 1.45 times its peak, and may be 1.52.
 from __future__ import annotations
 
 import json
+import math
 import subprocess
 import sys
 import time
@@ -27,6 +28,7 @@ from typing import Any
 
 import click
 
+from lab.bench.figures import Figure, Shortfall
 from lab.bench.network import bench_folder
 from lab.bench.report import check_bounds, check_option, report
 from lab.localnet.options import stop_on_signals
@@ -37,7 +39,7 @@ from psyche_p2p.common.errors import ExitCode, LocalError
 
 _SAMPLE_S = 0.2
 _TOLERANCE, _MAX_SILENCE_S = 0.3, 5.0
-_MOST_FOR_DISTILGPT2 = 1.52
+_DISTILGPT2_SHORTFALL = Shortfall(1.45)
 _ALONE = ("--listen", "127.0.0.1", "--dashboard-port", "off", "--yes")
 
 
@@ -72,13 +74,14 @@ def bench(
     )
     sizes = {"printed_gb": printed / 1e9, "peak_gb": round(usage.peak_bytes / 1e9, 2)}
     megabytes = [size // 10**6 for size in usage.processes]
-    report("plan.memory", round(printed / usage.peak_bytes, 3), "", **sizes, processes_mb=megabytes)
+    is_distilgpt2 = any(option.endswith("distilgpt2") for option in options)
+    known = _DISTILGPT2_SHORTFALL if is_distilgpt2 and max_memory is None else None
+    most = 1 + _TOLERANCE if max_memory is None else math.inf
+    memory = Figure("memory", printed / usage.peak_bytes, least=1, most=most, known=known)
+    memory.print_json("plan", **sizes, processes_mb=megabytes)
     times = {"printed_s": planned_s, "taken_s": round(usage.seconds, 1)}
     report("plan.duration", round(usage.seconds / planned_s, 3), "", **times)
-    is_distilgpt2 = any(option.endswith("distilgpt2") for option in options)
-    most = _MOST_FOR_DISTILGPT2 if is_distilgpt2 else 1 + _TOLERANCE
-    is_tight = max_memory is not None or printed <= most * usage.peak_bytes
-    bounds = {"plan.memory": usage.peak_bytes <= printed and is_tight}
+    bounds = {"plan.memory": memory.is_met}
     if any(option.startswith("--minutes") for option in options):
         bounds["plan.duration"] = abs(usage.seconds / planned_s - 1) <= _TOLERANCE
         bounds["plan.silence"] = silence_s <= _MAX_SILENCE_S
