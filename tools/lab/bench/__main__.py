@@ -25,6 +25,7 @@ BENCHMARKS = {
     "nat": "Connections, training and recovery across real NAT routers.",
     "pace": "Two real peers against one machine and DDP, at a GPU's pace.",
     "plan": "The time and memory that run create prints, against a real peer's.",
+    "plots": "Redraw the documentation's plots from the committed results.",
     "speedup": "Time to equal held-out loss against one machine, DDP and DiLoCo.",
     "synergy": "Held-out loss of tier mixes with the suffix gate, distillation and helper mode.",
     "scale": "Simulated traffic and round time against the number of peers.",

@@ -1,0 +1,154 @@
+"""Redraw the plots of docs/benchmarks.md from the results in docs/results.
+
+This command measures nothing. To replace the results, first run any of these:
+
+\b
+  tools/bench competitors --json > docs/results/competitors.jsonl
+  tools/bench utilization --json > docs/results/utilization.jsonl
+  tools/bench pace --script all --json > docs/results/launch.jsonl
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import click
+import numpy as np
+
+from lab.plot import COLOURS, GREY, Axis, BarChart, LineChart
+from psyche_p2p.common.errors import LocalError
+
+DOCS = Path(__file__).parents[3] / "docs"
+SYSTEMS = ("psyche-p2p", "torchft", "hivemind")
+SEEDS = (1, 2)
+MODELS = ("100M", "1.2B")
+PEERS = (3, 8, 32)
+LAUNCH_CASES = {
+    "1.3s": "1.3 s per step",
+    "1.3s-100mbit": "1.3 s, 100 Mbit/s",
+    "1.3s-20mbit": "1.3 s, 20 Mbit/s",
+    "slow-worker": "1.3 s, a worker four times slower",
+    "three-workers": "1.3 s, three workers on one core",
+    "0.4s": "0.4 s per step",
+    "underused-gpu": "0.4 s, an underused GPU",
+    "110m": "0.1 s, 110M trained parameters",
+}
+"""The labels of the cases of `pace --script`."""
+
+
+class Results:
+    """A file in docs/results: the JSON lines of one benchmark, by the name of their figure."""
+
+    def __init__(self, name: str) -> None:
+        self._path = DOCS / "results" / f"{name}.jsonl"
+        lines = map(json.loads, self._path.read_text().splitlines())
+        self.lines: dict[str, dict[str, Any]] = {line["figure"]: line for line in lines}
+
+    def get_line(self, figure: str) -> dict[str, Any]:
+        if figure not in self.lines:
+            remedy = "run the whole benchmark, as `tools/bench plots --help` shows"
+            raise LocalError(f"{self._path} lacks the figure '{figure}'", remedy)
+        return self.lines[figure]
+
+    def get_value(self, figure: str) -> float:
+        return float(self.get_line(figure)["value"])
+
+
+def _plot_competitors(results: Results) -> LineChart:
+    chart = LineChart(
+        "Loss against time: four peers with 2 Mbit/s uplinks",
+        "Measured with simulated compute. 262k parameters, mean of two seeds. "
+        "A cross marks where one peer is killed.",
+        Axis("Training time (seconds)", range(0, 501, 100)),
+        Axis("Held-out loss (nats per token)", (4.5, 5, 5.5, 6, 6.5)),
+    )
+    for system, colour in zip(SYSTEMS, COLOURS, strict=False):
+        runs = _list_runs(results, system)
+        curve = _average_curves(runs)
+        del curve[0]  # the untrained model's loss would flatten the rest of the plot
+        chart.add_line(curve, colour)
+        chart.add_dots(curve, colour)
+        killed_s = fmean(run["killed_s"] for run in runs)
+        chart.add_cross(killed_s, float(np.interp(killed_s, list(curve), list(curve.values()))))
+        speedup = results.get_value(f"competitors.{system}.speedup")
+        chart.add_legend(f"{system}: speedup {speedup:.2f}", colour)
+    baseline = _average_curves(_list_runs(results, "single"))
+    chart.add_line(baseline, GREY, is_dashed=True)
+    chart.add_dots(baseline, GREY)
+    chart.add_legend("single machine: 3 complete runs", GREY)
+    return chart
+
+
+def _list_runs(results: Results, system: str) -> list[dict[str, Any]]:
+    return [results.get_line(f"competitors.seed{seed}.{system}.curve") for seed in SEEDS]
+
+
+def _average_curves(runs: list[dict[str, Any]]) -> dict[float, float]:
+    """Average both coordinates, since all seeds are evaluated after equally many samples."""
+    seconds = np.mean([run["seconds"] for run in runs], axis=0)
+    losses = np.mean([run["losses"] for run in runs], axis=0)
+    return dict(zip(seconds.tolist(), losses.tolist(), strict=True))
+
+
+def _plot_scaling(results: Results) -> LineChart:
+    chart = LineChart(
+        "Speedup against the number of peers: pre-training with 20 Mbit/s uplinks",
+        "Estimated: simulated GPU utilization times a sample efficiency "
+        "extrapolated from tiny models.",
+        Axis("Peers, with one GPU each (log scale)", (1, *PEERS), is_logarithmic=True),
+        Axis("Speedup at equal loss (log scale)", (1, 2, 4, 8), is_logarithmic=True),
+    )
+    chart.add_line({1: 1, 8: 8}, GREY, is_dashed=True)
+    # The curves nearly coincide, so one has its labels below it and the other above.
+    for model, colour, shift in zip(MODELS, COLOURS, (0.9, 1.11), strict=False):
+        curve = {1.0: 1.0}
+        for peers in PEERS:
+            speedup = results.get_value(f"utilization.{model}, {peers} peers: estimated speedup")
+            curve[peers] = speedup
+            chart.add_label(peers, shift * speedup, f"{speedup:.1f}", colour)
+        chart.add_line(curve, colour)
+        chart.add_dots(curve, colour)
+        chart.add_legend(f"{model} parameters", colour)
+    chart.add_legend("linear scaling", GREY)
+    return chart
+
+
+def _plot_launch(results: Results) -> BarChart:
+    chart = BarChart(
+        "psyche-peer launch and PyTorch DDP",
+        "Measured with simulated compute. "
+        "Two machines, 1 Gbit/s and 5.6M trained parameters unless noted.",
+        Axis(
+            "Speedup over a single machine in steady state (below 1 is a slowdown)",
+            (0, 0.5, 1, 1.5, 2, 2.5),
+        ),
+        baseline=1,
+    )
+    figures = ("steady speedup", "speedup of DDP")
+    groups = {
+        label: [results.get_value(f"pace.{case}: {figure}") for figure in figures]
+        for case, label in LAUNCH_CASES.items()
+    }
+    chart.add_groups(("launch", "DDP"), groups)
+    return chart
+
+
+def draw_plots() -> dict[Path, str]:
+    """Return the text of each plot's SVG file, by its path."""
+    charts: dict[str, LineChart | BarChart] = {
+        "loss-against-time.svg": _plot_competitors(Results("competitors")),
+        "speedup-against-peers.svg": _plot_scaling(Results("utilization")),
+        "launch-and-ddp.svg": _plot_launch(Results("launch")),
+    }
+    folder = DOCS / "benchmarks"
+    return {folder / name: "\n".join(chart.render()) + "\n" for name, chart in charts.items()}
+
+
+@click.command(help=__doc__, epilog="Example: tools/bench plots")
+def bench() -> None:
+    for path, text in draw_plots().items():
+        path.write_text(text)
+        click.echo(f"wrote {path}")
