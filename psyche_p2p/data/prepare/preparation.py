@@ -4,6 +4,10 @@ The input and output positions are checkpointed every two seconds, and a restart
 The checkpoint is written after the tokens are on disk, so a crash loses only the work since. A
 file is named `shard-00007.bin.part` until it is complete and its chunk hashes are written; on
 resuming, it is truncated to the checkpointed length.
+
+Chats and pairs take two passes, because they are shuffled before they are packed. The first pass
+tokenizes them into a spool file, and resumes as above. The second packs them into token files. It
+takes a small part of the time, so it has no checkpoints, and is repeated after a crash.
 """
 
 from __future__ import annotations
@@ -13,26 +17,22 @@ import fcntl
 import json
 import os
 import shutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
-from itertools import accumulate
+from itertools import accumulate, islice
 from pathlib import Path
-from typing import BinaryIO
 
 import numpy as np
 
 from psyche_p2p.common.clock import Clock, SystemClock
 from psyche_p2p.common.errors import DataError, StorageError
-from psyche_p2p.common.files import storage_error, sync_folder, write_atomically
+from psyche_p2p.common.files import storage_error, write_atomically
 from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.data.manifest import (
-    BLOCKS_SUFFIX,
-    BlockHasher,
     Manifest,
     ManifestEntry,
-    digest_of_blocks,
 )
 from psyche_p2p.data.prepare.documents import (
     Cursor,
@@ -44,11 +44,19 @@ from psyche_p2p.data.prepare.documents import (
     read_pieces,
 )
 from psyche_p2p.data.prepare.encoders import Encoder, Ids, TokenizerEncoder
+from psyche_p2p.data.prepare.first_fit import (
+    OPEN_SAMPLES,
+    has_target,
+    pack_first_fit,
+    pad,
+    truncate_chats,
+)
 from psyche_p2p.data.prepare.formats import InputError
 from psyche_p2p.data.prepare.prompts import read_prompts
 from psyche_p2p.data.prepare.records import TEXT_FIELD, Content
 from psyche_p2p.data.prepare.slices import slice_rows
 from psyche_p2p.data.prepare.splits import Selection
+from psyche_p2p.data.prepare.writers import AGAIN, SPOOL, ChatSpool, SpoolEnd, TokenFileWriter
 from psyche_p2p.data.samples import PADDING, without_prediction
 from psyche_p2p.data.tokens import (
     BIN_TYPES,
@@ -75,16 +83,14 @@ MEGATRON = "megatron"
 """The subdirectory of the optional Megatron export."""
 _NO_ANSWER = "without an answer"
 _SAVE_EVERY_S = 2.0
-_OPEN_SAMPLES = 32
-"""The samples among which a chat looks for room. With one, a quarter of all tokens are padding."""
 _BATCH_BYTES = 2 << 20
 """The input that is encoded at once: 32 pieces, and about a second of one core. It is the same on
 every machine, because `Preparation.enough_tokens` ends the output after a whole batch.
 """
-_READ_BYTES = 4 << 20
+_SAMPLES_PER_WRITE = 64
+_WORK_FILES = (PREPARE_CHECKPOINT, SPOOL)
 _TOKEN_FILES = ("shard-*.bin", "shard-*.bin.part", "shard-*.bin.blocks")
-_AGAIN = "start over: delete the --out of `run create`, or use `data prepare --again`"
-_START_OVER = f"choose another --out, or {_AGAIN}"
+_START_OVER = f"choose another --out, or {AGAIN}"
 _OBJECTIVES = {
     Content.TEXT: "cross_entropy",
     Content.CHAT: "cross_entropy",
@@ -137,6 +143,18 @@ class Preparation:
 
     Skipped rows and the cut ends of chats do not count, or the data could fall short of a budget.
     """
+    shuffle_seed: int = 0
+    """The seed of the order in which chats and pairs are packed."""
+
+    @property
+    def is_shuffled(self) -> bool:
+        """Whether the rows are shuffled before they are packed.
+
+        A GRPO prompt fills a sample by itself, so the run's shuffle of samples is enough. SYNTH's
+        conversations keep the order of their rows.
+        """
+        has_chats = self.content in (Content.CHAT, Content.PAIR) and self.make_batches is None
+        return has_chats and self.sample_tokens > 0
 
     def is_enough(self, tokens: int) -> bool:
         """Return whether reading stops once so many tokens are kept."""
@@ -170,7 +188,9 @@ class Preparation:
         column = "*" if self.field is None else self.field
         settings = [self.encoder.digest, column.encode(), str(self.file_bytes).encode()]
         if self.sample_tokens:
-            settings.append(f"{self.sample_tokens}/{_OPEN_SAMPLES}".encode())
+            settings.append(f"{self.sample_tokens}/{OPEN_SAMPLES}".encode())
+        if self.is_shuffled:
+            settings.append(f"seed {self.shuffle_seed}".encode())
         # Only SYNTH has its own batcher. It labels each row with a reasoning effort, by the third
         # of all reasoning lengths that the row falls into.
         if self.make_batches:
@@ -212,7 +232,7 @@ def _select(
 
 @dataclass(slots=True)
 class PrepareCheckpoint:
-    """The saved progress; everything before the cursor is in the files or in `open_samples`."""
+    """The saved progress; all before the cursor is in token files, `open_samples` or the spool."""
 
     fingerprint: str
     cursor: Cursor = Cursor(0, 0)  # noqa: RUF009 -- a tuple, which cannot change
@@ -229,6 +249,7 @@ class PrepareCheckpoint:
     """The name, size and hex digest of each complete file."""
     open_samples: list[Ids] = field(default_factory=list)
     """The samples that may still take a chat, oldest first. They are not written or counted yet."""
+    spool_end: SpoolEnd = field(default_factory=SpoolEnd)
 
 
 def prepare(
@@ -246,7 +267,7 @@ def prepare(
     """
     with _locked(folder):
         if again or _is_too_short(plan, folder):
-            _remove(folder, (MANIFEST, PREPARE_CHECKPOINT, DATASET_INFO, TOKENIZER, *_TOKEN_FILES))
+            _remove(folder, (MANIFEST, *_WORK_FILES, DATASET_INFO, TOKENIZER, *_TOKEN_FILES))
         if (folder / MANIFEST).exists():
             return _read_finished(plan, folder)
         progress = _read_checkpoint(folder, plan.fingerprint)
@@ -259,107 +280,12 @@ def prepare(
             writer.finish_file()
             return _finish(plan, folder, progress, entries)
         except InputError:
-            _remove(folder, (PREPARE_CHECKPOINT, *_TOKEN_FILES))
+            _remove(folder, (*_WORK_FILES, *_TOKEN_FILES))
             with suppress(OSError):  # it holds other files
                 folder.rmdir()
             raise
         finally:
             writer.close()
-
-
-class TokenFileWriter:
-    """Appends bytes to a directory's token files. Every disk failure is a StorageError."""
-
-    def __init__(self, folder: Path, file_bytes: int, entries: list[ManifestEntry]) -> None:
-        self.entries = entries
-        self._folder = folder
-        self._file_bytes = file_bytes
-        self._file: BinaryIO | None = None
-        self._hasher = BlockHasher()
-        self.part_bytes = 0
-        """The length of the incomplete file."""
-
-    def resume(self, part_bytes: int) -> None:
-        """Reopen the incomplete file and truncate it to `part_bytes`."""
-        if part_bytes == 0:
-            return
-        part = self._part_path()
-        whole = self._whole_path()
-        try:
-            if not part.exists() and whole.exists():  # renamed, but not yet checkpointed
-                whole.replace(part)
-            self._file = part.open("r+b")
-            self._rehash(self._file, part_bytes)
-            self._file.truncate(part_bytes)
-        except OSError as error:
-            raise storage_error("cannot resume the file", part, error) from error
-        self.part_bytes = part_bytes
-
-    def write(self, data: bytes) -> None:
-        view = memoryview(data)
-        while view:
-            room = self._file_bytes - self.part_bytes
-            self._append(view[:room])
-            view = view[room:]
-            if self.part_bytes == self._file_bytes:
-                self.finish_file()
-
-    def save(self) -> None:
-        """Flush and fsync the open file, so that `part_bytes` can be checkpointed."""
-        if self._file is not None:
-            try:
-                self._file.flush()
-                os.fsync(self._file.fileno())
-            except OSError as error:
-                raise storage_error("cannot write", self._part_path(), error) from error
-
-    def finish_file(self) -> None:
-        """Write the open file's chunk hashes and give it its final name; no-op without one."""
-        if self._file is None:
-            return
-        self.save()
-        hashes = self._hasher.finish()
-        whole = self._whole_path()
-        write_atomically(whole.with_name(whole.name + BLOCKS_SUFFIX), hashes)
-        try:
-            self._file.close()
-            self._part_path().replace(whole)
-            sync_folder(self._folder)
-        except OSError as error:
-            raise storage_error("cannot write", whole, error) from error
-        self.entries.append(ManifestEntry(whole.name, self.part_bytes, digest_of_blocks(hashes)))
-        self._file = None
-        self._hasher = BlockHasher()
-        self.part_bytes = 0
-
-    def close(self) -> None:
-        if self._file is not None:
-            self._file.close()
-
-    def _append(self, data: memoryview) -> None:
-        try:
-            if self._file is None:
-                self._file = self._part_path().open("wb")
-            self._file.write(data)
-        except OSError as error:
-            raise storage_error("cannot write", self._part_path(), error) from error
-        self._hasher.update(data)
-        self.part_bytes += len(data)
-
-    def _rehash(self, file: BinaryIO, part_bytes: int) -> None:
-        left = part_bytes
-        while left and (data := file.read(min(left, _READ_BYTES))):
-            self._hasher.update(data)
-            left -= len(data)
-        if left:
-            cause = f"{self._part_path().name} has lost its last {left} bytes"
-            raise DataError(cause, _AGAIN)
-
-    def _whole_path(self) -> Path:
-        return self._folder / f"shard-{len(self.entries):05}.bin"
-
-    def _part_path(self) -> Path:
-        return self._folder / f"{self._whole_path().name}.part"
 
 
 def _remove(folder: Path, patterns: Sequence[str]) -> None:
@@ -387,13 +313,19 @@ def _write_all(
     """Encode and write everything after the cursor of `progress`, which is updated and saved."""
     # `before[i]` is the total size in bytes of the inputs before input number i.
     before = [0, *accumulate(source.selected_bytes for source in plan.sources)]
+    spool = ChatSpool(folder, progress.spool_end)
+    if plan.is_shuffled:
+        spool.resume()
     saved_s = clock.monotonic_s()
     on_done(_count_done_bytes(plan, before, progress.cursor))
     for batch in _encoded(plan, progress.cursor, progress.encoded_tokens):
-        parts = batch.tokens
-        if plan.sample_tokens:
-            parts = _fit_first(parts, progress.open_samples, plan.sample_tokens)
-        _write_tokens(plan, parts, progress, writer)
+        if plan.is_shuffled:
+            spool.append(batch.tokens)
+            progress.spool_end = spool.end
+        elif plan.sample_tokens:
+            _write_packed(plan, batch.tokens, progress, writer)
+        else:
+            _write_tokens(plan, batch.tokens, progress, writer)
         progress.cursor = batch.after
         progress.encoded_tokens += batch.token_count
         progress.documents += sum(piece.ends_document for piece in batch.pieces)
@@ -409,8 +341,12 @@ def _write_all(
         if clock.monotonic_s() - saved_s >= _SAVE_EVERY_S:
             _save(folder, progress, writer)
             saved_s = clock.monotonic_s()
+    if plan.is_shuffled:
+        _save(folder, progress, writer)
+        _remove(folder, _TOKEN_FILES)  # left by a second pass that was interrupted
+        _write_packed(plan, spool.read_shuffled(plan.shuffle_seed), progress, writer)
     if progress.open_samples:
-        last = [_pad(sample, plan.sample_tokens) for sample in progress.open_samples]
+        last = [pad(sample, plan.sample_tokens) for sample in progress.open_samples]
         # A sample is read together with the token that follows it, so the last needs one more.
         _write_tokens(plan, [*last, np.array([PADDING])], progress, writer)
 
@@ -423,6 +359,15 @@ def _count_done_bytes(plan: Preparation, before: Sequence[int], cursor: Cursor) 
     # A position in a compressed or converted file can lie beyond the file's size.
     within = min(max(0, cursor.position - source.begin), source.selected_bytes)
     return before[cursor.input] + within
+
+
+def _write_packed(
+    plan: Preparation, chats: Iterable[Ids], progress: PrepareCheckpoint, writer: TokenFileWriter
+) -> None:
+    """Pack chats, and write all samples but those that remain in `progress.open_samples`."""
+    closed = pack_first_fit(chats, progress.open_samples, plan.sample_tokens)
+    while samples := list(islice(closed, _SAMPLES_PER_WRITE)):
+        _write_tokens(plan, samples, progress, writer)
 
 
 def _write_tokens(
@@ -450,36 +395,6 @@ def read_chats(plan: Preparation, most_tokens: int) -> tuple[list[Ids], int] | N
         if sum(map(len, chats)) > most_tokens:
             return None
     return chats, rows
-
-
-def count_packed_samples(chats: Sequence[Ids], length: int) -> int:
-    """Count the samples of this length into which `prepare` would pack the chats."""
-    open_samples: list[Ids] = []
-    closed = _fit_first(_cut(chats, length), open_samples, length)
-    return len(closed) + len(open_samples)
-
-
-def _fit_first(parts: Sequence[Ids], open_samples: list[Ids], length: int) -> list[Ids]:
-    """Put each part into the first open sample with room; return the samples that this closes.
-
-    This is first-fit bin packing in bounded space. It depends only on the order of the parts, and
-    not on how they were batched.
-    """
-    closed = []
-    for part in parts:
-        for number, sample in enumerate(open_samples):
-            if len(sample) + len(part) <= length:
-                open_samples[number] = np.concatenate((sample, part))
-                break
-        else:
-            open_samples.append(part)
-        if len(open_samples) > _OPEN_SAMPLES:
-            closed.append(_pad(open_samples.pop(0), length))
-    return closed
-
-
-def _pad(ids: Ids, length: int) -> Ids:
-    return np.concatenate((ids, np.full(length - len(ids), PADDING, np.int64)))
 
 
 def _pack(ids: Ids, token_bytes: int) -> bytes:
@@ -558,9 +473,9 @@ def _fit_chats(
     tokens = []
     losses = []
     for piece, parts in zip(pieces, encoder.encode_chats(pieces), strict=True):
-        chats = [ids for ids in parts if _has_target(ids)]
+        chats = [ids for ids in parts if has_target(ids)]
         is_long = any(len(ids) > length for ids in chats)
-        cut = _cut(chats, length)
+        cut = truncate_chats(chats, length)
         # A pair is never cut: that would shorten or remove only its rejected reply.
         if not cut or (is_long and piece.content is Content.PAIR):
             losses.append((TOO_LONG if is_long else _NO_ANSWER, piece.place))
@@ -572,16 +487,6 @@ def _fit_chats(
     return EncodingBatch(kept, tokens, after, losses)
 
 
-def _cut(chats: Sequence[Ids], length: int) -> list[Ids]:
-    """Cut chats to a length, and drop those of which no answer is left."""
-    return [ids[:length] for ids in chats if _has_target(ids[:length])]
-
-
-def _has_target(ids: Ids) -> bool:
-    """Return whether any token counts in the loss."""
-    return bool((ids >= 0).any())
-
-
 def _fit_prompts(plan: Preparation, pieces: list[Piece]) -> Iterator[Ids]:
     """Encode each prompt and its row as one whole sample."""
     length = plan.sample_tokens
@@ -590,7 +495,7 @@ def _fit_prompts(plan: Preparation, pieces: list[Piece]) -> Iterator[Ids]:
         if len(ids) > length:
             cause = f"{piece.place}: the row takes {len(ids)} positions, a slot has {length}"
             raise InputError(cause, "remove the columns that no reward needs")
-        yield _pad(ids, length)
+        yield pad(ids, length)
 
 
 def _encode(plan: Preparation, pieces: list[Piece], start: Cursor) -> Ids:
@@ -636,7 +541,7 @@ def _finish(
     if plan.encoder.source:
         write_atomically(folder / TOKENIZER, plan.encoder.source)
     write_corpus(folder, manifest, info)
-    (folder / PREPARE_CHECKPOINT).unlink(missing_ok=True)
+    _remove(folder, _WORK_FILES)
     return manifest
 
 
@@ -653,6 +558,7 @@ def _read_finished(plan: Preparation, folder: Path) -> Manifest:
     """Return the manifest of an already complete dataset; raise if another plan produced it."""
     if read_dataset_info(folder).fingerprint != plan.fingerprint:
         raise DataError(f"{str(folder)!r} was prepared from other inputs or settings", _START_OVER)
+    _remove(folder, _WORK_FILES)  # left by a crash just after the manifest was written
     return read_manifest(folder)
 
 
@@ -662,6 +568,7 @@ def _read_checkpoint(folder: Path, fingerprint: str) -> PrepareCheckpoint:
         values = json.loads(path.read_bytes())
         progress = PrepareCheckpoint(**values)
         progress.cursor = Cursor(*progress.cursor)
+        progress.spool_end = SpoolEnd(*progress.spool_end)
         progress.files = [
             (str(name), int(size), str(digest)) for name, size, digest in progress.files
         ]
@@ -682,7 +589,7 @@ def _read_checkpoint(folder: Path, fingerprint: str) -> PrepareCheckpoint:
 
 def _require_intact(folder: Path, manifest: Manifest) -> None:
     for line in find_bad_files(folder, manifest, lambda _: None):
-        raise DataError(line, _AGAIN)
+        raise DataError(line, AGAIN)
 
 
 @contextmanager

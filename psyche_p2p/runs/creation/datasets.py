@@ -77,15 +77,15 @@ def limit_to_budget(plan: Preparation, budget_tokens: int | None, config: RunCon
 
 
 def tokenize_dataset(
-    plan: Preparation, folder: Path, length: int, row_bytes: int, progress: Progress
+    plan: Preparation, folder: Path, length: int, row_bytes: int, seed: int, progress: Progress
 ) -> DatasetInfo:
     """Tokenize a dataset into `folder`, resuming earlier work.
 
     Chats, pairs and prompts are aligned to samples of `length` tokens. Plain text is not.
-    `row_bytes` is the room for a prompt's row beside them.
+    `row_bytes` is the room for a prompt's row beside them. `seed` shuffles chats and pairs.
     """
     if plan.content is not Content.TEXT:
-        plan = replace(plan, sample_tokens=length + row_bytes)
+        plan = replace(plan, sample_tokens=length + row_bytes, shuffle_seed=seed)
     if plan.content is Content.PROMPT and plan.enough_tokens is not None:
         # A prompt counts as `length` tokens of the budget, and is encoded with its row.
         prompts = math.ceil(plan.enough_tokens / length)

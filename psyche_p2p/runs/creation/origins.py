@@ -326,7 +326,8 @@ class _FromDataset:
         elif plan.content is not Content.TEXT and not choices.is_given(LENGTH_KEY):
             config = choices.fill(config, {LENGTH_KEY: choose_chat_length(config, choices, plan)})
         length = config.data.sequence_length
-        dataset = tokenize_dataset(plan, folder, length, config.data.row_bytes, progress)
+        seed = config.data.shuffle_seed
+        dataset = tokenize_dataset(plan, folder, length, config.data.row_bytes, seed, progress)
         bos_token_id = 0  # a chat's template adds its own
         if plan.content is Content.TEXT:
             length = choose_text_length(config, choices, dataset.tokens)

@@ -18,7 +18,8 @@ import numpy as np
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.data.load import MAX_HELDOUT_FRACTION
-from psyche_p2p.data.prepare.preparation import Preparation, count_packed_samples, read_chats
+from psyche_p2p.data.prepare.first_fit import count_packed_samples
+from psyche_p2p.data.prepare.preparation import Preparation, read_chats
 from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.samples import SlotSamples
 from psyche_p2p.model.spec.packing import find_begins
@@ -62,7 +63,7 @@ def choose_chat_length(config: RunConfig, choices: Choices, plan: Preparation) -
     cuts = 0 if plan.content is Content.PAIR else rows // _ROWS_PER_CUT
     whole = sorted(map(len, chats), reverse=True)[cuts:]
     lengths = _list_lengths(longest, shortest=max(whole, default=longest))
-    count_samples = cache(partial(count_packed_samples, chats))
+    count_samples = cache(partial(count_packed_samples, chats, seed=config.data.shuffle_seed))
 
     def allows_small_steps(length: int) -> bool:
         # A given batch size plays no part here, or shorter samples would cancel a larger one.

@@ -65,7 +65,7 @@ def tokenize(folder: Path, budget_tokens: int, seed: int = 0) -> bytes:
     plan = limit_to_budget(
         plan_preparation(["memory://large"], ByteEncoder()), budget_tokens, config
     )
-    assert tokenize_dataset(plan, folder, 0, 0, SILENT).is_truncated
+    assert tokenize_dataset(plan, folder, 0, 0, 0, SILENT).is_truncated
     return np.fromfile(folder / "shard-00000.bin", "<u2").astype(np.uint8).tobytes()
 
 
@@ -102,7 +102,9 @@ def test_file_on_a_web_server_is_downloaded_only_as_far_as_it_is_read(tmp_path: 
     (tmp_path / "large.jsonl").write_bytes((b'{"text": "%1000d"}\n' % 7) * 100_000)
     with closing(WebServer(tmp_path, answer)) as server:
         plan = plan_preparation([f"{server.address}large.jsonl"], ByteEncoder())
-        made = tokenize_dataset(limit_to_budget(plan, MB, CONFIG), tmp_path / "out", 0, 0, SILENT)
+        made = tokenize_dataset(
+            limit_to_budget(plan, MB, CONFIG), tmp_path / "out", 0, 0, 0, SILENT
+        )
     (tmp_path / "large.jsonl").unlink()
     assert made.is_truncated
     assert 2 * MB <= sum(sent) < 30 * MB

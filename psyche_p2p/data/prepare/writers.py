@@ -1,0 +1,186 @@
+"""The files to which a preparation appends: token files, and chats that wait to be shuffled.
+
+Both resume in the same way. A checkpoint records the length that is safely on disk, and a restart
+truncates the file to that length.
+"""
+
+from __future__ import annotations
+
+import os
+import zlib
+from array import array
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+import numpy as np
+
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.files import storage_error, sync_folder, write_atomically
+from psyche_p2p.data.manifest import BLOCKS_SUFFIX, BlockHasher, ManifestEntry, digest_of_blocks
+from psyche_p2p.data.prepare.encoders import Ids
+from psyche_p2p.data.prepare.first_fit import draw_order
+
+SPOOL = "chats.spool"
+AGAIN = "start over: delete the --out of `run create`, or use `data prepare --again`"
+_READ_BYTES = 4 << 20
+_HEADER_BYTES = 4
+_SPOOLED_TOKEN = np.dtype("<i4")
+"""Signed, because a token that is masked from the loss is negative."""
+
+
+class TokenFileWriter:
+    """Appends bytes to a directory's token files. Every disk failure is a StorageError."""
+
+    def __init__(self, folder: Path, file_bytes: int, entries: list[ManifestEntry]) -> None:
+        self.entries = entries
+        self._folder = folder
+        self._file_bytes = file_bytes
+        self._file: BinaryIO | None = None
+        self._hasher = BlockHasher()
+        self.part_bytes = 0
+        """The length of the incomplete file."""
+
+    def resume(self, part_bytes: int) -> None:
+        """Reopen the incomplete file and truncate it to `part_bytes`."""
+        if part_bytes == 0:
+            return
+        part = self._part_path()
+        whole = self._whole_path()
+        try:
+            if not part.exists() and whole.exists():  # renamed, but not yet checkpointed
+                whole.replace(part)
+            self._file = part.open("r+b")
+            self._rehash(self._file, part_bytes)
+            self._file.truncate(part_bytes)
+        except OSError as error:
+            raise storage_error("cannot resume the file", part, error) from error
+        self.part_bytes = part_bytes
+
+    def write(self, data: bytes) -> None:
+        view = memoryview(data)
+        while view:
+            room = self._file_bytes - self.part_bytes
+            self._append(view[:room])
+            view = view[room:]
+            if self.part_bytes == self._file_bytes:
+                self.finish_file()
+
+    def save(self) -> None:
+        """Flush and fsync the open file, so that `part_bytes` can be checkpointed."""
+        if self._file is not None:
+            try:
+                self._file.flush()
+                os.fsync(self._file.fileno())
+            except OSError as error:
+                raise storage_error("cannot write", self._part_path(), error) from error
+
+    def finish_file(self) -> None:
+        """Write the open file's chunk hashes and give it its final name; no-op without one."""
+        if self._file is None:
+            return
+        self.save()
+        hashes = self._hasher.finish()
+        whole = self._whole_path()
+        write_atomically(whole.with_name(whole.name + BLOCKS_SUFFIX), hashes)
+        try:
+            self._file.close()
+            self._part_path().replace(whole)
+            sync_folder(self._folder)
+        except OSError as error:
+            raise storage_error("cannot write", whole, error) from error
+        self.entries.append(ManifestEntry(whole.name, self.part_bytes, digest_of_blocks(hashes)))
+        self._file = None
+        self._hasher = BlockHasher()
+        self.part_bytes = 0
+
+    def close(self) -> None:
+        if self._file is not None:
+            self._file.close()
+
+    def _append(self, data: memoryview) -> None:
+        try:
+            if self._file is None:
+                self._file = self._part_path().open("wb")
+            self._file.write(data)
+        except OSError as error:
+            raise storage_error("cannot write", self._part_path(), error) from error
+        self._hasher.update(data)
+        self.part_bytes += len(data)
+
+    def _rehash(self, file: BinaryIO, part_bytes: int) -> None:
+        left = part_bytes
+        while left and (data := file.read(min(left, _READ_BYTES))):
+            self._hasher.update(data)
+            left -= len(data)
+        if left:
+            cause = f"{self._part_path().name} has lost its last {left} bytes"
+            raise DataError(cause, AGAIN)
+
+    def _whole_path(self) -> Path:
+        return self._folder / f"shard-{len(self.entries):05}.bin"
+
+    def _part_path(self) -> Path:
+        return self._folder / f"{self._whole_path().name}.part"
+
+
+class SpoolEnd(NamedTuple):
+    """The size and the CRC-32 of a spool's content."""
+
+    size_bytes: int = 0
+    checksum: int = 0
+
+
+class ChatSpool:
+    """A temporary file of tokenized chats or pairs, each preceded by its size in bytes.
+
+    With the chats on disk, a dataset of any size is shuffled as a whole. Shuffling within windows
+    would leave a large sorted file sorted, and could put appended rows in a window of their own.
+    """
+
+    def __init__(self, folder: Path, end: SpoolEnd) -> None:
+        self._path = folder / SPOOL
+        self.end = end
+
+    def resume(self) -> None:
+        """Drop what was appended after `end`, and raise DataError if the rest has changed."""
+        checksum = 0
+        with self._open() as file:
+            file.truncate(self.end.size_bytes)  # fills a file that is too short with zeros
+            file.seek(0)
+            while data := file.read(_READ_BYTES):
+                checksum = zlib.crc32(data, checksum)
+        if checksum != self.end.checksum:
+            raise DataError(f"{str(self._path)!r} is damaged", AGAIN)
+
+    def append(self, chats: Sequence[Ids]) -> None:
+        """Append chats and fsync the file, so that `end` can be checkpointed."""
+        data = bytearray()
+        for chat in chats:
+            tokens = chat.astype(_SPOOLED_TOKEN).tobytes()
+            data += len(tokens).to_bytes(_HEADER_BYTES, "little") + tokens
+        with self._open() as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        self.end = SpoolEnd(self.end.size_bytes + len(data), zlib.crc32(data, self.end.checksum))
+
+    def read_shuffled(self, seed: int) -> Iterator[Ids]:
+        """Yield every chat once, in the order that the seed determines."""
+        with self._open() as file:
+            offsets = array("q", [file.seek(0)])
+            while header := file.read(_HEADER_BYTES):
+                offsets.append(file.seek(int.from_bytes(header, "little"), os.SEEK_CUR))
+            for index in draw_order(len(offsets) - 1, seed):
+                start = offsets[index] + _HEADER_BYTES
+                data = os.pread(file.fileno(), offsets[index + 1] - start, start)
+                yield np.frombuffer(data, _SPOOLED_TOKEN).astype(np.int64)
+
+    @contextmanager
+    def _open(self) -> Iterator[BinaryIO]:
+        try:
+            with self._path.open("a+b") as file:
+                yield file
+        except OSError as error:
+            raise storage_error("cannot use the temporary file", self._path, error) from error
