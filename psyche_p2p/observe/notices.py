@@ -24,8 +24,11 @@ from psyche_p2p.common.events import (
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.common.text import round_off
 
+BATCH_COST = "fewer steps can give a worse model"
+"""The caveat of any advice to enlarge the batch."""
 CATCH_UP_REMEDY = (
-    "a faster link, or a run with a larger batch (--batch-size) or fewer trained parameters"
+    "more bandwidth, or a new run with fewer trained parameters (--lora-rank) or with a larger "
+    f"--batch-size ({BATCH_COST})"
 )
 """What a trainer needs that cannot catch up with its run."""
 

@@ -106,7 +106,7 @@ def test_friend_that_cannot_catch_up_says_so_and_frees_the_uplink(world: World) 
     founder, friend = join_late(world, HOME_MBIT / 2, age=2, run=fixed_batch, batch_s=BATCH_S / 1.5)
     world.until(lambda: friend.seen(events.CatchingUp, trend="resting"))
     assert friend.has_logged("cannot catch up")
-    assert friend.has_logged("--batch-size")
+    assert friend.has_logged("--batch-size (fewer steps can give a worse model)")
     world.until(lambda: founder.has_logged("has not caught up"), within_s=35)
     sent_bytes = founder.link.sent_bytes
     world.wait(20)
@@ -117,6 +117,14 @@ def test_friend_that_cannot_catch_up_says_so_and_frees_the_uplink(world: World) 
     friend.link.mbit = 100
     world.join(world.add(None))  # which ends the epoch
     world.until_training(friend)
+
+
+@pytest.mark.nightly
+def test_advised_larger_batch_lets_that_friend_catch_up(world: World) -> None:
+    larger = with_changes(RUN, {"rounds.max_batch_growth": 1, "rounds.global_batch_size": 64})
+    _, friend = join_late(world, HOME_MBIT / 2, age=2, run=larger, batch_s=BATCH_S / 1.5)
+    world.until(lambda: friend.id in world.rounds[world.last_round].trainers)
+    assert not friend.has_logged("cannot catch up")
 
 
 def test_friend_fetches_no_new_update_before_the_old_ones(world: World) -> None:

@@ -164,14 +164,16 @@ class _CreateCommand(Command):
 @click.option(
     "--sequence-length",
     type=click.IntRange(1),
-    help="Tokens per sample. Shorter samples need less memory.  [default: 1,024, less for a "
-    "small dataset; for GRPO, enough for the longest prompt and its completion]",
+    help="Tokens per sample. Shorter samples need less memory.  [default: 1,024, less for "
+    "short rows or a small dataset; for GRPO, enough for the longest prompt and its completion]",
 )
 @click.option(
     "--batch-size",
     type=click.IntRange(1),
-    help="The global batch size: samples per step, summed over all machines.  [default: about 16; "
-    "4 to 256 to suit the budget, and more if trainers would wait]",
+    help="The global batch size: samples per step, summed over all machines. A sample may pack "
+    "many rows. A larger batch is faster, but fewer steps can give a worse model.  [default: "
+    "about 8 rows per step, adjusted to give about 40 to 1,000 steps; about 16 samples for GRPO "
+    "and distillation]",
 )
 @changes_option
 @click.option(

@@ -474,9 +474,9 @@ def _log_catching_up(event: events.CatchingUp | events.JoinerHelped) -> None:
     match event:
         case events.CatchingUp(trend="resting"):
             _log.warning(
-                "this peer cannot catch up, and rests until a restart or a new membership period",
+                "this peer cannot catch up, and pauses until a restart or a new membership period",
                 updates_behind=event.rounds_behind,
-                cause="the run makes updates faster than it gets and applies them",
+                cause="the run produces updates faster than this peer downloads and applies them",
                 remedy=CATCH_UP_REMEDY,
             )
         case events.CatchingUp():
@@ -485,9 +485,9 @@ def _log_catching_up(event: events.CatchingUp | events.JoinerHelped) -> None:
             _log.info("a trainer is catching up", peer=event.name)
         case events.JoinerHelped():
             _log.warning(
-                "a trainer has not caught up, and rounds are no longer sized for it",
+                "a trainer has not caught up, and rounds are no longer adapted to it",
                 peer=event.name,
-                cause="it is gone, or the run makes updates faster than it gets and applies them",
+                cause="the trainer is offline, or downloads and applies updates too slowly",
                 remedy=CATCH_UP_REMEDY,
             )
 

@@ -6,6 +6,7 @@ from psyche_p2p.common.events import Slowdown
 from psyche_p2p.common.ids import short_id
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.timing import find_fastest
+from psyche_p2p.observe.notices import BATCH_COST
 from psyche_p2p.wire.records import RoundTiming
 
 _LITTLE_HELP = 0.9
@@ -28,7 +29,7 @@ def explain_slowdown(state: State) -> Slowdown | None:
 def _find_cause(state: State, timing: RoundTiming, alone_ms: int) -> tuple[str, str]:
     """Return the largest cause of the loss, and its remedy."""
     rules = state.rules
-    larger = "a run with a larger batch (--batch-size)"
+    larger = f"a run with a larger batch (--batch-size; {BATCH_COST})"
     turnaround_ms = timing.round_ms * (rules.pipeline_depth + 1)
     if 2 * timing.transfer_ms >= turnaround_ms - timing.planned_ms:
         cause = f"updates take {_show(timing.transfer_ms)} to arrive"

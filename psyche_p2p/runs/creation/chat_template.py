@@ -25,7 +25,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
 )
 from psyche_p2p.model.spec.tokenizer_settings import MAX_SETTINGS_BYTES, TOKENIZER_SETTINGS
 
-_SOURCES = "give a Jinja file, a tokenizer_config.json, or a model that is made for chats"
+_SOURCES = "pass a Jinja file, a tokenizer_config.json, or an instruction-tuned model"
 _SHOWN_CHARACTERS = 40
 _SHOWN_TOKENS = 4
 
@@ -64,8 +64,8 @@ def require_answer_end(model: Path, source: str) -> None:
     _, ending = template.write_example()
     shown = repr(ending[:_SHOWN_CHARACTERS]) if ending else "nothing"
     raise DataError(
-        f"the chat template ends a reply with {shown}, which is no special token of this model, so "
-        "replies would never end",
+        f"the chat template ends a reply with {shown}, which is not a special token of this model, "
+        "so replies would never end",
         f"in a copy of the template, end each turn with {_name_eos(template)}; or take the "
         "template of a model with the same tokenizer",
     )
@@ -91,7 +91,7 @@ def describe_frozen_tokens(model: Path, source: str | None) -> str | None:
     names = show_some((make_printable(added[token].content) for token in doubtful), _SHOWN_TOKENS)
     return (
         f"warning: a base model has often never been trained on {names}, and LoRA leaves their "
-        "embeddings frozen. If replies do not end, train all weights (--full), or give a "
+        "embeddings frozen. If replies do not end, use full fine-tuning (--full), or pass a "
         f"--chat-template that marks turns with plain text and ends them with {_name_eos(template)}"
     )
 

@@ -258,14 +258,14 @@ def _require_memory(model: ModelConfig, folder: Path) -> None:
     need = _MODEL_COPIES * FLOAT_BYTES * count_parameters(model)
     if need <= available:
         return
-    cure = "choose a smaller model, or create the run on another machine and copy its directory"
+    remedy = "choose a smaller model, or create the run on another machine and copy its directory"
     if supports_lora(folder):
         least_gb = round_off(estimate_min_lora_bytes(model) / 1e9)
-        cure = f"use LoRA: with {LORA_OPTIONS} a trainer needs {least_gb} GB; or {cure}"
+        remedy = f"use LoRA: with {LORA_OPTIONS} a trainer needs {least_gb} GB; or {remedy}"
     raise ResourceError(
-        f"training all weights takes {round_off(need / 1e9)} GB of memory here, "
-        f"{round_off(available / 1e9)} are free",
-        cure,
+        f"full fine-tuning needs {round_off(need / 1e9)} GB of memory, "
+        f"but only {round_off(available / 1e9)} GB are free",
+        remedy,
     )
 
 

@@ -25,7 +25,7 @@ from psyche_p2p.runs.creation.request import RANK_KEY, Request
 from psyche_p2p.training.ipc.formats import require_possible_size
 
 DEFAULT_RANK = 8
-LORA_OPTIONS = f"--lora-rank {DEFAULT_RANK} and no --full"
+LORA_OPTIONS = f"--lora-rank {DEFAULT_RANK} without --full"
 """What turns a run of all weights into a LoRA run, whether or not it has asked for them."""
 _TYPICAL_SEQUENCE_LENGTH = 1024
 _COMMON_CARD_GB = 12
@@ -67,7 +67,7 @@ def choose_method(
     if not model.pretrained.config:
         return Method(None, "that is the default for a preset's model")
     if not supports_lora(folder):
-        return Method(None, "LoRA is not supported for this family")
+        return Method(None, "LoRA is not supported for this model family")
     if has_new_tokens and can_train_all_weights(model):
         return Method(None, "LoRA would freeze the embeddings of the chat template's tokens")
     return lora
@@ -93,7 +93,7 @@ def require_lora_support(folder: Path, name: str) -> None:
         raise ModelError(
             f"LoRA is not supported for {name!r}: its layer names differ from Llama's, so peft "
             "could not load the result",
-            "choose a Llama-style model; or, except for DPO, give --full and no option of LoRA",
+            "choose a Llama-style model; or, except for DPO, pass --full without LoRA options",
         )
 
 

@@ -331,7 +331,7 @@ class Planner:
         if choices.tokens:
             return choices.tokens // (batch * self.config.data.sequence_length)
         if not isinstance(self.samples, SlotSamples):
-            raise ConfigError("a data mixture has no epochs", "give --minutes or --tokens")
+            raise ConfigError("a data mixture has no epochs", "pass --minutes or --tokens")
         rounds = int((choices.epochs or DEFAULT_EPOCHS) * self.samples.train_count / batch)
         return rounds if choices.epochs else count_within(_LONGEST_DEFAULT_S, rounds)
 
@@ -366,7 +366,7 @@ class Planner:
         cause = f"the budget is too small for one {unit} of {batch} samples of {length} tokens"
         if self.choices.minutes:
             seconds = self.estimate_duration_s(self._build(batch, 1, is_tuned=is_tuned))
-            cause += f", which takes {show_duration(seconds)} with start-up"
+            cause += f", which takes {show_duration(seconds)} including start-up"
             # Add a tenth, because the next attempt will measure a slightly different speed.
             least = f"--minutes {math.ceil(1.1 * seconds / 60)}"
-        raise ConfigError(cause, f"give {least} or more, or a shorter --sequence-length")
+        raise ConfigError(cause, f"pass {least} or more, or a shorter --sequence-length")

@@ -24,8 +24,9 @@ QUANTIZATION_KEY = "model.lora.quantization"
 RANK_KEY = "model.lora.rank"
 RATE_KEY = "schedule.learning_rate"
 OWNER_DECIDES_PRICE = (
-    "the owner decides: the founding machine never waits for a vote. In return, friends wait while "
-    "it is away, it cannot be ejected, and 8 or more machines get no sharded aggregation"
+    "the owner decides: the founding machine never waits for the votes of other peers. In return, "
+    "they wait while that machine is offline, that machine cannot be ejected, and runs of 8 or "
+    "more machines do not use sharded aggregation"
 )
 
 
@@ -50,7 +51,9 @@ class Choices:
 
     def __post_init__(self) -> None:
         if sum(1 for budget in (self.minutes, self.epochs, self.tokens) if budget) > 1:
-            raise ConfigError("a run has one budget", "give --minutes, --epochs or --tokens")
+            raise ConfigError(
+                "a run has one budget", "pass only one of --minutes, --epochs and --tokens"
+            )
         if self.is_given(TOKENS_KEY):
             raise ConfigError(f"--set {TOKENS_KEY}: the plan sets this key", "use --tokens")
         require_valid_changes(self.changes)
@@ -137,11 +140,11 @@ class Request:
     def __post_init__(self) -> None:
         if self.full and self.asks_for_lora:
             raise ConfigError(
-                "--full trains all weights, so it takes no option of LoRA",
-                "omit it, or omit --lora-rank, --lora-alpha, --quantization and --set model.lora",
+                "--full selects full fine-tuning, which takes no LoRA options",
+                "omit --full, or --lora-rank, --lora-alpha, --quantization and --set model.lora",
             )
         if 0 in (self.lora_rank, self.choices.changes.get(RANK_KEY)):
-            raise ConfigError("LoRA's rank must be at least 1", "--full trains all weights")
+            raise ConfigError("LoRA's rank must be at least 1", "for full fine-tuning, pass --full")
         if self.pretrained is None and self.lora_rank is not None:
             raise ConfigError("LoRA needs a base model", "pass `model`")
         if self.pretrained is None and isinstance(self.source, Dataset):

@@ -45,7 +45,9 @@ def describe_rewards(rewards: Sequence[Reward]) -> tuple[dict[str, Any], bytes]:
             cause = f"the reward {str(reward)!r} is neither built in nor a file"
             raise ConfigError(cause, f"choose from {', '.join(BUILT_IN)}")
     if len(own) > 1:
-        raise ConfigError("a run has one reward of your own", "add yours up in one function")
+        raise ConfigError(
+            "a run can have only one custom reward", "sum your rewards in one function"
+        )
     if not names:
         return {}, b""
     keys = {"objective.name": "grpo", "objective.rewards": tuple(names)}
@@ -143,13 +145,13 @@ def measure_prompts(plan: Preparation, config: RunConfig, most_tokens: int) -> P
                 is_models = most_tokens == config.model.max_seq_len
                 whose = "the model's" if is_models else "the sequence length of"
                 cause = f"a prompt of {len(row.tokens)} tokens and its completion exceed {whose}"
-                cure = "shorten or remove it, or lower --max-completion-length"
-                raise DataError(f"{piece.place}: {cause} {most_tokens} positions", cure)
+                remedy = "shorten or remove it, or lower --max-completion-length"
+                raise DataError(f"{piece.place}: {cause} {most_tokens} positions", remedy)
             row_bytes = max(row_bytes, len(row.encode()) - len(row.tokens))
             if row_bytes > MAX_ROW_BYTES:
                 cause = f"the row has {row_bytes} bytes, and may have {MAX_ROW_BYTES}"
-                cure = "remove the columns that no reward needs"
-                raise DataError(f"{piece.place}: {cause}", cure)
+                remedy = "remove the columns that no reward needs"
+                raise DataError(f"{piece.place}: {cause}", remedy)
             _require_answer(row, objective.rewards, piece.place)
         prompts += len(pieces)
         # A sample has at least `longest` tokens, so tokenizing stops at this batch or before it.

@@ -9,7 +9,7 @@ from psyche_p2p.common.text import show_count, show_duration
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.planner import find_max_growth
-from psyche_p2p.runs.creation.plan import Planner, name_round
+from psyche_p2p.runs.creation.plan import Planner
 from psyche_p2p.runs.creation.speedup import Prediction
 
 HELPFUL = 1.15
@@ -33,14 +33,14 @@ def describe_scaling(config: RunConfig, planner: Planner, predicted: Prediction)
     utilization = (
         f"{len(predicted.speeds)} machines compute {predicted.utilization:.0%} of the time"
     )
-    yield "rounds", f"about {predicted.rounds:,} of {size}, in which {utilization}"
+    yield "rounds", f"about {predicted.rounds:,}, each of {size}; {utilization}"
     yield from _describe_batch_growth(config, predicted)
     if rules.audit_permille and rules.has_ejections:
         undone = min(rules.intervals.count_undone_rounds(), predicted.rounds)
         cost = f"about {undone} rounds" if undone < predicted.rounds else "up to the whole run"
         yield (
             "",
-            f"convicting a cheater undoes {cost} ({show_duration(undone * predicted.round_s)})",
+            f"ejecting a cheater rolls back {cost} ({show_duration(undone * predicted.round_s)})",
         )
 
 
@@ -53,7 +53,8 @@ def _describe_useful_machines(config: RunConfig, planner: Planner, predicted: Pr
     enough = min(count for count, speedup in speedups.items() if HELPFUL * speedup >= best)
     if best >= HELPFUL and enough < _MACHINE_COUNTS[-1]:
         limit = f"more than about {enough} machines like this add little"
-        yield "", f"{limit} at {predicted.link_mbit:g} Mbit/s; these reach {speedups[enough]:.1f}"
+        reached = f"{enough} reach a speedup of {speedups[enough]:.1f}"
+        yield "", f"{limit} at {predicted.link_mbit:g} Mbit/s; {reached}"
 
 
 def _describe_batch_growth(config: RunConfig, predicted: Prediction) -> Lines:
@@ -93,11 +94,11 @@ def warn_of_slow_link(config: RunConfig, planner: Planner, predicted: Prediction
     if not enough:  # the run is slow for another reason
         return
     link_mbit = enough[0].link_mbit
-    exchange = f"a {name_round(config)}'s exchange takes {show_duration(predicted.transfer_s)}"
+    exchange = f"exchanging updates takes {show_duration(predicted.transfer_s)}"
     effect = "a single machine would be faster"
     if is_late:
         effect = f"rounds time out after {show_duration(config.rounds.max_round_train_s)}"
-    yield "warning", f"{predicted.link_mbit:g} Mbit/s cannot carry this model: {exchange},"
+    yield "warning", f"{predicted.link_mbit:g} Mbit/s is too slow for this model: {exchange},"
     yield "", f"and {effect}; each machine needs an uplink of about {link_mbit:g} Mbit/s"
 
 

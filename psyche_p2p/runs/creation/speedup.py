@@ -107,8 +107,8 @@ def parse_machines(text: str) -> tuple[float, ...]:
     are_usable = all(1 / _MAX_SPEED_RATIO <= speed <= _MAX_SPEED_RATIO for speed in speeds)
     if not (are_usable and 2 <= len(speeds) <= _MAX_MACHINES):
         raise ConfigError(
-            f"--predict-for {text}: this names no 2 to {_MAX_MACHINES} machines",
-            "give their number, or their relative speeds, such as 4:1:1",
+            f"--predict-for {text}: expected 2 to {_MAX_MACHINES} machines",
+            "pass their number, or their relative speeds, such as 4:1:1",
         )
     return speeds
 

@@ -22,6 +22,7 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.permission.footprint import estimate_peer_bytes
 from psyche_p2p.node.status.reporting import describe_distillation
 from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_written_bytes
+from psyche_p2p.observe.notices import BATCH_COST
 from psyche_p2p.runs.creation.defaults import LORA_OPTIMIZER, choose_rate
 from psyche_p2p.runs.creation.fit import BaseFit, fit_base
 from psyche_p2p.runs.creation.lora_defaults import (
@@ -105,6 +106,7 @@ def summarize(
         ("time", _describe_time(config, planner.measured, duration_s)),
         *_describe_predicted_time(config, planner, predicted),
         *_describe_speedup(config, planner, predicted),
+        *_describe_occupied_machines(config),
         *describe_scaling(config, planner, predicted),
         *_describe_audits(config),
         *_describe_memory(config),
@@ -177,14 +179,17 @@ def _count(number: str, noun: str) -> str:
 def _describe_method(config: RunConfig, why_full: str | None) -> Iterator[tuple[str, str]]:
     lora = config.model.lora
     if not lora.rank:
-        yield "trains", "all weights" if why_full is None else f"all weights, since {why_full}"
+        method = (
+            "full fine-tuning" if config.model.pretrained.config else "training of all parameters"
+        )
+        yield "method", method if why_full is None else f"{method}, because {why_full}"
         return
     method = f"LoRA of rank {lora.rank}"
     if config.objective.name != "dpo" and can_train_all_weights(config.model):
-        method += " (--full trains all weights)"
-    yield "trains", method
+        method += " (pass --full for full fine-tuning)"
+    yield "method", method
     if lora.quantization is Quantization.NF4:
-        yield "", "on an NF4 base, as in QLoRA (--quantization none keeps the model's own values)"
+        yield "", "on an NF4 base model, as in QLoRA (--quantization none turns this off)"
 
 
 def _describe_distillation(config: RunConfig) -> Iterator[tuple[str, str]]:
@@ -206,7 +211,7 @@ def _warn_of_few_steps(config: RunConfig, planner: Planner) -> Iterator[tuple[st
         longer = planner.choices.fill(config, {TOKENS_KEY: tokens})
         budget = f"--minutes {math.ceil(planner.estimate_duration_s(longer) / 60)}"
     cause = f"a model learns little in {_count(str(steps), 'step')}, even if its loss falls"
-    yield "warning", f"{cause}; for {ENOUGH_STEPS} or so, give {budget}"
+    yield "warning", f"{cause}; for about {ENOUGH_STEPS} steps, pass {budget}"
 
 
 def _warn_of_large_steps(
@@ -245,9 +250,9 @@ def _warn_of_low_rate(config: RunConfig) -> Iterator[tuple[str, str]]:
     rate = config.schedule.learning_rate
     usual = choose_rate(config, is_pretrained=True)
     if rate < usual / 10 and not math.isclose(rate, usual / 10):
-        method = "LoRA" if config.model.lora.rank else "all weights"
+        method = "LoRA" if config.model.lora.rank else "full fine-tuning"
         cause = f"a learning rate of {rate:g} is under a tenth of the default for {method}"
-        yield "warning", f"{cause}, and may learn little; try --learning-rate {usual:g}"
+        yield "warning", f"{cause}, so the model may learn little; try --learning-rate {usual:g}"
 
 
 def _warn_of_slow_host(config: RunConfig, measured: Measurement) -> Iterator[tuple[str, str]]:
@@ -257,12 +262,17 @@ def _warn_of_slow_host(config: RunConfig, measured: Measurement) -> Iterator[tup
     peer_s = count_rounds(config) * round_s
     if peer_s < max(_MUCH_SLOWER * script_s, script_s + _NOTICED_S):
         return
-    slower = (
-        f"even alone, this trains {round_off(peer_s / script_s)} times as long as a plain script"
+    unit = name_round(config)
+    times = f"about {show_duration(peer_s)}, and a plain script about {show_duration(script_s)}"
+    yield (
+        "warning",
+        f"per-{unit} overhead dominates this job: the CPU encodes and applies every update",
     )
-    yield "warning", f"{slower}: the CPU handles every trained weight in every {name_round(config)}"
-    remedy = LORA_OPTIONS if _could_use_lora(config.model) else "a larger --batch-size"
-    yield "", f"give {remedy}, or run a script with psyche-peer launch --local-sgd"
+    yield "", f"even on a single machine, training takes {times}"
+    yield "", "to avoid the overhead, run your own script (psyche-peer launch adds machines to it)"
+    if _could_use_lora(config.model):
+        yield "", f"to reduce the overhead, pass {LORA_OPTIONS}"
+    yield "", f"a larger --batch-size is faster, but {BATCH_COST}"
 
 
 def _warn_of_open_run(config: RunConfig) -> Iterator[tuple[str, str]]:
@@ -275,7 +285,7 @@ def _describe_time(config: RunConfig, measured: Measurement, duration_s: float) 
     trainers = config.members.init_min_members
     where = "this machine" if trainers == 1 else f"{trainers} machines like this"
     shorter = next((minutes for minutes in _SHORTER_MINUTES if duration_s > 120 * minutes), None)
-    less = f"; less with --minutes {shorter}" if shorter else ""
+    less = f"; to limit the time, pass --minutes {shorter}" if shorter else ""
     return f"about {show_duration(duration_s)} on {where} ({measured.device}){less}"
 
 
@@ -298,17 +308,26 @@ def _describe_speedup(
     setting = f"{len(speeds)} machines{ratios} at {predicted.link_mbit:g} Mbit/s"
     where = " on the fastest machine" if ratios else ""
     gain = f"about {predicted.speedup:.1f} times as fast as a plain script{where}"
-    yield "speedup", f"{gain}, from command to exit,"
+    yield "speedup", f"{gain} (estimated, including start-up),"
     yield "", f"with {setting} (--predict-for, --link-mbit)"
     unit = name_round(config)
-    size = f"{round_off(predicted.round_bytes / 1e6)} MB a {unit} ({predicted.bits}-bit updates)"
-    growth = f"; {unit}s grow {predicted.growth} times" if predicted.growth > 1 else ""
-    yield "", f"each sends and receives {size}{growth}"
+    size = f"{round_off(predicted.round_bytes / 1e6)} MB per {unit} ({predicted.bits}-bit updates)"
+    growth = f"; {unit}s become {predicted.growth} times as large" if predicted.growth > 1 else ""
+    yield "", f"each machine sends and receives {size}{growth}"
     if predicted.speedup < HELPFUL:
         yield "", f"{'a second machine' if len(speeds) == 2 else 'more machines'} will not help"
     for how, other in _list_remedies(config, planner):
         if other.speedup >= HELPFUL * max(1, predicted.speedup):
             yield "", f"{other.speedup:.1f} times with {how}"
+
+
+def _describe_occupied_machines(config: RunConfig) -> Iterator[tuple[str, str]]:
+    """Say how many machines can share a step. With local steps, `describe_scaling` does."""
+    if config.optimizer.traits.has_local_steps:
+        return
+    batch = config.rounds.global_batch_size
+    machines = _count(f"{batch:,}", "machine")
+    yield "", f"a batch size of {batch:,} can occupy at most {machines}"
 
 
 def _warn_of_few_rounds(config: RunConfig) -> Iterator[tuple[str, str]]:
@@ -321,16 +340,17 @@ def _list_remedies(config: RunConfig, planner: Planner) -> Iterator[tuple[str, P
     """Yield the prediction with each change that may raise the speedup."""
     link_mbit = _FASTER_LINK * planner.choices.link_mbit
     faster = replace(planner, choices=replace(planner.choices, link_mbit=link_mbit))
-    yield f"a link of {link_mbit:g} Mbit/s", faster.predict(config)
+    yield f"a bandwidth of {link_mbit:g} Mbit/s", faster.predict(config)
     batch = _LARGER * config.rounds.global_batch_size
     rounds = config.rounds.model_copy(update={"global_batch_size": batch})
     run = config.run.model_copy(update={"total_tokens": _LARGER * config.run.total_tokens})
     larger = config.model_copy(update={"rounds": rounds})
     if count_rounds(larger) >= MIN_ROUNDS:
-        yield f"--batch-size {batch}", planner.predict(larger)
+        yield f"--batch-size {batch}, but {BATCH_COST}", planner.predict(larger)
     else:  # too few steps would be left
         larger = larger.model_copy(update={"run": run})
-        yield f"--batch-size {batch} and --tokens {run.total_tokens}", planner.predict(larger)
+        options = f"--batch-size {batch} and --tokens {run.total_tokens}"
+        yield f"{options}, which trains longer and may overfit", planner.predict(larger)
     # LoRA in place of full fine-tuning, or a lower rank: both have smaller updates.
     rank = DEFAULT_RANK if _could_use_lora(config.model) else config.model.lora.rank // _LARGER
     if rank:
@@ -346,8 +366,11 @@ def _describe_audits(config: RunConfig) -> Iterator[tuple[str, str]]:
     """Warn if local steps amplify rounding until honest replays diverge."""
     rules = rules_of(config)
     if rules.audit_permille and rules.local_steps > MAX_AUDITED_STEPS:
-        remedy = f"--set optimizer.local_steps={MAX_AUDITED_STEPS} keeps them sharp"
-        yield "audits", f"blind beyond about {MAX_AUDITED_STEPS} local steps; {remedy}"
+        remedy = f"--set optimizer.local_steps={MAX_AUDITED_STEPS} keeps them effective"
+        yield (
+            "audits",
+            f"cannot detect cheating beyond about {MAX_AUDITED_STEPS} local steps; {remedy}",
+        )
 
 
 def _describe_memory(config: RunConfig) -> Iterator[tuple[str, str]]:
@@ -355,7 +378,7 @@ def _describe_memory(config: RunConfig) -> Iterator[tuple[str, str]]:
     line = f"{_show_gb(usual)} GB for each peer on a CPU"
     if rules_of(config).audit_permille:
         audit = estimate_replay_bytes(config)
-        line += f"; {_show_gb(audit)} GB more to audit other trainers, if it is free"
+        line += f"; {_show_gb(audit)} GB more to audit other trainers, if available"
     yield "memory", line
     for need, how in _list_savings(config):
         if need < _WORTHWHILE * usual:
@@ -385,7 +408,7 @@ def _list_savings(config: RunConfig) -> Iterator[tuple[int, str]]:
     need = least(UNIVERSAL)
     yield need, f"--max-memory {_show_gb(need)} (slower)"
     for tier in map(Tier, range(1, config.model.max_tier + 1)):
-        yield estimate_peer_bytes(config, tier), f"--tier {tier}, beside a peer at tier 0"
+        yield estimate_peer_bytes(config, tier), f"--tier {tier}, if another peer trains tier 0"
 
 
 def _round_up(size_bytes: int) -> int:
@@ -412,11 +435,9 @@ def _describe_wear(config: RunConfig, predicted: Prediction) -> Iterator[tuple[s
     daily_bytes = round_bytes * _DAY_S / predicted.round_s
     if daily_bytes > _WEARING_BYTES:
         total_bytes = round_bytes * count_rounds(config) / predicted.growth
-        rate = f"each of {machines} machines writes up to {round_off(daily_bytes / 1e9)} GB a day"
-        yield (
-            "",
-            f"{rate} ({round_off(total_bytes / 1e9)} GB in all); less with a larger --batch-size",
-        )
+        rate = f"each of {machines} machines writes up to {round_off(daily_bytes / 1e9)} GB per day"
+        yield "", f"{rate} ({round_off(total_bytes / 1e9)} GB in total)"
+        yield "", f"a larger --batch-size writes less, but {BATCH_COST}"
 
 
 def _fit_bases(config: RunConfig) -> tuple[BaseFit, ...]:
@@ -432,35 +453,36 @@ def _describe_bases(config: RunConfig, bases: Sequence[BaseFit]) -> Iterator[tup
         is_own = base.quantization is config.model.lora.quantization
         option = f"--quantization {base.quantization.value}"
         label = "GPUs" if is_own else ""
-        head = f"computed for {option}, as in this run" if is_own else f"with {option}"
+        head = f"estimated for {option}, as in this run" if is_own else f"with {option}"
         download = f"{round_off(base.download_bytes / 1e9)} GB to download"
         yield (
             label,
-            f"{head}: the base is {download}, {round_off(base.disk_bytes / 1e9)} GB on disk",
+            f"{head}: the base model is {download}, {round_off(base.disk_bytes / 1e9)} GB on disk",
         )
         for line in _describe_cards(base, samples_rollouts=bool(config.objective.rewards)):
             yield "", f"  {line}"
 
 
 def _describe_cards(base: BaseFit, *, samples_rollouts: bool) -> Iterator[str]:
-    """Describe the least card that can join, and the least one that needs no offloading."""
+    """Describe the smallest GPU that can join, and the smallest one that needs no offloading."""
     if not base.cards:
-        yield "no card can join; lower --sequence-length"
+        yield "no GPU has enough memory; lower --sequence-length"
         return
     least = base.cards[0]
     largest = base.cards[-1]
     if least.offloaded_layers:
         ram = _show_ram(base.least_ram_bytes)
-        joins = f"a card of {least.card_gb} GB and {ram} can join by offloading"
+        joins = f"{least.card_gb} GB of GPU memory and {ram} are enough with offloading"
         if samples_rollouts:
-            yield f"{joins}, but too slowly for GRPO: it reads the base for each token"
+            yield f"{joins}, but too slow for GRPO, which reads all layers for each token"
         else:
             on_slow_card, on_fast_card = least.slowdown
-            slowdown = f"{on_slow_card:g} to {on_fast_card:g} times the time"
-            yield f"{joins}; with {_show_ram(least.ram_bytes)}, that takes {slowdown}"
+            slowdown = f"{on_slow_card:g} to {on_fast_card:g} times as long"
+            yield joins
+            yield f"with {_show_ram(least.ram_bytes)}, offloading makes a step take {slowdown}"
     if not largest.offloaded_layers:
         ram = _show_ram(largest.ram_bytes)
-        yield f"a card of {largest.card_gb} GB and {ram} need no offloading"
+        yield f"{largest.card_gb} GB of GPU memory and {ram} are enough without offloading"
 
 
 def _show_ram(size_bytes: int) -> str:

@@ -136,7 +136,8 @@ def test_template_comes_from_a_file_or_a_model(tmp_path: Path, base: Path) -> No
     [
         (
             TEMPLATE.replace(END_OF_TURN, "<|im_end|>"),
-            f"'<|im_end|>', which is no special token of this model, so replies would never end; "
+            f"'<|im_end|>', which is not a special token of this model, "
+            "so replies would never end; "
             f"in a copy of the template, end each turn with {END}",
         ),
         ("{{ 'a' * 10**9 }}", "MiB of memory"),

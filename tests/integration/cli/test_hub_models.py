@@ -106,7 +106,7 @@ def test_all_weights_of_a_large_model_are_refused_before_the_download(
     [
         ("gpt2", True, "--lora-rank 8", "LoRA is not supported"),
         ("gpt_neox", True, "--quantization nf4", "LoRA is not supported"),
-        ("gpt2", True, "", "training all weights takes"),
+        ("gpt2", True, "", "full fine-tuning needs"),
         ("llama", False, "", "has no chat template"),
         ("llama", False, "--data prompts.jsonl --reward length", "has no chat template"),
     ],

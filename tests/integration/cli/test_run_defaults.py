@@ -125,7 +125,7 @@ def test_steps_of_many_rows_get_a_warning_whose_option_gives_more_steps(
     [
         ([SHORT] * 200, DISTILLATION, (64, 4, 67, 16, "warmup_stable_decay")),
         ([SHORT] * 2000, DISTILLATION, (256, 16, 30, 16, "cosine")),
-        ([{"prompt": "Who?", "answer": "7"}] * 400, GRPO, (136, 16, 69, 16, "cosine")),
+        ([{"prompt": "Who?", "answer": "7"}] * 400, GRPO, (96, 16, 69, 16, "cosine")),
     ],
 )
 def test_distillation_and_grpo_do_not_get_the_recipe(
@@ -156,7 +156,7 @@ def test_more_long_chats_stay_whole_and_the_advised_budget_has_the_steps(
     rows = [SHORT] * 197 + [LONG] * 3
     plan = Plan(tmp_path, model, rows, "--epochs 2")
     assert not plan.lost_rows
-    (budget,) = re.findall("warning: a model learns little .* give (.*)", plan.output)
+    (budget,) = re.findall("warning: a model learns little .* pass (.*)", plan.output)
     assert 39 <= Plan(tmp_path / "again", model, rows, budget).steps <= 41
 
 
@@ -172,11 +172,11 @@ def test_no_pair_is_lost_for_more_steps(tmp_path: Path, model: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "rank", "line"),
     [
-        ("", 8, "LoRA of rank 8 (--full trains all weights)"),
+        ("", 8, "LoRA of rank 8 (pass --full for full fine-tuning)"),
         ("--lora-alpha 4 --quantization nf4", 8, "on an NF4 base"),
         ("--learning-rate 2e-5", 8, "under a tenth of the default for LoRA"),
-        ("--full", 0, "trains:  all weights\n"),
-        ("--set model.max_tier=1", 0, "all weights, since LoRA has no tiers"),
+        ("--full", 0, "method:  full fine-tuning\n"),
+        ("--set model.max_tier=1", 0, "full fine-tuning, because LoRA has no tiers"),
     ],
 )
 def test_plan_names_what_is_trained(
@@ -214,7 +214,9 @@ def test_template_with_new_tokens_gets_all_weights_unless_lora_is_asked_for(
     tokenizer.add_special_tokens(["<|end|>"])
     tokenizer.save(str(base / "tokenizer.json"))
     (base / "chat_template.jinja").write_text(TEMPLATE.replace(END, "<|end|>"))
-    assert "all weights, since LoRA would freeze" in Plan(tmp_path, base, [SHORT] * 40).output
+    assert (
+        "full fine-tuning, because LoRA would freeze" in Plan(tmp_path, base, [SHORT] * 40).output
+    )
     asked = Plan(tmp_path / "asked", base, [SHORT] * 40, "--quantization none")
     assert asked.config.model.lora.rank == 8
     assert "never been trained on <|end|>" in asked.output
@@ -248,4 +250,4 @@ def test_default_suits_the_family_and_the_settings(
 def test_full_with_an_option_of_lora_is_refused_at_once(tmp_path: Path, option: str) -> None:
     result = create("no/model", "no-data", tmp_path / "run", "--full", *option.split())
     assert isinstance(result.exception, ConfigError)
-    assert "takes no option of LoRA" in str(result.exception)
+    assert "takes no LoRA options" in str(result.exception)

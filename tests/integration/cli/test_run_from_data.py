@@ -209,8 +209,8 @@ def test_options_decide_the_plan_and_one_trainer_begins(tmp_path: Path, model: P
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("--tokens 10", r"too small for one step of 4 samples of \d+ tokens; give --tokens \d+"),
-        ("--minutes 0.01", r"too small for one step .* with start-up; give --minutes \d+"),
+        ("--tokens 10", r"too small for one step of 4 samples of \d+ tokens; pass --tokens \d+"),
+        ("--minutes 0.01", r"too small for one step .* including start-up; pass --minutes \d+"),
         ("--minutes 5 --epochs 1", "a run has one budget"),
         ("--set schedule.learning_rat=1", r"did you mean schedule\.learning_rate"),
         ("--set data.sequence_length=long", "must be a whole number"),
@@ -362,7 +362,7 @@ def test_lora_run_of_a_large_model_reads_only_its_first_layers(
     monkeypatch.setattr(run_create, "available_bytes", lambda _: 500_000)
     monkeypatch.setattr(measure, "_MAX_PARAMETERS", 0)
     whole = create(deep, tmp_path / "a.txt", tmp_path / "whole", "--full")
-    assert "use LoRA: with --lora-rank 8 and no --full a trainer needs 0.5" in str(whole.exception)
+    assert "use LoRA: with --lora-rank 8 without --full a trainer needs 0.5" in str(whole.exception)
     assert not read
     result = create(deep, tmp_path / "a.txt", tmp_path / "run")
     assert result.exit_code == 0, result.output + repr(result.exception)
@@ -451,7 +451,7 @@ def test_invalid_value_is_refused_before_the_model_is_downloaded(
     [
         ("--sequence-length 9999", "max_seq_len"),
         ("--lora-rank 4 --set model.max_tier=1", "must be 0 in a LoRA run"),
-        ("--set model.lora.rank=0", "--full trains all weights"),
+        ("--set model.lora.rank=0", "for full fine-tuning, pass --full"),
     ],
 )
 def test_contradiction_is_refused_before_the_data_is_tokenized(

@@ -26,15 +26,17 @@ _TABLE = {
         f"{_PAIRS} --objective cross_entropy", "with (--field)", r"!! \1 chosen"
     ),
     "full DPO": Advice(f"{_PAIRS} --full", "without --full", _PAIRS),
-    "full LoRA": Advice(f"{_TEXT} --full --lora-rank 2", "omit it", f"{_TEXT} --lora-rank 2"),
-    "rank 0": Advice(f"{_TEXT} --set model.lora.rank=0", "; (--full)", rf"{_TEXT} \1"),
+    "full LoRA": Advice(f"{_TEXT} --full --lora-rank 2", "omit --full", f"{_TEXT} --lora-rank 2"),
+    "rank 0": Advice(f"{_TEXT} --set model.lora.rank=0", "pass (--full)", rf"{_TEXT} \1"),
     "total": Advice(f"{_TEXT} --set run.total_tokens=9000", "use (--tokens)", rf"{_TEXT} \1 9000"),
-    "few tokens": Advice(f"{_TEXT} --tokens 1", r"give (--tokens \d+) or more"),
-    "few minutes": Advice(f"{_TEXT} --minutes 0.001", r"give (--minutes \d+) or more"),
-    "few steps": Advice(f"{_CHATS} --epochs 1", r"or so, give (--epochs [\d.]+)", _ANOTHER),
+    "few tokens": Advice(f"{_TEXT} --tokens 1", r"pass (--tokens \d+) or more"),
+    "few minutes": Advice(f"{_TEXT} --minutes 0.001", r"pass (--minutes \d+) or more"),
+    "few steps": Advice(f"{_CHATS} --epochs 1", r"steps, pass (--epochs [\d.]+)", _ANOTHER),
     "low rate": Advice(f"{_TEXT} --learning-rate 1e-6", r"try (--learning-rate \S+)", _ANOTHER),
     "long run": Advice(
-        f"{_TEXT} --tokens 10000000000", r"less with (--minutes \d+)", rf"{_TEXT} --out other \1"
+        f"{_TEXT} --tokens 10000000000",
+        r"the time, pass (--minutes \d+)",
+        rf"{_TEXT} --out other \1",
     ),
     "speeds": Advice(f"{_FILE} --machines 2:1", "is now (.*)", rf"{_FILE} \1"),
     "one speed": Advice(f"{_FILE} --predict-for 1", "such as (.*)", r"!! --predict-for \1"),

@@ -61,7 +61,7 @@ def test_create_reports_the_traffic_and_the_disk_requirement(tmp_path: Path) -> 
     named = ("--predict-for", "4:1:1", "--link-mbit", "0.01")
     output = create("--out", str(tmp_path / "run"), "--no-checkpoint", *named).stdout
     assert "with 3 machines of speeds 4:1:1 at 0.01 Mbit/s" in output
-    assert "each sends and receives 0.6 MB a round (2-bit updates)" in output
+    assert "each machine sends and receives 0.6 MB per round (2-bit updates)" in output
     assert "more machines will not help" in output
     assert "up to 17 GB of updates and weights" in output
     assert "0.013 GB of checkpoints" in output

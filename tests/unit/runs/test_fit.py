@@ -83,10 +83,10 @@ def test_plan_of_grpo_promises_no_speed_for_offloading() -> None:
     config = make_lora_run("8B", "nf4")
     objective = config.objective.model_copy(update={"name": "grpo", "rewards": ("json",)})
     text = describe_gpus(config.model_copy(update={"objective": objective}))
-    assert "too slowly for GRPO" in text
-    assert "times the time" not in text
+    assert "too slow for GRPO" in text
+    assert "times as long" not in text
 
 
 def test_plan_says_when_no_card_can_join() -> None:
     config = with_changes(make_lora_run("70B", "nf4"), {"data.sequence_length": 131_072})
-    assert "no card can join; lower --sequence-length" in describe_gpus(config)
+    assert "no GPU has enough memory; lower --sequence-length" in describe_gpus(config)

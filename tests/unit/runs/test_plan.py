@@ -155,7 +155,12 @@ def describe(**model: Any) -> str:
 
 
 def test_summary_states_the_time_and_how_to_lower_it() -> None:
-    assert "about 4 h on this machine (1 CPU thread); less with --minutes 60" in describe()
+    assert "about 4 h on this machine (1 CPU thread); " in describe()
+    assert "to limit the time, pass --minutes 60" in describe()
+
+
+def test_summary_says_how_many_machines_share_a_step() -> None:
+    assert "a batch size of 16 can occupy at most 16 machines" in describe()
 
 
 def test_summary_suggests_lora_only_where_it_is_supported() -> None:
@@ -165,13 +170,15 @@ def test_summary_suggests_lora_only_where_it_is_supported() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("steps", "line"), [(32, ""), (64, "blind beyond about 32 local steps;")])
+@pytest.mark.parametrize(
+    ("steps", "line"), [(32, ""), (64, "cheating beyond about 32 local steps;")]
+)
 def test_summary_says_where_audits_are_blind(steps: int, line: str) -> None:
     planner = make_planner()
     run = {"optimizer.name": "muloco", "optimizer.local_steps": steps, "run.total_tokens": 10**9}
     text = "\n".join(summarize(with_changes(planner.config, run), planner).lines)
     assert line in text
-    assert ("blind" in text) == bool(line)
+    assert ("cannot detect" in text) == bool(line)
 
 
 def list_warnings(planner: Planner) -> list[str]:
@@ -187,7 +194,7 @@ def list_warnings(planner: Planner) -> list[str]:
 @pytest.mark.slow
 def test_too_few_steps_get_a_warning_with_a_budget_that_has_enough(unit: str, amount: Any) -> None:
     (warning,) = list_warnings(make_planner(**{unit: amount}))
-    advised = make_planner(**{unit: int(warning.partition(f"give --{unit} ")[2])})
+    advised = make_planner(**{unit: int(warning.partition(f"pass --{unit} ")[2])})
     assert count_rounds(advised.plan_fine_tuning())[0] in (40, 41)
     assert not list_warnings(make_planner(tokens=30 * 4 * 1024))
 
@@ -203,8 +210,10 @@ def test_rate_under_a_tenth_of_the_default_gets_a_warning() -> None:
 def test_host_that_holds_up_a_lone_gpu_gets_a_warning_unless_it_costs_only_seconds() -> None:
     gpu = replace(MEASURED, is_on_cpu=False, sample_s=0.02)
     (warning,) = list_warnings(replace(make_planner(), measured=gpu))
-    assert "even alone, this trains 19 times as long as a plain script" in warning
-    assert "give --lora-rank 8 and no --full" in warning
+    assert "training takes about 8 min, and a plain script about 24 s" in warning
+    assert "psyche-peer launch" in warning
+    assert "--batch-size is faster, but fewer steps can give a worse model" in warning
+    assert "pass --lora-rank 8 without --full" in warning
     assert not list_warnings(replace(make_planner(), measured=gpu.scale(0.1, 0.1)))
 
 

@@ -5,6 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from lab.sim.network import LinkModel
+from lab.sim.schedule import Schedule
+from lab.sim.world import SEQUENCE_LENGTH, World
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
@@ -47,7 +50,8 @@ def test_growth_leaves_the_planned_steps_or_1000(optimizer: str, samples: int) -
     grown = rules.batch_size * find_max_growth(rules)
     local_steps = rules.count_local_steps(grown) if rules.has_local_steps else 1
     assert min(1000, count_steps(config)) <= local_steps * rules.total_samples / grown
-    assert (grown > rules.batch_size) == (optimizer == "muloco" or samples == 10**6)
+    if samples == 10**6:
+        assert grown > rules.batch_size, "a run with steps to spare may still grow"
 
 
 def test_given_values_win() -> None:
@@ -68,3 +72,38 @@ def test_rule_applies_to_a_budget_in_minutes(minutes: int, batch: int) -> None:
     config = plan_recipe(planner, sample_rows=1)
     assert config.rounds.global_batch_size == batch
     assert 0.85 < planner.estimate_duration_s(config) / (60 * minutes) <= 1
+
+
+def simulate_steps(config: RunConfig) -> int:
+    """Count the steps of four GPUs at 20 Mbit/s, which train LoRA on a model of 1B parameters."""
+    machines = 4
+    bytes_per_ms = 125 * 20
+    sample_s = 0.08  # on a simulated RTX 4090
+    schedule = Schedule(
+        seed=0,
+        peers=machines,
+        rounds=count_steps(config),
+        samples=config.rounds.global_batch_size,
+        max_batch_growth=config.rounds.max_batch_growth,
+        max_round_s=config.rounds.max_round_train_s,
+        optimizer=config.optimizer.name,
+        parameters=5_500_000,
+        links=LinkModel(latency_ms=10, jitter_ms=2, bandwidth_bytes_per_ms=bytes_per_ms),
+        uplinks=(bytes_per_ms,) * machines,
+        speeds=(round(SEQUENCE_LENGTH / sample_s),) * machines,
+        steps_ms=(40,) * machines,
+        apply_ms=165,
+        audit_fraction=0.0,
+    )
+    world = World(schedule)
+    assert not world.run(limit_ms=10**8).violations
+    return world.peers[0].disk.states[-1].closed_count
+
+
+@pytest.mark.nightly
+def test_four_gpus_on_slow_connections_take_the_planned_steps() -> None:
+    """The budget is two epochs over 50,000 short chats."""
+    planned = plan_recipe(make_planner(tokens=6080 * LENGTH), sample_rows=16)
+    assert simulate_steps(planned) == count_steps(planned) == 1013
+    growing = make_planner(tokens=6080 * LENGTH, changes={"rounds.max_batch_growth": 16})
+    assert simulate_steps(plan_recipe(growing, sample_rows=16)) < 200

@@ -88,9 +88,9 @@ def test_timeout_follows_the_update_unless_it_is_given(
 
 def test_plan_names_the_limits_of_many_peers() -> None:
     text = describe(make_planner(JOBS["100M"], 32))
-    assert "rounds: about 98 of" in text
+    assert "rounds: about 98, each of" in text
     assert "grows from 262k to 4.19M tokens, which may exceed the critical batch size" in text
-    assert "convicting a cheater undoes about 40 rounds" in text
+    assert "ejecting a cheater rolls back about 40 rounds" in text
     assert "extrapolated from small models" in text
     assert "machines like this add little at 20 Mbit/s" in text
     assert "warning" not in text
@@ -113,7 +113,7 @@ def test_link_that_cannot_carry_the_model_gets_a_warning_with_one_that_can(
     assert effect in text
     (needed_mbit,) = re.findall(r"an uplink of about (\d+) Mbit/s", text)
     advised = given(make_planner(JOBS["1.2B"], 8, int(needed_mbit)), changes)
-    assert "cannot carry" not in describe(advised)
+    assert "too slow" not in describe(advised)
     assert advised.predict(advised.plan_preset()).speedup > 1
 
 

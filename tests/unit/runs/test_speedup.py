@@ -149,7 +149,7 @@ def advise(**choices: Any) -> str:
 def test_summary_says_when_a_second_machine_will_not_help_and_what_would() -> None:
     slow = advise(link_mbit=10)
     assert "a second machine will not help" in slow
-    for remedy in ("a link of 100 Mbit/s", "--batch-size 64 and --tokens", "--lora-rank 8"):
+    for remedy in ("a bandwidth of 100 Mbit/s", "--batch-size 64 and --tokens", "--lora-rank 8"):
         assert f" times with {remedy}" in slow
     fast = advise(link_mbit=1000)
     assert "will not help" not in fast
@@ -181,8 +181,8 @@ def test_summary_states_the_writes_of_a_day_only_above_100_gb() -> None:
     def describe_disk(sample_s: float) -> str:
         planner = make_planner(changes=RUN_OF_48, link_mbit=1e6, tokens=100 * 48 * 1024)
         planner = replace(planner, measured=replace(IDEAL, sample_s=sample_s))
-        return summarize(planner.plan_fine_tuning(), planner).lines[-1]
+        return "\n".join(summarize(planner.plan_fine_tuning(), planner).lines)
 
     # A round writes two updates of 70 MB, a 16th of a snapshot of 1.6 GB, and a tenth of 540 MB.
-    assert "each of 2 machines writes up to 110 GB a day (29 GB in all)" in describe_disk(9.6)
-    assert describe_disk(11).startswith("disk:")
+    assert "each of 2 machines writes up to 110 GB per day (29 GB in total)" in describe_disk(9.6)
+    assert describe_disk(11).splitlines()[-1].startswith("disk:")
