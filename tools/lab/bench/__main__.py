@@ -8,23 +8,23 @@ from psyche_p2p.cli import LazyCommand, LazyGroup
 from psyche_p2p.cli.exit_codes import run_command
 
 BENCHMARKS = {
-    "audits": "The distances of audits, the rounds until an ejection, and the harm of attacks.",
+    "audits": "Accuracy of audits, time to eject an attacker, and the cost of attacks.",
     "chats": "CPU time to prepare chats, against datasets.map, and their padding.",
-    "competitors": "Four real peers against torchft and hivemind, with slow links and a kill.",
+    "competitors": "Pre-training against torchft and hivemind, with low bandwidth and a crash.",
     "community": "Sixteen unequal virtual peers on home connections, against fewer machines.",
-    "curve": "The presets' losses and their leaps, and nano against a stored curve.",
+    "curve": "Loss curves and loss spikes of the presets.",
     "demo": "Held-out loss and text of the README's tools/localnet.",
-    "distill": "The three stages of distillation with tiny models, against the data alone.",
+    "distill": "Three-stage distillation of tiny models, against training only on the data.",
     "endurance": "Growth of memory, open files, round time and disk over 20,000 rounds.",
-    "fleet": "Up to 32 real peers, or 100M parameters: roots, loss and traffic.",
-    "gpu": "Memory and time on a GPU, computed on a simulated one.",
-    "grid": "Simulated round time against the fastest machine, over speeds and links.",
-    "home": "Recovery of a few machines from sleep, kills, full disks and floods.",
+    "fleet": "Consistency, loss and traffic with 32 real peers, or with 100M parameters.",
+    "gpu": "Estimated GPU memory and time, from a simulated GPU.",
+    "grid": "Simulated throughput against the fastest machine, by speeds and bandwidth.",
+    "home": "Fault tolerance: suspended machines, crashes, full disks and message floods.",
     "large": "Memory and time of every stage with an 8B model in NF4, on two real peers.",
     "sybils": "Held-out loss increase from 100 Sybil identities in an open run.",
     "nat": "Connections, training and recovery across real NAT routers.",
-    "pace": "Two real peers against one machine and DDP, at a GPU's pace.",
-    "plan": "The time and memory that run create prints, against a real peer's.",
+    "pace": "Speedup over a single machine beside DDP, with simulated GPU compute.",
+    "plan": "The time and memory that run create predicts, against a real peer's.",
     "plots": "Redraw the documentation's plots from the committed results.",
     "speedup": "Time to equal held-out loss against one machine, DDP and DiLoCo.",
     "synergy": "Held-out loss of tier mixes with the suffix gate, distillation and helper mode.",
@@ -55,10 +55,10 @@ _MODULES = {
 _HARNESSES = {
     "simulate-training": LazyCommand(
         "lab.simulate_training:simulate_training",
-        "Several peers in one process.",
+        "Train several peers in one process.",
     ),
-    "soak": LazyCommand("lab.soak.__main__:soak", "A local network under random faults."),
-    "wan": LazyCommand("lab.wan.__main__:wan", "Any command behind emulated WAN links."),
+    "soak": LazyCommand("lab.soak.__main__:soak", "Run a local network under random faults."),
+    "wan": LazyCommand("lab.wan.__main__:wan", "Run any command on an emulated WAN."),
 }
 
 
@@ -72,7 +72,12 @@ _HARNESSES = {
     epilog="Example: tools/bench pace --quick",
 )
 def bench() -> None:
-    """Run a benchmark. Most print lines of JSON; ratios are measured within one run."""
+    """Run a benchmark.
+
+    Each benchmark's --help explains its method. With --check, a benchmark fails if a figure is out
+    of bounds. A figure that is known to miss its aim is printed with that aim, and is checked
+    against its documented result with a margin of 5%. The results are in docs/benchmarks.md.
+    """
 
 
 if __name__ == "__main__":

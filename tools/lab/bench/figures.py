@@ -20,16 +20,20 @@ REGRESSION_MARGIN = 0.05
 """The fraction by which a figure that misses its aim may be worse than its documented result."""
 Result = dict[str, float]
 shared_options = with_options(
-    click.option("--quick", is_flag=True, help="A smaller size, of five minutes at most."),
+    click.option(
+        "--quick", is_flag=True, help="Run a smaller size, which takes at most five minutes."
+    ),
     click.option(
         "--keep",
         type=PATH,
-        help="Keep each finished part in this directory, and reuse those that it holds.",
+        help="Save partial results in this directory, and reuse those that it has.",
     ),
     click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON."),
     check_option,
 )
-seed_option = click.option("--seed", type=click.IntRange(0), default=0, show_default=True)
+seed_option = click.option(
+    "--seed", type=click.IntRange(0), default=0, show_default=True, help="The random seed."
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,13 +49,16 @@ LIMITS = {
     "names",
     multiple=True,
     type=click.Choice(["pairs", *SCENES]),
-    help="Repeatable.  [default: all]",
+    help="A scenario to run. Repeatable.  [default: all]",
 )
 @click.option("--seed", default=0, show_default=True, help="The seed of keys, data and links.")
 @click.option("--check", is_flag=True, help="Fail if a figure misses its limit.")
 @click.option("--keep", type=click.Path(path_type=Path), help="A new directory for peers' logs.")
 def bench(names: tuple[str, ...], seed: int, check: bool, keep: Path | None) -> None:
-    """Connect homes behind nftables routers, in sealed network namespaces. Needs root."""
+    """Test connectivity, training and recovery across NAT routers.
+
+    The routers are real nftables rules in isolated network namespaces, so this needs root.
+    """
     missed: list[str] = []
     with tempfile.TemporaryDirectory(prefix="psyche-nat-") as scratch:
         for name in names or ("pairs", *SCENES):

@@ -1,13 +1,15 @@
 """Measure the held-out loss increase from Sybil keys in an open run with four honest peers.
 
-The simulator plays the run, so the real coordinator gives out slots, logs audits and accepts
-updates. Its log is then trained in one process with the real optimizer and aggregator: honest peers
-train their batches, and every accepted update of a key is an attack at the norm bound.
+The simulator runs the real coordinator, which assigns samples, records audits and accepts updates.
+Its log is then replayed in one process with the real optimizer and aggregator. Honest peers train
+on their batches, and every accepted update of a Sybil key is an attack at the norm bound.
 
-Impatient keys attack from their first round. A patient attacker trains honestly until its
-probation ends, and is never audited again. It keeps the slot of all its keys for the one that has
-passed, so its attack is in every measured round. With `--check`, exit code 11 if the impatient keys
-cost more than 0.01 nats. Nothing but its weight limits a patient one, whose cost is only reported.
+Impatient keys attack from their first round. A patient attacker trains honestly until its probation
+ends, and is never audited again. It reserves its keys' shared training slot for the key that has
+passed, so it attacks in every measured round.
+
+With --check, the exit code is 11 if the impatient keys cost more than 0.01 nats. The patient
+attacker is limited only by its weight in the average, and its cost is reported without a bound.
 """
 
 from __future__ import annotations
@@ -152,9 +154,23 @@ def train(log: Log, seed: int, sabotage: Sabotage) -> Outcome:
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench sybils --seed 1 --check")
-@click.option("--seed", type=click.IntRange(0, 100), default=0, show_default=True)
-@click.option("--keys", type=click.IntRange(1, 250), default=100, show_default=True)
-@click.option("--rounds", type=click.IntRange(8, 1024), default=64, show_default=True)
+@click.option(
+    "--seed", type=click.IntRange(0, 100), default=0, show_default=True, help="The random seed."
+)
+@click.option(
+    "--keys",
+    type=click.IntRange(1, 250),
+    default=100,
+    show_default=True,
+    help="The number of Sybil keys.",
+)
+@click.option(
+    "--rounds",
+    type=click.IntRange(8, 1024),
+    default=64,
+    show_default=True,
+    help="The number of rounds.",
+)
 @check_option
 def bench(seed: int, keys: int, rounds: int, check: bool) -> ExitCode:
     torch.set_num_threads(1)

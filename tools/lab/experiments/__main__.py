@@ -61,9 +61,11 @@ def _parse_mixes(
     metavar="TIERS",
     default=MIXES,
     callback=_parse_mixes,
-    help=f"Repeatable. Default: {' '.join(MIXES)}.",
+    help=f"The peers' tiers in one run. Repeatable. Default: {' '.join(MIXES)}.",
 )
-@click.option("--rounds", type=click.IntRange(1), default=64, show_default=True)
+@click.option(
+    "--rounds", type=click.IntRange(1), default=64, show_default=True, help="Rounds to train."
+)
 @click.option(
     "--seeds", type=click.IntRange(1), default=1, show_default=True, help="Number of seeds."
 )
@@ -75,7 +77,14 @@ def _parse_mixes(
     "of the model's size.",
 )
 @changes_option
-@click.option("--out", "folder", type=PATH, default=Path("experiments"), show_default=True)
+@click.option(
+    "--out",
+    "folder",
+    type=PATH,
+    default=Path("experiments"),
+    show_default=True,
+    help="The directory for results and logs.",
+)
 @click.option("--quick", is_flag=True, help=f"{_QUICK_ROUNDS} rounds of the first two mixes.")
 def experiments(
     mixes: list[tuple[int, ...]],
@@ -89,9 +98,9 @@ def experiments(
 ) -> int:
     """Train every mix of tiers with real peers, and compare held-out losses and memory.
 
-    The first mix is the baseline. All mixes share the same 12 samples of 128 tokens a round
-    equally, and take one local step. A mix of one peer is the lone peer: it gets the samples of one
-    of the baseline's peers.
+    The first mix is the baseline. In each round, a mix divides the same 12 samples of 128 tokens
+    equally among its peers, which take one local step. A mix with a single peer is the exception:
+    it gets as many samples as one of the baseline's peers.
 
     Every run leaves its record and its logs in --out. Completed runs are skipped and failed ones
     repeated, so the same command resumes. The table (table.md) and the plot (losses.svg) are
@@ -99,11 +108,12 @@ def experiments(
 
     \b
     Exit codes:
-      0    every run has one root and no leap above 1 nat, and is within 15% of the baseline
+      0    in every run, the peers agree on the parameters, no loss spike
+           exceeds 1 nat, and the loss is within 15% of the baseline
       2    wrong options
       3    the configuration is wrong
       5    storage error
-      11   a run failed, or missed one of these bars
+      11   a run failed, or missed one of these bounds
       130  interrupted
     """
     stop_on_signals()

@@ -19,12 +19,12 @@ _COLUMNS = (
     "tokens",
     "held-out loss, by tier",
     "against the baseline",
-    "against the lone peer",
-    "largest leap",
-    "roots",
-    "accepted",
+    "against a single peer",
+    "largest loss spike",
+    "parameter roots",
+    "accepted updates",
     "peak MB of a round, by tier",
-    "highest peak",
+    "peak MB with audits",
     "seconds",
 )
 
@@ -67,9 +67,9 @@ def _judge(record: Record, baseline: Record) -> Iterator[str]:
         yield from record.problems
         return
     if not record.has_one_root:
-        yield "the peers do not share one root"
+        yield "the peers disagree on the parameters"
     if (leap := measure_leap(record.losses)) > MAX_LEAP:
-        yield f"the loss leapt by {leap:.2f} nats"
+        yield f"the loss spiked by {leap:.2f} nats"
     if len(record.heldout) < len(set(record.cell.tiers)):
         yield "a tier has no held-out loss"
     full_loss = _get_loss(baseline)
@@ -84,7 +84,7 @@ def curves_of(records: Sequence[Record]) -> dict[str, list[Curve]]:
     """Return the training loss of all runs, by mix."""
     curves: dict[str, list[Curve]] = {}
     for record in records:
-        name = "a lone peer" if _is_lone(record) else f"tiers {record.cell.mix}"
+        name = "a single peer" if _is_lone(record) else f"tiers {record.cell.mix}"
         curves.setdefault(name, []).append(dict(enumerate(record.losses)))
     return curves
 

@@ -61,17 +61,32 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
 @click.option(
     "--byzantine", type=click.IntRange(0, 255), default=None, help="Number of Byzantine peers."
 )
-@click.option("--loss", type=click.FloatRange(0, 0.9), default=0.0, help="Share of messages lost.")
+@click.option(
+    "--loss", type=click.FloatRange(0, 0.9), default=0.0, help="Fraction of messages that are lost."
+)
 @click.option("--rounds", type=click.IntRange(1, 100_000), default=None, help="Rounds to train.")
-@click.option("--seed", type=int, default=0, show_default=True, help="Determines the whole run.")
-@click.option("--latency", type=click.IntRange(0, 10_000), default=50, help="Link delay in ms.")
+@click.option(
+    "--seed",
+    type=int,
+    default=0,
+    show_default=True,
+    help="The random seed, which determines the whole run.",
+)
+@click.option(
+    "--latency", type=click.IntRange(0, 10_000), default=50, help="Network latency in ms."
+)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 @click.option(
     "--timeline",
     type=click.Path(path_type=Path, dir_okay=False),
     help="Draw the run as an HTML page.",
 )
-@click.option("--random", "is_random", is_flag=True, help="Draw faults and links from the seed.")
+@click.option(
+    "--random",
+    "is_random",
+    is_flag=True,
+    help="Generate faults and network conditions from the seed.",
+)
 @click.option(
     "--schedules", type=int, default=1, help="With --random: number of consecutive seeds."
 )
@@ -85,13 +100,13 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
     "--convictions",
     "kind",
     flag_value="convictions",
-    help="With --random: runs of 4 to 9 peers, aimed at convictions and rewinds.",
+    help="With --random: runs of 4 to 9 peers that test ejections and rollbacks.",
 )
 @click.option(
     "--shards",
     "kind",
     flag_value="shards",
-    help="With --random: runs of 8 to 13 peers in groups, aimed at sharded aggregation.",
+    help="With --random: runs of 8 to 13 peers that test sharded aggregation.",
 )
 @click.option(
     "--returns",
@@ -99,7 +114,11 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
     flag_value="returns",
     help="With --random: runs of 3 peers, of which one returns as another goes offline.",
 )
-@click.option("--clean-links", is_flag=True, help="With --random: links that only delay.")
+@click.option(
+    "--clean-links",
+    is_flag=True,
+    help="With --random: connections have latency, but no other faults.",
+)
 def simulate(
     peers: int | None,
     byzantine: int | None,
@@ -116,10 +135,11 @@ def simulate(
     kind: str | None,
     clean_links: bool,
 ) -> None:
-    """Simulate a run on virtual time and check every invariant at every event.
+    """Simulate consensus and training rounds, and check every invariant after every event.
 
-    With --random, seeds that end in 9 have rounds of five minutes, if they draw up to 8 peers.
-    The exit code is 0 if all invariants held, and 11 otherwise.
+    The simulation uses a virtual clock, and is deterministic for a given seed. With --random, seeds
+    that end in 9 have rounds of five minutes if their run has at most 8 peers. The exit code is 0
+    if all invariants held, and 11 otherwise.
     """
     exits = click.get_current_context().exit
 
@@ -187,7 +207,7 @@ def _search(seeds: range, draw: Callable[[int], Schedule], kind: str) -> int:
             click.echo(f"seed {seed} did not finish: {cause}", err=True)
         if time.monotonic() - printed_s > PROGRESS_S:
             printed_s = time.monotonic()
-            click.echo(f"{seed - seeds.start + 1} of {len(seeds)} schedules held", err=True)
+            click.echo(f"{seed - seeds.start + 1} of {len(seeds)} schedules passed", err=True)
     click.echo(f"{len(seeds)} schedules, no violation")
     for feature, count in counts.items():
         click.echo(f"{count:8} {feature}")

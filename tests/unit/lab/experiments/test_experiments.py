@@ -65,8 +65,8 @@ def test_a_close_mix_and_a_far_worse_lone_peer_miss_no_bar() -> None:
         (record_of("0,1,1", 2.31, 2.2), "the loss of tier 0 is 15.5% above the baseline's"),
         (record_of("0,1,1", 2.0, 2.31), "the loss of tier 1 is 15.5% above the baseline's"),
         (record_of("0,1,1", 2.0), "a tier has no held-out loss"),
-        (replace(MIXED, has_one_root=False), "the peers do not share one root"),
-        (replace(MIXED, losses=[5.0, 3.0, 3.6, 4.1, 2.0]), "the loss leapt by 1.10 nats"),
+        (replace(MIXED, has_one_root=False), "the peers disagree on the parameters"),
+        (replace(MIXED, losses=[5.0, 3.0, 3.6, 4.1, 2.0]), "the loss spiked by 1.10 nats"),
         (replace(MIXED, problems=["out of luck"], losses=[]), "out of luck"),
     ],
 )

@@ -91,8 +91,8 @@ def count_audits(seed: int, audits: int) -> Result:
 def honest(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
     """Check that no honest peer is accused, with each optimizer, tiers, a join and restarts.
 
-    The world itself fails at an accusation, an ejection or a second root. There are 800 audits;
-    with --quick, 100.
+    Any accusation, ejection or disagreement on the parameters fails the benchmark, even without
+    --check. The virtual peers run 800 audits, or 100 with --quick.
     """
     torch.set_num_threads(1)
     each = 50 if quick else 400
@@ -125,16 +125,23 @@ def _is_ejected(observer: Machine) -> bool:
 
 
 @click.command(epilog="Example: tools/bench audits ejection --quick --check")
-@click.option("--machines", "sizes", type=click.IntRange(2), multiple=True, help="[default: 3, 8]")
+@click.option(
+    "--machines",
+    "sizes",
+    type=click.IntRange(2),
+    multiple=True,
+    help="The number of machines.  [default: 3, 8]",
+)
 @seed_option
 @shared_options
 def ejection(
     sizes: Sequence[int], seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool
 ) -> ExitCode:
-    """Measure the rounds until equal machines eject a steady cheater, and a saboteur.
+    """Measure how many rounds equal machines need to eject a cheater or a saboteur.
 
-    The cheater trains on other text, and the saboteur pushes in one direction as far as the norm
-    bound allows. Each has 20 seeds from --seed on; with --quick 5, and only three machines.
+    The cheater always trains on other text. The saboteur pushes the weights in one direction, as
+    far as the norm bound allows. Each case runs 20 seeds, starting at --seed. --quick runs 5 seeds,
+    with three machines only.
     """
     torch.set_num_threads(1)
 
@@ -203,10 +210,11 @@ def _play(scene: Callable[[World], float], seed: int) -> Result:
 @seed_option
 @shared_options
 def escapes(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
-    """Check that neither a sleeping judge nor the run's end lets a cheater go, and at what cost.
+    """Check that a cheater is ejected even if an auditor is suspended, or the run is ending.
 
-    The cheater in the last third of 96 rounds has 10 seeds from --seed on, and the sleeping judge
-    has 5. With --quick each has 2.
+    In one case (5 seeds, starting at --seed), a peer that should confirm the failed audit is
+    suspended. In the other (10 seeds), a peer cheats only in the last third of 96 rounds. --quick
+    runs 2 seeds of each. The benchmark also reports the overhead of a run's final audits.
     """
     torch.set_num_threads(1)
 
@@ -306,11 +314,12 @@ class _Case:
 @seed_option
 @shared_options
 def harm(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
-    """Measure the final loss and the time lost when one of five attacks, against an honest run.
+    """Measure the cost in loss and time when one of five peers attacks, against an honest run.
 
-    Runs have 160 rounds, and attacks begin in round 40. A brief one ends after 30 rounds, and a
-    slight one adds a tenth of the update's norm. Figures are means of two seeds from --seed on. The
-    first also plays the gross attacks without audits. With --quick: one seed, and only the push.
+    Runs have 160 rounds, and attacks begin in round 40. A brief attack ends after 30 rounds, and a
+    slight attack adds a tenth of the update's norm. Figures are means of two seeds, starting at
+    --seed. The first seed also runs the blatant attacks without audits. --quick runs one seed, and
+    only the attack that pushes the weights in a fixed direction.
     """
     torch.set_num_threads(1)
     seeds, gross = range(seed, seed + (1 if quick else 2)), _GROSS[: 1 if quick else None]

@@ -7,11 +7,11 @@ import click
 from psyche_p2p.cli import LazyCommand, LazyGroup
 
 PARTS = {
-    "distances": ("distances", "Honest and false work against its replay, in one process."),
-    "honest": ("attacks", "Honest virtual peers that join, restart and audit each other."),
+    "distances": ("distances", "The error of honest and dishonest updates against their replay."),
+    "honest": ("attacks", "False accusations among honest peers that join and restart."),
     "ejection": ("attacks", "The rounds until virtual peers eject a cheater or a saboteur."),
-    "escapes": ("attacks", "A sleeping judge, a late cheater, and the cost of last audits."),
-    "harm": ("attacks", "The final model and the time lost, after one of five has attacked."),
+    "escapes": ("attacks", "Whether a suspended auditor or the run's end saves a cheater."),
+    "harm": ("attacks", "The cost in loss and time when one of five peers attacks."),
 }
 
 

@@ -225,9 +225,9 @@ def _list_figures(folder: Path, seed: int, quick: bool) -> Iterator[Figure]:
 def distances(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
     """Check that honest work is close to its replay, and work on other samples is not.
 
-    SmolLM2-135M trains on eight samples in bf16, with LoRA and in full, at 1, 2 and 4 bits. A model
-    of 4.3M parameters takes 16 to 128 local steps. Then about 1,200 honest rounds of tiny models
-    are audited. With --quick: LoRA, 16 steps and 240 rounds.
+    SmolLM2-135M trains on eight samples in bf16, with LoRA and with full fine-tuning, at 1, 2 and 4
+    bits. A model of 4.3M parameters takes 16 to 128 local steps. Then about 1,200 honest rounds of
+    tiny models are audited. --quick covers only LoRA, 16 local steps and 240 rounds.
     """
     torch.set_num_threads(1)
     gc.freeze()  # as the trainer process does: an audit collects garbage before a second model

@@ -1,15 +1,17 @@
 """Pre-train with sixteen unequal peers on home connections, and compare losses at equal time.
 
-Whole virtual peers of three tiers train a Llama of 98k parameters on English, with shards, audits
-and churn. Time is simulated: passes and transfers last as long as those of 10M parameters on
-consumer GPUs with uplinks of 8 to 40 Mbit/s. The protocol has the settings of `llama-100m`.
+Virtual peers of three tiers train a Llama of 98k parameters on English text, with sharded
+aggregation, audits and churn. Time is simulated: compute and transfers take as long as for 10M
+parameters on consumer GPUs with uplinks of 8 to 40 Mbit/s. The protocol has the settings of
+`llama-100m`.
 
 The baselines are the five tier-0 peers, and the fastest machine with dense Muon. Each completes
 its own learning rate schedule in the community's time. A speedup is the time that the fastest
 machine needs for a run's final loss, divided by the run's time. A separate run has a cheater.
 
---check bounds safety and the fairness of the comparison, and no loss. It takes about 25 CPU
-minutes. --quick has too few rounds for meaningful losses. --keep also keeps the peers' logs.
+--check tests safety and the fairness of the comparison, but sets no bound on the loss. The
+benchmark takes about 25 CPU minutes. --quick has too few rounds for meaningful losses. --keep also
+keeps the peers' logs.
 """
 
 from __future__ import annotations

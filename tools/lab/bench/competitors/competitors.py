@@ -1,7 +1,7 @@
 """Pre-train with psyche-p2p, torchft's Streaming DiLoCo and hivemind.Optimizer, on four real peers.
 
 All train the same Llama of 262k parameters on the same samples, with the same Muon. Compute is
-simulated: gradients are real, and a sleep extends each sample to 0.15 s. Each peer has 2 Mbit/s up
+simulated: gradients are real, and a delay extends each sample to 0.15 s. Each peer has 2 Mbit/s up
 and 10 down, and one gets SIGKILL halfway. Our peers audit each other. A speedup is the time that a
 single machine needs for a run's final held-out loss, divided by the run's time.
 
@@ -156,14 +156,20 @@ def _print_curve(name: str, curve: Mapping[float, float], killed_s: float | None
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench competitors --keep results --check")
-@click.option("--seed", "seeds", multiple=True, type=click.IntRange(0), help="[default: 1 and 2]")
+@click.option(
+    "--seed",
+    "seeds",
+    multiple=True,
+    type=click.IntRange(0),
+    help="A random seed. Repeatable.  [default: 1 and 2]",
+)
 @click.option(
     "--system",
     "systems",
     multiple=True,
     type=click.Choice(SYSTEMS),
     default=SYSTEMS,
-    help="Repeatable.  [default: all]",
+    help="A system to run. Repeatable.  [default: all]",
 )
 @click.option("--tune", is_flag=True, help=f"Repeat the tuning runs, on seed {TUNING_SEED}.")
 @shared_options

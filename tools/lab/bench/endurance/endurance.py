@@ -1,12 +1,13 @@
-"""Run two real peers for 20,000 fast rounds, and look for anything that grows.
+"""Run two real peers for 20,000 fast rounds, and look for resource leaks.
 
-The peers are the shipped program, with audits. They train 12,000 parameters on one short sample
-each, and a membership epoch lasts 90 s. Their stores fill early, and Chromium shows the
-founder's dashboard throughout. The founder is killed and restarted after a tenth of the rounds.
+The peers train 12,000 parameters on one short sample each, with audits, and renew their membership
+every 90 s. Their blob stores fill up early, and Chromium shows the first peer's dashboard
+throughout. That peer is killed and restarted after a tenth of the rounds.
 
-From the tenth before the middle to the last tenth, each process's memory and open files, and the
-wall and CPU time of a round, must grow by under 5%. Every part of a home must keep its budget.
-Ctrl-C judges the rounds so far. Other work on the machine disturbs the times.
+The last tenth of the run is compared with the tenth before its middle. Each process's memory and
+open files, and a round's wall time and CPU time, must grow by less than 5%. Every part of a state
+directory must stay within its disk budget. Ctrl-C evaluates the rounds so far. Other work on the
+machine distorts the times.
 """
 
 from __future__ import annotations
@@ -61,13 +62,20 @@ _CHANGES = (
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench endurance --quick --check")
-@click.option("--rounds", type=click.IntRange(_LEAST_ROUNDS), default=_ROUNDS, show_default=True)
+@click.option(
+    "--rounds",
+    type=click.IntRange(_LEAST_ROUNDS),
+    default=_ROUNDS,
+    show_default=True,
+    help="The number of rounds.",
+)
 @click.option("--quick", is_flag=True, help=f"Run {_QUICK_ROUNDS:,} rounds.")
 @changes_option
 @click.option(
     "--keep",
     type=PATH,
-    help="Keep homes, logs and samples in this directory. If it has samples, only judge those.",
+    help="Keep state directories, logs and measurements in this directory. If it already has "
+    "measurements, only evaluate those.",
 )
 @check_option
 def bench(

@@ -16,10 +16,17 @@ from psyche_p2p.common.errors import ExitCode
 
 @click.command(epilog="Example: tools/bench home random --quick --check")
 @click.argument("part", type=click.Choice(("random", "absences", "recovery", "flood")))
-@click.option("--quick", is_flag=True, help="A smaller size, of five minutes at most.")
-@click.option("--homes", type=click.IntRange(1), help="With random.  [default: 500; 50 if quick]")
+@click.option("--quick", is_flag=True, help="Run a smaller size, which takes at most five minutes.")
 @click.option(
-    "--jobs", type=click.IntRange(1), help="With random: processes.  [default: one a core]"
+    "--homes",
+    type=click.IntRange(1),
+    help="With random: the number of scenarios. A single scenario also prints its logs.  "
+    "[default: 500, or 50 with --quick]",
+)
+@click.option(
+    "--jobs",
+    type=click.IntRange(1),
+    help="With random: the number of processes.  [default: one per core]",
 )
 @seed_option
 @click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON.")
@@ -33,14 +40,16 @@ def bench(
     as_json: bool,
     check: bool,
 ) -> ExitCode:
-    """Measure how a run survives a home.
+    """Measure how a run tolerates the faults of home machines and connections.
 
     \b
-    random    homes of two to five virtual peers with random faults, from --seed on;
-              seeds that end in 9 have rounds of minutes; --homes 1 prints the logs of one
-    absences  seconds that a virtual owner loses when friends sleep, switch off or leave
-    recovery  seconds that two real peers need after SIGSTOP, SIGKILL and a full disk
-    flood     the pace of two real peers while a stranger floods the founder
+    random    Run random fault scenarios on two to five virtual peers, starting
+              at --seed. Seeds that end in 9 have rounds that last minutes.
+    absences  Simulate how much time a run's owner loses when other machines
+              are suspended, switch off or leave.
+    recovery  Time two real peers' recovery from SIGSTOP, SIGKILL and a full disk.
+    flood     Measure two real peers' throughput while an uninvited peer floods
+              one of them with messages.
     """
 
     def measure(folder: Path) -> Iterator[Figure]:

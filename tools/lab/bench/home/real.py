@@ -66,7 +66,7 @@ def _wait(network: LocalNetwork, is_reached: Callable[[], object]) -> float:
         if is_reached():
             return time.monotonic() - began_s
         if time.monotonic() - began_s > _PATIENCE_S:
-            raise LocalError("the run does not go on", f"look at the logs in {network.folder}")
+            raise LocalError("the run has stalled", f"look at the logs in {network.folder}")
         time.sleep(_POLL_S)
 
 
@@ -142,5 +142,5 @@ def measure_floods(folder: Path, seconds: float) -> Iterator[Figure]:
                 stranger.terminate()
         calm.append(measure_pace(seconds / 2))
         for kind, pace in paces.items():
-            yield Figure(f"{kind}.pace", pace / median(calm), "of the calm", least=0.8)
+            yield Figure(f"{kind}.throughput", pace / median(calm), "of normal", least=0.8)
         yield Figure("daemon_restarts", sum(isinstance(e, Restarted) for e in tally.noted))

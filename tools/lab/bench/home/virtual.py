@@ -60,8 +60,8 @@ def play_homes(first_seed: int, count: int, jobs: int) -> Iterator[Figure]:
                 failures += 1
                 click.echo(failure, err=True)
             if done % 50 == 0:
-                click.echo(f"{done} of {count} homes, {failures} failed", err=True)
-    yield Figure("homes", count)
+                click.echo(f"{done} of {count} scenarios, {failures} failed", err=True)
+    yield Figure("scenarios", count)
     yield Figure("failed", failures, most=0)
 
 
@@ -75,7 +75,7 @@ def _find_failure(seed: int, *, prints_logs: bool) -> str | None:
         except Exception as error:  # noqa: BLE001 - every kind is a finding
             cause = traceback.format_exc() if prints_logs else f"{error!r:.300}"
             command = f"tools/bench home random --homes 1 --seed {seed}"
-            return f"home {seed} failed after {world.now_s:.0f} s: {cause}\n  repeat it: {command}"
+            return f"seed {seed} failed after {world.now_s:.0f} s: {cause}\n  repeat it: {command}"
         finally:
             if prints_logs:
                 click.echo(_merge_logs(world), err=True)

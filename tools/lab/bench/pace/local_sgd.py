@@ -58,7 +58,7 @@ def list_figures(name: str, machines: Sequence[Machine], folder: Path) -> Iterat
     yield Figure(f"{label}.all_steps", single_s / pair["all_s"], unit)
     yield Figure(f"{label}.with_final_merge", single_s / pair["with_final_s"], unit)
     yield Figure(f"{label}.rounds", pair["rounds"], least=MIN_ROUNDS)
-    yield Figure(f"{label}.longest_share", pair["share"], "steps")
+    yield Figure(f"{label}.most_local_steps", pair["share"], "steps")
 
 
 def _play(row: Row, machines: Sequence[Machine], folder: Path) -> Result:

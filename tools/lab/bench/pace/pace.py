@@ -1,20 +1,21 @@
-"""Compare two real peers with one machine and with DDP, at the pace of an RTX 4090.
+"""Compare two machines with a single machine and with DDP, with simulated GPU compute.
 
-The adapters are as large as LoRA of rank 8 on Llama's 1B and 8B. A workload's name ends with the
-seconds of one machine's passes, which are a sleep. The peers train a run of `run create`.
-The friend starts once the founder trains, and joins on the fastest link; the links
-then change under the running peers.
+A delay with an RTX 4090's estimated time replaces the forward and backward passes. Each machine
+gets half of this computer's cores, so nothing else should run. Connections other than loopback need
+root.
 
-Each machine has half of the cores, so this one must be idle. Links other than loopback need root.
-One cell takes about a minute, and all take ten.
+By default, two real peers train a run from `run create`. The adapters are as large as LoRA of rank
+8 on Llama 1B and 8B, and a workload's name ends with the seconds of compute in a single machine's
+step. The second peer joins at the highest bandwidth once the first peer trains, and the bandwidth
+then changes during the run. Each case takes about a minute, and all take ten.
 
---script measures a Trainer under psyche-peer launch instead, with 5.6M trained parameters at
-1 Gbit/s unless the row's name differs. Steady steps are all but the first quarter. A row takes
-about a minute, and all take ten.
+--script measures a Trainer under `psyche-peer launch` instead, with 5.6M trained parameters at 1
+Gbit/s unless the case's name says otherwise. The steady speedup excludes the first quarter of the
+steps. Each case takes about a minute, and all take ten.
 
---local-sgd measures a Trainer with launch --local-sgd instead, on two machines against the script
-by itself. A row names its trained parameters and the seconds of a step; 5.6m-0.1 has 20 Mbit/s. The
-small ones take under three minutes each, and the large one ten.
+--local-sgd measures a Trainer under `launch --local-sgd` instead. A case is named after its trained
+parameters and its step time in seconds, and 5.6m-0.1 runs at 20 Mbit/s. The small cases take under
+three minutes each, and the large one takes ten.
 """
 
 from __future__ import annotations
@@ -139,22 +140,45 @@ def _measure_scripts(
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench pace --workload 1b-1.3 --link loopback")
-@click.option("--script", "scripts", multiple=True, type=click.Choice(["all", *launched.ROWS]))
-@click.option("--workload", "names", multiple=True, type=click.Choice(list(WORKLOADS)))
+@click.option(
+    "--script",
+    "scripts",
+    multiple=True,
+    type=click.Choice(["all", *launched.ROWS]),
+    help="A case of launch to measure. Repeatable.",
+)
+@click.option(
+    "--workload",
+    "names",
+    multiple=True,
+    type=click.Choice(list(WORKLOADS)),
+    help="A workload for two peers. Repeatable.  [default: all]",
+)
 @click.option(
     "--link",
     "links",
     multiple=True,
     type=click.Choice(list(LINKS)),
-    help="In Mbit/s.  [default: all for 1b-1.3, else loopback and 1000]",
+    help="A bandwidth in Mbit/s. Repeatable.  [default: all for 1b-1.3, else loopback and 1000]",
 )
-@click.option("--local-sgd", "rows", multiple=True, type=click.Choice(list(local_sgd.ROWS)))
-@click.option("--rounds", type=click.IntRange(4), help="Measured on each link.  [default: 8 to 32]")
+@click.option(
+    "--local-sgd",
+    "rows",
+    multiple=True,
+    type=click.Choice(list(local_sgd.ROWS)),
+    help="A case of Local SGD to measure. Repeatable.",
+)
+@click.option(
+    "--rounds",
+    type=click.IntRange(4),
+    help="The rounds to measure at each bandwidth.  [default: 8 to 32]",
+)
 @click.option("--quick", is_flag=True, help=f"A few rounds of {_QUICK_WORKLOAD} on loopback.")
 @click.option(
     "--keep",
     type=PATH,
-    help="Keep homes and logs in this directory, and reuse its rivals' times and created runs.",
+    help="Keep state directories and logs in this directory, and reuse the baselines and runs "
+    "that are already there.",
 )
 @seed_option
 @click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON.")

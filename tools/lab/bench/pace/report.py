@@ -36,7 +36,7 @@ _PREDICTION_SHORTFALLS = {("1b-0.4", "1000"): Shortfall(1.25)}
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """Two peers with one workload on one link, and their rivals."""
+    """Two peers with one workload on one link, and their baselines."""
 
     workload: Workload
     link: str
@@ -83,13 +83,13 @@ class Cell:
         if self.joining_s is not None:
             whole = self.to_speedup(self.steady.whole_samples_per_s)
             joining = (
-                f"{whole:.2f}, of {self.steady.rounds} rounds; in after {self.joining_s:.0f} s"
+                f"{whole:.2f} in {self.steady.rounds} rounds; joined at {self.joining_s:.0f} s"
             )
         return {
             "two peers": f"**{self.to_speedup(timing.samples_per_s):.2f}**",
             "DDP": f"{self.alone_s / self.ddp_s:.2f}",
             "with audits": f"{self.to_speedup(timing.audited_samples_per_s):.2f}",
-            "plan": "" if self.plan is None else f"{self.plan.speedup:.2f}",
+            "predicted": "" if self.plan is None else f"{self.plan.speedup:.2f}",
             "with joining": joining,
             "bits": self.bits,
         }
@@ -98,21 +98,21 @@ class Cell:
         timing = self.steady.timing
         usage = self.steady.usage
         seconds = {
-            "passes": timing.passes_s,
-            "longer share": timing.longest_passes_s,
-            "between": timing.round_s - timing.passes_s,
+            "compute": timing.passes_s,
+            "compute, slower peer": timing.longest_passes_s,
+            "overhead": timing.round_s - timing.passes_s,
             "audits": timing.audit_s,
             "publish": timing.publish_s,
             "fetch": timing.fetch_s,
             "check": timing.check_s,
             "apply": timing.apply_s,
             "CPU: trainer": usage.trainer_s,
-            "of it on a GPU": timing.gpu_cpu_s,
-            "node": usage.node_s,
-            "daemon": usage.daemon_s,
+            "of which GPU work": timing.gpu_cpu_s,
+            "CPU: node": usage.node_s,
+            "CPU: daemon": usage.daemon_s,
         }
         columns = {name: f"{1000 * value:.0f}" for name, value in seconds.items()}
-        planned = "" if self.plan is None else f" (plan: {self.plan.written_bytes / 1e6:.1f})"
+        planned = "" if self.plan is None else f" (predicted {self.plan.written_bytes / 1e6:.1f})"
         return columns | {"MB written": f"{usage.written_bytes / 1e6:.1f}{planned}"}
 
 
@@ -120,13 +120,16 @@ def format_line(cell: Cell) -> str:
     """Return all of a cell's figures, for a reader who does not wait for the tables."""
     speed = "; ".join(f"{name} {text}" for name, text in cell.describe_speed().items() if text)
     times = "; ".join(f"{name} {text}" for name, text in cell.describe_round().items())
-    return f"{cell.name}: {speed.replace('*', '')}\n  ms a round: {times}"
+    return f"{cell.name}: {speed.replace('*', '')}\n  ms per round: {times}"
 
 
 def format_tables(cells: Sequence[Cell]) -> str:
     speeds = _format_table([_name_cell(cell) | cell.describe_speed() for cell in cells])
     rounds = _format_table([_name_cell(cell) | cell.describe_round() for cell in cells])
-    return f"Times one machine:\n\n{speeds}\n\nMilliseconds of a peer in a round:\n\n{rounds}\n"
+    return (
+        f"Speedup over a single machine:\n\n{speeds}\n\n"
+        f"Milliseconds per peer and round:\n\n{rounds}\n"
+    )
 
 
 def _name_cell(cell: Cell) -> dict[str, str]:

@@ -46,7 +46,7 @@ class Rivals:
             print(adapter.name, len(asked), steps, share_s, file=process.stdin, flush=True)
         answers = [process.stdout.readline() for process in asked if process.stdout]
         if not all(answers):
-            raise LocalError("a rival has failed", "see its output above")
+            raise LocalError("a baseline has failed", "see its output above")
         return max(map(float, answers))
 
     def _start(self) -> None:

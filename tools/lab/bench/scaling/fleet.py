@@ -1,11 +1,12 @@
-"""Run real peers at scale on loopback, and check their roots, loss and audits.
+"""Run real peers at scale on loopback, and check their parameters, loss and audits.
 
 \b
 nano  32 peers train the nano model for 20 sharded rounds. It needs about 13 GB.
       Three are killed while the others fetch their update, and the first of them restarts.
 100m  3 peers train 100M parameters for 20 rounds, on English in 32,000 BPE tokens.
 
-Each peer trains one sample a round, in one local step. Unequal roots always fail the command.
+Each peer trains one sample per round, in one local step. If the peers disagree on the parameters,
+the command fails even without --check.
 """
 
 from __future__ import annotations
@@ -183,12 +184,14 @@ def judge(scene: Scene, figures: Mapping[str, float]) -> Iterator[str]:
 
 @click.command(help=__doc__, epilog="Example: tools/bench fleet nano --peers 12 --check")
 @click.argument("name", metavar="SCENE", type=click.Choice(list(SCENES)))
-@click.option("--peers", type=click.IntRange(2, 256), help="Instead of the scene's.")
-@click.option("--rounds", type=click.IntRange(4), help="Instead of the scene's.")
-@click.option("--seed", type=int, default=0, show_default=True)
+@click.option("--peers", type=click.IntRange(2, 256), help="Override the number of peers.")
+@click.option("--rounds", type=click.IntRange(4), help="Override the number of rounds.")
+@click.option("--seed", type=int, default=0, show_default=True, help="The random seed.")
 @changes_option
 @check_option
-@click.option("--keep", type=PATH, help="Keep the homes and logs in this directory.")
+@click.option(
+    "--keep", type=PATH, help="Keep the peers' state directories and logs in this directory."
+)
 def bench(
     name: str,
     peers: int | None,

@@ -1,8 +1,11 @@
-"""Simulate unequal GPUs on links of 5 Mbit/s and up, against the fastest of them alone.
+"""Simulate unequal GPUs at 5 Mbit/s and more, and compare them with the fastest single GPU.
 
-Each cell is a run's time for a sample in steady rounds, divided by that machine's. With --check no
-run on gigabit may exceed 1.05, every other run that does must say so, and none below 1 may.
-The members and the coordinator are the shipped ones. Their costs are a model, without audits.
+Each figure is a run's time per sample in steady state, divided by the fastest machine's time, so
+lower is better. The protocol code is real. Compute and transfer times come from a cost model,
+without audits.
+
+With --check, no run at 1 Gbit/s may exceed 1.05. Any other run above 1.05 must warn that it is
+slower than a single machine, and no run below 1 may give that warning.
 """
 
 from __future__ import annotations
@@ -128,8 +131,16 @@ def play(cell: Cell, seed: int = 0) -> Outcome:
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench grid --check")
-@click.option("--job", "jobs", type=click.Choice(tuple(JOBS)), multiple=True, help="Only these.")
-@click.option("--seed", type=click.IntRange(0), default=0, show_default=True)
+@click.option(
+    "--job",
+    "jobs",
+    type=click.Choice(tuple(JOBS)),
+    multiple=True,
+    help="Simulate only this job. Repeatable.",
+)
+@click.option(
+    "--seed", type=click.IntRange(0), default=0, show_default=True, help="The random seed."
+)
 @check_option
 def bench(jobs: tuple[str, ...], seed: int, check: bool) -> ExitCode:
     is_met = {}

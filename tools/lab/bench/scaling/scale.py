@@ -1,8 +1,8 @@
 """Simulate the traffic and round time of MuLoCo against the number of peers.
 
-Members and consensus are the shipped code. Time and links are simulated, blobs have only sizes, and
-training and reducing only take time; there are no audits. Bytes count one copy of each gossip
-message, and no transport overhead. With `--batch-s 1` the links alone set the round time.
+The round protocol and consensus are the real code. Time, connections and compute are simulated,
+updates have a size but no content, and there are no audits. Traffic counts one copy of each gossip
+message, and no transport overhead. With `--batch-s 1`, the bandwidth determines the round time.
 """
 
 from __future__ import annotations
@@ -154,28 +154,64 @@ def _measure_and_report(scenario: Scenario) -> Figures:
 
 @click.command(help=__doc__, epilog="Example: tools/bench scale --peers 8 --peers 32 --batch-s 1")
 @click.option(
-    "--peers", multiple=True, type=click.IntRange(2, 256), default=(32, 128, 256), show_default=True
+    "--peers",
+    multiple=True,
+    type=click.IntRange(2, 256),
+    default=(32, 128, 256),
+    show_default=True,
+    help="A number of peers to simulate. Repeatable.",
 )
-@click.option("--parameters", type=click.FloatRange(1e6, 1e10), default=1e9, show_default=True)
-@click.option("--batch-s", type=click.FloatRange(0.1, 14_400), default=2100.0, show_default=True)
-@click.option("--rounds", type=click.IntRange(2, 16), default=3, show_default=True)
-@click.option("--downlink", type=click.IntRange(1), default=100, show_default=True, help="Mbit/s.")
-@click.option("--uplink", type=click.IntRange(1), default=20, show_default=True, help="Mbit/s.")
+@click.option(
+    "--parameters",
+    type=click.FloatRange(1e6, 1e10),
+    default=1e9,
+    show_default=True,
+    help="The model's number of parameters.",
+)
+@click.option(
+    "--batch-s",
+    type=click.FloatRange(0.1, 14_400),
+    default=2100.0,
+    show_default=True,
+    help="The seconds of compute in a round.",
+)
+@click.option(
+    "--rounds",
+    type=click.IntRange(2, 16),
+    default=3,
+    show_default=True,
+    help="The number of rounds.",
+)
+@click.option(
+    "--downlink",
+    type=click.IntRange(1),
+    default=100,
+    show_default=True,
+    help="Download bandwidth in Mbit/s.",
+)
+@click.option(
+    "--uplink",
+    type=click.IntRange(1),
+    default=20,
+    show_default=True,
+    help="Upload bandwidth in Mbit/s.",
+)
 @click.option(
     "--slow-uplink",
     type=click.IntRange(0),
     default=5,
     show_default=True,
-    help="Run again with a quarter of the peers at so many Mbit/s; 0 to skip that.",
+    help="Run again with a quarter of the peers at this upload bandwidth in Mbit/s. 0 skips that"
+    " run.",
 )
 @click.option(
     "--group-size",
     type=click.IntRange(2, 256),
     default=4,
     show_default=True,
-    help="Reducers of a shard; with 256 every peer fetches every update.",
+    help="The number of peers that sum each shard. With 256, every peer fetches every update.",
 )
-@click.option("--seed", type=int, default=0, show_default=True)
+@click.option("--seed", type=int, default=0, show_default=True, help="The random seed.")
 @click.option(
     "--check",
     is_flag=True,

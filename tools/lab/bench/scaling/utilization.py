@@ -1,9 +1,10 @@
 """Simulate pre-training by 3, 8 and 32 GPUs on home connections, with default settings.
 
-Utilization is the share of a GPU's time that goes into the passes of accepted updates, in steady
-rounds. The plan, the members and the coordinator are the shipped ones. Compute is a delay with the
-times of a simulated RTX 4090, links of 20 Mbit/s up and 100 down are ideal, and no machine fails.
-Whole virtual nodes repeat the cell of 100M parameters and 8 peers.
+Utilization is the fraction of a GPU's time that goes into the forward and backward passes of
+accepted updates, in steady state. The planner and the protocol are the real code. Compute is a
+delay with the times of a simulated RTX 4090, the connections of 20 Mbit/s up and 100 down are
+ideal, and no machine fails. As a cross-check, virtual peers with the complete node code repeat the
+case of 100M parameters and 8 peers.
 """
 
 from __future__ import annotations
@@ -232,9 +233,19 @@ def _confirm(percent: float, seed: int) -> Iterator[Figure]:
 
 @click.command(help=__doc__, epilog="Example: tools/bench utilization --check")
 @click.option(
-    "--model", "models", type=click.Choice(tuple(JOBS)), multiple=True, help="Only these."
+    "--model",
+    "models",
+    type=click.Choice(tuple(JOBS)),
+    multiple=True,
+    help="Simulate only this model. Repeatable.",
 )
-@click.option("--peers", "counts", type=click.Choice(PEERS), multiple=True, help="Only these.")
+@click.option(
+    "--peers",
+    "counts",
+    type=click.Choice(PEERS),
+    multiple=True,
+    help="Simulate only this number of peers. Repeatable.",
+)
 @seed_option
 @click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON.")
 @check_option

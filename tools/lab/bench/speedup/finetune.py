@@ -1,16 +1,16 @@
 """Fine-tune with LoRA on two real peers, then with peft on one core, and compare time and loss.
 
-The peers do what the README says. The founder trains at once, and the friend joins as soon as the
-invite code is printed. The friend has neither the data nor the model: its Hugging Face cache is
-empty, and its downloads count. The founder and peft have the model on disk.
+The peers follow the README. The first peer trains at once, and the second joins as soon as the
+invite code is printed. The second peer has neither the data nor the model, and its downloads count
+towards the time. The first peer and peft have the model on disk.
 
-Each peer is pinned to a core, and nothing is paced, so the machine must be idle. The peers are
-timed from `psyche-peer run create` to the adapter on disk, with the default audits. peft is timed
-from its process's start to its adapter; it gets the same samples, tokenized already, in the same
-order and with the same hyperparameters. None merges the adapter, and peft evaluates both.
+Each peer is pinned to a core, and the compute is real, so the machine must be idle. The peers are
+timed from `psyche-peer run create` until the adapter is saved, with the default audits. peft is
+timed from the start of its process. It gets the same samples, already tokenized, in the same order
+and with the same hyperparameters. Neither side merges the adapter, and peft evaluates both.
 
-The text is the State of the Union addresses, and forgetting is the rise of the loss on Python's
-help. The full size takes over an hour. With --keep, --only runs one side at a time.
+The training text is the State of the Union addresses. Forgetting is the rise of the loss on
+Python's help texts. The full size takes over an hour.
 """
 
 from __future__ import annotations
@@ -272,9 +272,17 @@ def measure_children_s() -> float:
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench speedup finetune --keep results --check")
-@click.option("--from", "model", metavar="MODEL", default=MODEL, show_default=True)
-@click.option("--rounds", type=click.IntRange(1), help=f"[default: {_ROUNDS}]")
-@click.option("--only", type=click.Choice(["peers", "peft"]), help="peft needs the peers' run.")
+@click.option(
+    "--from", "model", metavar="MODEL", default=MODEL, show_default=True, help="The base model."
+)
+@click.option(
+    "--rounds", type=click.IntRange(1), help=f"The number of steps.  [default: {_ROUNDS}]"
+)
+@click.option(
+    "--only",
+    type=click.Choice(["peers", "peft"]),
+    help="With --keep: run only one side. Run the peers first, since peft needs their run.",
+)
 @seed_option
 @shared_options
 def finetune(

@@ -182,7 +182,9 @@ def _list_figures(experiment: Experiment, *, quick: bool) -> Iterator[Figure]:
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench speedup growth --quick --check")
-@click.option("--seed", type=click.IntRange(0), default=1, show_default=True)
+@click.option(
+    "--seed", type=click.IntRange(0), default=1, show_default=True, help="The random seed."
+)
 @shared_options
 def growth(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
     torch.set_num_threads(1)

@@ -1,10 +1,12 @@
 """Train with GRPO on two real peers, then with TRL on one core, and compare the time for 12 rounds.
 
-SmolLM2-135M learns to count down, in answers of 16 tokens. Both sides have the same prompts and
-hyperparameters, and never see a prompt twice. The peers must also end at a reward of 0.74, as the
-mean of three rounds; the goal is 0.8. They are timed from `psyche-peer run create`, with
-the default audits, and TRL from its process's start. Each is pinned to a core, so the machine must
-be idle. The founder waits for the friend, who has the model on disk. It takes ten minutes.
+SmolLM2-135M learns to count down, in completions of 16 tokens. Both sides have the same prompts and
+hyperparameters, and never see a prompt twice. The aim for the peers' mean reward in the last three
+rounds is 0.8.
+
+The peers are timed from `psyche-peer run create`, with the default audits, and TRL from the start
+of its process. The first peer waits for the second, which has the model on disk. Each peer is
+pinned to a core, so the machine must be idle. The benchmark takes ten minutes.
 """
 
 from __future__ import annotations

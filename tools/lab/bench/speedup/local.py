@@ -119,7 +119,7 @@ def _list_figures(name: str, seeds: tuple[int, ...], folder: Path) -> Iterator[F
     results = [remember(folder, f"local-{name}-{n}", partial(_measure, recipe, n)) for n in seeds]
     losses = {key: fmean(result[key] for result in results) for key in results[0]}
     yield Figure(f"{name}.before", losses["before"], "nats")
-    yield Figure(f"{name}.alone", losses["alone"], "nats")
+    yield Figure(f"{name}.single", losses["alone"], "nats")
     bounded = {f"k{share}": share <= _MOST_BOUNDED_SHARE for share in recipe.shares}
     for rule, is_bounded in {"hasty": False, **bounded}.items():
         kept = (losses["before"] - losses[rule]) / (losses["before"] - losses["alone"])
@@ -140,7 +140,13 @@ def _list_figures(name: str, seeds: tuple[int, ...], folder: Path) -> Iterator[F
     show_default=True,
     help="Figures are those of the mean losses over these seeds.",
 )
-@click.option("--recipe", "names", multiple=True, type=click.Choice(list(_RECIPES)))
+@click.option(
+    "--recipe",
+    "names",
+    multiple=True,
+    type=click.Choice(list(_RECIPES)),
+    help="Train only this task.",
+)
 @shared_options
 def local(
     seeds: tuple[int, ...],
@@ -150,10 +156,11 @@ def local(
     as_json: bool,
     check: bool,
 ) -> ExitCode:
-    """Measure what two machines with Local SGD keep of a fine-tuning's loss reduction.
+    """Measure how much of a fine-tuning's loss reduction two machines keep with Local SGD.
 
-    `k4` has four steps a machine in a round. `hasty` is one machine with half of the steps at twice
-    the rate. Speedups are to equal held-out loss, with free exchanges. --quick trains only LoRA.
+    In the output, `k4` means four local steps per machine and round. `hasty` is a single machine
+    with half of the steps at twice the learning rate. Speedups are at equal held-out loss, without
+    communication time. --quick trains only LoRA.
     """
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # tiny gradients would slow a CPU down

@@ -1,13 +1,15 @@
 """Pre-train a Llama of 262k parameters on English, and compare the time to equal held-out loss.
 
-A speedup is the time that the fastest machine alone needs for a run's final loss, divided by the
-run's time. That machine has dense Muon, its own best recipe, and a full schedule for each length.
+A speedup is the time that the fastest single machine needs for a run's final loss, divided by the
+run's time. That machine uses dense Muon with tuned hyperparameters, and completes a learning rate
+schedule for each run length.
 
-Training is real and in one process, but time is computed: first for compute alone, then for unequal
-machines with their links and our audits. Those links have 25 ms of delay, and are as slow for this
-model as 20 Mbit/s are for one of 5.6M or 14M parameters. DDP and DiLoCo use Muon and an fp16 ring
-all-reduce, and leave out slow machines where that helps. A seed takes about ten minutes. --quick
-has one seed, and only 2 and 4 peers and the tiers.
+Training is real and runs in one process, but times are estimated: first without communication, and
+then for unequal machines with communication and our audits. The connections have 25 ms of latency,
+and are as slow for this model as 20 Mbit/s is for one of 5.6M or 14M parameters. DDP and DiLoCo use
+Muon and an fp16 ring all-reduce, and leave out slow machines where that helps.
+
+A seed takes about ten minutes. --quick runs one seed, with only 2 peers, 4 peers and mixed tiers.
 """
 
 from __future__ import annotations
@@ -111,7 +113,7 @@ class Contest:
 def compare_tokens(contest: Contest, mixes: Sequence[tuple[int, ...]]) -> Iterator[Figure]:
     """Yield the speedups in tokens a peer, and the share of the gain that smaller tiers keep."""
     for length in ALONE:
-        yield Figure(f"alone.{length:g}.loss", _mean_loss(contest.train_alone(length)), "nats")
+        yield Figure(f"single.{length:g}.loss", _mean_loss(contest.train_alone(length)), "nats")
     for speeds in mixes:
         recipe, least = PEERS[speeds]
         results = contest.train(OURS, contest.enter(recipe, speeds))
@@ -149,14 +151,20 @@ def _name(speeds: Sequence[int]) -> str:
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench speedup pretrain --quick --check")
-@click.option("--seed", "seeds", multiple=True, type=click.IntRange(0), help="[default: 1 and 2]")
+@click.option(
+    "--seed",
+    "seeds",
+    multiple=True,
+    type=click.IntRange(0),
+    help="A random seed. Repeatable.  [default: 1 and 2]",
+)
 @click.option(
     "--rival",
     "rivals",
     multiple=True,
     type=click.Choice(RIVALS),
     default=RIVALS,
-    help="Repeatable.  [default: all]",
+    help="A baseline to compare with. Repeatable.  [default: all]",
 )
 @shared_options
 def pretrain(

@@ -155,7 +155,9 @@ def compare(peers: Result, alone: Result, *, is_full: bool) -> Iterator[Figure]:
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench speedup script --check")
-@click.option("--from", "model", metavar="MODEL", default=MODEL, show_default=True)
+@click.option(
+    "--from", "model", metavar="MODEL", default=MODEL, show_default=True, help="The base model."
+)
 @seed_option
 @shared_options
 def script(model: str, seed: int, keep: Path | None, **flags: bool) -> ExitCode:

@@ -32,10 +32,15 @@ _MAX_PADDING = 0.04
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench chats --check")
-@click.option("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", show_default=True)
-@click.option("--chats", "count", default=5000, show_default=True)
-@click.option("--repeats", default=2, show_default=True)
-@click.option("--seed", default=0, show_default=True)
+@click.option(
+    "--model",
+    default="HuggingFaceTB/SmolLM2-135M-Instruct",
+    show_default=True,
+    help="The model whose tokenizer and chat template are used.",
+)
+@click.option("--chats", "count", default=5000, show_default=True, help="The number of chats.")
+@click.option("--repeats", default=2, show_default=True, help="How often each side is timed.")
+@click.option("--seed", default=0, show_default=True, help="The random seed.")
 @check_option
 def bench(model: str, count: int, repeats: int, seed: int, check: bool) -> ExitCode:
     folder = find_model(model)
@@ -52,7 +57,7 @@ def bench(model: str, count: int, repeats: int, seed: int, check: bool) -> ExitC
         tokens = np.concatenate([np.fromfile(file, "<u4") for file in out.glob("*.bin")])
     padding = float(np.mean(tokens == READ_ONLY))  # a masked token 0
     for name, time_s in (("ours", ours_s), ("map", by_row_s), ("map_batched", batched_s)):
-        report(f"chats.{name}", round(1000 * time_s / count, 2), "CPU ms a chat")
+        report(f"chats.{name}", round(1000 * time_s / count, 2), "CPU ms per chat")
     report("chats.ratio", round(ours_s / by_row_s, 2), to_batched=round(ours_s / batched_s, 2))
     chat_tokens = round((1 - padding) * len(tokens) / count)
     report("chats.padding", round(padding, 4), tokens_a_chat=chat_tokens)

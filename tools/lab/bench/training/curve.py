@@ -1,15 +1,15 @@
-"""Pre-train with the shipped optimizer, codec and mean, in one process, and watch the loss.
+"""Check pre-training loss curves in one process, with the real optimizer, codec and aggregation.
 
 \b
-short       the nano preset with --tokens 6200, alone
+short       a single peer on the nano preset, with --tokens 6200
 crowd       16 peers with one sample each, on one layer of the small preset
-vocabulary  two peers, on 16,384 untied tokens of English
-nano        the nano preset as it is, alone; also compared with a stored curve
-small       the first 20 rounds of the small preset, alone
+vocabulary  two peers, with untied embeddings for 16,384 tokens
+nano        a single peer on the nano preset, compared with a stored curve
+small       a single peer on the first 20 rounds of the small preset
 
-Without a CASE all are run, which takes ten minutes. A leap is the rise of a round's training loss
-above the lowest before it. --record stores nano's curve again, after a change that is meant to move
-it; the change's message should say why it did.
+Without a CASE, all cases run, which takes ten minutes. The figure `leap` is the largest loss spike:
+the rise of a round's training loss above its lowest earlier value. Use --record after a change that
+is meant to move nano's curve, and explain why in the commit message.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Run the README's `tools/localnet`, and report what its model has learned.
 
-With `--check`, the exit code is 11 if the held-out loss is above 1.48, if the training loss leaps
-by over 1 nat, or if fewer than 70% of the words in the model's sample occur in its training text.
+With --check, the exit code is 11 if the held-out loss is above 1.48, if the training loss spikes by
+more than 1 nat (`demo.leap`), or if fewer than 70% of the generated words occur in the training
+text.
 """
 
 from __future__ import annotations

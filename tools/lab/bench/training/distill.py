@@ -198,14 +198,25 @@ def examine(student: Any, teacher: Any, questions: Conversations) -> tuple[float
 
 
 @click.command(epilog="Example: tools/bench distill --seeds 3")
-@click.option("--seeds", type=click.IntRange(1, 100), default=1, show_default=True)
-@click.option("--device", default="cpu", show_default=True, help="cpu,cpu for two ranks.")
+@click.option(
+    "--seeds",
+    type=click.IntRange(1, 100),
+    default=1,
+    show_default=True,
+    help="The number of seeds.",
+)
+@click.option(
+    "--device",
+    default="cpu",
+    show_default=True,
+    help="The device to train on. Use cpu,cpu for two ranks.",
+)
 @check_option
 def bench(seeds: int, device: str, check: bool) -> ExitCode:
     """Distill a tiny model in three stages, and evaluate it after each.
 
-    The value is the reverse KL to the teacher. The bound of --check: the last stage ends below a
-    quarter of the control's.
+    Each figure is the reverse KL divergence to the teacher. With --check, the last stage must end
+    below a quarter of the KL of a control that trains only on the data.
     """
     from transformers import AutoModelForCausalLM
 
@@ -242,6 +253,6 @@ def bench(seeds: int, device: str, check: bool) -> ExitCode:
                 model = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)
                 last[seed, is_taught], right = examine(model, teacher, truth)
                 after = path.parent.name if is_taught else "data alone"
-                report(after, last[seed, is_taught], "nats a token", seed=seed, right=right)
+                report(after, last[seed, is_taught], "nats per token", seed=seed, right=right)
     is_close = all(last[seed, True] < last[seed, False] / 4 for seed in range(seeds))
     return check_bounds({"divergence": is_close}, check)

@@ -1,13 +1,14 @@
-"""Compute memory and time on an RTX 4090 and on smaller cards. No figure is from a real GPU.
+"""Estimate memory and time on an RTX 4090 and on smaller GPUs. No figure is from a real GPU.
 
 \b
-memory    a trainer's plan for 24 GB, against the peak of its tensors
-offload   LoRA in NF4, and an audit, on cards that cannot hold the model
-passes    the times of forward and backward passes that `tools/bench pace` sleeps
-sampling  128 GRPO rollouts of 512 tokens at 4B
+memory    a trainer's planned memory on 24 GB, against its tensors' peak
+offload   LoRA in NF4, and an audit, on GPUs that cannot hold the model
+passes    the forward and backward times that `tools/bench pace` simulates
+sampling  128 GRPO rollouts of 512 tokens with a 4B model
 
-The shipped trainer runs on a simulated GPU, with samples of 1,024 tokens. Each eager kernel takes
-its FLOPs or its bytes at an assumed speed (`lab/gpu/meter.py`). A card has its GiB free, less 1 GB.
+The real trainer runs on a simulated GPU, with samples of 1,024 tokens. Each eager kernel's time
+follows from its FLOPs or its memory traffic, at an assumed speed (`lab/gpu/meter.py`). A GPU's free
+memory is its nominal size in GiB, minus 1 GB.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ def _plan(meter: Meter, folder: Path) -> Iterator[Figure]:
         size, steps = state.micro_batch, 1 + (optimizer == "muloco")
         peak = trace.trace_round(state, meter, 2 * size, steps).peak_bytes
         case = f"{name}.{state.base.form.precision.value if state.base else optimizer}"
-        how = f"GB (computed), micro-batch {size}"
+        how = f"GB (estimated), micro-batch {size}"
         if state.recomputes:
             how += ", checkpointed"
         yield Figure(f"{case}.peak", peak / 1e9, how, most=_FREE_BYTES / 1e9)
@@ -96,18 +97,19 @@ def _offload(meter: Meter, folder: Path) -> Iterator[Figure]:
         case = f"{name}.{card_gb}GB"
         free_gb = meter.capacity_bytes / 1e9
         how = (
-            f"GB (computed) in {state.base.form.precision.value}, micro-batch {state.micro_batch}, "
+            f"GB (estimated) in {state.base.form.precision.value}, "
+            f"micro-batch {state.micro_batch}, "
             f"{state.count_offloaded_layers()} layers offloaded"
         )
         # Running out of memory raises, and so does a smaller micro-batch than the planned one.
         traced = trace.trace_round(state, meter, state.micro_batch)
         yield Figure(f"{case}.peak", traced.peak_bytes / 1e9, how, most=free_gb)
         exact = trace.trace_round(replace(state, micro_batch=1), meter, 1, 1, Precision.FLOAT32)
-        yield Figure(f"{case}.audit", exact.peak_bytes / 1e9, "GB (computed), fp32", most=free_gb)
+        yield Figure(f"{case}.audit", exact.peak_bytes / 1e9, "GB (estimated), fp32", most=free_gb)
         ram_gb = estimate_ram_bytes(config, placement) / 1e9
-        yield Figure(f"{case}.ram", ram_gb, "GB (computed)", most=host_gb)
+        yield Figure(f"{case}.ram", ram_gb, "GB (estimated)", most=host_gb)
         busy = traced.passes_s / traced.seconds
-        yield Figure(f"{case}.busy", busy, "(computed)", least_busy or -math.inf)
+        yield Figure(f"{case}.busy", busy, "(estimated)", least_busy or -math.inf)
         # The plan of `run create` predicts the slowdown from this estimate.
         waiting_s = state.micro_batch * estimate_transfer_s(config, placement)
         ratio = (traced.passes_s + waiting_s) / traced.seconds
@@ -127,9 +129,9 @@ def _sample(meter: Meter, folder: Path) -> Iterator[Figure]:
             state = trace.open_traced(config, folder)
             traced = trace_sampling(state, meter, _ROLLOUTS, _NEW_TOKENS)
         case = f"4B.{quantization.value}"
-        yield Figure(f"{case}.time", traced.seconds, "s (computed)", most=_MAX_SAMPLING_S)
+        yield Figure(f"{case}.time", traced.seconds, "s (estimated)", most=_MAX_SAMPLING_S)
         yield Figure(f"{case}.batches", traced.batches)
-        yield Figure(f"{case}.peak", traced.peak_bytes / 1e9, "GB (computed)")
+        yield Figure(f"{case}.peak", traced.peak_bytes / 1e9, "GB (estimated)")
         del state
         gc.collect()
 
@@ -144,6 +146,6 @@ def _time_passes(meter: Meter, folder: Path) -> Iterator[Figure]:
         size = state.micro_batch
         sample_s = trace.trace_round(state, meter, size).passes_s / size
         for samples in batches:
-            yield Figure(f"{name}.{samples}", samples * sample_s, "s (computed)")
+            yield Figure(f"{name}.{samples}", samples * sample_s, "s (estimated)")
         del state
         gc.collect()

@@ -326,7 +326,9 @@ def judge_merged(merged: Path, base: Path) -> Iterator[Figure]:
 @click.command(help=__doc__, epilog="Example: tools/bench large --quick --check")
 @click.option("--quick", is_flag=True, help="A model shaped as Llama 3.2 1B.")
 @click.option("--tiny", is_flag=True, hidden=True, help="A toy model, to test this benchmark.")
-@click.option("--keep", type=PATH, help="Keep models, homes and logs in this new directory.")
+@click.option(
+    "--keep", type=PATH, help="Keep models, state directories and logs in this new directory."
+)
 @click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON.")
 @check_option
 def bench(quick: bool, tiny: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:

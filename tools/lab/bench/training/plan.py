@@ -1,15 +1,15 @@
-"""Hold what `psyche-peer run create` prints against a real peer.
+"""Compare the time and memory that `psyche-peer run create` predicts with a real peer's.
 
     tools/bench plan -- --from HuggingFaceTB/SmolLM2-135M-Instruct --data docs --minutes 10
 
 The options after `--` go to `run create`. `psyche-peer start` then trains the run to its end.
-`plan.memory` is the printed memory, or --max-memory, divided by the peak of all of the peer's
-processes; `plan.duration` the time taken divided by the printed one, which needs an idle machine.
-`plan.silence` is the longest time in which `run create` wrote nothing.
+`plan.memory` is the predicted memory, or --max-memory, divided by the peak of all of the peer's
+processes. `plan.duration` is the actual time divided by the predicted time, and needs an idle
+machine. `plan.silence` is the longest time in which `run create` printed nothing.
 
-With `--check`, the exit code is 11 unless `plan.memory` is 1 to 1.3, or with --max-memory at least
-1. With --minutes, the duration must also be within 30%, and the silence at most 5 s. The plan
-for distilgpt2 is known to be 1.45 times its peak, and may be 1.52.
+With --check, the exit code is 11 unless `plan.memory` is 1 to 1.3, or with --max-memory at least 1.
+With --minutes, the duration must also be within 30%, and the silence at most 5 s. distilgpt2 is
+known to miss the aim for memory at 1.45, and has a regression bound of 1.52.
 """
 
 from __future__ import annotations
@@ -56,8 +56,12 @@ class Usage:
 
 @click.command(help=__doc__, epilog="Example: tools/bench plan -- small --minutes 10")
 @click.argument("options", nargs=-1, required=True)
-@click.option("--max-memory", type=click.FloatRange(0, min_open=True), help="The peer's, in GB.")
-@click.option("--keep", type=PATH, help="Keep the run, the home and the log in this directory.")
+@click.option(
+    "--max-memory", type=click.FloatRange(0, min_open=True), help="The peer's memory limit in GB."
+)
+@click.option(
+    "--keep", type=PATH, help="Keep the run, the state directory and the log in this directory."
+)
 @check_option
 def bench(
     options: tuple[str, ...], max_memory: float | None, keep: Path | None, check: bool

@@ -113,10 +113,26 @@ def _summarize(values: Sequence[float]) -> tuple[float, float]:
 
 @click.command(help=__doc__, epilog="Example: tools/bench synergy results --arm 0,1,1+gate")
 @click.argument("folder", type=PATH)
-@click.option("--arm", "arms", multiple=True, type=click.Choice(ARMS), help="Default: all.")
-@click.option("--start", "starts", multiple=True, type=click.Choice(list(_LEARNING_RATES)))
-@click.option("--seeds", type=click.IntRange(1), default=3, show_default=True)
-@click.option("--rounds", type=click.IntRange(4), default=80, show_default=True)
+@click.option(
+    "--arm",
+    "arms",
+    multiple=True,
+    type=click.Choice(ARMS),
+    help="A variant to train.  [default: all]",
+)
+@click.option(
+    "--start",
+    "starts",
+    multiple=True,
+    type=click.Choice(list(_LEARNING_RATES)),
+    help="The weights to start from.",
+)
+@click.option(
+    "--seeds", type=click.IntRange(1), default=3, show_default=True, help="The number of seeds."
+)
+@click.option(
+    "--rounds", type=click.IntRange(4), default=80, show_default=True, help="The number of rounds."
+)
 def bench(
     folder: Path, arms: tuple[str, ...], starts: tuple[str, ...], seeds: int, rounds: int
 ) -> None:
