@@ -32,8 +32,8 @@ JOBS = {
     "8B, 8.2 s": (21_000_000, 8.2),
 }
 """The parameters of an adapter of rank 8, and the fastest machine's passes for a batch."""
-RECIPES = {"adamw": ("adamw", 1), "adamw, planned batch": ("adamw", 16), "muloco": ("muloco", 0)}
-"""The optimizer and `rounds.max_batch_growth`, which `run create` raises if it picks the batch."""
+RECIPES = {"adamw": ("adamw", 1), "adamw, growing batch": ("adamw", 16), "muloco": ("muloco", 0)}
+"""The optimizer and `rounds.max_batch_growth`."""
 _BATCH = 16
 _BUDGET_BATCHES = 1024
 """The largest budget that `run create` leaves at this batch size, roughly."""
