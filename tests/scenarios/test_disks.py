@@ -6,13 +6,15 @@ from pathlib import Path
 
 import pytest
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import ADAMW, continue_on, find_log, tiny_run
+from lab.virtual.scenes import ADAMW, continue_on, find_log, start_run, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p.blobs.folders import StoreFolders
 from psyche_p2p.common import events
+from psyche_p2p.common.errors import DiskFull
 from psyche_p2p.node.jobs.snapshots import read_offers
 from psyche_p2p.node.storage.home import RunFolder
+from psyche_p2p.node.storage.wal import FileWal
 
 
 def start_one_by_one(world: World, count: int) -> list[Machine]:
@@ -62,6 +64,27 @@ def test_power_cuts_need_no_operator(world: World, count: int) -> None:
             world.cut_power(machine)
             machine.start()
         world.until_training(*machines)
+    world.expect_one_root()
+
+
+def test_round_whose_block_cannot_be_stored_is_not_applied(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A sole voter decides in memory before it writes, and may decide otherwise after a restart."""
+
+    def refuse(*_: object) -> None:
+        raise DiskFull("no space left on the device")
+
+    # A peer that is still evaluating one round looks for the next one without being told to.
+    (founder,) = start_run(world, [0], *ADAMW, "checkpoint.every_rounds=1")
+    founder.device.evaluation_share = 0.02
+    world.until(lambda: founder.seen(events.Applied, param_round=1))
+    with monkeypatch.context() as patch:
+        patch.setattr(FileWal, "append", refuse)
+        world.until(lambda: founder.has_logged("until there is room"))
+    stored = founder.seen(events.RoundClosed)[-1].round + 1
+    assert founder.seen(events.Applied)[-1].param_round == stored
+    world.until_training(founder)
     world.expect_one_root()
 
 

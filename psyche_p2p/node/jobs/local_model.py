@@ -338,6 +338,11 @@ class ModelWorker:
         else:
             self._scheduler.perform(effect)
 
+    def stop_following(self) -> None:
+        """Apply no further round or rewind of the member's history, if this peer has weights."""
+        if isinstance(self._scheduler, TrainerScheduler):
+            self._scheduler.stop_following()
+
     def measure(self) -> None:
         """Benchmark the trainer again, if this peer has one."""
         if isinstance(self._scheduler, TrainerScheduler):

@@ -244,6 +244,10 @@ class TrainerScheduler:
             case CountHeldout(peer, claim):
                 self._evaluator.on_claim(peer, claim)
 
+    def stop_following(self) -> None:
+        """Apply no further round or rewind of the member's history."""
+        self._weights.forbid_changes()
+
     def measure(self) -> None:
         """Queue a benchmark of the trainer, whose result goes to the member.
 
