@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import shlex
 import signal
@@ -49,7 +50,12 @@ _SECRET = re.compile(r"(token|key|secret|password)(=|$)|^hf_\w{20}", re.IGNORECA
     groups={
         "Options": ("--on", "--dry-run", "--join", "--resume", "--local-sgd", "--python", "-m")
     },
-    renamed={"--exchange": "--local-sgd"},
+    removed={
+        "--exchange": "use --local-sgd instead of --exchange weights; gradients are the default",
+        "--own-data": "workers receive their batches from the host, so add the data to the "
+        "host's dataset",
+        "--serve": "the host saves the result, so copy it from the script's output directory",
+    },
     epilog="Example: psyche-peer launch --on pc2 train.py --output_dir out",
 )
 @guest_options
@@ -185,6 +191,11 @@ def launch(script: str | None, arguments: tuple[str, ...], **args: Any) -> int:
         raise ConfigError("--on is for the host", f"leave out --join and ${JOIN_VARIABLE}")
     if args["variables"] and not args["guests"]:
         raise click.UsageError("--env is for the machines of --on")
+    if os.environ.get("PSYCHE_OPTIONS"):  # ignoring it could drop a restriction such as --listen
+        raise ConfigError(
+            "PSYCHE_OPTIONS was removed",
+            "unset it, and pass the options to `psyche-peer launch`, or as attach(options=[...])",
+        )
     if args["dry_run"]:
         from psyche_p2p.cli.guests import show_files  # late, for a quick start without it
 

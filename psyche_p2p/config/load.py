@@ -41,12 +41,17 @@ _MAX_PROBLEMS = 100
 a file has room for 30,000 keys.
 """
 _COMMENT_COLUMNS = 98
+_USE_LAUNCH = "scripts no longer have a run file, so use `psyche-peer launch SCRIPT`"
 _REFUSED = {
     "objective.loss_type": "it is dr_grpo; dapo and bnpo need the other peers' token counts",
     "objective.scale_rewards": "it is none; batch needs the other peers' rewards",
     "objective.top_entropy_quantile": "it needs the other peers' entropies",
     "objective.num_iterations": "every round samples at the weights that it trains",
     "optimizer.max_local_steps": "local steps stop at 32; rounds.max_batch_growth limits growth",
+    "optimizer.max_mean_norm": "use optimizer.max_grad_norm, or clip gradients in your own script",
+    "optimizer.tensor_decays": "use optimizer.weight_decay, or parameter groups in your own script",
+    "model.frozen_hash": _USE_LAUNCH,
+    "script": _USE_LAUNCH,
 }
 """Removed keys, and options of TRL's `GRPOConfig` that a run cannot have."""
 _FIXED_WORDING = {
@@ -282,8 +287,9 @@ def _problem(detail: ErrorDetails) -> Problem:
 
 
 def _unknown_key(key: str) -> Problem:
-    if key in _REFUSED:
-        return Problem(key, None, f"is not supported: {_REFUSED[key]}")
+    section = key.partition(".")[0]
+    if reason := _REFUSED.get(key) or _REFUSED.get(section):
+        return Problem(key, None, f"is not supported: {reason}")
     return Problem(key, None, f"is not a known key{_suggestion(key)}")
 
 

@@ -40,9 +40,9 @@ def open_home(path: Path) -> Home:
         if not hash_bytes(config).hex().startswith(folder.root.name):
             continue
         if version > PROTOCOL_VERSION:
-            require_protocol_version(version, f"the home {str(home.path)!r}")
+            require_protocol_version(version, f"the state directory {str(home.path)!r}")
         run = EarlierRun(version, json.loads(config.partition(b"\n")[2]))
-        raise VersionError(run.describe(home.path, "home"), _advise(run, folder))
+        raise VersionError(run.describe(home.path, "state directory"), _advise(run, folder))
     return home
 
 

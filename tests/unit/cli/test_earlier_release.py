@@ -1,4 +1,4 @@
-"""A run directory or a home of 0.1 or 0.2 is refused in one line with advice, and stays as it is.
+"""A run directory or a home of 0.1 to 0.3 is refused in one line with advice, and stays as it is.
 
 One archive holds what psyche-p2p 0.1.0 left after `run create --lora-rank 4` and `start`, on the
 model of `write_chat_model`. Its paths were moved to /home/ada. Keys, invitations, later events and
@@ -6,6 +6,8 @@ the larger files (tokens, blobs, the WAL, the merged model) are left out.
 
 That of 0.2.0 has the same run, and of each home little but the logs. It adds a run of all
 weights (full-run, full-home), and two of examples/plain_loop.py (finished, paused, script-home).
+
+That of 0.3.0 has the same run, and a Trainer that Ctrl-C stopped (paused, script-home).
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -25,9 +28,10 @@ import pytest
 import psyche_p2p
 from psyche_p2p.api.doctor import examine_machine
 from psyche_p2p.cli.main import cli
-from psyche_p2p.common.errors import ExitCode, VersionError
+from psyche_p2p.common.errors import ConfigError, ExitCode, VersionError
 from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.config import load_run_config
+from psyche_p2p.config.load import require_valid_changes
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.runs.infer import find_checkpoint
 from tests.support.cli import shell
@@ -39,6 +43,7 @@ HOME = Path(".psyche-p2p")
 RUN = HOME / "runs" / "f0318aeefc764362"
 OF_0_1 = f"of psyche-p2p 0.1 (protocol version 9, this software speaks {PROTOCOL_VERSION})"
 OF_0_2 = f"of psyche-p2p 0.2 (protocol version 10, this software speaks {PROTOCOL_VERSION})"
+OF_0_3 = f"of psyche-p2p 0.3 (protocol version 11, this software speaks {PROTOCOL_VERSION})"
 MOVE = "move it aside, which gives this machine new keys: mv"
 CREATE = "psyche-peer run create --from {} --data YOUR_DATA --lora-rank 4 --out new-run"
 PEER = identity(1).peer_id
@@ -143,7 +148,7 @@ def list_commands(group: click.Group, prefix: str = "") -> Iterator[tuple[str, c
 def test_the_line_has_the_commands_to_type(user: Path, capsys: pytest.CaptureFixture[str]) -> None:
     home = user / HOME
     assert read_refusal("start my-run", capsys) == (
-        f"error: '{home}' is a home {OF_0_1}; {MOVE} {home} {home}-0.1; "
+        f"error: '{home}' is a state directory {OF_0_1}; {MOVE} {home} {home}-0.1; "
         f"then start a new run from its model: {CREATE.format(user / 'my-run' / 'adapter')}"
     )
     assert read_refusal("start my-run --home other", capsys) == (
@@ -155,13 +160,15 @@ def test_the_line_has_the_commands_to_type(user: Path, capsys: pytest.CaptureFix
 @pytest.mark.slow
 @pytest.mark.parametrize("line", [*WITH_HOME, *WITH_RUN_DIRECTORY])
 @pytest.mark.parametrize(
-    ("release", "origin"), [("0.1", OF_0_1), ("0.2", OF_0_2)], ids=["0.1", "0.2"]
+    ("release", "origin"),
+    [("0.1", OF_0_1), ("0.2", OF_0_2), ("0.3", OF_0_3)],
+    ids=["0.1", "0.2", "0.3"],
 )
 @pytest.mark.usefixtures("user")
 def test_every_command_refuses(line: str, origin: str, capsys: pytest.CaptureFixture[str]) -> None:
     (run,) = (HOME / "runs").iterdir()
     error = read_refusal(line.replace("RUN", str(run)), capsys)
-    assert f"is a {'home' if line in WITH_HOME else 'run directory'} {origin}" in error
+    assert f"is a {'state directory' if line in WITH_HOME else 'run directory'} {origin}" in error
     assert error.endswith(CREATE.partition("{}")[2])
 
 
@@ -200,7 +207,8 @@ def test_doctor_reports_the_home(user: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["0.1", "0.2"])
+@pytest.mark.ci_cases("0.1", "0.3")
+@pytest.mark.parametrize("release", ["0.1", "0.2", "0.3"])
 def test_advice_makes_a_run_from_the_old_adapter(
     release: str, user: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -298,3 +306,101 @@ def test_a_run_is_named_by_its_release(version: int, release: str, tmp_path: Pat
     path.write_text(f"[run]\nprotocol_version = {version}\n")
     with pytest.raises(VersionError, match=rf"psyche-p2p {release} \(protocol version {version},"):
         load_run_config(path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("resume", [False, True])
+@pytest.mark.parametrize(("release", "output_dir"), [("0.2", "finished"), ("0.3", "paused")])
+def test_launch_neither_resumes_nor_overwrites_an_old_training(
+    output_dir: str, resume: bool, user: Path
+) -> None:
+    from psyche_p2p.script.checkpoints import choose_checkpoint  # imports transformers
+
+    args = SimpleNamespace(output_dir=output_dir, save_strategy="steps", save_only_model=False)
+    trainer = SimpleNamespace(args=args)
+    before = read_tree(user)
+    with pytest.raises(VersionError, match=r"_psyche-run' is .* 0\.3 .* another output_dir"):
+        choose_checkpoint(trainer, None, resume=resume)
+    assert read_tree(user) == before
+    args.output_dir = "another"
+    assert choose_checkpoint(trainer, None, resume=resume) is None
+
+
+@pytest.mark.parametrize("release", ["0.3"])
+def test_advice_for_a_script_has_no_run_create(
+    user: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    error = read_refusal("run continue paused/_psyche-run --home other", capsys)
+    assert f"{OF_0_3}; it holds a script's run, which only that release can resume" in error
+    error = read_refusal("join --home script-home", capsys)
+    assert error.endswith(f"{OF_0_3}; {MOVE} {user}/script-home {user}/script-home-0.3")
+
+
+@pytest.mark.parametrize(
+    ("option", "advice"),
+    [
+        ("--exchange=weights", "use --local-sgd"),
+        ("--own-data", "add the data to the host's dataset"),
+        ("--serve", "copy it from the script's output directory"),
+    ],
+)
+def test_removed_option_of_launch_names_its_replacement(
+    option: str, advice: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert shell.run("launch", option, "train.py") == ExitCode.USAGE
+    (line,) = capsys.readouterr().err.splitlines()
+    assert advice in line
+
+
+@pytest.mark.usefixtures("user")
+def test_removed_variable_is_not_silently_ignored(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("PSYCHE_OPTIONS", "--listen 127.0.0.1")
+    error = read_refusal("launch --dry-run -m train", capsys)
+    assert "pass the options to `psyche-peer launch`" in error
+
+
+@pytest.mark.parametrize("name", ["Optimizer", "Sampler"])
+@pytest.mark.parametrize("statement", ["psyche_p2p.{}", "from psyche_p2p import {}"])
+def test_removed_class_names_its_replacement(name: str, statement: str) -> None:
+    with pytest.raises(ImportError, match=rf"{name} was removed.*psyche_p2p\.distribute"):
+        exec(statement.format(name), {"psyche_p2p": psyche_p2p})
+
+
+@pytest.mark.slow
+def test_removed_argument_of_attach_names_its_replacement() -> None:
+    attach: Callable[..., None] = psyche_p2p.attach
+    with pytest.raises(TypeError, match="use local_sgd=True"):
+        attach(None, exchange="weights")
+    with pytest.raises(TypeError, match="add the data to its dataset"):
+        attach(None, own_data=True)
+
+
+@pytest.mark.parametrize(
+    ("key", "advice"),
+    [
+        ("optimizer.max_local_steps", "rounds.max_batch_growth"),
+        ("optimizer.max_mean_norm", "optimizer.max_grad_norm"),
+        ("optimizer.tensor_decays", "optimizer.weight_decay"),
+        ("model.frozen_hash", "psyche-peer launch"),
+        ("script.gpus", "psyche-peer launch"),
+    ],
+)
+def test_removed_key_names_its_replacement(key: str, advice: str, tmp_path: Path) -> None:
+    expected = f"is not supported: .*{advice}"
+    with pytest.raises(ConfigError, match=expected):
+        require_valid_changes({key: 1})
+    path = tmp_path / "mine.toml"
+    path.write_text(f"{key} = 1\n")
+    with pytest.raises(ConfigError, match=expected):
+        load_run_config(path)
+
+
+@pytest.mark.slow
+def test_removed_dataset_names_its_replacement(
+    user: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    model = write_chat_model(user / "chat")
+    assert shell.run("eval", model, "--data", "builtin:stdlib") == ExitCode.DATA
+    assert "builtin:stdlib was removed; use builtin:speeches" in capsys.readouterr().err
