@@ -167,7 +167,7 @@ def require_library(module: str, extra: str, purpose: str) -> Any:
     except ImportError as error:
         library = module.partition(".")[0]
         cure = advise_extra(extra)
-        raise ResourceError(f"{purpose} needs {library}, which is not here", cure) from error
+        raise ResourceError(f"{purpose} needs {library}, which is not installed", cure) from error
 
 
 class DeviceFault(ResourceError):

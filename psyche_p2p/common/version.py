@@ -35,6 +35,6 @@ def require_protocol_version(stated: int, subject: str) -> None:
         raise VersionError(cause, "update psyche-p2p on this machine")
     raise VersionError(
         cause,
-        "the run's owner must update psyche-p2p and create the run anew "
-        f"(or use a release that speaks {stated} here)",
+        "the run's owner must update psyche-p2p and create the run again (or use a release that "
+        f"speaks {stated} here)",
     )

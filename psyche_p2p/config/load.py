@@ -43,10 +43,14 @@ a file has room for 30,000 keys.
 _COMMENT_COLUMNS = 98
 _USE_LAUNCH = "scripts no longer have a run file, so use `psyche-peer launch SCRIPT`"
 _REFUSED = {
-    "objective.loss_type": "it is dr_grpo; dapo and bnpo need the other peers' token counts",
-    "objective.scale_rewards": "it is none; batch needs the other peers' rewards",
+    "objective.loss_type": (
+        "the loss is always dr_grpo, because dapo and bnpo need the other peers' token counts"
+    ),
+    "objective.scale_rewards": (
+        "rewards are never scaled; scaling by batch needs the other peers' rewards"
+    ),
     "objective.top_entropy_quantile": "it needs the other peers' entropies",
-    "objective.num_iterations": "every round samples at the weights that it trains",
+    "objective.num_iterations": "every round samples new rollouts from the weights that it trains",
     "optimizer.max_local_steps": "local steps stop at 32; rounds.max_batch_growth limits growth",
     "optimizer.max_mean_norm": "use optimizer.max_grad_norm, or clip gradients in your own script",
     "optimizer.tensor_decays": "use optimizer.weight_decay, or parameter groups in your own script",

@@ -146,7 +146,9 @@ class Host:
         life = show_duration(grant.expires_s - time.time())
         where = "" if self._own.is_hub else " from this LAN or VPN"
         say(f"add a machine with: {self._advise_joining(code)}")
-        say(f"keep that code secret: within {life}, it admits up to {left} more{where}")
+        say(
+            f"keep that code secret: it is valid for {life}, and lets up to {left} more join{where}"
+        )
 
     async def _on_control(self, stream: PeerStream) -> None:
         with Watchdog(ANSWER_TIMEOUT_S):

@@ -35,11 +35,11 @@ _LONG_ROUND_TRIP_S = 0.015
 
 On a LAN, TCP is faster, and takes about a third of the CPU time.
 """
-_NEW_CODE = "join with the code that the host has printed last"
+_NEW_CODE = "join with the most recent code that the host has printed"
 _REFUSALS = {
-    Verdict.UNKNOWN.value: "the host does not know this code, which may be of an earlier launch",
+    Verdict.UNKNOWN.value: "the host does not know this code, which may be from an earlier launch",
     Verdict.EXPIRED.value: "this code has expired",
-    Verdict.USED_UP.value: "this code has admitted as many machines as it may",
+    Verdict.USED_UP.value: "this code has reached its limit of machines",
 }
 
 
@@ -167,7 +167,9 @@ class Worker:
                     await stream.write(Hello(code.secret, machine, self._name).encode())
                     verdict = await stream.read_exactly(1)
                 if verdict != Verdict.ADMITTED.value:
-                    raise ConfigError(_REFUSALS.get(verdict, "the host refuses"), _NEW_CODE)
+                    raise ConfigError(
+                        _REFUSALS.get(verdict, "the host refused this worker"), _NEW_CODE
+                    )
                 transport = "QUIC" if stream.remote.is_quic else "TCP"
                 say(f"connected to the host at {address.host} over {transport}")
                 self._absence = None

@@ -125,7 +125,7 @@ class CallLimiter:
     def enter(self, caller: str, now: float, *, is_guest: bool = False) -> Iterator[None]:
         """Hold a slot for one call; raise Unavailable if a limit is exceeded."""
         if not self._calls.of(caller).try_take(1, now):
-            raise Unavailable("too many calls a second", "ask less often")
+            raise Unavailable("too many calls per second", "ask less often")
         if self._running[caller] >= self.limits.concurrent_calls:
             raise Unavailable("too many calls at once", "wait for the others to end")
         is_full = self._running.total() >= self.limits.total_calls

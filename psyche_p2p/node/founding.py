@@ -189,13 +189,16 @@ def require_can_found(config: RunConfig, options: PeerOptions) -> None:
     """Raise ConfigError unless a peer with these options can write the run's genesis."""
     authorities = config.committee.authorities
     if options.is_witness:
-        cause = "a witness cannot found a run: it has neither the weights nor the data"
+        cause = "a witness cannot be a run's first peer: it has neither the weights nor the data"
         raise ConfigError(cause, f"start a trainer first; {_JOIN_INSTEAD} --witness")
     if authorities and authorities[0] != config.run.founder:
-        cause = f"only the first of committee.authorities, {authorities[0]}, can found this run"
+        cause = (
+            f"only the first of committee.authorities, {authorities[0]}, can be this run's first "
+            "peer"
+        )
         raise ConfigError(cause, f"start that peer first; {_JOIN_INSTEAD}")
     if config.resume.param_root and options.checkpoint is None:
-        cause = f"run {config.run.name} begins with a checkpoint, which its founder needs"
+        cause = f"run {config.run.name} starts from a checkpoint, which its first peer needs"
         raise ConfigError(cause, f"give it with --checkpoint; {_JOIN_INSTEAD}")
 
 
@@ -222,7 +225,10 @@ def record_founding(run_file: Path, config: RunConfig) -> None:
             text = re.sub(rf"(?m)^[ \t]*{key}[ \t]*=\s*(\[[^]]*\])?.*\n?", "", text)
             text, headers = _RUN_HEADER.subn(rf"\g<0>{key} = {json.dumps(value)}\n", text, count=1)
             if not headers:
-                raise ConfigError(f"{run_file} has no line [run]", "put the run's keys below one")
+                raise ConfigError(
+                    f"{run_file} has no [run] section",
+                    "add that section, and put the run's keys in it",
+                )
     write_atomically(run_file, text.encode())
 
 

@@ -155,8 +155,11 @@ async def _fetch_lost_blocks(
         if state.height >= needed:
             break
         if not is_stalled:
-            cause = f"a damaged log here: waiting for a peer that has block {state.height + 1}"
-            remedy = f"if there is none: {advise_continuing(services.run.options.home)}"
+            cause = (
+                "this peer's block log is damaged: waiting for a peer that has block "
+                f"{state.height + 1}"
+            )
+            remedy = f"if no peer has it: {advise_continuing(services.run.options.home)}"
             dispatch(Stalled(cause, remedy, "damaged files"))
             is_stalled = True
         await asyncio.sleep(_LOST_BLOCKS_POLL_S)
@@ -202,7 +205,7 @@ async def _wait_for_genesis(services: RunServices, others: OtherPeers) -> LogHea
     if services.run.config.run.founder == services.local.peer_id:
         _log.warning(
             "this peer founded the run and has lost its log: waiting for a peer that has it",
-            cure=f"if none is left, {BEGIN_ANEW}",
+            remedy=f"if none is left, {BEGIN_ANEW}",
         )
     else:
         _log.info("waiting for the run's founder")

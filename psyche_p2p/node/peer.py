@@ -159,7 +159,9 @@ class Peer:
     async def _wait_for_space(self, error: DiskFull) -> None:
         if self._run is None:  # only a run tells how much is enough
             raise error
-        _log.warning("this peer has left the run until there is room", cause=str(error))
+        _log.warning(
+            "this peer has left the run until there is enough free disk space", cause=str(error)
+        )
         with activity("waiting for free disk space"):
             await wait_for_room(self._options.home, count_spare_bytes(self._run.config))
 

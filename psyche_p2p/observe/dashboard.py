@@ -186,7 +186,7 @@ class Dashboard:
         except OSError as error:
             raise ResourceError(
                 f"cannot serve the dashboard on port {self._port}: {error.strerror}",
-                "give another one, or take a free one with --dashboard-port 0",
+                "choose another port, or let the system pick a free one with --dashboard-port 0",
             ) from error
         if self._port_file is not None:
             write_atomically(self._port_file, f"{server.server_address[1]}\n".encode())

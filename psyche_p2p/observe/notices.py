@@ -50,7 +50,7 @@ class Notice:
 
 def describe_failed_audit(audit: Audited) -> str:
     """Say what the replay of a failed audit found."""
-    return f"round {audit.round} is at distance {audit.distance:.2f} from its replay"
+    return f"a replay of round {audit.round} gave a relative error of {audit.distance:.2f}"
 
 
 def advise_ban(peer: PeerId, failed_round: int) -> str:
@@ -64,7 +64,7 @@ def make_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
         case MemberChanged():
             return Notice(time_ms, event.what, event.peer, event.reason, is_own=False)
         case PeerFaulted():
-            return Notice(time_ms, "is at fault", event.peer, event.reason, is_own=False)
+            return Notice(time_ms, "misbehaved", event.peer, event.reason, is_own=False)
         case Audited(verdict="fail"):
             reason = describe_failed_audit(event)
             return Notice(
@@ -81,7 +81,7 @@ def make_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
         case RoundResized():
             steps = f" in {event.local_steps} local steps" if event.local_steps > 1 else ""
             size = f"{event.samples} samples{steps}, {event.bits}-bit updates: {event.reason}"
-            return Notice(time_ms, "resizes its rounds", None, size, is_own=False)
+            return Notice(time_ms, "changed its step settings", None, size, is_own=False)
     return _make_own_notice(time_ms, event, peer)
 
 
@@ -90,9 +90,11 @@ def _make_own_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
     match event:
         case Idle():
             detail = (
-                f"{event.detail}; it would with {event.remedy}" if event.remedy else event.detail
+                f"{event.detail}; to train, it needs {event.remedy}"
+                if event.remedy
+                else event.detail
             )
-            return Notice(time_ms, f"does not train: {event.reason}", peer, detail, is_own=True)
+            return Notice(time_ms, f"is not training: {event.reason}", peer, detail, is_own=True)
         case BandwidthNeeded():
             needed = f"it needs about {round_off(event.needed_mbit)} Mbit/s to attest in time"
             return Notice(time_ms, "skips downloads", peer, needed, is_own=True)

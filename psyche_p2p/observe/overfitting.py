@@ -51,5 +51,5 @@ def _warn_of_forgetting(points: Sequence[Point]) -> str | None:
         return None
     return (
         f"the loss on general text has risen from {first.loss:.2f} to {last.loss:.2f}: the model "
-        "forgets what it knew; train less, or mix other text into the data"
+        "is forgetting what it knew; train for fewer steps, or mix general text into the data"
     )

@@ -88,7 +88,10 @@ class _Outage(logging.Handler):
         was_ongoing = self.is_ongoing
         self._failed_s = time.monotonic()
         if not was_ongoing:
-            message = "telemetry is dropped while it fails; check OTEL_EXPORTER_OTLP_ENDPOINT"
+            message = (
+                "telemetry is dropped until the export works again; check "
+                "OTEL_EXPORTER_OTLP_ENDPOINT"
+            )
             _log.warning(message, cause=record.getMessage()[:200])
 
 

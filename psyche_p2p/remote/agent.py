@@ -130,14 +130,17 @@ class Progress:
                 self._is_training = False
             case events.Trained() if not self._is_training:
                 self._is_training = True
-                return Status("trains", "trains")
+                return Status("training", "trains")
             case events.Idle() if event.remedy or not self._is_training:
                 self._is_training = False
                 remedy = f"; it needs {event.remedy}" if event.remedy else ""
-                return Status(f"does not train: {event.detail}{remedy}")
+                return Status(f"is not training: {event.detail}{remedy}")
             case events.PathsChanged() if event.relayed and not self._is_relayed:
                 self._is_relayed = True
-                return Status("cannot dial another machine, so this one relays between them")
+                return Status(
+                    "cannot connect to another machine directly, so this machine relays their "
+                    "traffic"
+                )
             case events.Finished():
                 return Status("has the final weights", "finished")
         return None
@@ -169,16 +172,16 @@ class _Agent:
             if not os.access(Path(path).expanduser(), os.F_OK):
                 raise ConfigError(
                     f"{path} is outside the working directory, and is not on that machine",
-                    "link it into this directory with ln -s, and name the link",
+                    "link it into this directory with ln -s, and pass the link's path instead",
                 )
         if self._job.needs_gpu:  # without one, a script would train on the CPU in silence
             check = (sys.executable, "-c", "import torch; assert torch.cuda.is_available()")
             if subprocess.call(check, env=self._environment, cwd="/"):
-                raise ConfigError("torch finds no such card", "see: psyche-peer doctor")
+                raise ConfigError("PyTorch cannot find that GPU", "see: psyche-peer doctor")
 
     def _take_folder(self) -> None:
         if not self._folder.try_lock():
-            self._link.send(Status("waits for our earlier command there to end"))
+            self._link.send(Status("waiting for an earlier command on that machine to exit"))
             while not self._folder.try_lock():
                 self._link.poll()
         self._clean_up()  # after an agent that was killed
@@ -254,7 +257,9 @@ class _Agent:
     def _accept(self, invitation: messages.Invitation) -> None:
         address = asyncio.run(choose_route(invitation))
         if address == invitation.tunnel:
-            self._link.send(Status("cannot dial this machine, so its traffic goes through ssh"))
+            self._link.send(
+                Status("cannot connect to this machine directly, so its traffic goes through ssh")
+            )
         write_atomically(self._folder.code, invitation.codes[address].encode(), mode=0o600)
 
     def _clean_up(self) -> None:
@@ -285,10 +290,10 @@ async def choose_route(invitation: messages.Invitation) -> str:
         try:
             trial.bind((tunnel.host, tunnel.port))
         except OSError:
-            cause = f"the port {tunnel.port} for ssh's tunnel is taken there"
-            raise Unavailable(cause, "another one will do") from None
+            cause = f"port {tunnel.port} for the ssh tunnel is in use on that machine"
+            raise Unavailable(cause, "the next attempt uses another port") from None
     raise ConfigError(
-        "it cannot dial this machine, and its sshd forbids forwarding",
+        "it cannot connect to this machine directly, and its sshd forbids forwarding",
         "set AllowTcpForwarding yes in its sshd_config, or connect the two by a VPN",
     )
 

@@ -156,7 +156,7 @@ class _Guest:
         if not is_again or session.has_finished:
             self.say(f"failed: {cause}")
             return None
-        self._say_if_new(f"failed, and is tried again: {cause}")
+        self._say_if_new(f"failed, and will be retried: {cause}")
         return self._retries.take_pause_s(has_trained=session.has_trained)
 
 
@@ -185,7 +185,7 @@ class Fleet:
             for name in self._snapshot.take():
                 self._say(f"not copied: {name}, to which a secret has just been written")
         except StorageError as error:
-            self._say(f"the workers of --on do not start: {error}")
+            self._say(f"cannot start the workers of --on: {error}")
             self._guests = []
         self._thread.start()
         return self
@@ -202,7 +202,7 @@ class Fleet:
 
     async def dismiss(self) -> None:
         """Have all guests leave, and wait until they have."""
-        self._say("the machines of --on leave first")
+        self._say("stopping the machines of --on first")
         self._is_ending = True
         while self._thread.is_alive():  # noqa: ASYNC110 (a thread's `join` cannot be cancelled)
             await asyncio.sleep(_POLL_S)
@@ -242,7 +242,9 @@ class Fleet:
             if session.has_trained or session.has_finished:
                 await asyncio.wait([task], timeout=_LAST_NEWS_S)
             if session.has_finished and not task.done():
-                guest.say(f"is ending, for up to {_SAVING_S:.0f} s; Ctrl-C does not wait")
+                guest.say(
+                    f"waiting up to {_SAVING_S:.0f} s for it to exit; press Ctrl-C to stop it now"
+                )
                 await asyncio.wait([task], timeout=_SAVING_S)
         is_running = guest.session is not None and guest.session.has_connected
         task.cancel()

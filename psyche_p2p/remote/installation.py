@@ -100,7 +100,10 @@ def compare_installations(
     if "executable" not in there:
         if machine.python is not None and not is_script:
             cure = "correct that path, or leave it out"
-            raise ConfigError(f"{machine.python} is no Python with psyche-p2p there", cure)
+            raise ConfigError(
+                f"{machine.python} on that machine is not a Python environment with psyche-p2p",
+                cure,
+            )
         install = "python3 -m venv psyche && psyche/bin/pip install"
         command = _advise_installing(machine, here, install)
         cure = f"name its environment with --on {machine.name}:PATH, or install it with: {command}"
@@ -110,7 +113,10 @@ def compare_installations(
         # Without the removal, pip would keep another commit of the same version.
         install = f"{shlex.quote(there['executable'])} -m pip install"
         command = _advise_installing(machine, here, f"{pip} uninstall -y psyche-p2p && {install}")
-        cause = f"its psyche-p2p {there.get('psyche-p2p')} speaks another protocol than this one"
+        cause = (
+            f"its psyche-p2p {there.get('psyche-p2p')} uses a different protocol version than "
+            "this machine"
+        )
         raise VersionError(cause, f"replace it with: {command}")
     if not is_script:
         return _compare_libraries(machine, here, there, required=probe.OWN_LIBRARIES)
@@ -150,7 +156,9 @@ def _compare_libraries(
         if name in here and there.get(name, here[name]) != here[name]
     ]
     if differences:
-        other = f"--on {machine.name}:PATH names another environment than {there['executable']}"
+        other = (
+            f"to use an environment other than {there['executable']}, pass --on {machine.name}:PATH"
+        )
         warnings.append(f"{', '.join(differences)}; {other}")
     return warnings
 

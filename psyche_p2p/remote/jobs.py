@@ -85,7 +85,7 @@ def choose_hosts_card(machines: Sequence[Machine]) -> dict[str, str]:
     if not taken:
         return {}
     if 0 in taken:
-        raise ConfigError("--on cuda:0 is the card of the host's script", "write --on cuda:1")
+        raise ConfigError("--on cuda:0 is the GPU that the host's script uses", "write --on cuda:1")
     return _show_only(0)
 
 

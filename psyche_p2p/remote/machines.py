@@ -113,7 +113,7 @@ def _parse_machine(text: str) -> Machine:
     found = _REMOTE.fullmatch(text)
     if found is None or found[1] in ("cpu", "cuda", "mps"):
         cure = "write it like pc2, me@rented:2222, pc2:~/my-env, cuda:1 or cpu"
-        raise ConfigError(f"--on {text[:80]!r} is no machine", cure)
+        raise ConfigError(f"--on {text[:80]!r} is not a valid machine name", cure)
     destination, port, python = found.groups()
     return Remote(destination, None if port is None else int(port), python)
 
@@ -127,13 +127,13 @@ def explain_ssh_failure(machine: Remote, output: Sequence[str]) -> PsycheError:
     login = machine.login
     if "Could not resolve hostname" in text:
         return ConfigError(
-            "ssh knows no such machine", "check the name, or add it to ~/.ssh/config"
+            "ssh cannot resolve its host name", "check the name, or add it to ~/.ssh/config"
         )
     if "Host key verification failed" in text:
         return ConfigError("its host key is unknown or has changed", f"check it with: ssh {login}")
     if "Permission denied" in text or "Too many authentication failures" in text:
         cure = f"unlock your key with ssh-add, or install it with: ssh-copy-id {login}"
-        return ConfigError("it accepts none of your keys", cure)
+        return ConfigError("it accepts none of your ssh keys", cure)
     cause = output[-1] if output else "it does not answer"
     return Unavailable(cause, f"check it with: ssh {login}")
 
@@ -145,9 +145,11 @@ def explain_rsync_failure(code: int, output: str) -> PsycheError:
     cause = f"rsync has failed: {next(iter(output.splitlines()), code)}"
     # The exit codes are those of rsync(1).
     if code == 2:
-        return ConfigError(cause, "let the shell's start-up files print nothing there")
+        return ConfigError(
+            cause, "make sure that the shell's start-up files on that machine print nothing"
+        )
     if code in (1, 3, 4, 11, 23):
-        return ConfigError(cause, "mend that, or name the file in .psycheignore")
+        return ConfigError(cause, "fix that error, or list the file in .psycheignore")
     return Unavailable(cause)
 
 

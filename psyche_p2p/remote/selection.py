@@ -161,7 +161,10 @@ def select_module(path: Path) -> Selection:
 
 
 def _refuse_key(path: Path) -> ConfigError:
-    cure = f"remove the key from it, or name it neither in the arguments nor in {IGNORE_FILE}"
+    cure = (
+        "remove the key from the file, or remove the file from the script's arguments and from "
+        f"{IGNORE_FILE}"
+    )
     return ConfigError(f"--on never copies {str(path)!r}, which holds a private key", cure)
 
 
@@ -175,7 +178,10 @@ def select_files(root: Path, arguments: Arguments, home: Path) -> Selection:
         walk = _Walk(root, arguments, home)
         if walk.is_private(root):
             cure = "put the script and its data into a directory of their own, and launch it there"
-            raise ConfigError(f"--on does not copy {str(root)!r}, which is or holds a home", cure)
+            raise ConfigError(
+                f"--on does not copy {str(root)!r}, which is or contains a home or state directory",
+                cure,
+            )
         walk.visit(Path(), (root,), None)
     except OSError as error:
         raise storage_error("cannot read", Path(error.filename or root), error) from error
@@ -269,7 +275,7 @@ class _Walk:
         else:
             return None
         if path in self._named or path in self._above_named:
-            cure = f"name it neither in the script's arguments nor in {IGNORE_FILE}"
+            cure = f"remove it from the script's arguments and from {IGNORE_FILE}"
             raise ConfigError(f"--on never copies {str(path)!r} ({reason.value})", cure)
         return reason
 

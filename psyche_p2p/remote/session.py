@@ -106,7 +106,7 @@ class Session:
                 return await self._converse(agent)
             except (ValueError, IndexError, RecursionError) as error:
                 cure = "install the same psyche-p2p on both machines"
-                raise ConfigError("its answer is not understood", cure) from error
+                raise ConfigError("its response cannot be parsed", cure) from error
             finally:
                 agent.stdin.close()
                 # The tunnel must stay open while the guest announces that it leaves.
@@ -194,10 +194,10 @@ class Session:
 
     async def _start_guest(self, agent: Process) -> None:
         await self._provide_files(agent)
-        self._say("loads")
+        self._say("loading")
         invitation = await self._host.invite(self._machine.name, self._tunnel_port)
         if self._host.address != self._tunnel_end:
-            raise Unavailable("this machine's port was taken while it loaded")
+            raise Unavailable("this machine's port changed while the other machine was loading")
         _send(agent, invitation)
 
     async def _provide_files(self, agent: Process) -> None:
@@ -228,7 +228,7 @@ class Session:
             raise ConfigError("it has no rsync", cure)
         arguments = machine.list_rsync_arguments(wanted.rsync, wanted.folder, self._ssh_options)
         command = with_parent_death_signal([_find_program("rsync", "rsync"), *arguments])
-        self._say(f"copies {self._selection.describe(names)}")
+        self._say(f"copying {self._selection.describe(names)}")
         by_source: dict[Path, list[str]] = {}
         for name in names:
             by_source.setdefault(self._snapshot.find_source(name), []).append(name)
@@ -256,7 +256,7 @@ class Session:
             if (elapsed_s := time.monotonic() - began_s) >= due_s:
                 due_s = 1.2 * elapsed_s + _PROGRESS_S  # a long copy must not bury the host's lines
                 share = f"{show_bytes(progress.done_bytes)} of {show_bytes(total_bytes)}"
-                self._say(f"copies: {share}, {show_bytes(progress.done_bytes / elapsed_s)}/s")
+                self._say(f"copying: {share}, {show_bytes(progress.done_bytes / elapsed_s)}/s")
 
 
 def _find_program(name: str, package: str) -> str:

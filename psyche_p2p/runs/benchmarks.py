@@ -33,7 +33,10 @@ class Harness:
         if not set(names) <= set(self._manager.all_tasks):
             self._manager = make_manager(include_path=task_dir)
         if unknown := sorted(set(names).difference(self._manager.all_tasks)):
-            cure = "`lm-eval ls tasks` lists them after a minute or so, and --task-dir adds yours"
+            cure = (
+                "list the tasks with `lm-eval ls tasks`, which takes about a minute, or add your "
+                "own with --task-dir"
+            )
             raise DataError(f"there is no task {unknown[0]!r}", cure)
         with _failing_as(f"cannot load {', '.join(names)}"):
             self._manager.load(self._names)  # fail before a model is loaded

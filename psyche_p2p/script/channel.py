@@ -164,7 +164,7 @@ class _ChildLauncher:
         self._process = process
         self._channel = channel
         self._printer = threading.Thread(target=self._print_output, daemon=True)
-        self._error = "the launcher does not start"
+        self._error = "the launcher failed to start"
 
     def wait_until_ready(self) -> _Channel:
         """Return the channel once the launcher is ready. Raises ConfigError if it fails."""

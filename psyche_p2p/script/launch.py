@@ -87,7 +87,7 @@ def _after_import(name: str, on_import: Callable[[ModuleType], None]) -> None:
 
 def _seed_generators(seed: int) -> None:
     """Make a script without seeds split and shuffle alike on all machines, and after a restart."""
-    option = f"all machines need launch --seed {seed}" if seed else "launch --seed changes it"
+    option = f"all machines need launch --seed {seed}" if seed else "change it with launch --seed"
     say(f"random, numpy, torch and string hashes start from the seed {seed}; {option}")
     random.seed(seed)
     _after_import("numpy.random", lambda module: module.seed(seed))
@@ -98,9 +98,9 @@ def _warn_if_unused() -> None:
     session = find_session()
     if session is not None and not session.trainings:
         say(
-            "warning: the script has trained no Trainer in its own process, so launch has "
-            "distributed nothing; if it starts another program, launch that one, and in a loop of "
-            "its own, call psyche_p2p.distribute"
+            "warning: the script did not run a Trainer in its own process, so launch has "
+            "distributed nothing; if the script starts another program, launch that program, and "
+            "if it has a custom training loop, call psyche_p2p.distribute"
         )
 
 

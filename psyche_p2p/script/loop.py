@@ -81,7 +81,10 @@ def distribute_in(
 ) -> Callable[P, Tensor]:
     """Do as `distribute`, in a given session."""
     if session.is_training:
-        say("warning: workers serve only a script's first loss function, so this one has none")
+        say(
+            "warning: only a script's first loss function is distributed, so this one runs "
+            "without workers"
+        )
         return loss_fn
     session.trainings += 1
     session.is_training = True
@@ -182,7 +185,10 @@ class _Host:
         if self._pool.options.local_sgd:
             raise ConfigError("--local-sgd needs a transformers Trainer", "leave it out")
         if self._pool.options.resume:
-            say("--resume keeps the code of the workers; this loop must load its own checkpoint")
+            say(
+                "--resume only keeps the workers' invite code valid; this loop must load its own "
+                "checkpoint"
+            )
         self._pool.open()
         atexit.register(self._close)
 
@@ -208,7 +214,9 @@ class _Host:
             pool.report.work[HOST] += measure_work(batch)
         pool.poll()
         if not (torch.is_tensor(loss) and loss.numel() == 1):
-            pool.stop("the function of distribute must return only the loss, as a scalar tensor")
+            pool.stop(
+                "the function passed to distribute must return only the loss, as a scalar tensor"
+            )
         elif loss.requires_grad:
             loss.register_hook(self._on_backward)  # type: ignore[no-untyped-call]
         return loss

@@ -294,12 +294,11 @@ class _Seam:
             self._batches = []
         control, changed = self._callbacks.call(call, event, *more, **named)
         if changed and self._batches:
-            step = (
-                f"step {self._trainer.state.global_step + 1}" if self._is_deferring else "no step"
-            )
+            step = self._trainer.state.global_step + 1
+            effect = f"step {step} may be affected" if self._is_deferring else "no step is affected"
             self._pool.on_divergence(
                 f"the script changes {min(changed)} between micro-batches, which workers compute "
-                f"at the same time; {step} is in doubt"
+                f"at the same time; {effect}"
             )
         return control
 

@@ -226,7 +226,10 @@ class Worker:
 
     def _require_final_weights(self, required: list[str]) -> None:
         if self.replica.missing.intersection(required):
-            raise ModelError("the final weights do not fit this machine's model", "use the host's")
+            raise ModelError(
+                "the final weights do not fit this machine's model",
+                "use the model that the host has saved",
+            )
         if self.replica.rounded.intersection(required):
             say(
                 "the training is complete. This machine's precision cannot hold the exact final "
@@ -347,7 +350,7 @@ def _require_same_training(session: WorkerSession, welcome: Welcome) -> None:
     session.host_instance = welcome.instance
     if welcome.training != session.trainings:
         raise ConfigError(
-            f"the host is in its script's training number {welcome.training}, and this worker "
+            f"the host's script is in training run number {welcome.training}, and this worker "
             f"lacks the result of number {session.trainings}",
-            "start workers during the script's first training",
+            "start workers during the script's first training run",
         )

@@ -158,7 +158,7 @@ def _download_file(folder: Path, line: str, source: Mirrors, piece_bytes: int) -
             raise DataError(f"{name} does not have the hash that the run pins")
         partial.replace(path)
     except OSError as error:
-        raise storage_error("cannot keep what was fetched in", partial, error) from error
+        raise storage_error("cannot store the download in", partial, error) from error
 
 
 def write_file_index(folder: Path, model: ModelConfig) -> None:

@@ -51,8 +51,11 @@ class Scorer:
             needs = f"the file with BLAKE3 hash {pinned[:16]}..." if pinned else "no file"
             cause = f"this run's reward is {needs}"
             if source:
-                cause += ", and --reward is another"
-            cure = "get it from the run's owner, read it, and pass it as --reward: it runs as you"
+                cause += ", but --reward names a different file"
+            cure = (
+                "get the file from the run's owner, review it, and pass it as --reward: it runs "
+                "with your user's permissions"
+            )
             raise ConfigError(cause, cure if pinned else "leave out --reward")
         self._config = config
         self._own = OwnReward(source)
@@ -78,7 +81,7 @@ class Scorer:
         skipped_g = np.full(len(rollouts), np.nan, np.float32)
         if row is None:
             return RolloutGroup(
-                row, rollouts, skipped_g, failure="a sample is no prompt, or is too long"
+                row, rollouts, skipped_g, failure="a sample is not a prompt, or is too long"
             )
         texts = self.decode(ids)
         completions = [

@@ -127,7 +127,7 @@ def add_targets(state: TrainingState, command: Train, batch: Batch) -> Batch:
     if teacher is None:
         raise MissingTargets(command.batch, None, "no tier 0 peer trains in this round")
     if signed is None:
-        raise MissingTargets(command.batch, teacher, "they did not come")
+        raise MissingTargets(command.batch, teacher, "they did not arrive")
     blob = signed.commitment.blob_hash
     tokens_bt, targets = _read_scored_batch(state, command, teacher, blob, batch.tokens_bt)
     plan = plan_round(state.config.distillation, command.round, targets.mean_top_mass())

@@ -93,7 +93,7 @@ def test_machines_knock_and_go_on_without_their_founder(tmp_path: Path) -> None:
         shutil.copy(pc.home / "owner.key", laptop.home)
         last_round = max(laptop.tally.accepted)
         successor = stack.enter_context(running(tmp_path, "laptop", "run", "continue"))
-        assert int(read_line(successor, r"goes on after (\d+) of")) >= last_round - 1
+        assert int(read_line(successor, r"continues after (\d+) of")) >= last_round - 1
 
         def has_moved(peer: Peer) -> bool:
             return len({e.run_id for e in peer.tally.noted if isinstance(e, RunFound)}) == 2

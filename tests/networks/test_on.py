@@ -55,7 +55,7 @@ def test_guest_trains_beside_broken_ones_survives_a_reboot_and_ends_with_its_hos
         (network.add("broken").home / "is-broken").touch()
         (network.add("empty").home / ".profile").unlink()
         remedies = {
-            "nowhere": "no such machine; check the name",
+            "nowhere": "cannot resolve its host name; check the name",
             "locked": "ssh-copy-id locked",
             "bare": "apt install rsync",
             "full": "no room .*; free some space",
@@ -90,10 +90,10 @@ def test_guest_trains_beside_broken_ones_survives_a_reboot_and_ends_with_its_hos
 
         (network.project / "toy.py").write_text("raise SystemExit('the next experiment')")
         guest.cut_power()
-        script.read("pc2: failed, and is tried again.*Connection refused")
+        script.read("pc2: failed, and will be retried.*Connection refused")
         network.start_sshd(guest)
         script.wait_for_worker("pc2", times=2)
-        assert script.output.count("pc2: copies") == 1
+        assert script.output.count("pc2: copying") == 1
 
         script.process.kill()
         wait_until(lambda: not guest.list_commands() + network.host.list_commands(), GONE_S)

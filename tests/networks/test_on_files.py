@@ -138,7 +138,7 @@ def test_file_that_changes_during_its_transfer_is_noticed(network: Network) -> N
     with (network.project / "rows").open("r+") as file:
         file.write("2")
     network.host.do("tc qdisc del dev wire root")
-    assert script.read("pc2: (loads|failed: rows changed)") != "loads"
+    assert script.read("pc2: (loading|failed: rows changed)") != "loading"
 
 
 @pytest.mark.nightly
@@ -152,7 +152,7 @@ def test_unchanged_gigabyte_is_neither_copied_nor_hashed(network: Network, files
     script = launch_reporter(network, "--on pc2")
     wait_for_reports(script, worker, 1)
     end_reporter(network, script)
-    script.read("pc2: copies .* 1 GB")
+    script.read("pc2: copying .* 1 GB")
 
     script = launch_reporter(network, "--on pc2")
     wait_for_reports(script, worker, 2)
@@ -161,7 +161,7 @@ def test_unchanged_gigabyte_is_neither_copied_nor_hashed(network: Network, files
     for name in names:
         (worker.work / name).unlink()
     print("the host and the worker have read", read_bytes)  # noqa: T201
-    assert "copies" not in script.output
+    assert "copying" not in script.output
     assert max(read_bytes) < 100_000_000, "Python's imports, and the search for secrets"
 
 
@@ -175,7 +175,7 @@ def test_two_launches_share_no_folder_and_no_worker(network: Network) -> None:
     first.read("accepted pc2")
     write_texts(network.project, {"config.yaml": "2"})
     second = network.type("psyche-peer launch --on pc2 --on pc3 echo.py", folder=other.home)
-    second.read("pc2: waits for our earlier command")
+    second.read("pc2: waiting for an earlier command")
     second.read("accepted pc3")
     assert "accepted pc2" not in second.output
     assert (shared.work / "config.yaml").read_text() == "1"
@@ -207,7 +207,7 @@ def test_full_disk_costs_only_the_workers(network: Network) -> None:
         "psyche-peer launch --on pc2 --on cpu fit.py && ! find ~/.cache | grep fit.py"
     )
     script.finish()
-    script.read("the workers of --on do not start: .*No space left(?s:.*)learned 1.00")
+    script.read("cannot start the workers of --on: .*No space left(?s:.*)learned 1.00")
     assert script.output.count("No space left") == 1
     assert "pc2:" not in script.output
 

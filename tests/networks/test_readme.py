@@ -96,7 +96,7 @@ def test_network_with_tiers_waits_for_its_full_model_and_finishes(tmp_path: Path
             line = read_command(command).replace("<addr>", address)
             process = enter(machine.doing(line, terminal.device))
             code = wait_for_line(machine, process, r"owner types (\S+)")
-            owner.answer("Its code, or Enter: ", code)
+            owner.answer("or press Enter to skip: ", code)
             terminal.say_yes()
             return machine, process
 
@@ -134,7 +134,7 @@ def test_two_machines_on_a_lan_fine_tune_through_a_ctrl_c(tmp_path: Path) -> Non
         wait_for_line(first, founder, INVITED)
         joiner = enter(second.doing(read_command("join"), guest.device))
         code = wait_for_line(second, joiner, r"owner types (\S+)")
-        assert "asks to join" in owner.answer("Its code, or Enter: ", code)
+        assert "asks to join" in owner.answer("or press Enter to skip: ", code)
         assert "Join this run?" in guest.say_yes()
         peers = [enter(closing(watch(*numbered))) for numbered in enumerate((first, second))]
         expect_progress(peers)
@@ -163,7 +163,9 @@ def test_owner_leaves_and_gets_the_model_that_a_friend_has_finished(tmp_path: Pa
         founder = enter(first.doing(read_command("start my-run"), owner.device))
         wait_for_line(first, founder, INVITED)
         friend = enter(second.doing(read_command("join"), guest.device))
-        owner.answer("Its code, or Enter: ", wait_for_line(second, friend, r"owner types (\S+)"))
+        owner.answer(
+            "or press Enter to skip: ", wait_for_line(second, friend, r"owner types (\S+)")
+        )
         guest.say_yes()
         peer = enter(closing(watch(1, second)))
 

@@ -52,8 +52,8 @@ def test_clock_that_jumps_a_day_is_named_and_all_train_once_it_returns(
     wrong = machines[index]
     right = machines[1 - index]
     jump_a_day_and_return(world, wrong)
-    assert right.has_logged(f"{wrong}'s is 86,400 s ahead of this machine's")
-    assert wrong.has_logged(f"{right}'s is 86,400 s behind this machine's")
+    assert right.has_logged(f"{wrong}'s clock is 86,400 s ahead of this machine's")
+    assert wrong.has_logged(f"{right}'s clock is 86,400 s behind this machine's")
     world.until_training(*machines)
     world.until(lambda: all(m.has_logged("the clocks agree again") for m in machines), 15)
     for machine in (wrong, right):

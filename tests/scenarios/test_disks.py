@@ -153,7 +153,7 @@ def test_sole_voter_that_cannot_prove_its_votes_continues_from_its_last_point(wo
     signed = find_folder(founder).wal.read_bytes()
     flip_bits(world, find_log(founder), 100)
     founder.start()
-    assert "damaged log" in until_offer_to_continue(world, founder).cause
+    assert "block log is damaged" in until_offer_to_continue(world, founder).cause
     world.wait(30)
     founder.kill()
     assert find_folder(founder).wal.read_bytes() == signed

@@ -148,7 +148,7 @@ def test_peer_with_a_full_disk_withdraws_and_returns_once_there_is_room(
     victim.fill_disk()
     world.until(lambda: founder.seen(events.MemberChanged, peer=victim.id, what="withdrew"), 15)
     world.pass_rounds(5)
-    assert victim.has_logged("until there is room")
+    assert victim.has_logged("until there is enough free disk space")
     victim.free_disk()
     back_s = world.now_s
     world.until_training(victim)

@@ -58,7 +58,7 @@ def test_follower_trains_in_three_runs_and_refuses_a_fourth_beyond_its_limits(wo
     large = found_next(world, founder, "model.hidden_size=2048", "model.intermediate_size=4096")
     founder.device.start_s = 10**6  # it only has to describe the run
     world.until(lambda: follower.has_logged("skipping this run"))
-    assert follower.has_logged("what you agreed to follow with: more memory")
+    assert follower.has_logged("what you accepted for this owner's later runs: more memory")
     assert follower.has_logged("memory=1,")
     assert not (follower.options.home / "runs" / large[:16]).exists()
     founder.device.start_s = 3
@@ -100,7 +100,10 @@ def test_follower_with_a_terminal_is_asked_again_about_a_new_host(world: World) 
     world.until(lambda: follower.has_logged("you declined the run"))
     world.wait(200)
     assert len(questions) == 2
-    assert "exceeds:  what you agreed to follow with: contact example.org" in questions[1]
+    assert (
+        "exceeds:  what you accepted for this owner's later runs: contact example.org"
+        in questions[1]
+    )
 
 
 def test_follower_leaves_a_run_for_the_owners_newer_one_and_never_returns(world: World) -> None:

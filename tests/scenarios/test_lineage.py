@@ -23,7 +23,7 @@ from psyche_p2p.node.founding import found_run, is_successor
 from psyche_p2p.node.joining.invite_code import parse_invite_code
 from psyche_p2p.node.storage.home import OWNER_KEY
 
-_OWN_SUCCESSOR = "goes on in a successor of its own"
+_OWN_SUCCESSOR = "is continuing in its own successor run"
 
 
 def start_group(world: World, count: int, *changes: str) -> list[Machine]:
@@ -106,7 +106,7 @@ def test_friend_that_serves_a_result_moves_to_its_successor(world: World) -> Non
     friend.start()
     world.until(lambda: friend.has_logged("serving the result"))
     expect_together(world, continue_as_owner(world, founder), founder, friend)
-    assert not friend.has_logged("rounds behind")
+    assert not friend.has_logged("of the earlier run's")
 
 
 @pytest.mark.parametrize("has_terminal", [True, False])
@@ -131,7 +131,9 @@ def test_much_larger_model_asks_despite_yes_and_blocks_no_later_successor(
     assert count_parameters(large.model) > 50 * count_parameters(first.model)
     other.device.start_s = 10**6  # it only has to describe the run
     other.start()
-    world.until(lambda: friend.has_logged("the run that it continues: more parameters"))
+    world.until(
+        lambda: friend.has_logged("what you accepted for the previous run: more parameters")
+    )
     if not has_terminal:
         with pytest.raises(ConfigError, match="needs your consent"):
             world.until_exit(friend)
@@ -155,8 +157,8 @@ def test_rounds_that_a_successor_leaves_behind_are_named_and_kept(world: World) 
     newest = continue_as_owner(world, founder)
     friend.start()
     expect_together(world, newest, founder, friend)
-    (line,) = list_lines(friend, "rounds behind")
-    assert f"leaves {stopped.rounds - newest.resume.round} of the earlier run's" in line
+    (line,) = list_lines(friend, "of the earlier run's")
+    assert f"discards {stopped.rounds - newest.resume.round} of the earlier run's" in line
     assert Path(line.partition("model=")[2], "model.safetensors").read_bytes() == weights
 
 

@@ -117,7 +117,7 @@ def test_printed_code_admits_one_machine_and_its_secret_is_in_no_event(world: Wo
 @pytest.mark.parametrize(
     ("wanted", "cause"),
     [
-        ("ff" * 32, "no peer of run ffffffffff gives its configuration"),
+        ("ff" * 32, "no peer of run ffffffffff has provided its configuration"),
         ("nonesuch", "no peer in this network is in a run named 'nonesuch', but in nano"),
     ],
     ids=["id", "name"],

@@ -69,7 +69,9 @@ def test_owner_that_missed_epochs_is_told_who_has_the_result_and_gets_it(
     owner.operator = lambda _: None
     owner.start()
     world.until(lambda: owner.has_logged("Continue without them"), 30)
-    assert f"start {friend} again, which may have trained on or hold the result" in owner.log[-2]
+    assert (
+        f"start {friend} again, which may have trained further or hold the result" in owner.log[-2]
+    )
     friend.start(serves_result=True)
     world.until(lambda: owner.seen(events.Finished), 60)
     expect_same_model(world.until_exit(owner), final)
@@ -127,6 +129,6 @@ def test_disk_that_fills_at_the_very_end_does_not_cost_the_final_model(world: Wo
     (owner,) = start_run(world, (0,), lasting(5))
     world.until(lambda: owner.seen(events.PhaseEntered, phase="FINISHED"))
     owner.fill_disk()
-    world.until(lambda: owner.has_logged("until there is room"), within_s=30)
+    world.until(lambda: owner.has_logged("until there is enough free disk space"), within_s=30)
     owner.free_disk()
     require_final_model(world, world.until_exit(owner))

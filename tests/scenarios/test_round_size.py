@@ -25,7 +25,9 @@ def test_busy_cpu_costs_no_bits_and_the_run_says_once_that_it_is_slower(world: W
         (slowdown,) = machine.seen(events.Slowdown)
         assert 1.6 < slowdown.factor < 2, "one machine trains a batch in 3 s"
         assert "applying updates" in slowdown.cause
-        assert sum("slower than its fastest machine alone" in line for line in machine.log) == 1
+        assert (
+            sum("slower than training on its fastest machine" in line for line in machine.log) == 1
+        )
     for machine in machines:
         machine.device.weights_s = 0.02
     world.until(lambda: machines[0].seen(events.SlowdownEnded))

@@ -34,7 +34,7 @@ def test_every_screen_names_the_missing_machines_and_the_way_on(
         assert f"waiting for {names}" in text, screen
         assert _COMMAND in text, screen
         assert "time left" not in text, screen
-        assert "tokens/s together" not in text, screen
+        assert "tokens/s in total" not in text, screen
     for machine in lost:
         machine.open_lid()
     world.until(lambda: all(not m.seen(events.Stalled)[-1].cause for m in left), 30)
@@ -56,14 +56,14 @@ def test_friend_of_a_deciding_owner_says_so_and_is_offered_no_successor(world: W
     friend.operator = lambda _: "y"
     world.start_run(tiny_run("committee.owner_decides=true"))
     world.until_round(1)
-    assert friend.has_logged("decides:  its founder alone")
+    assert friend.has_logged("control:  only the run's creator")
     owner.interrupt()
     world.until_exit(owner)
     assert owner.has_logged("the run pauses until it is started again")
     world.until(lambda: friend.has_logged("run stalled"), 30)
     screens = read_screens(world, friend)
     for screen, text in screens.items():
-        assert f"waiting for {owner}, which decides this run" in text, screen
+        assert f"waiting for {owner}, which coordinates this run" in text, screen
         assert _COMMAND in text, screen
         assert "quorum" not in text, screen
     assert str(("decided by", str(owner))) in screens["status"]
@@ -109,4 +109,4 @@ def test_machine_without_the_whole_model_names_one_that_has_it(world: World) -> 
     world.until_round(1)
     for machine in lost:
         machine.kill()
-    world.until(lambda: small.has_logged(f"on {whole}, to go on without them: {_COMMAND}"), 30)
+    world.until(lambda: small.has_logged(f"on {whole}, to continue without them: {_COMMAND}"), 30)

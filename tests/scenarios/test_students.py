@@ -55,7 +55,7 @@ def test_run_waits_while_its_named_teacher_is_away(world: World) -> None:
     named = f'distillation.teachers=["{teacher.id}"]', "distillation.top_k=8"
     world.create_run(tiny_run(*ADAMW, *_TAUGHT, _SERVER_WAIT, *named), student)
     student.start()
-    world.until(lambda: student.has_logged("none of the run's teachers is here"))
+    world.until(lambda: student.has_logged("none of the run's teachers is online"))
     assert not world.rounds
     world.join(teacher)
     world.until_training(student)

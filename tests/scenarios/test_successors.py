@@ -220,7 +220,7 @@ def test_wrong_key_and_a_damaged_update_leave_no_successor(world: World) -> None
     world.until_round(3)
     founder.kill()
     save_key(Identity.generate(world.rng), world.folder / "other.key")
-    with pytest.raises(Rejected, match="obeys"):
+    with pytest.raises(Rejected, match="accepts orders only from"):
         continue_on(world, founder, key_path=world.folder / "other.key")
     for blob in founder.options.home.glob("runs/*/store/**/*"):
         if blob.is_file() and blob.stat().st_size > 100_000:

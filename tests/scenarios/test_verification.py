@@ -160,7 +160,7 @@ def test_rollback_also_on_peers_that_were_away_or_came_later(world: World) -> No
     assert "failed an audit" in [notice.what for notice in report.notices]
     assert "failed an audit" not in [figure.label for figure in report.figures]
     assert len(report.undone_rounds) == rewound.round - rewound.to_round
-    assert "machine-3: it was convicted" in str(read_report(late).verified)
+    assert "machine-3: audits showed" in str(read_report(late).verified)
     assert "coverage" in [fact.label for fact in read_report(away).facts]
 
 

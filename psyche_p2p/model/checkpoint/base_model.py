@@ -83,11 +83,11 @@ def open_base(config: ModelConfig, folder: Path) -> Checkpoint:
     actual = describe_base(base)
     if actual != wanted:
         differing = sorted(set(actual) ^ set(wanted))[0].partition(" ")[0]
-        known = config.pretrained.name or "its peers know which it is"
+        known = config.pretrained.name or "ask the run's owner which model that is"
         raise ModelError(
             f"the model in {str(base.folder)!r} is not the one that this run adapts: {differing} "
             "differs",
-            f"give the run's own with --base: {known}",
+            f"pass the run's base model with --base: {known}",
         )
     return dataclasses.replace(base, stamps=stamps)
 

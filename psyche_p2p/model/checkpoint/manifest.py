@@ -172,13 +172,15 @@ def verify_files(folder: Path, manifest: CheckpointManifest, needed: set[str]) -
                 f"{str(path)!r} has {size} bytes, {expected.size_bytes} were written", _CURE
             )
         if digest_file(path) != expected:
-            raise ModelError(f"{str(path)!r} is not what was written: its hash differs", _CURE)
+            raise ModelError(
+                f"{str(path)!r} has changed since it was written: its hash differs", _CURE
+            )
 
 
 def _origin(values: Mapping[str, Any]) -> CheckpointOrigin:
     config = decode_run_config(values["config"].encode(), "the run that it was taken of")
     if run_id(config) != _digest(values["run_id"]):
-        raise ValueError("its configuration is of another run than its run_id")
+        raise ValueError("its configuration does not match its run_id")
     return CheckpointOrigin(
         config,
         BlobHash(_digest(values["data_manifest"])),

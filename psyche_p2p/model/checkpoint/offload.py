@@ -219,7 +219,7 @@ class _QuantizedFile:
         # the files that were read are still those that were hashed.
         for stamp in filter(has_changed, base.stamps):
             cause = f"the base model's file {stamp.path!r} was changed while it was quantized"
-            raise ModelError(cause, "start again, which checks the model anew")
+            raise ModelError(cause, "restart the peer, so that it verifies the model again")
         yield hasher.digest()
 
     def _read_weights(self, base: Checkpoint) -> Iterator[Tensor]:

@@ -87,8 +87,8 @@ def check_hub_config(source: str, snapshot: Path) -> ModelConfig:
 def _explain_other_format(source: str, missing: str) -> ModelError:
     return ModelError(
         f"{source!r} has no {missing}{_mention_base(source)}",
-        "of a GGUF release give the unquantized original, and of an adapter the directory that "
-        f"`hf download` prints; or {USE_A_SCRIPT}",
+        "for a GGUF release, give the unquantized original; for an adapter, give the directory "
+        f"that `hf download` prints; or {USE_A_SCRIPT}",
     )
 
 

@@ -216,7 +216,7 @@ def _indexed_tensors(folder: Path, index: Path) -> dict[str, StoredTensor]:
 def _require_file_name(index: Path, name: Any) -> str:
     if not isinstance(name, str) or Path(name).name != name or not name.endswith(".safetensors"):
         raise ModelError(
-            f"{str(index)!r} names {str(name)[:200]!r}, which is no weights file", _CURE
+            f"{str(index)!r} names {str(name)[:200]!r}, which is not a weights file", _CURE
         )
     return name
 

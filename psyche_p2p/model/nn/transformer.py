@@ -248,7 +248,7 @@ class Transformer(nn.Module):
         if length > self.config.max_seq_len:
             raise ModelError(
                 f"{length} tokens are more than this model's {self.config.max_seq_len} positions",
-                "cut the input, or make a model with a larger model.max_seq_len",
+                "shorten the input, or create a model with a larger model.max_seq_len",
             )
         used = view if view is not None else gated_view(self.width, self.suffix_gate)
         starts_bt = _find_starts(tokens_bt) if may_be_packed else None

@@ -102,7 +102,10 @@ def from_rpc_error(peer: str, error: grpc.aio.AioRpcError) -> PsycheError:
         reason = f"peer {peer}: {details}"
         return Misbehaviour(reason) if "larger than max" in details else Busy(reason)
     if code in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED):
-        return NotAdmitted(f"peer {peer} refused us: {details}", "check that we are a member")
+        return NotAdmitted(
+            f"peer {peer} refused the request: {details}",
+            "check that this peer is a member of the run",
+        )
     if code is grpc.StatusCode.NOT_FOUND:
         return NotHeld(f"peer {peer}: {details}")
     if code is grpc.StatusCode.FAILED_PRECONDITION:

@@ -93,7 +93,7 @@ def bootstrap_error(failures: Sequence[PsycheError]) -> PsycheError:
     cause = f"none of {len(failures)} bootstrap peers can be reached; the first: {first.cause}"
     return kind(
         first.cause if len(failures) == 1 else cause,
-        first.cure or "check the network, and ask for present addresses",
+        first.cure or "check the network, and ask a member of the run for its current address",
     )
 
 
@@ -105,5 +105,5 @@ def require_clock(attempt: Attempt) -> None:
         peers = ", ".join(short_id(peer) for peer in attempt.reached)
         raise ResourceError(
             f"this machine's clock is {abs(offset_s):.0f} s {direction} the swarm's ({peers})",
-            "set it right, for instance with: timedatectl set-ntp true",
+            "synchronize the clock, for example with: timedatectl set-ntp true",
         )

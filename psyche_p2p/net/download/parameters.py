@@ -190,11 +190,19 @@ class ParameterFetcher:
             except (Unavailable, BlobError) as error:
                 names = ", ".join(short_id(contact.peer) for contact in donors)
                 problems.append(f"after {offer.param_round} rounds from {names}: {error.cause}")
-                _log.warning("offer failed", rounds=offer.param_round, of=names, cause=error.cause)
-        cause = "; ".join(problems) or f"none of the {len(descriptions)} peers asked has any of use"
+                _log.warning(
+                    "snapshot download failed",
+                    rounds=offer.param_round,
+                    peers=names,
+                    cause=error.cause,
+                )
+        cause = (
+            "; ".join(problems)
+            or f"none of the {len(descriptions)} peers asked has a usable snapshot"
+        )
         raise Unavailable(
             f"parameters of tier {find_wanted().tier}: {cause}",
-            "ask again: peers make newer ones when asked",
+            "try again, since peers create a newer snapshot on request",
         )
 
     def _count_backers(
@@ -296,7 +304,9 @@ class _OfferWatcher:
         if backers.get(self._offer, 0) > fault_bound:
             self._ask_at = math.inf  # an honest peer backs it now, so stop watching
         elif max(backers.values(), default=0) > fault_bound:
-            raise Outnumbered("more peers make other parameters by now", "begin with those")
+            raise Outnumbered(
+                "more peers now offer a different snapshot", "download that snapshot instead"
+            )
         else:
             self._ask_at = clock() + ASK_AGAIN_S
 

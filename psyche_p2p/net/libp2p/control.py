@@ -121,7 +121,7 @@ def _connect_error(
     where = ", ".join(str(address.without_peer) for address in addresses) or "any known address"
     if "peer id mismatch" in error.cause or "peer IDs don't match" in error.cause:
         return ConfigError(
-            f"another peer than {peer} answers at {where}",
+            f"a peer other than {peer} answers at {where}",
             "ask its operator for the current address, or check the id after /p2p/",
         )
     for fragment, reason in _DIAL_FAILURES.items():

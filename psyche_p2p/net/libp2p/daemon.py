@@ -216,7 +216,7 @@ class Daemon:
             waiting.cancel()
         if not ready.is_set():
             last = self._lines[-1] if self._lines else "no output"
-            raise ResourceError(f"the libp2p daemon does not start: {last[:300]}")
+            raise ResourceError(f"the libp2p daemon failed to start: {last[:300]}")
 
     async def _drain_output(
         self, process: asyncio.subprocess.Process, ready: asyncio.Event

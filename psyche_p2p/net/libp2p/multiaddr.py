@@ -165,7 +165,7 @@ def parse_multiaddr(text: str) -> Multiaddr:
         name = segments.pop(0)
         protocol = _PROTOCOLS.get(name)
         if protocol is None:
-            raise ValueError(f"{name[:40]!r} is not a protocol this peer speaks")
+            raise ValueError(f"{name[:40]!r} is not a supported protocol")
         value = ""
         if protocol.size_bytes != 0:
             if not segments or not segments[0]:
@@ -182,7 +182,7 @@ def decode_multiaddr(data: bytes) -> Multiaddr:
     while data:
         code, data = _take_varint(data)
         if code not in _BY_CODE:
-            raise ValueError(f"protocol {code} is not one this peer speaks")
+            raise ValueError(f"protocol {code} is not supported")
         protocol = _PROTOCOLS[_BY_CODE[code]]
         size = protocol.size_bytes
         if size is None:
@@ -213,9 +213,7 @@ def require_peer_address(text: str) -> Multiaddr:
     """Parse an operator-supplied address that must end with a peer id."""
     address = require_address(text)
     if address.peer is None:
-        raise ConfigError(
-            f"{text[:200]!r} does not say which peer is there", f"write it like {EXAMPLE}"
-        )
+        raise ConfigError(f"{text[:200]!r} does not include a peer id", f"write it like {EXAMPLE}")
     return address
 
 
@@ -225,7 +223,7 @@ def _require_shape(address: Multiaddr) -> Multiaddr:
     if len(names) < 2 or names[0] not in _HOSTS or names[1] not in _TRANSPORTS:
         raise ValueError("it needs an IP address or a name, then /tcp or /udp with a port")
     if names[1] == "udp" and names[2:3] != ["quic-v1"]:
-        raise ValueError("only /quic-v1 is spoken over /udp")
+        raise ValueError("only /quic-v1 is supported over /udp")
     return address
 
 

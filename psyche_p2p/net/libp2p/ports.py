@@ -178,7 +178,7 @@ def _cannot_listen(address: Multiaddr, error: OSError) -> ResourceError:
     port = address.port
     if error.errno == errno.EADDRINUSE:
         return ResourceError(
-            f"port {port} of {address.host} is taken",
+            f"port {port} of {address.host} is already in use",
             "stop the program that holds it, or listen on another port",
         )
     if error.errno in (errno.EACCES, errno.EPERM):

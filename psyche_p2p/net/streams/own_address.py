@@ -137,10 +137,15 @@ class OwnAddress:
 
     def _report(self) -> None:
         if self.is_reached:
-            _log.info("other peers can dial this one: it is a hub", port=self.port)
+            _log.info(
+                "this peer accepts incoming connections, so it is a hub that can relay for others",
+                port=self.port,
+            )
         elif self.mapped is not None:
             _log.warning("the router's port mapping does not work", address=str(self.mapped))
         elif self._host.daemon.config.announce:
-            _log.warning("a peer cannot dial the announced port; is it forwarded?", port=self.port)
+            _log.warning(
+                "a peer cannot connect to the announced port; is it forwarded?", port=self.port
+            )
         else:
             _log.info("this peer is behind NAT or a firewall; it connects through hubs")

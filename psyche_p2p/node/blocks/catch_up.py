@@ -134,7 +134,9 @@ async def watch_anchors(log: BlockLog, client: BulkClient, directory: PeerDirect
         async with aclosing(fetch_old_epochs(client, contacts, log.epoch_start)) as epochs:
             async for epoch in epochs:
                 if epoch.end.height > log.height:
-                    raise LeftBehind(f"the run has left block {log.height} far behind")
+                    raise LeftBehind(
+                        f"this peer's log ends at block {log.height}, too far behind the run"
+                    )
 
 
 class BlockPuller:

@@ -58,7 +58,7 @@ async def select_sources(
     async def has_it(contact: Contact) -> bool:
         found = await _fetch_hash(client, contact, trusted.height)
         if found not in (None, trusted.block_hash):
-            _log.warning("a peer has another log", peer=short_id(contact.peer))
+            _log.warning("a peer has a conflicting block log", peer=short_id(contact.peer))
         return found == trusted.block_hash
 
     # Height 0 is the genesis. Every block and anchor is signed for one genesis, so it is enough to
@@ -69,7 +69,7 @@ async def select_sources(
     answers = await ask_peers(contacts, has_it, timeout_s=_COMPARE_S)
     sources = [contact for contact, is_right in answers.results.items() if is_right]
     if not sources and log.height < trusted.height:
-        raise ForkedLog(f"none of the peers that answer has block {trusted}", _TRY_AGAIN)
+        raise ForkedLog(f"no reachable peer has block {trusted}", _TRY_AGAIN)
     return sources
 
 
@@ -82,12 +82,13 @@ def require_trusted_block(log: BlockLog, trusted: TrustedBlock) -> None:
     if found is None:
         raise ForkedLog(
             f"block {trusted.height} is pruned here, so it cannot be compared",
-            "give the block of an invite code, which is never pruned, or none",
+            "use the block from an invite code, which is never pruned, or omit --trusted-block",
         )
     if found != trusted.block_hash:
         ours = TrustedBlock(trusted.height, found)
         raise ForkedLog(
-            f"this is another log of the run: it has block {ours}, and not {trusted}",
+            f"this peer's log conflicts with the trusted block: it has block {ours}, and not "
+            f"{trusted}",
             f"move it aside: {_format_move(log)}; then join through the peer that gave the block",
         )
 
@@ -208,9 +209,9 @@ def _require_same(log: BlockLog, contact: Contact, before: State, theirs: State)
             f"{theirs.block_hash.hex()} for peer {contact.peer}",
             # A joiner finds all of the run's peers, whichever it joins through. So does `run
             # invite`, whose code may therefore name a block of either log.
-            "agree with the people of the run on one log, and stop every peer of the other; if "
-            f"this is one, move its log aside: {_format_move(log)}; then join with a new "
-            "invite code",
+            "agree with the other participants on one log, and stop every peer that has the "
+            f"other log; if this peer is one of them, move its log aside: {_format_move(log)}; "
+            "then join with a new invite code",
         )
 
 

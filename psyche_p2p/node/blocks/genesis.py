@@ -77,7 +77,7 @@ async def require_matching_genesis(
         raise ModelError(
             f"schema mismatch: the run has {genesis.schema_hash.hex()}, this software has "
             f"{schema.hex()}{detail}",
-            "use the version of psyche-p2p that the run was begun with",
+            "use the version of psyche-p2p that the run was started with",
         )
     if ready is None:
         return
@@ -96,7 +96,7 @@ async def require_matching_genesis(
     if genesis.param_roots[: len(roots)] != roots:
         raise ModelError(
             "this software's initial weights differ from the run's",
-            "use the version of psyche-p2p that the run was begun with",
+            "use the version of psyche-p2p that the run was started with",
         )
 
 
@@ -113,7 +113,7 @@ async def _first_roots(config: RunConfig, ready: Ready) -> tuple[ParamRoot, ...]
         return ready.first_roots
     raise ModelError(
         "the checkpoint is a slice, and a run's founder needs the full model",
-        "start the peer that has it first, and join with this one",
+        "start a peer with the full model first, and then join with this one",
     )
 
 

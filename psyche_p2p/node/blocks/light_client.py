@@ -113,7 +113,8 @@ class LightClient:
             their_hash = compute_block_hash(decided.block)
             if decided.block.height == state.height and their_hash != state.block_hash:
                 _log.warning(
-                    "a peer has another log of this run: ask people of the run which is theirs",
+                    "a peer has a conflicting log of this run: ask the other participants which "
+                    "log they use",
                     peer=short_id(contact.peer),
                     height=state.height,
                     ours=state.block_hash.hex()[:16],

@@ -128,21 +128,21 @@ def advise_lengthening(state: State, home: Home, total_tokens: int | None) -> st
     command = advise_continuing(home.path, None if is_default else folder.root)
     if more:
         command += f" --more-tokens {more}"
-    return f"train on in its successor: {command}"
+    return f"continue training in a successor run: {command}"
 
 
 def _advise(state: State, edits: dict[str, Any], run_file: Path, home: Home) -> str:
     """Return the remedy for an edited run file; `edits` maps each changed key to its new value."""
-    anew = "to start anew, change run.name too"
+    anew = "to start from scratch, change run.name too"
     if state.phase is Phase.FINISHED:
         advice = advise_lengthening(state, home, edits.get("run.total_tokens"))
         return f"{anew}; that run is finished, so {advice}"
     if state.rules.owner is None:
-        return f"undo that, since only a run with an owner can be amended; {anew}"
+        return f"undo the edit, since only a run with an owner can be amended; {anew}"
     if fixed := [key for key in edits if key not in _AMEND_OPTIONS]:
         named = show_some(fixed, _MAX_NAMED_CHANGES)
-        return f"undo the change of {named}, which no amendment can make; {anew}"
+        return f"undo the change of {named}, which cannot be amended; {anew}"
     place = run_file.parent if run_file.name == RUN_FILE else run_file
     options = [word for key, value in edits.items() for word in (_AMEND_OPTIONS[key], str(value))]
     amend = format_command("run", "amend", place, *options, home=home.path)
-    return f"{anew}; to go on, undo that, start the peer, and then run: {amend}"
+    return f"{anew}; to continue the run, undo the edit, start the peer, and then run: {amend}"

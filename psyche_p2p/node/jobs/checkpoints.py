@@ -322,9 +322,9 @@ class Checkpoints:
     def _find_fault(self, decision: Decision) -> str | None:
         """Return the reason why a checkpoint must not be published, or None."""
         if decision.agreed is None:
-            return "the members agreed on a later one instead"
+            return "the members agreed on a later checkpoint instead"
         if self._history.is_undone(decision.param_round):
-            return "the run was rewound"
+            return "the run was rolled back"
         # A checkpoint holds only weights, but the log's root also covers the optimizer's state.
         # Lists of roots run from the smallest model to the largest, so our own tier's comes last.
         weights_root = _require_manifest(decision.folder).param_root

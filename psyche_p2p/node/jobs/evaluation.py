@@ -287,14 +287,18 @@ class Evaluator:
         tokens = self._samples * self._config.data.sequence_length
         needed_s = 0.0 if speed is None else _FORWARD_SHARE * tokens / speed.tokens_per_s
         if needed_s > _STOPPING_S:
-            _log.info("the result is not evaluated", cause=f"it needs about {needed_s:.0f} s")
+            _log.info(
+                "skipping the final evaluation", cause=f"it would take about {needed_s:.0f} s"
+            )
             return
         _log.info("evaluating the result; a second Ctrl-C skips this", at_most_s=round(_STOPPING_S))
         command = messages.Evaluate(self._samples, 0, (self._tier,), ends_training=True)
         try:
             done = await asyncio.wait_for(measure(command), _STOPPING_S)
         except asyncio.TimeoutError:
-            _log.info("the result is not evaluated", cause=f"it needs over {_STOPPING_S:.0f} s")
+            _log.info(
+                "skipping the final evaluation", cause=f"it takes more than {_STOPPING_S:.0f} s"
+            )
             return
         trained = self._history.tokens_after(applied)
         self._dispatch(

@@ -505,7 +505,7 @@ def require_checkpoint(config: RunConfig, ready: Ready) -> None:
         raise ModelError(
             f"the checkpoint's param root is {roots[-1].hex()}, run {config.run.name} begins with "
             f"{wanted}",
-            "give the checkpoint that the run was made of",
+            "pass the checkpoint that the run was created from",
         )
 
 

@@ -61,7 +61,7 @@ class Recounter:
         """Process queued recounts until cancelled."""
         while True:
             request = await self._requests.get()
-            _log.warning("the run cannot agree; recomputing its weights", tier=request.tier)
+            _log.warning("the peers disagree on the weights; recomputing them", tier=request.tier)
             try:
                 roots = await self._recount(request)
             except PsycheError as error:

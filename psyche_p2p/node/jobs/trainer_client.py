@@ -201,7 +201,7 @@ class TrainerProcess:
     def _gone(self) -> Unavailable:
         code = self._started().returncode
         how = f"signal {-code}" if code is not None and code < 0 else f"exit code {code}"
-        return Unavailable(f"the trainer process is gone ({how})", "it will be started again")
+        return Unavailable(f"the trainer process has exited ({how})", "it will be started again")
 
 
 class TrainerLost(Unavailable):
@@ -276,7 +276,7 @@ class TrainerClient:
                 await self._starting
         except Unavailable as error:
             raise ResourceError(
-                f"the trainer does not start: {error.cause}", "see the log above, and free memory"
+                f"the trainer failed to start: {error.cause}", "see the log above, and free memory"
             ) from error
         ready = self.ready
         assert ready is not None, "started"
@@ -290,7 +290,8 @@ class TrainerClient:
         )
         if ready.offloaded_layers:
             _log.info(
-                "the base model does not fit the device; each pass reads some layers from a file",
+                "the base model does not fit the device; some layers are offloaded to disk, and "
+                "read again in each forward and backward pass",
                 layers=ready.offloaded_layers,
             )
         return ready
@@ -355,7 +356,7 @@ class TrainerClient:
         for stamp in filter(has_changed, self.ready.base_stamps):
             raise ModelError(
                 f"the base model's file {stamp.path!r} was changed or removed while in use",
-                "start this peer again, which checks the model anew",
+                "restart this peer, so that it verifies the model again",
             )
 
     def _on_no_trainer(self, listening: asyncio.Task[None]) -> None:
@@ -439,7 +440,9 @@ class TrainerClient:
         try:
             await self._spawn()
         except ResourceError as error:
-            _log.warning("the trainer has to wait", cause=str(error), seconds=_WAIT_S)
+            _log.warning(
+                "the trainer cannot restart yet; retrying", cause=str(error), seconds=_WAIT_S
+            )
             await asyncio.sleep(_WAIT_S)
             return False
         return True

@@ -61,7 +61,10 @@ def find_ticket(
 def require_may_found(rules: Rules, peer: PeerId, ticket: Ticket | None, now_ms: int) -> None:
     """Raise Rejected unless the rules admit this founder. An owner must invite or list it."""
     if rules.owner is not None and ticket is None and not rules.names(peer):
-        cure = f"put its {OWNER_KEY} into the home, or join a running peer: psyche-peer join"
+        cure = (
+            f"copy the run's {OWNER_KEY} into the state directory (--home), or join a running "
+            "peer: psyche-peer join"
+        )
         raise Rejected(explain_denial(Denial.NOT_INVITED, peer, rules).cause, cure)
     Roster(rules).require_welcome(peer, ticket, now_ms)
 
@@ -177,7 +180,7 @@ class Joiner:
         is_follower = self.knocker is not None and self.knocker.knock.is_follower
         command = "psyche-peer run invite --standing" if is_follower else "psyche-peer run invite"
         return Rejected(
-            "the run's owner must type this machine's code, and no peer with its key answers",
+            "the run's owner must type this machine's code, but the owner's peer is not responding",
             f"start the owner's peer, or ask for a code made by: {command}",
         )
 

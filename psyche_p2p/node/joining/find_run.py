@@ -64,7 +64,7 @@ async def fetch_config(client: BulkClient, directory: PeerDirectory, run_id: Run
 
     def explain() -> str:
         reasons = f": {'; '.join(refused.values())}" if refused else ""
-        return f"no peer of run {short_id(run_id)} gives its configuration{reasons}"
+        return f"no peer of run {short_id(run_id)} has provided its configuration{reasons}"
 
     return await _retry(look, explain)
 

@@ -122,7 +122,9 @@ def describe_voucher(voucher: Voucher) -> str:
 def parse_invite_code(text: str) -> InviteCode:
     """Decode the text of an invite code; a ConfigError says how any other text differs."""
     if not text.startswith(SCHEME):
-        raise ConfigError(f"{text[:40]!r} is no invitation: it does not begin with psyche:", _CURE)
+        raise ConfigError(
+            f"{text[:40]!r} is not an invite code: it does not begin with psyche:", _CURE
+        )
     if text.startswith(LAUNCH_CODE_PREFIX):
         cure = "run the host's script with it: psyche-peer launch --join CODE SCRIPT"
         raise ConfigError("this code is for a script, and not for a run of the network", cure)
@@ -135,7 +137,7 @@ def parse_invite_code(text: str) -> InviteCode:
         # Decoding base58 takes quadratic time. A text that is too long fails the checksum below.
         raw = base58_decode(code) if len(code) <= _MAX_CHARACTERS else b""
     except ValueError as error:
-        raise ConfigError(f"this is no invitation: {error}", _CURE) from error
+        raise ConfigError(f"this is not an invite code: {error}", _CURE) from error
     check = raw[:_CHECK_BYTES]
     body = raw[_CHECK_BYTES:]
     if check != _check(body):

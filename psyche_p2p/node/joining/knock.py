@@ -105,12 +105,16 @@ async def admit(home: Home, code: TypedCode, clock: Clock) -> str:
             if (found := read_record(TypedCode, path)) is None:
                 continue
             if found.is_wrong:
-                raise Rejected("that code is wrong", "type the new one that the machine shows")
+                raise Rejected(
+                    "that code is wrong", "type the new code that the joining machine shows"
+                )
             if found.admitted is not None:
                 return found.admitted
     finally:
         path.unlink(missing_ok=True)
-    raise Unavailable("no machine knocks with that code", "check it on the joining machine")
+    raise Unavailable(
+        "no machine is asking to join with that code", "check the code on the joining machine"
+    )
 
 
 class Knocker:
@@ -137,7 +141,11 @@ class Knocker:
 
         if self._codes == _MAX_CODES:
             cause = f"the code was wrong {_MAX_CODES} times"
-            raise Rejected(cause, "if it was typed correctly, this run is not your owner's")
+            raise Rejected(
+                cause,
+                "if it was typed correctly, this run belongs to someone other than the owner you "
+                "expect",
+            )
         self._codes += 1
         password = "".join(self._entropy.choices(_ALPHABET, k=_HALF))
         self._pake = _begin(SPAKE2_A, password, self._me.peer_id, self._rules.run_id, self._entropy)
@@ -245,7 +253,9 @@ class Doorman:
             _log.info(f"{who}; admit it with the code that it shows: {command}")
             quiet_until_s = now_s() + pause_s
             if prompt is not None:
-                typed = await self._ask(prompt, f"{who}. Its code, or Enter: ", peer)
+                typed = await self._ask(
+                    prompt, f"{who}. Type its code, or press Enter to skip: ", peer
+                )
                 if typed:
                     await self._use_typed(typed)
                 # Only Enter dismisses a joiner. After a sleep, a typing error or another machine's
@@ -280,7 +290,7 @@ class Doorman:
 
     async def _use_typed(self, text: str) -> None:
         if (code := parse_knock_code(text, self._clock.time_ms())) is None:
-            self._ask_again("that is no code; it looks like 7KQ2-M9XD")
+            self._ask_again("that is not a valid code; a code looks like 7KQ2-M9XD")
             return
         try:
             await admit(self._home, code, self._clock)

@@ -69,12 +69,15 @@ async def obtain_consent(
     must_ask = (
         not is_own or options.follows or bool(footprint.hosts.public or footprint.cached_base)
     )
-    other_way = "raise --limits if only they are exceeded" if options.follows else "add --yes"
+    other_way = "raise --limits if the run exceeds nothing else" if options.follows else "add --yes"
     # The first case that applies decides: an owner that is newly followed, this run's own consent,
     # a follower's limits, or the consent to a run that this one continues.
     if options.follows and (following is None or following.owner != config.run.owner):
         limits = options.limits or Limits()
-        summary.append(f"follows:  this owner into later runs, unasked within {limits} (--limits)")
+        summary.append(
+            f"follows:  this owner into later runs, without asking again, within {limits} "
+            "(--limits)"
+        )
     elif accepted is not None and needed.terms <= accepted.terms:
         must_ask = False
     elif following is not None and following.is_next(config):
@@ -87,11 +90,13 @@ async def obtain_consent(
             return footprint
         shown = show_some(excess, _SHOWN_EXCESS)
         summary.append(f"limits:   {following.limits} (--limits)")
-        summary.append(f"exceeds:  what you agreed to follow with: {shown}")
+        summary.append(f"exceeds:  what you accepted for this owner's later runs: {shown}")
     elif earlier and following is None:
         excess = _list_least_excess(earlier, needed)
         must_ask = must_ask and bool(excess)
-        summary.append(f"exceeds:  the run that it continues: {show_some(excess, _SHOWN_EXCESS)}")
+        summary.append(
+            f"exceeds:  what you accepted for the previous run: {show_some(excess, _SHOWN_EXCESS)}"
+        )
         if not _is_named(config, options):
             # --yes was given for the run that the operator named, and not for a larger one.
             options = replace(options, assume_yes=False)
@@ -172,9 +177,13 @@ def describe_footprint(
     """Yield the lines that the operator reads before accepting a run."""
     yield f"run:      {config.run.name} (id {run_id(config).hex()[:16]})"
     is_claimed = config.run.owner and not is_announced(config)
-    yield f"owner:    {config.run.owner or 'none'}{' (not signed by it)' if is_claimed else ''}"
+    caveat = " (not signed by this owner)" if is_claimed else ""
+    yield f"owner:    {config.run.owner or 'none'}{caveat}"
     if rules_of(config).fixed_decider is not None:
-        yield "decides:  its founder alone, which cannot be ejected; the run pauses without it"
+        yield (
+            "control:  only the run's creator coordinates it and cannot be ejected; the run "
+            "pauses while that machine is offline"
+        )
     yield f"model:    {name_model(config)}"
     yield f"contacts: {_describe_hosts(footprint)}"
     yield f"download: {_describe_downloads(footprint)}"
@@ -220,7 +229,7 @@ async def _ask(
         _log.info(line)
     if not options.assume_yes:
         raise ConfigError(
-            "joining this run needs your consent, and there is no terminal to ask at",
+            "joining this run needs your consent, but there is no terminal for the prompt",
             f"run the command in a terminal once, or {other_way}",
         )
 

@@ -75,7 +75,9 @@ async def watch_hours(following: Following, clock: Clock) -> None:
     """
     while True:
         if (left_ms := following.until_ms - clock.time_ms()) <= 0:
-            raise LimitReached(f"the run has had its {following.limits.hours:g} hours")
+            raise LimitReached(
+                f"the run has reached this machine's limit of {following.limits.hours:g} hours"
+            )
         await asyncio.sleep(min(_POLL_S, left_ms / 1000))
 
 

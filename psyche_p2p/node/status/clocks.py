@@ -17,7 +17,7 @@ from psyche_p2p.node.peer_directory import PeerDirectory
 _WATCH_S = 10.0
 """Seconds between two comparisons, in a small run."""
 _ASKED_PEERS = 4
-_REMEDY = "set the wrong one right, for instance with: timedatectl set-ntp true"
+_REMEDY = "synchronize the clock that is wrong, for example with: timedatectl set-ntp true"
 _log = get_logger(__name__)
 
 
@@ -45,7 +45,7 @@ async def watch_clocks(
             if is_off and contact.peer not in differing:
                 differing.add(contact.peer)
                 side = "ahead of" if lead_s > 0 else "behind"
-                cause = f"{names[contact]}'s is {abs(lead_s):,.0f} s {side} this machine's"
+                cause = f"{names[contact]}'s clock is {abs(lead_s):,.0f} s {side} this machine's"
                 _log.warning("a clock is off", cause=cause, remedy=_REMEDY)
             elif not is_off and contact.peer in differing:
                 differing.remove(contact.peer)

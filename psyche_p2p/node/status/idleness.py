@@ -78,17 +78,17 @@ def explain_idleness(state: State, opened: OpenRound, me: Member, config: RunCon
     # A speed of 0 is how the log says "unknown".
     if me.tokens_per_s and 0 < opened.planned_ms < needed_ms:
         detail = (
-            f"one sample and an optimizer step take {needed_ms / 1000:.2f} s here, "
-            f"and a whole step is planned to take {opened.planned_ms / 1000:.2f} s"
+            f"one sample and an optimizer step take {needed_ms / 1000:.2f} s on this machine, but "
+            f"a whole step is planned to take {opened.planned_ms / 1000:.2f} s"
         )
         remedies = ", or ".join(_list_remedies(me, config, needed_ms / opened.planned_ms))
         return events.Idle(opened.round, "too slow", detail, remedies)
     if not state.is_granted(me.peer):
         remedy = f"an invitation (psyche-peer run invite {me.peer})" if config.run.owner else ""
-        detail = "trainers without an invitation take turns, and others have theirs now"
+        detail = "trainers without an invitation take turns, and it is currently the turn of others"
         return events.Idle(opened.round, "waiting for its turn", detail, remedy)
     samples = sum(slot.batch.size for slot in opened.slots)
-    detail = f"the step's {samples} samples go to {len(opened.slots)} other trainers"
+    detail = f"the step's {samples} samples are all assigned to {len(opened.slots)} other trainers"
     return events.Idle(opened.round, "too few samples", detail, "a run with a larger global batch")
 
 

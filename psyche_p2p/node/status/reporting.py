@@ -46,12 +46,12 @@ _LEAVING: dict[MemberStatus, tuple[_Change, str]] = {
     MemberStatus.WITHDRAWN: ("withdrew", "asked to leave"),
 }
 _SIZE_REASONS = {
-    SizeReason.SLOW_LINK: "trainers wait for updates to cross the link",
-    SizeReason.NO_GAIN: "fewer bits did not shorten the steps",
-    SizeReason.WAITS: "trainers wait too much, and larger batches need fewer exchanges",
+    SizeReason.SLOW_LINK: "bandwidth is the bottleneck, and trainers wait for updates to arrive",
+    SizeReason.NO_GAIN: "stronger compression did not shorten the steps",
+    SizeReason.WAITS: "communication overhead is high, and larger batches need fewer exchanges",
     SizeReason.DEADLINE: "steps miss their deadline, or come close to it",
-    SizeReason.ROOM: "there is room to undo an earlier change",
-    SizeReason.PROBE: "a trial of whether an earlier change is still needed",
+    SizeReason.ROOM: "steps are fast enough to undo an earlier change",
+    SizeReason.PROBE: "testing whether an earlier change is still needed",
     SizeReason.JOINER: "a trainer is catching up",
 }
 _log = get_logger(__name__)
@@ -171,7 +171,7 @@ def log_configuration(config: RunConfig, options: PeerOptions, *, is_returning: 
     else:
         fields["checkpoint"], fields["load_strategy"] = _describe_start(config, options)
         if is_returning:
-            fields["load_strategy"] = "resume from this home's weights, or from peers"
+            fields["load_strategy"] = "resume from the state directory, or from peers"
     if tier is not None and not model.lora.rank:
         fields["tier"] = f"{tier} ({'a MatFormer sub-model' if tier else 'the full model'})"
         full = model.intermediate_size
@@ -192,7 +192,7 @@ def _describe_start(config: RunConfig, options: PeerOptions) -> tuple[str, str]:
         base = options.base or config.model.pretrained.name or "the run's base model"
         return base, f"frozen base, quantization {config.model.lora.quantization.value}"
     if config.resume.param_root:
-        return "the run's own", "download this tier from peers"
+        return "the run's initial weights", "download this tier from peers"
     return "none", "initialize from the run's seed, then catch up"
 
 
@@ -316,7 +316,7 @@ def _resized(before: State, after: State) -> Iterator[events.RoundResized]:
     if (sizing.bits, sizing.growth) != (before.sizing.bits, before.sizing.growth):
         reason = _SIZE_REASONS[sizing.reason]
     elif new is not None and new.local_steps != old.local_steps:
-        reason = "local steps follow the samples that the trainers can take"
+        reason = "the number of local steps was adjusted to the trainers' batch sizes"
     else:
         return
     if new is not None:
@@ -418,7 +418,7 @@ def log_event(event: events.Event, history: RunHistory) -> None:
             _log_size(event)
         case events.Idle():
             remedy = {"remedy": event.remedy} if event.remedy else {}
-            _log.info(f"this peer does not train: {event.reason}", cause=event.detail, **remedy)
+            _log.info(f"this peer is not training: {event.reason}", cause=event.detail, **remedy)
         case events.Stalled():
             _log_stall(event)
         case events.JoinRefused():
@@ -467,7 +467,7 @@ def _log_stall(event: events.Stalled) -> None:
     elif event.cause:
         _log.info(event.cause)
     else:
-        _log.info("the run goes on")
+        _log.info("the run continues")
 
 
 def _log_catching_up(event: events.CatchingUp | events.JoinerHelped) -> None:
@@ -502,8 +502,12 @@ def _log_audit(event: events.Audited, peer: str) -> None:
     elif event.verdict == "differ":
         _log.info("audit found a small difference", **fields)
     elif event.limit is not None:  # without a replay, the auditor has warned already
-        remedy = "a lower learning rate (`run amend`), or fewer local steps"
-        _log.warning("an audit is blind: rounding would hide a cheat", **fields, remedy=remedy)
+        remedy = "lower the learning rate (`run amend`), or use fewer local steps"
+        _log.warning(
+            "an audit is inconclusive: rounding errors are large enough to hide cheating",
+            **fields,
+            remedy=remedy,
+        )
 
 
 def _log_progress(event: events.Event, history: RunHistory) -> None:
@@ -521,21 +525,27 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
             _log.info(event.cause)
         case events.Slowdown():
             _log.warning(
-                "the run is slower than its fastest machine alone",
+                "the run is slower than training on its fastest machine",
                 cause=event.cause,
                 remedy=event.remedy,
             )
         case events.BandwidthNeeded():
             _log.warning(
                 f"this witness needs about {round_off(event.needed_mbit)} Mbit/s from its peers",
-                cause=f"rounds close before it has fetched their {show_bytes(event.round_bytes)}",
-                remedy="a faster connection, or free CPU cores if it is that fast already",
+                cause=(
+                    "rounds end before it has downloaded their "
+                    f"{show_bytes(event.round_bytes)} of updates"
+                ),
+                remedy=(
+                    "use a faster connection or, if the bandwidth is sufficient, free "
+                    "some CPU cores"
+                ),
                 until_then="it votes, and downloads updates only when a round needs it",
             )
         case events.FullModelDropped():
             _log.warning("the run has dropped the full model", cause=event.cause)
         case events.SlowdownEnded():
-            _log.info("the run is no longer slower than its fastest machine alone")
+            _log.info("the run is no longer slower than training on its fastest machine")
         case events.RootAgreed():
             _log.debug("root agreed", rounds=event.param_round, root=event.roots[-1][:16])
         case events.PhaseEntered():

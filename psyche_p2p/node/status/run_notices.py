@@ -64,7 +64,7 @@ class OwnSuccessorNotice:
             return False
         told.add(config.run.nonce)
         _log.warning(
-            "a member goes on in a successor of its own, which the owner has not signed",
+            "a member is continuing in its own successor run, which the owner has not signed",
             member=account.name if account and account.name else short_id(founder),
             after_round=config.resume.round,
             to_join=command,

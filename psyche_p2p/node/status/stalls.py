@@ -78,7 +78,10 @@ def _explain_lost_votes(member: MemberCore, others: set[PeerId], home: Path) -> 
     if may_vote or not is_needed or member.is_finished:
         return None
     if member.state.rules.fixed_decider == member.peer:
-        cause = "a damaged record of the blocks that this machine has signed, so it signs no more"
+        cause = (
+            "this machine's record of the blocks that it has signed is damaged, so it cannot "
+            "safely sign more"
+        )
         remedy = f"keep the trained weights in a new run: {advise_continuing(home)}"
         return Stalled(cause, remedy, "damaged files")
     cause = "no quorum: this machine has lost the record of its votes, or the blocks before them"
@@ -128,7 +131,7 @@ def explain_stall(
     if len(away) >= quorum:
         absent = [peer for peer in list_whole_holders(state) if peer not in reachable]
         names = name_peers(state, absent or away)
-        remedy = f"start {names} again, which may have trained on or hold the result; {remedy}"
+        remedy = f"start {names} again, which may have trained further or hold the result; {remedy}"
     return Stalled(f"no quorum: waiting for {name_peers(state, away)}", remedy, "quorum lost")
 
 
@@ -164,7 +167,10 @@ def _advise_new_run(config: RunConfig, state: State, me: PeerId | None, home: Pa
     """Say how to start a new run from a trainer's slice of the model, which takes no other peer."""
     member = None if me is None else state.find_member(me)
     if member is None or Role.TRAINER not in member.join.roles or member.join.tier == 0:
-        return "a narrower trainer can start a new run from its slice, as its own screen explains"
+        return (
+            "a trainer of a smaller sub-model can start a new run from its slice, and prints the "
+            "command for that"
+        )
     folder = Home(home).locate_run(state.run_id)
     options = read_options(folder)
     out = folder.root if options is None or options.result_dir is None else options.result_dir
@@ -174,17 +180,19 @@ def _advise_new_run(config: RunConfig, state: State, me: PeerId | None, home: Pa
 
 def _explain_absent_decider(state: State, name: str, other_way: str) -> Stalled:
     if state.closed_count:
-        remedy = f"it goes on when {name} is back (with --serve, if it has finished); {other_way}"
+        remedy = (
+            f"the run resumes when {name} is back (with --serve, if it has finished); {other_way}"
+        )
     else:  # nothing is worth continuing
         remedy = f"nothing is trained yet, and the run begins when {name} is back"
-    return Stalled(f"waiting for {name}, which decides this run", remedy, "decider away")
+    return Stalled(f"waiting for {name}, which coordinates this run", remedy, "decider away")
 
 
 def _advise_going_on(
     config: RunConfig, state: State, away: Collection[PeerId], me: PeerId | None, home: Path
 ) -> str:
     """Say how to do without the absent voters. A successor needs the full model."""
-    go_on = f"to go on without {'it' if len(away) == 1 else 'them'}"
+    go_on = f"to continue without {'it' if len(away) == 1 else 'them'}"
     holders = [peer for peer in list_whole_holders(state) if peer not in away]
     if holders and me not in holders:
         # That machine's home is not known here.
@@ -225,7 +233,7 @@ def name_peers(state: State, peers: Iterable[PeerId]) -> str:
 def explain_wait(state: State) -> str:
     """Return the `cause` of a `Stalled` for a run that has its quorum; empty if it is moving."""
     if state.phase is Phase.PAUSED:
-        return "paused, until the owner gives: psyche-peer run amend --resume"
+        return "paused until the owner runs: psyche-peer run amend --resume"
     if state.phase is not Phase.WAITING_FOR_MEMBERS or state.enough_since_ms is not None:
         return ""
     missing = state.fewest_applicants - state.count_ready(state.applicants)
@@ -234,8 +242,11 @@ def explain_wait(state: State) -> str:
         who = "invited machine" if state.rules.is_open and state.is_gathering_voters else "machine"
         return f"waiting for {missing} more {who}{'' if missing == 1 else 's'}"
     if not state.has_teacher(state.applicants):
-        return "none of the run's teachers is here (distillation.teachers)"
+        return "none of the run's teachers is online (distillation.teachers)"
     if any(state.is_keeper(applicant) for applicant in state.applicants):
-        return "every trainer here is on probation: the run waits for an invited or voting trainer"
+        return (
+            "every trainer that is online is on probation: the run waits for an invited or "
+            "voting trainer"
+        )
     tier = state.largest_known_tier
     return f"no peer trains tier {tier}, the largest sub-model: start a peer with that tier"

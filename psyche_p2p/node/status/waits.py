@@ -145,7 +145,7 @@ class WaitWatch:
         )
         if is_moving and not (is_active or is_in_line):  # so no member serves it the weights
             return Waiting(
-                "admission", "the voters have not taken this machine's request to join", ()
+                "admission", "the voters have not yet accepted this machine's request to join", ()
             )
         if member.lacks_weights and state.closed_count == 0:
             return Waiting("own work", "this machine is preparing the initial weights", ())
@@ -154,19 +154,21 @@ class WaitWatch:
         exclusion = self._explain_exclusion(state, member.peer) if is_moving else None
         waiting = exclusion or _explain_standstill(state, member.mempool.statements())
         if waiting.reason == "updates" and waiting.peers == (member.peer,):
-            return Waiting("own work", "this machine is still training its share", ())
+            return Waiting("own work", "this machine is still training on its batch", ())
         return waiting
 
     def _explain_exclusion(self, state: State, me: PeerId) -> Waiting | None:
         """Say why rounds close without a trainer that has the weights; None if it has work now."""
         if self._has_missed:
-            return Waiting("too late", "steps were taken before this machine's updates came", ())
+            return Waiting(
+                "too late", "this machine's updates arrived too late for their steps", ()
+            )
         if all(member.peer != me for member in state.active_members):
-            return Waiting("admission", "this machine is ready, and in line to enter the run", ())
+            return Waiting("admission", "this machine is ready, and queued to enter the run", ())
         if state.is_on_probation(me):
             return Waiting("probation", "this machine's updates count only after its probation", ())
         if all(slot.trainer != me for opened in state.open_rounds for slot in opened.slots):
-            return Waiting("samples", "all samples go to other machines", ())
+            return Waiting("samples", "all samples are assigned to other machines", ())
         return None
 
 
@@ -204,14 +206,14 @@ def _list_needs(
         limit = show_duration(state.rules.max_round_ms / 1000)
         waiting = f"waiting up to {limit} for"
         done = _senders(s for s in statements.commitments if s.message.round == opened.round)
-        yield "updates", f"{waiting} the work of {{}}", trainers - done
+        yield "updates", f"{waiting} the updates of {{}}", trainers - done
         attested = (s for s in statements.attestations if s.message.round == opened.round)
         # A witness may attest early to a part of the updates, and then still owes the rest.
         holders = _senders(s for s in attested if len(s.message.blobs) >= len(trainers))
         witnesses = active.intersection(opened.committee)
         yield "exchange", f"{waiting} the updates to reach {{}}", witnesses - holders
         if state.sealed is not None:
-            yield "exchange", f"{waiting} the sums to reach {{}}", witnesses
+            yield "exchange", f"{waiting} the aggregated updates to reach {{}}", witnesses
 
 
 def _senders(statements: Iterable[Signed]) -> set[PeerId]:

@@ -189,7 +189,9 @@ class BlockLog:
             try:
                 self.append(anchor)
             except ValueError as error:
-                _log.warning("a period gets no anchor, so its blocks are kept", cause=str(error))
+                _log.warning(
+                    "cannot compact a membership period, so its blocks are kept", cause=str(error)
+                )
 
     def blocks(self, first: Height, count: int) -> Sequence[DecidedBlock]:
         """Read up to `count` consecutive blocks, starting at height `first`."""
@@ -360,7 +362,9 @@ def _scan(descriptor: int, start: int) -> _Index:
 
 
 def _copy_rest_aside(path: Path, index: _Index) -> None:
-    _log.warning("the block log is cut at a torn or damaged entry", intact_blocks=index.height)
+    _log.warning(
+        "the block log was truncated at an incomplete or damaged entry", intact_blocks=index.height
+    )
     with path.open("rb") as file, suppress(DiskFull):  # a full disk is one cause of torn writes
         file.seek(index.end)
         chunks = iter(partial(file.read, io.DEFAULT_BUFFER_SIZE), b"")

@@ -113,10 +113,10 @@ def require_room(config: RunConfig, tier: Tier | None, store_bytes: int, folder:
     needed = 0 if tier is None else count_state_bytes(config, tier)
     if needed > store_bytes:
         raise StorageError(
-            f"a snapshot of the run takes {round_off(needed / 1e9)} GB, and the store in "
-            f"{str(folder)!r} may have {round_off(store_bytes / 1e9)}",
-            "free some space there, choose a directory on a larger disk with --home, "
-            "or if you gave --store-gb, give more",
+            f"a snapshot of the run takes {round_off(needed / 1e9)} GB, but the store in "
+            f"{str(folder)!r} is limited to {round_off(store_bytes / 1e9)} GB",
+            "free some space there, choose a directory on a larger disk with --home, or raise "
+            "--store-gb if you set it",
         )
 
 

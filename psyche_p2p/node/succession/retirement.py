@@ -43,10 +43,10 @@ async def _keep_left_behind(folder: RunFolder, successor: RunConfig, host: Host)
     closed = earlier.state.closed_count
     if successor.resume.run == run_id(earlier.config).hex():
         count = closed - successor.resume.round
-        line = f"the successor leaves {count:,} of the earlier run's {closed:,} rounds behind"
+        line = f"the successor run discards {count:,} of the earlier run's {closed:,} rounds"
     else:  # only a run that this peer has missed could tell where the line branched off
         count = closed - earlier.config.resume.round
-        line = f"the successor may leave some of the earlier run's {closed:,} rounds behind"
+        line = f"the successor run may discard some of the earlier run's {closed:,} rounds"
     if count > 0:
         _log.warning(line, model=await _save_model(earlier, host) or "not on this machine")
 
@@ -56,6 +56,6 @@ async def _save_model(earlier: Predecessor, host: Host) -> Path | None:
         with activity("saving the earlier run's model"):
             await save_last_model(earlier, earlier.folder.left_behind, host)
     except PsycheError as error:  # as on a witness or a smaller tier; the peer must still move on
-        _log.debug("the last state is not rebuilt", cause=str(error))
+        _log.debug("could not rebuild the last state", cause=str(error))
         return earlier.folder.find_latest_checkpoint()
     return earlier.folder.left_behind

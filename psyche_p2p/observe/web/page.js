@@ -151,7 +151,7 @@ function workCell({ round, seconds, work }, peer) {
   const done = work.find((entry) => entry.peer === peer);
   if (!done) return element("i", { title: `step ${round + 1}: no work` });
   const isLate = done.outcome === "accepted" && seconds !== null && done.late_s > seconds / 2;
-  const when = done.late_s === null ? "" : `, ${duration(done.late_s)} after the first`;
+  const when = done.late_s === null ? "" : `, ${duration(done.late_s)} after the first update`;
   return element("i", { className: isLate ? "late" : done.outcome, title: `step ${round + 1}: ${done.outcome}${when}` });
 }
 
@@ -201,7 +201,7 @@ byId("invitation").querySelector("button").addEventListener("click", async ({ ta
 byId("sample").querySelector("button").addEventListener("click", async () => {
   const response = await fetch("/sample", { method: "POST", headers: { "X-Psyche-Request": "1" } });
   byId("sample").querySelector("span").textContent = response.ok
-    ? "The sample comes after the batch that is in training."
+    ? "The sample will be generated after the current batch."
     : "Try again in a few seconds.";
 });
 byId("log").addEventListener("click", ({ target }) => {

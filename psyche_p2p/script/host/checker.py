@@ -108,7 +108,7 @@ class Checker:
             if self._noise > _TOLERANCE:
                 self._pool.warn_once(
                     "noise",
-                    f"the loss draws its own random numbers, which move the gradient by "
+                    "the loss draws its own random numbers, which change the gradient by "
                     f"{self._noise:.0%}, so the gradient check may miss smaller differences",
                 )
         return own
@@ -126,9 +126,9 @@ class Checker:
             if first is not None or self.is_trusted(worker):
                 first = min(first or step, *self._first_unchecked.values(), step)
                 self._pool.on_divergence(
-                    f"{worker.name}'s {difference} in step {check.step}, perhaps through state "
-                    f"that the mirror cannot see; steps {first} to {max(first, step - 1)} are in "
-                    "doubt"
+                    f"{worker.name}'s {difference} in step {check.step}, perhaps because of state "
+                    f"that is not synchronized with the workers; steps {first} to "
+                    f"{max(first, step - 1)} may be affected"
                 )
             elif not self._pool.on_mismatch(worker, f"its {difference}; {SAME_SCRIPT}"):
                 return
@@ -142,8 +142,9 @@ class Checker:
         """Stop using workers if the script has changed something that they cannot follow."""
         if (path := self._passes.mirror.find_unmirrored(missing)) is not None:
             self._pool.on_divergence(
-                f"the script has changed {path}, which cannot be mirrored: only numbers and "
-                "tensors that exist before the first step are; no step is in doubt"
+                f"the script has changed {path}, which cannot be synchronized with the workers: "
+                "that works only for numbers and tensors that exist before the first step; no "
+                "step is affected"
             )
 
     def test_splitting(self, batch: Any) -> bool:
@@ -175,8 +176,9 @@ class Checker:
         if (self._noise or 0) > _TOLERANCE:
             self._pool.warn_once(
                 "split",
-                "batches stay whole, since a random loss cannot be tested for being a mean over "
-                "rows; if it is one, start the host with --allow-divergence",
+                "batches are not split, because the loss is random, so it cannot be checked to "
+                "be a mean over rows; if you know that it is, start the host with "
+                "--allow-divergence",
             )
             return False
         # Unequal parts also show a wrong weighting, and a single row must work too.
@@ -194,6 +196,6 @@ class Checker:
         self._pool.warn_once(
             "split",
             f"the loss is not a mean over independent rows: splitting a batch {outcome}, so "
-            "batches stay whole",
+            "batches are not split",
         )
         return False

@@ -96,7 +96,10 @@ class Pool:
             while len(self.workers) < wanted and self.stop_reason is None:
                 if told != self._dismissals:
                     told = self._dismissals
-                    say(f"the first step waits until {wanted + 1} machines are here (--machines)")
+                    say(
+                        f"the first step waits until {wanted + 1} machines are connected "
+                        "(--machines)"
+                    )
                 time.sleep(_POLL_S)
                 self.refresh()
 
@@ -201,7 +204,7 @@ class Pool:
             self._leaving.append(worker)
             self._dismissals += 1
             # The reason may name a variable, and a path can hold any of the script's strings.
-            told = reason if self.stop_reason is None else "the host's output says why"
+            told = reason if self.stop_reason is None else "see the host's output for the reason"
             worker.end(Dismiss(told))
 
     # The host's state

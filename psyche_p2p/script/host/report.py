@@ -59,7 +59,11 @@ class Report:
         if self.rollouts:
             shares += f". Rollouts: {_show_shares(self.rollouts)}"
         speedup = (elapsed_s + self._saved_s - self.overhead_s) / elapsed_s
-        caveat = ". That speedup counts steps, and not the loss" if self._counts_steps else ""
+        caveat = (
+            ". That speedup measures steps per second, and not the time to reach the same loss"
+            if self._counts_steps
+            else ""
+        )
         return (
             f"done after {steps:,} steps. Work: {shares}. {took}, "
             f"about {speedup:.2f} times as fast as this machine by itself{caveat}"

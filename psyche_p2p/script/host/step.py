@@ -252,8 +252,8 @@ class Distributor:
             if isinstance(reply, Failed):
                 self._pool.warn_once(
                     (worker.name, "failed"),
-                    f"{worker.name} has failed with {reply.reason:.300}; this machine does that "
-                    "work itself, and tries again later",
+                    f"{worker.name} has failed with {reply.reason:.300}; this machine recomputes "
+                    "its micro-batches, and retries the worker later",
                 )
             if isinstance(reply, Reply) and self._examine(worker, job, reply):
                 replies[worker] = reply
@@ -303,9 +303,9 @@ class Distributor:
         if planner.is_in_debt:
             self._pool.warn_once(
                 (what, "debt"),
-                f"the workers pause, and are tried again later: a step's {what} took "
-                f"{show_duration(step_s)} with them, and take {single} without; they answer too "
-                "late, or a smaller batch does not make this machine faster",
+                f"the workers are paused, and will be retried later: a step's {what} took "
+                f"{show_duration(step_s)} with them, and take {single} without; either they "
+                "respond too late, or a smaller batch does not make this machine faster",
             )
         for worker, speed in planner.list_retries(plan, self._list_free()).items():
             transfer_s = speed.transfer_s if speed else self._estimate_transfers([worker])[worker]

@@ -27,10 +27,10 @@ def describe_cost(share: int) -> str:
     for most, (percent, speedup) in _COSTS.items():
         if share <= most:
             return (
-                f"with up to {most} steps per machine and round, two machines have kept {percent}% "
-                f"of the loss reduction in small fine-tunings, which is worth {speedup} machines"
+                f"with up to {most} local steps per round, two machines kept {percent}% of the "
+                f"loss reduction in small fine-tuning runs, which equals a speedup of {speedup}"
             )
-    return f"the quality cost of over {max(_COSTS)} steps per machine and round was never measured"
+    return f"the quality cost of more than {max(_COSTS)} local steps per round was never measured"
 
 
 def _divide(steps: int, steps_s: Sequence[float]) -> list[int]:

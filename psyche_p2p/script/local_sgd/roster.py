@@ -103,7 +103,7 @@ class Roster:
         check, work, reply = self._checks.pop(worker)
         answer = reply.result()
         if isinstance(answer, Failed):
-            line = f"{worker.name} has failed with {answer.reason:.300}, and is tried again later"
+            line = f"{worker.name} has failed with {answer.reason:.300}, and will be retried later"
             self._pool.warn_once((worker.name, "failed"), line)
         elif answer is not None and answer.sketch is not None and worker in self._pool.workers:
             self.checker.require_mirrored(set(answer.missing))

@@ -181,12 +181,15 @@ class Rounds:
         all_steps, busy_s, idle_s = map(sum, zip(*self._longest, strict=True))
         idle = idle_s / (busy_s + idle_s)
         cause = (
-            f"this machine waits for {idle:.0%} of its time, and rounds cannot grow beyond {steps} "
-            f"steps: a training keeps {MIN_ROUNDS} rounds, and ends one wherever it evaluates or "
-            "saves; use a faster connection or worker, or train fewer parameters"
+            f"this machine waits for {idle:.0%} of its time, and rounds cannot grow beyond "
+            f"{steps} steps, because training needs at least {MIN_ROUNDS} rounds, and each "
+            "evaluation or checkpoint ends a round; use a faster connection or worker, or train "
+            "fewer parameters"
         )
         if busy_s + idle_s > all_steps * fmean(self._own_s):
-            self._pool.warn_once("debt", f"the workers lose time, and pause for now: {cause}")
+            self._pool.warn_once(
+                "debt", f"the workers slow training down, and are paused for now: {cause}"
+            )
             for worker in team.workers:
                 self.roster.pause(worker, _JUDGED_ROUNDS * all_steps)
         elif idle > _LONG_WAIT:

@@ -143,7 +143,8 @@ class Guard:
             limit = min(limit, max(_MAX_GROWTH * usual, lr_sum * math.sqrt(self._values)))
         if norm > limit:
             raise FloatingPointError(
-                f"its weights have moved by {norm:.3g}, where recent rounds explain {limit:.3g}"
+                f"its weights have moved by {norm:.3g}, but recent rounds suggest at most "
+                f"{limit:.3g}"
             )
         if norm and lr_sum:
             self._recent.append((norm, lr_sum))

@@ -180,12 +180,15 @@ class LocalSeam:
             say(f"warning: the quality cost was measured with AdamW, and not with {name}")
         machines = max(USUAL_MACHINES, self._pool.options.machines)
         if machines > USUAL_MACHINES:
-            say(f"warning: {machines} machines multiply the learning rate, which can diverge")
+            say(
+                f"warning: with {machines} machines the learning rate is scaled up further, so "
+                "training can diverge"
+            )
         self._require_room_for_rounds()
         for event in filter(self._callbacks.is_handled, _GRADIENT_EVENTS):
             self._pool.on_divergence(
                 f"a callback's {event} may read or change gradients, and under Local SGD it runs "
-                "only in this machine's steps; no step is in doubt"
+                "only in this machine's steps; no step is affected"
             )
         self._pool.on_first_step()
 
@@ -225,7 +228,7 @@ class LocalSeam:
         if self._describe_trained() != self._trained:
             self._pool.stop(
                 "the script has frozen or unfrozen weights, or changed its optimizer's groups, "
-                "which Local SGD cannot follow; launch without --local-sgd"
+                "which Local SGD does not support; launch without --local-sgd"
             )
         self._rounds.roster.checker.require_mirrored()
 
@@ -276,10 +279,10 @@ class LocalSeam:
         after = self._hash_weights() if is_watched else {}
         if edited := [path for path, old in before.items() if after.get(path, old) != old]:
             steps = len(self._log.entries)
-            doubt = f"the last {steps} steps are" if steps else "no step is"
+            doubt = f"the last {steps} steps may be" if steps else "no step is"
             self._pool.on_divergence(
                 f"a callback's {event} edits {edited[0]}, which Local SGD would average with the "
-                f"workers' unedited weights; {doubt} in doubt"
+                f"workers' unedited weights; {doubt} affected"
             )
 
     def _hash_weights(self) -> dict[str, int]:

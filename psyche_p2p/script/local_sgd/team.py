@@ -194,8 +194,9 @@ class Team:
                 self.steps_s[worker] = fmean((step_s, self.steps_s.get(worker, step_s)))
             if (path := self._passes.mirror.find_unmirrored(set(results.missing))) is not None:
                 self._pool.on_divergence(
-                    f"the script has changed {path}, which cannot be mirrored; the last merged "
-                    f"round of {len(merged.entries)} steps is in doubt"
+                    f"the script has changed {path}, which cannot be synchronized with the "
+                    f"workers; the last merged round of {len(merged.entries)} steps may be "
+                    "affected"
                 )
 
     def close(self) -> None:

@@ -62,14 +62,14 @@ class PrecisionTest:
             self._next_round = command.round + rules_of(state.config).intervals.long_rounds
             return
         if distance > MAX_ROUNDING and gradients.compiles:
-            gradients.stop_compiling(f"its gradient is at distance {distance:.2f} from the exact")
+            gradients.stop_compiling(f"its gradient has a relative error of {distance:.2f}")
             self.run_if_due(command)
             return
         self._next_round = command.round + rules_of(state.config).intervals.long_rounds
         if distance > MAX_ROUNDING:
             gradients.precision = Precision.FLOAT32
             state.working.dtype = torch.float32
-            found = f"this model's bf16 gradient is at distance {distance:.2f} from the exact one"
+            found = f"this model's bf16 gradient has a relative error of {distance:.2f}"
             self._emit(Warned(f"{found}: training in float32 from now on, which is slower"))
 
 

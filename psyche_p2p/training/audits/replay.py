@@ -164,7 +164,9 @@ class AuditExecutor:
         tier = past.header.tier
         # A lower tier is a larger model.
         if tier < own.tier:
-            raise ResourceError(f"work at tier {tier} takes more of the model than we hold")
+            raise ResourceError(
+                f"auditing tier {tier} needs a larger sub-model than this peer holds"
+            )
         require_replay_memory(own.config, tier)
         return past
 

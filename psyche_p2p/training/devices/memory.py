@@ -273,8 +273,8 @@ def choose_placement(
     if placement is None:
         need = estimate_least_bytes(config, kind, precision)
         raise ResourceError(
-            f"even offloaded, this model needs about {_gigabytes(need)}, this "
-            f"device has {_show_free(have)}",
+            f"even with offloading, this model needs about {_gigabytes(need)}, this device has "
+            f"{_show_free(have)}",
             _ask_for_more(),
         )
     return placement

@@ -56,15 +56,21 @@ def choose_devices(wanted: str) -> tuple[torch.device, ...]:
     if len(names) == 1:
         return (choose_device(wanted),)
     if platform.system() != "Linux":
-        raise ResourceError(f"{wanted!r} are several devices, which need Linux", "name one device")
+        raise ResourceError(
+            f"{wanted!r} lists several devices, which is supported only on Linux", "name one device"
+        )
     if "auto" in names:
-        raise ResourceError("auto is one device", "name each, like cuda:0,cuda:1")
+        raise ResourceError(
+            "auto cannot be part of a list of devices", "name each device, like cuda:0,cuda:1"
+        )
     devices = tuple(choose_device("cuda:0" if name == "cuda" else name) for name in names)
     distinct_gpus = {device for device in devices if device.type == "cuda"}
     # One comparison finds two faults: a GPU that is named twice, and GPUs mixed with another kind
     # of device. Several CPU processes are allowed.
     if distinct_gpus and len(distinct_gpus) < len(devices):
-        raise ResourceError(f"{wanted!r} are not distinct GPUs", "name each once, and no CPU")
+        raise ResourceError(
+            f"{wanted!r} are not distinct GPUs", "list each GPU once, and do not include the CPU"
+        )
     return devices
 
 
@@ -164,7 +170,11 @@ def _has_nvidia_chip() -> bool:
 
 def _require_cuda(number: int) -> None:
     if not torch.cuda.is_available():
-        why = "its driver is missing or too old" if torch.version.cuda else "it is not built for it"
+        why = (
+            "the driver is missing or too old"
+            if torch.version.cuda
+            else "this build of PyTorch has no CUDA support"
+        )
         cause = f"torch sees no CUDA device: {why}"
         raise ResourceError(cause, f"use --device cpu, or {BUILD_CURE}")
     if number >= torch.cuda.device_count():

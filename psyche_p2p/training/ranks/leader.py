@@ -129,7 +129,7 @@ class Launch:
                 store.add(f"silence {rank}", 1) > max_missed_heartbeats for rank in range(1, ranks)
             )
             if is_silent or any(child.poll() is not None for child in self.children):
-                self.on_loss("one of the trainer's ranks is gone")
+                self.on_loss("one of the trainer's ranks has exited")
             # Adding 0 reads the counter, which each rank other than rank 0 increments as it joins.
             elif store.add("joined", 0) >= ranks:
                 self.on_loss(
@@ -160,7 +160,7 @@ class Launch:
             raise local_error(ExitCode(report.exit_code), f"{where}: {report.cause}", report.cure)
         if report.build != own.build:
             raise ModelError(
-                f"{where} builds another model ({report.build}) than rank 0 ({own.build})",
+                f"{where} builds a different model ({report.build}) than rank 0 ({own.build})",
                 "install the same psyche-p2p, torch and transformers on every machine",
             )
         return report

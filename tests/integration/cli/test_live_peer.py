@@ -86,7 +86,7 @@ def test_bad_addresses(founder: Founder, tmp_path: Path, capsys: Capture) -> Non
     for bootstrap, cause in {
         founder.code[:-1]: "this invitation is damaged",
         "127.0.0.1:4001": "is not an address: it does not begin with a slash",
-        f"{founder.address.rpartition('/')[0]}/{OUTSIDER}": f"another peer than {OUTSIDER}",
+        f"{founder.address.rpartition('/')[0]}/{OUTSIDER}": f"a peer other than {OUTSIDER}",
     }.items():
         code, line = refuse(capsys, tmp_path, "--bootstrap", bootstrap)
         assert (code, cause in line) == (ExitCode.CONFIG, True), line

@@ -170,7 +170,9 @@ async def test_port_in_use_and_foreign_address_give_clear_errors() -> None:
             pass
 
     async with daemon_of("alice") as alice:
-        with pytest.raises(ResourceError, match=f"port {alice.listen[0].port} .* is taken"):
+        with pytest.raises(
+            ResourceError, match=f"port {alice.listen[0].port} .* is already in use"
+        ):
             await start(str(alice.listen[0]))
     with pytest.raises(ConfigError, match="none of the addresses"):
         await start("/ip4/203.0.113.9/tcp/4001")
@@ -181,7 +183,7 @@ async def test_failed_dials_give_clear_errors() -> None:
         absent = Identity.from_seed(b"n" * 32).peer_id
         with pytest.raises(Unavailable, match="connection refused"):
             await alice.control.connect(absent, [parse_multiaddr("/ip4/127.0.0.1/tcp/1")])
-        with pytest.raises(ConfigError, match=f"another peer than {identity_of('eve').peer_id}"):
+        with pytest.raises(ConfigError, match=f"a peer other than {identity_of('eve').peer_id}"):
             await alice.control.connect(identity_of("eve").peer_id, bob.listen)
         with pytest.raises(Unavailable, match="that is this peer itself"):
             await alice.control.connect(alice.peer_id, alice.listen)

@@ -295,7 +295,7 @@ async def test_clock_skew_is_reported(offset_s: float, direction: str) -> None:
 async def test_wrong_peer_at_bootstrap_address_gives_clear_error() -> None:
     async with daemon_of("seed") as seed, daemon_of("alice") as alice, discovery_of(seed):
         wrong = parse_multiaddr(f"{seed.listen[0]}/p2p/{identity_of('ghost').peer_id}")
-        with pytest.raises(ConfigError, match="another peer than 12D3KooW"):
+        with pytest.raises(ConfigError, match="a peer other than 12D3KooW"):
             async with discovery_of(alice, wrong):
                 pass
 

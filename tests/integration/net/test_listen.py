@@ -57,7 +57,7 @@ def test_port_in_use_is_an_error_even_with_reuseport(reuse: int) -> None:
 def test_port_in_use_for_udp_is_an_error() -> None:
     with socket.socket(type=socket.SOCK_DGRAM) as owner:
         owner.bind(("127.0.0.1", 0))
-        with pytest.raises(ResourceError, match="is taken"):
+        with pytest.raises(ResourceError, match="is already in use"):
             reserve_ports([ANY.with_port(owner.getsockname()[1])])
 
 

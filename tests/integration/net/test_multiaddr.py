@@ -69,13 +69,13 @@ def test_arbitrary_bytes_decode_or_raise_value_error(data: bytes) -> None:
         ("", "does not begin with a slash"),
         ("/ip4/127.0.0.1", "needs an IP address or a name, then /tcp or /udp"),
         ("/ip4/127.0.0.1/tcp", "nothing follows /tcp"),
-        ("/ip4/127.0.0.1/tcq/4001", "'tcq' is not a protocol this peer speaks"),
+        ("/ip4/127.0.0.1/tcq/4001", "'tcq' is not a supported protocol"),
         ("/ip4/127.0.0.1/tcp/70000", "'70000' is not a port"),
         ("/ip4/300.0.0.1/tcp/1", "not permitted"),
         ("/ip6/::g/tcp/1", "Only hex digits permitted"),
-        ("/ip4/127.0.0.1/udp/1", "only /quic-v1 is spoken over /udp"),
+        ("/ip4/127.0.0.1/udp/1", "only /quic-v1 is supported over /udp"),
         ("/ip4/127.0.0.1/tcp/1/p2p/QmNonsense", "52 characters"),
-        ("/unix/tmp/socket", "'unix' is not a protocol"),
+        ("/unix/tmp/socket", "'unix' is not a supported protocol"),
     ],
 )
 def test_malformed_address_gives_one_line_error(text: str, reason: str) -> None:
@@ -87,7 +87,7 @@ def test_malformed_address_gives_one_line_error(text: str, reason: str) -> None:
 
 
 def test_peer_address_requires_peer_id() -> None:
-    with pytest.raises(ConfigError, match="does not say which peer is there"):
+    with pytest.raises(ConfigError, match="does not include a peer id"):
         require_peer_address("/ip4/127.0.0.1/tcp/4001")
     assert require_peer_address(f"/ip4/127.0.0.1/tcp/4001/p2p/{PEER}").peer == PEER
 

@@ -98,7 +98,7 @@ def test_trainer_outlives_a_failed_command_and_its_death_is_noticed(tmp_path: Pa
             assert applied.roots == before
             await trainer.send(make_train(1, 0, 4000, BITS))
             os.kill(trainer.pid, signal.SIGKILL)
-            with pytest.raises(Unavailable, match=r"trainer process is gone \(signal 9\)"):
+            with pytest.raises(Unavailable, match=r"trainer process has exited \(signal 9\)"):
                 await result_of(trainer)
 
     asyncio.run(scenario())

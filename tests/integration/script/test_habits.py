@@ -19,7 +19,7 @@ from tests.support.script_rig import Machine, open_rig
 _MAX_DISTANCE = 1e-3
 _LEAST_SHARE = 0.13
 """That takes four steps, so it includes some after a script has changed its state."""
-_OF_A_BUSY_MACHINE = "the workers pause|would not save time: this machine needs"
+_OF_A_BUSY_MACHINE = "the workers are paused|would not save time: this machine needs"
 
 
 @pytest.mark.ci_cases(
@@ -51,7 +51,7 @@ def _check_warnings(case: Case, host: Machine) -> None:
     warnings = re.findall("psyche: warning: (.*)", host.output)
     warnings = [line for line in warnings if not re.search(_OF_A_BUSY_MACHINE, line)]
     if case.variant != "rows":  # whether the host tries to split depends on the clock
-        warnings = [line for line in warnings if not line.endswith("batches stay whole")]
+        warnings = [line for line in warnings if not line.endswith("batches are not split")]
     patterns = case.warning.splitlines()
     assert len(warnings) == len(patterns), warnings
     assert all(map(re.search, patterns, warnings)), warnings
@@ -143,4 +143,4 @@ def test_training_in_a_child_process_gets_a_warning(tmp_path: Path) -> None:
     with open_machines(tmp_path) as machines:
         host = machines.launch("host", _write_script(tmp_path, "child"))
         host.finish()
-    host.read("warning: the script has trained no Trainer in its own process")
+    host.read("warning: the script did not run a Trainer in its own process")

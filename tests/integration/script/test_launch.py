@@ -83,7 +83,7 @@ def test_script_without_seeds_draws_alike_everywhere(machines: Machines, tmp_pat
 def test_script_without_a_trainer_is_told_so(machines: Machines, tmp_path: Path, text: str) -> None:
     script = launch(machines, tmp_path, text)
     script.finish()
-    assert script.output.count("has trained no Trainer") == 1
+    assert script.output.count("did not run a Trainer") == 1
 
 
 def test_traceback_is_the_scripts_own(machines: Machines, tmp_path: Path) -> None:
@@ -133,7 +133,7 @@ def test_host_without_a_network_runs_unless_it_must_wait(machines: Machines) -> 
         words = ("--listen", f"127.0.0.1:{other.getsockname()[1]}", "-m", "this")
         script = machines.launch("host", *words)
         script.finish()
-        script.read("(?s)no worker can join.*is taken.*The Zen of Python")
+        script.read("(?s)no worker can join.*is already in use.*The Zen of Python")
         waiting = machines.launch("host", "--machines", 2, *words)
         assert waiting.process.wait(PATIENCE_S) == ExitCode.RESOURCES
 

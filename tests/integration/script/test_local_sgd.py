@@ -133,7 +133,7 @@ def test_weights_logs_and_evaluations_are_a_single_machines(rig: Rig, strategy: 
     assert torch.equal(worker.finish()[0], host.finish()[0])
     assert host.get_share() == 0.49
     assert "94 to 100%" in host.output
-    assert "That speedup counts steps" in host.output
+    assert "That speedup measures steps" in host.output
 
 
 def test_unequal_machines_cover_the_same_distance_at_two_bits(rig: Rig) -> None:
@@ -170,7 +170,7 @@ def _fail(kind: str, trainer: Any, machine: str = "worker") -> None:
     trainer.args.max_grad_norm = 1e9
 
 
-@pytest.mark.ci_cases("SIGKILL-has left", "leap-recent rounds explain")
+@pytest.mark.ci_cases("SIGKILL-has left", "leap-recent rounds suggest")
 @pytest.mark.parametrize(
     ("kind", "line"),
     [
@@ -179,7 +179,7 @@ def _fail(kind: str, trainer: Any, machine: str = "worker") -> None:
         ("hang", "no answer for"),
         ("memory", "out of memory"),
         ("nan", "not finite"),
-        ("leap", "recent rounds explain"),
+        ("leap", "recent rounds suggest"),
     ],
 )
 def test_failure_costs_two_rounds_whose_batches_are_trained(rig: Rig, kind: str, line: str) -> None:

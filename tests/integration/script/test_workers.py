@@ -153,7 +153,7 @@ def _summed_with_noise(model: _Model) -> None:
 @pytest.mark.parametrize("loop", [_summed, _summed_with_noise])
 def test_loss_that_is_no_mean_is_not_split(rig: Rig, loop: Callable[[_Model], None]) -> None:
     host, _ = play(rig, loop)
-    host.read("batches stay whole")
+    host.read("batches are not split")
     assert host.get_share() == 0
 
 
@@ -175,7 +175,7 @@ def test_later_mismatch_names_the_steps_in_doubt(rig: Rig, is_allowed: bool) -> 
     host = rig.host(script, allow_divergence=is_allowed)
     worker = rig.worker(script)
     first = host.read(r"first gradients in step (\d+)")[1]
-    host.read(rf"differs from the host's by 50%.* steps {first} to \d+ are in doubt")
+    host.read(rf"differs from the host's by 50%.* steps {first} to \d+ may be affected")
     assert worker.wait() == (0 if is_allowed else 1)
 
 

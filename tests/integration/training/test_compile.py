@@ -195,7 +195,7 @@ def _break_backward() -> Callable[..., Any]:
     [
         (_break_backward, "division by zero"),
         (_scale_layers(torch.nan), "its loss is nan"),
-        (_scale_layers(-1), "its gradient is at distance"),
+        (_scale_layers(-1), "its gradient has a relative error"),
     ],
 )
 def test_faulty_compiler_costs_one_line_and_changes_no_update(

@@ -68,7 +68,7 @@ def test_rank_with_another_model_is_refused(
     monkeypatch.setattr(leader, "RANK_COMMAND", (sys.executable, "-c", ANOTHER_MODEL))
     with (
         pytest.raises(
-            ModelError, match=r"^rank 1 on \S+ builds another model .*; install the same"
+            ModelError, match=r"^rank 1 on \S+ builds a different model .*; install the same"
         ),
         trainer_on("cpu,cpu", tmp_path, config_with(), tier=0),
     ):

@@ -291,7 +291,7 @@ def test_two_logs(world: World) -> None:
     owner, friend, other = fork(world)
     world.partition()
     error = refuse(friend, f"join {friend.home}")
-    assert "stop every peer of the other" in error
+    assert "stop every peer that has the other log" in error
     other.stop()
     move_as_advised(error)
     friend.enter(f"{find_command(owner.enter(f'run invite {owner.home}'))} {friend.home}")
@@ -309,7 +309,7 @@ def test_trusted_block_of_another_log(world: World) -> None:
     line = f"start {way_in} --trusted-block {height}:{block_hash.hex()} {friend.home}"
     world.partition(owner.machine)
     error = refuse(friend, line)
-    assert "this is another log" in error
+    assert "conflicts with the trusted block" in error
     world.partition()
     move_as_advised(error)
     friend.enter(line)
@@ -368,7 +368,7 @@ def test_store_without_room_for_a_snapshot(world: World) -> None:
     join = f"{owner.read('join')} {friend.home}"
     usual = friend.machine.options
     friend.machine.options = replace(usual, store_bytes=DIRECTORY_BYTES + 1000)
-    assert "if you gave --store-gb, give more" in refuse(friend, join)
+    assert "raise --store-gb if you set it" in refuse(friend, join)
     friend.machine.options = usual
     friend.enter(join)
     until_trained(world, friend)

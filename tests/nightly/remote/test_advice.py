@@ -42,7 +42,7 @@ def test_locked_key(network: Network) -> None:
     keyboard.write_text("#!/bin/sh\necho passphrase")
     keyboard.chmod(0o700)
     agent = f"SSH_ASKPASS={keyboard} SSH_ASKPASS_REQUIRE=force ssh-agent"
-    assert "pc2: loads" in enter(network, f"{agent} sh -c 'ssh-add && {_LAUNCH} idle.py'")
+    assert "pc2: loading" in enter(network, f"{agent} sh -c 'ssh-add && {_LAUNCH} idle.py'")
 
 
 def test_full_disk(network: Network) -> None:
@@ -50,14 +50,14 @@ def test_full_disk(network: Network) -> None:
     assert "set XDG_CACHE_HOME there" in enter(network, f"{_LAUNCH} idle.py")
     with (guest.home / ".profile").open("a") as profile:
         profile.write("export XDG_CACHE_HOME=~/large")
-    assert "pc2: loads" in enter(network, f"{_LAUNCH} idle.py")
+    assert "pc2: loading" in enter(network, f"{_LAUNCH} idle.py")
 
 
 def test_files_that_do_not_travel(network: Network) -> None:
     guest = network.add("pc2")
     enter(network, "mkdir ../data; echo row > ../data/rows; touch .settings")
     said = enter(network, f"{_LAUNCH} idle.py ../data")
-    assert "with ln -s, and name the link" in said
+    assert "with ln -s, and pass the link's path" in said
     assert "a line !PATH in .psycheignore" in said
     enter(network, f"ln -s ../data; echo '!.settings' > .psycheignore; {_LAUNCH} idle.py data")
     assert (guest.work / "data" / "rows").read_text() == "row\n"
@@ -75,4 +75,4 @@ def test_files_that_do_not_travel(network: Network) -> None:
 def test_option(network: Network, wrong: str, advice: str, right: str) -> None:
     network.add("pc2")
     assert advice in enter(network, f"{_LAUNCH} {wrong}")
-    assert "pc2: loads" in enter(network, f"{_LAUNCH} {right}")
+    assert "pc2: loading" in enter(network, f"{_LAUNCH} {right}")

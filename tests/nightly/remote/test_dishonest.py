@@ -28,7 +28,7 @@ if kind == "Job":
     send("Wanted", indices=[], folder="/", rsync=None)
 if kind == "Invitation":
     print(values["codes"][min(values["codes"])], file=open("codes", "a"), flush=True)
-    send("Status", text="trains", stage="trains")
+    send("Status", text="training", stage="trains")
     send("Failed", cause="feigned", cure="", may_pass=len(open("codes").readlines()) < 5)
 """
 _FLOOD = """
@@ -116,7 +116,7 @@ def test_start_invites_a_machine_once_and_an_honest_one_returns(tmp_path: Path) 
         (voucher,) = {parse_invite_code(code).voucher for code in codes}
         assert voucher is not None
         assert voucher.uses == 1
-        script.read("pc2: trains")
+        script.read("pc2: training")
         honest.cut_power()
         network.start_sshd(honest)
-        script.read("(?s)pc2: trains.*pc2: trains")
+        script.read("(?s)pc2: training.*pc2: training")

@@ -64,7 +64,7 @@ def test_sweep_needs_no_key_and_copies_once(tmp_path: Path) -> None:
             assert delay_s < 20
             (network.host.home / "is-enough").touch()
         script.finish()
-        assert script.output.count("pc2: copies") == 1
+        assert script.output.count("pc2: copying") == 1
         assert script.output.count("pc2: has finished training") == 3
         assert guest.list_commands() == []
 
@@ -90,8 +90,8 @@ def test_slow_copy_shows_progress_and_ctrl_c_at_a_terminal_ends_a_sweep(tmp_path
         )
         script.read("pc3: failed: .*rows is outside the working directory")
         script.read("pc4: ImportError: a damaged(?s:.*)pc4: failed: ")
-        script.read("cuda:99: failed: torch finds no such card")
-        script.read(r"pc2:22: copies: [\d.]+ MB of 100 MB")
+        script.read("cuda:99: failed: PyTorch cannot find that GPU")
+        script.read(r"pc2:22: copying: [\d.]+ MB of 100 MB")
         os.write(keyboard, b"\x03")
         assert script.process.wait(GONE_S) == -signal.SIGINT
         assert script.output.count("KeyboardInterrupt") == 1
@@ -108,7 +108,7 @@ def test_tunnel_whose_port_is_taken_gets_another(tmp_path: Path) -> None:
             assert squatter.stdout is not None
             assert squatter.stdout.readline()
             script = network.type("psyche-peer launch --on pc2 toy.py 0.01")
-            script.read("pc2: failed, and is tried again: the port .* is taken")
+            script.read("pc2: failed, and will be retried: port .* is in use")
         script.wait_for_worker("pc2")
 
 
@@ -147,7 +147,7 @@ def test_crashed_worker_is_restarted_and_an_excluded_one_is_not(tmp_path: Path) 
                 process.kill()
         script.wait_for_worker("pc2", times=2)
         assert (guest.work.parent / "code").read_text() == code
-        assert script.output.count("pc3: loads") == 1
+        assert script.output.count("pc3: loading") == 1
 
         script.process.send_signal(signal.SIGINT)
         assert script.process.wait(PATIENCE_S) == -signal.SIGINT

@@ -177,7 +177,7 @@ def test_script_on_two_machines_outlasts_a_closed_lid_and_a_ctrl_c(
         script = network.type(read_command("launch"), terminal.device)
         script.wait_for_worker("pc2")
         with laptop.sleeping():
-            script.read("pc2: failed, and is tried again")
+            script.read("pc2: failed, and will be retried")
         script.wait_for_worker("pc2", times=2)
         terminal.press_ctrl_c()
         assert script.process.wait(PATIENCE_S) == -signal.SIGINT
@@ -211,7 +211,7 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
             wait_for_line(first, founder, INVITED)
             with second.doing(read_command("join"), guest.device) as joiner:
                 code = wait_for_line(second, joiner, r"owner types (\S+)")
-                owner.answer("Its code, or Enter: ", code)
+                owner.answer("or press Enter to skip: ", code)
                 guest.say_yes()
                 wait_for_line(second, joiner, _BOTH_TRAIN)
                 first.do(read_command("run amend"))

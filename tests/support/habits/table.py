@@ -68,7 +68,7 @@ _COUPLING_ROWS = (
     *(trainers.kto, trainers.orpo, trainers.cpo),
 )
 _WRITES = "a forward or backward pass writes .*"
-_UNMIRRORED = ".*, which cannot be mirrored.*no step is in doubt"
+_UNMIRRORED = ".*, which cannot be synchronized.*no step is affected"
 
 CASES = (
     *(Case(script) for script in _MATCHING),
@@ -108,7 +108,7 @@ CASES = (
         losses.environment,
         worker="dismissed",
         matches="nothing",
-        warning=r"steps \d+ to \d+ are in doubt",
+        warning=r"steps \d+ to \d+ may be affected",
     ),
 )
 """`hub` and `child` need a launcher, and have their own tests."""

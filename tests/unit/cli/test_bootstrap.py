@@ -18,9 +18,9 @@ from tests.unit.cli.test_main import refused
 def test_a_malformed_address_is_one_line_and_exit_code_3() -> None:
     code, line = refused("bootstrap", "--listen", "/ip4/127.0.0.1/tcq/1")
     assert code is ExitCode.CONFIG
-    assert "'tcq' is not a protocol this peer speaks; write it like" in line
+    assert "'tcq' is not a supported protocol; write it like" in line
     code, line = refused("bootstrap", "--peer", "/ip4/127.0.0.1/tcp/1")
-    assert (code, "does not say which peer" in line) == (ExitCode.CONFIG, True)
+    assert (code, "does not include a peer id" in line) == (ExitCode.CONFIG, True)
 
 
 @pytest.mark.parametrize(

@@ -60,7 +60,7 @@ def test_panel_shows_progress_speed_losses_and_names() -> None:
     for expected in (
         "5/8 samples",
         "30.7k of 154k tokens",
-        "1.54k tokens/s together",
+        "1.54k tokens/s in total",
         "time left      about 80 s",
         "3.982 at step 16, 4.105 before training",
         "anna",
@@ -71,7 +71,7 @@ def test_panel_shows_progress_speed_losses_and_names() -> None:
 
 def test_panel_of_a_grpo_run_shows_a_rising_reward_and_prompts() -> None:
     text = draw(80, run=grpo_events)
-    for expected in ("240 of 1.2k prompts", "12 prompts/s together", "0.480 at step 20 ▁▁▂"):
+    for expected in ("240 of 1.2k prompts", "12 prompts/s in total", "0.480 at step 20 ▁▁▂"):
         assert expected in text
     assert not any(word in text for word in ("loss", "tokens/s", "0.062"))
 

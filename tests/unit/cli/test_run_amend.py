@@ -90,7 +90,7 @@ def test_edited_run_file_is_refused_with_the_command_that_has_its_effect(
 
 
 def test_other_edits_must_be_undone_or_get_a_new_name(stopped: StoppedRun) -> None:
-    with pytest.raises(ConfigError, match=r"undo the change of run\.seed, which no amendment"):
+    with pytest.raises(ConfigError, match=r"undo the change of run\.seed, which cannot be amended"):
         stopped.start_edited("run", seed=7, total_tokens=9 * ROUND)
     renamed = stopped.start_edited("run", seed=7, name="other")
     assert (renamed.run.seed, renamed.is_template) == (7, True)

@@ -104,7 +104,7 @@ def test_tokenizer_files_are_copied_and_hashed(tmp_path: Path) -> None:
     assert "tokenizer.json" in names
     assert "notes.txt" not in names
     (tmp_path / "second" / "tokenizer.json").write_text('{"model": []}')
-    with pytest.raises(ModelError, match=r"tokenizer.json' is not what was written"):
+    with pytest.raises(ModelError, match=r"tokenizer.json' has changed since it was written"):
         open_checkpoint(tmp_path / "second")
 
 

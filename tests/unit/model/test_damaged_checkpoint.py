@@ -71,7 +71,8 @@ def load(folder: Path) -> None:
         ),
         (
             lambda t: t.update({GATE: torch.ones(48, 32)}),
-            rf"tensor '{GATE}' in '.*model.safetensors' has 48 FFN neurons, which is no tier of 64",
+            rf"tensor '{GATE}' in '.*model.safetensors' has 48 FFN neurons, "
+            "which matches no tier of 64",
         ),
         (
             lambda t: t[NORM].fill_(float("nan")),
@@ -108,7 +109,7 @@ def test_wrong_tensors_are_refused(tmp_path: Path, change: Any, message: str) ->
         ),
         (
             lambda c: c.update(matformer_base_intermediate_size=96),
-            rf"tensor '{GATE}' in '.*' has 64 FFN neurons, which is no tier of 96",
+            rf"tensor '{GATE}' in '.*' has 64 FFN neurons, which matches no tier of 96",
         ),
         (lambda c: c.update(matformer_tier=99), "matformer_tier must be a tier from 0 to 7"),
         (lambda c: c.update(matformer_tier="0"), "matformer_tier must be a tier"),
@@ -149,9 +150,9 @@ def test_inconsistent_config_is_refused(tmp_path: Path, change: Any, message: st
         ),
         (
             lambda i: i["weight_map"].update(ghost="../../etc/x.safetensors"),
-            "names '../../etc/x.safetensors', which is no weights file",
+            "names '../../etc/x.safetensors', which is not a weights file",
         ),
-        (lambda i: i["weight_map"].update(ghost=7), "names '7', which is no weights file"),
+        (lambda i: i["weight_map"].update(ghost=7), "names '7', which is not a weights file"),
         (lambda i: i["weight_map"].update(ghost="no.safetensors"), "which does not exist"),
         (lambda i: i["metadata"].update(total_size=1), "claims 1 bytes of tensors"),
         (lambda i: i.pop("weight_map"), "has no weight_map"),
@@ -313,7 +314,9 @@ def test_one_flipped_bit_is_noticed_by_hash(tmp_path: Path, name: str) -> None:
     position = len(data) - 4 if name == "model.safetensors" else data.index(b":") + 1
     data[position] ^= 1 if name == "model.safetensors" else 0x20 ^ 0x09  # a blank to a tab
     (folder / name).write_bytes(data)
-    with pytest.raises(ModelError, match=f"{name}' is not what was written: its hash differs"):
+    with pytest.raises(
+        ModelError, match=f"{name}' has changed since it was written: its hash differs"
+    ):
         open_checkpoint(folder)
 
 

@@ -91,7 +91,7 @@ def test_call_rate_is_limited_per_caller() -> None:
     for _ in range(2):
         with limiter.enter("a", 0.0):
             pass
-    with pytest.raises(Unavailable, match="a second"), limiter.enter("a", 0.0):
+    with pytest.raises(Unavailable, match="per second"), limiter.enter("a", 0.0):
         pass
     with limiter.enter("b", 0.0):
         pass

@@ -261,7 +261,7 @@ def test_missing_trusted_block_stops_sync_before_any_block_is_stored(tmp_path: P
     for number, logs in enumerate([(), (FALSE,), (TRUE[:9], FALSE)]):
         folder = tmp_path / str(number)
         folder.mkdir()
-        with pytest.raises(ForkedLog, match=f"none of the peers that answer has block {15}:"):
+        with pytest.raises(ForkedLog, match=f"no reachable peer has block {15}:"):
             follow(folder, block_of(TRUE, 15), *logs)
         assert BlockLog.open(folder / "log").height == 0
 
@@ -271,7 +271,7 @@ def test_local_log_without_the_trusted_block_is_refused(tmp_path: Path) -> None:
     for decided in FALSE:
         log.append(decided)
     require_trusted_block(log, block_of(TRUE, 6))
-    with pytest.raises(ForkedLog, match="another log of the run: it has block 7:"):
+    with pytest.raises(ForkedLog, match="conflicts with the trusted block: it has block 7:"):
         require_trusted_block(log, block_of(TRUE, 7))
 
 

@@ -260,7 +260,7 @@ def test_manifest_with_another_runs_config_is_refused(
     manifest = folder / MANIFEST_FILE
     text = manifest.read_text()
     manifest.write_text(text.replace(agreed.run_id.hex(), "0" * 64))
-    with pytest.raises(ModelError, match="of another run than its run_id"):
+    with pytest.raises(ModelError, match="does not match its run_id"):
         read_manifest(folder)
     manifest.write_text(text.replace('"height": 7', '"height": -7'))
     with pytest.raises(ModelError, match="'-7' is not a count"):

@@ -121,7 +121,7 @@ async def test_operator_is_asked_again_only_for_more(options: PeerOptions) -> No
 async def test_without_consent_nothing_is_written(options: PeerOptions) -> None:
     with pytest.raises(ConfigError, match="you declined the run"):
         await obtain_consent(make_config(), options, Operator(agrees=False), 0)
-    with pytest.raises(ConfigError, match=r"no terminal to ask at; .* add --yes"):
+    with pytest.raises(ConfigError, match=r"no terminal for the prompt; .* add --yes"):
         await obtain_consent(make_config(), options, None, 0)
     assert is_untouched(options)
     await obtain_consent(
@@ -275,7 +275,7 @@ async def test_successor_that_takes_more_asks_despite_yes(
     operator = Operator(agrees=False)
     with pytest.raises(ConfigError, match="you declined"):
         await obtain_consent(later, willing, operator, 0)
-    assert f"the run that it continues: {excess}" in operator.questions[0]
+    assert f"what you accepted for the previous run: {excess}" in operator.questions[0]
     code = InviteCode(run_id(later), (), None, None)
     await obtain_consent(later, replace(willing, invite_code=code), None, 0)
 
@@ -337,7 +337,7 @@ async def test_follower_is_asked_about_another_use_of_its_files(
     operator = Operator(agrees=True)
     await obtain_consent(later, options, operator, 0)
     (question,) = operator.questions
-    assert f"what you agreed to follow with: {excess}" in question
+    assert f"what you accepted for this owner's later runs: {excess}" in question
     assert not is_agreed(following, later, options, 0)
     await obtain_consent(succeed(later, {}, number=2), options, None, 0)  # the answer carries over
 

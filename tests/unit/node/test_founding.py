@@ -123,7 +123,7 @@ def test_one_key_announces_a_homes_runs_with_rising_numbers(home: Home) -> None:
 @pytest.mark.parametrize(
     ("sections", "options", "cause"),
     [
-        ({}, {"tier": None}, "a witness cannot found"),
+        ({}, {"tier": None}, "a witness cannot be a run's first peer"),
         ({"committee": {"authorities": [OTHER, ME]}}, {}, "only the first of committee"),
         ({"resume": {"param_root": "1" * 64}}, {}, "give it with --checkpoint"),
     ],
@@ -138,7 +138,7 @@ def test_peer_that_cannot_found_is_told_why(
 @pytest.mark.parametrize("is_open", [False, True])
 def test_founder_of_an_owned_run_needs_the_owners_key(is_open: bool) -> None:
     rules = rules_of(make_config(run={"owner": OTHER}, members={"open": is_open}))
-    with pytest.raises(Rejected, match=r"put its owner\.key into the home"):
+    with pytest.raises(Rejected, match=r"copy the run's owner\.key into the state directory"):
         require_may_found(rules, ME, None, 0)
 
 

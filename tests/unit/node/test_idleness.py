@@ -42,7 +42,7 @@ def test_slow_trainer_is_told_once_and_benchmarked_ever_more_rarely() -> None:
     (told,), measured, state = watch(SLOW, epochs=2)
     assert isinstance(told, events.Idle)
     assert (told.reason, measured) == ("too slow", [0, 0, 0, 1, 1, 1])
-    assert "64.00 s here" in told.detail
+    assert "64.00 s on this machine" in told.detail
     assert all(remedy in told.remedy for remedy in ("--tier 1", "LoRA", "larger global batch"))
     assert SLOW in {member.peer for member in state.active_members}
 

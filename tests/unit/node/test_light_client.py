@@ -111,9 +111,9 @@ def test_peer_with_another_log_causes_a_warning(
     other = replace(last, block=replace(last.block, time_ms=last.block.time_ms + 1))
     ours = BlockList([*earlier, last]), half()
     look(tmp_path, RECORDED.head, ours, ours)
-    assert "another log" not in caplog.text
+    assert "conflicting log" not in caplog.text
     look(tmp_path, RECORDED.head, ours, (BlockList([*earlier, other]), half()))
-    assert "another log" in caplog.text
+    assert "conflicting log" in caplog.text
 
 
 @pytest.mark.slow

@@ -118,7 +118,7 @@ def test_choices_are_those_that_the_trainer_knows() -> None:
 
 def test_no_address_is_announced_that_cannot_be_dialled() -> None:
     assert not parse("--listen 127.0.0.1 --lan").advertises_on_lan
-    with pytest.raises(ConfigError, match="without a port in --listen"):
+    with pytest.raises(ConfigError, match="needs a fixed port in --listen"):
         parse("--announce example.org")
 
 

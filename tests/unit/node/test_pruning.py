@@ -249,7 +249,7 @@ def test_old_invite_code_selects_the_log_after_pruning(tmp_path: Path) -> None:
     sync(log, false, true, trusted=mark(run.start_of(2)))
     assert restart(log.path) == run.states[-1]
     sync(log, true, trusted=mark(run.states[0]))
-    with pytest.raises(ForkedLog, match="another log of the run"):
+    with pytest.raises(ForkedLog, match="conflicts with the trusted block"):
         sync(log, true, trusted=replace(mark(run.states[1]), height=Height(0)))
     with pytest.raises(ForkedLog, match="block 3 is pruned here"):
         sync(log, true, trusted=mark(run.states[3]))
@@ -259,7 +259,7 @@ def test_old_invite_code_selects_the_log_after_pruning(tmp_path: Path) -> None:
 def test_trusted_block_within_an_epoch_is_not_skipped(tmp_path: Path) -> None:
     run = play()
     log, trusted = run.write(tmp_path / "b", height=0), mark(run.states[12])
-    with pytest.raises(ForkedLog, match="none of the peers that answer has block 12"):
+    with pytest.raises(ForkedLog, match="no reachable peer has block 12"):
         sync(log, Source(run.write(tmp_path / "pruned", 1)), trusted=trusted)
     sync(log, Source(run.write(tmp_path / "a")), trusted=trusted)
     assert verify_log(log.path)[1] == run.states[-1]

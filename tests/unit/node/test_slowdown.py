@@ -23,8 +23,8 @@ from tests.unit.coordinator.test_round_size import start
 @pytest.mark.parametrize(
     ("timing", "rules", "cause", "remedy"),
     [
-        (RoundTiming(3000, 500, 5000, 1000), {}, "updates take 5.00 s", "a faster link"),
-        (RoundTiming(3000, 500, 50, 1000), {}, "training takes only 0.50 s", "free CPU cores"),
+        (RoundTiming(3000, 500, 5000, 1000), {}, "updates take 5.00 s", "a faster connection"),
+        (RoundTiming(3000, 500, 50, 1000), {}, "training takes only 0.50 s", "free some CPU cores"),
         (RoundTiming(1100, 950, 50, 1000), {}, "other machines are too slow", "faster machines"),
         (RoundTiming(3000, 0, 50, 1000), {"has_equal_batches": True}, "as many", "equal_batches"),
     ],
@@ -67,4 +67,4 @@ def test_change_of_bits_in_an_epochs_last_rounds_is_reported_with_its_reason() -
         reported = report_step(before, state, run.world.blocks[-1])
         (resized,) = [event for event in reported if isinstance(event, events.RoundResized)]
         assert (resized.round, resized.bits) == (4, 2)
-        assert "link" in resized.reason
+        assert "bandwidth" in resized.reason

@@ -148,7 +148,7 @@ def test_trainers_that_keep_dying_end_the_peer_even_after_a_long_uptime(tmp_path
 def test_trainer_that_never_starts_is_a_resource_error(tmp_path: Path) -> None:
     async def play() -> None:
         async with trainer_with(tmp_path, ["dies before it is ready"]) as trainer:
-            with pytest.raises(ResourceError, match=r"does not start: .*exit code 3"):
+            with pytest.raises(ResourceError, match=r"failed to start: .*exit code 3"):
                 await trainer.started()
 
     asyncio.run(play())

@@ -86,7 +86,7 @@ def test_names_are_no_markup_and_the_metadata_is_yaml() -> None:
 
 def test_weights_that_the_log_has_not_confirmed_say_so() -> None:
     readme = describe(list_states(2), 3)
-    assert "before the run's log had confirmed them" in readme
+    assert "before the run's members had confirmed them" in readme
     assert "trained by |" not in readme
 
 

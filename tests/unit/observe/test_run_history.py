@@ -108,7 +108,7 @@ def test_stopped_peer_claims_no_phase_and_no_time_left() -> None:
 
 def test_throughput_is_compared_with_the_fastest_trainer_of_the_whole_model() -> None:
     history = after(40)
-    figure = Fact("throughput", "1.7 times", "the fastest machine alone", "good")
+    figure = Fact("throughput", "1.7 times", "the fastest single machine", "good")
     assert figure in summarize([history], 0, is_report=True).figures
     history_of(ALONE, history=history)
     assert history.run_history.speedup == ROUND_TOKENS / 900, "peers leave at the run's end"

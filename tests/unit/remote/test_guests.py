@@ -53,7 +53,7 @@ def test_name_that_is_no_machine_is_refused(
     text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run("launch", "--home", tmp_path, "--on", text, __file__) == ExitCode.CONFIG
-    assert "is no machine" in capsys.readouterr().err
+    assert "is not a valid machine name" in capsys.readouterr().err
 
 
 def test_unset_variable_is_refused_without_showing_it() -> None:
@@ -106,7 +106,7 @@ def test_installations_are_compared() -> None:
     assert compare(trl="")[0].endswith("ssh pc2 '/py -m pip install trl==1.0'")
     with pytest.raises(ConfigError, match=r"pip install torch==2\.9"):
         compare(torch="")
-    with pytest.raises(ConfigError, match=r"another protocol.*pip wheel.*ssh pc2.*/py -m pip"):
+    with pytest.raises(ConfigError, match=r"different protocol.*pip wheel.*ssh pc2.*/py -m pip"):
         compare(protocol="10")
     assert "'/py -m ensurepip && /py -m pip install" in compare(trl="", pip="")[0]
 
@@ -160,7 +160,7 @@ async def test_direct_path_is_preferred_and_a_missing_tunnel_is_explained() -> N
             direct, tunnel, dead = (f"/ip4/127.0.0.1/tcp/{each.getsockname()[1]}" for each in bound)
             assert await choose(dead, direct, tunnel) == direct
             assert await choose(dead, tunnel) == tunnel
-            with pytest.raises(Unavailable, match="is taken"):
+            with pytest.raises(Unavailable, match="is in use"):
                 await choose(dead)
         with pytest.raises(ConfigError, match="AllowTcpForwarding"):
             await choose(dead)

@@ -158,7 +158,7 @@ def test_auditor_abstains_without_the_tier_the_memory_or_the_rounds(tmp_path: Pa
     run = AuditedRun(tmp_path, make_config("muloco"))
     run.play(2)
     work, smaller = run.describe(0), AuditExecutor(run.open_state(Participant(tier=1), 9))
-    with pytest.raises(ResourceError, match="more of the model than we hold"):
+    with pytest.raises(ResourceError, match="a larger sub-model than this peer holds"):
         replay_in_turns(smaller, work)
     with patch.object(memory, "available_bytes", lambda _: 0), pytest.raises(ResourceError):
         run.audit()

@@ -80,7 +80,7 @@ def test_list_with_an_invalid_device_is_refused(
     monkeypatch: pytest.MonkeyPatch, wanted: str
 ) -> None:
     monkeypatch.setattr("platform.system", lambda: "Linux")
-    with pytest.raises(ResourceError, match=r"there is no device|auto is one device"):
+    with pytest.raises(ResourceError, match=r"there is no device|auto cannot be part of a list"):
         choose_devices(wanted)
 
 
@@ -103,7 +103,7 @@ def test_cuda_build_without_a_driver_says_so(
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
     monkeypatch.setattr(select, "_GPU_DEVICE_NODES", ())
     monkeypatch.setattr(select, "_PCI_DEVICES", tmp_path)
-    with pytest.raises(ResourceError, match="its driver is missing or too old; use --device cpu"):
+    with pytest.raises(ResourceError, match="the driver is missing or too old; use --device cpu"):
         choose_device("cuda")
     assert find_device_problem("auto", torch.device("cpu")) is None
     (tmp_path / "slot").mkdir()

@@ -171,7 +171,7 @@ def test_statistics_do_not_depend_on_micro_batch_size(
 @pytest.mark.parametrize(
     ("command", "reason"),
     [
-        (train(), f"no targets for batch {BATCH} from teacher {TEACHER}: they did not come"),
+        (train(), f"no targets for batch {BATCH} from teacher {TEACHER}: they did not arrive"),
         (train(teacher=None), f"no targets for batch {BATCH} from teacher \\(none\\): no tier 0"),
         (
             train(BlobHash(b"\xab" * 32)),

@@ -61,8 +61,10 @@ def _list_obstacles(plan: Plan, config: RunConfig) -> Iterator[tuple[str, str]]:
     judges = sum(tier <= CHEATER_TIER for tier in plan.tiers)
     if judges < needed:
         yield (
-            f"a conviction among {plan.peers} peers takes {needed} honest trainers "
-            f"of tier 0 or {CHEATER_TIER}, and --tiers has {judges}",
+            (
+                f"convicting a cheater among {plan.peers} peers requires {needed} honest "
+                f"trainers of tier 0 or {CHEATER_TIER}, but --tiers has {judges}"
+            ),
             "use --tiers 0,1,1 --witnesses 1",
         )
     if plan.kill_every_s is not None:
@@ -74,7 +76,7 @@ def _list_obstacles(plan: Plan, config: RunConfig) -> Iterator[tuple[str, str]]:
 def check_conviction(cheater: Peer, honest: Sequence[Peer]) -> Iterator[str]:
     """Yield what is missing of the failed audit, the ejection and the rollback."""
     if not any(_find_failed_audit(cheater, peer.tally) for peer in honest):
-        yield "the cheater failed no audit"
+        yield "the cheater did not fail any audit"
     for peer in honest:
         run = peer.tally.verification.count_run()
         if run is None or cheater.tally.peer not in run.ejected:
@@ -106,7 +108,7 @@ def describe_conviction(cheater: Peer, honest: Sequence[Peer]) -> Iterator[str]:
     if undone := founder.undone_rounds:
         accepted = _list_accepted(cheater, founder)
         yield (
-            f"rollback        rounds {min(undone)} to {max(undone)} undone, with "
+            f"rollback        rounds {min(undone)} to {max(undone)} undone, including "
             f"{len(accepted & undone)} of the cheater's {len(accepted)} updates"
         )
 

@@ -117,7 +117,7 @@ def laggards(peers: Sequence[Peer]) -> str:
 def _describe_progress(peer: Peer) -> str:
     tally = peer.tally
     if not peer.is_up:
-        return "waits for the first"
+        return "is waiting for the first peer"
     if not tally.addresses:
         return "has not started"
     return f"is in {tally.phase or 'no phase'}, round {tally.last_round}"

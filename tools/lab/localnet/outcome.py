@@ -77,7 +77,7 @@ def evaluate_run(
     rounds = len(_closed_rounds(tallies))
     tokens = max(tally.history.run_history.tokens for tally in tallies)
     if not all_problems and tokens < tokens_wanted:
-        all_problems.append(f"{tokens:,} tokens were trained, {tokens_wanted:,} were wanted")
+        all_problems.append(f"{tokens:,} tokens were trained, but {tokens_wanted:,} were expected")
     first, last = _losses(tallies)
     sent_bytes = fmean(tally.history.sent.total for tally in tallies)
     shares = [share for tally in tallies if (share := tally.training_share) is not None]

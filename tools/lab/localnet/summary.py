@@ -35,9 +35,9 @@ def describe_training(outcome: Outcome) -> Iterator[str]:
     for tier, loss in outcome.heldout.items():
         yield f"held-out loss   {loss:.4f} at tier {tier}"
     if outcome.bytes_per_peer_round is not None:
-        yield f"sent            {outcome.bytes_per_peer_round / 1000.0:.1f} kB per peer per round"
+        yield f"sent            {outcome.bytes_per_peer_round / 1e3:.1f} kB per peer per round"
     if outcome.training_share is not None:
-        yield f"training share  {outcome.training_share:.1%} of the time in TRAIN"
+        yield f"utilization     {outcome.training_share:.1%} of the training phase"
     for number, peer in enumerate(outcome.peers):
         where = f"tier {peer['tier']}" if peer["role"] == "trainer" else "witness"
         if peer["cheater"]:

@@ -176,7 +176,12 @@ def test_failures_are_reported_and_logs_are_kept(
 @pytest.mark.parametrize(
     ("number", "patience_s", "misfortune", "expected"),
     [
-        ("0", 2, {"never_start": True}, "peer 0 has not started, peer 1 waits for the first"),
+        (
+            "0",
+            2,
+            {"never_start": True},
+            "peer 0 has not started, peer 1 is waiting for the first peer",
+        ),
         ("1", 8, {"never_start": True}, "peer 1 has not started"),
         ("2", 8, {"hold_at": 4}, "peer 2 is in TRAIN, round 3"),
     ],
@@ -350,8 +355,8 @@ def test_mistakes_are_one_line_and_start_nothing(
 @pytest.mark.parametrize(
     ("arguments", "cause"),
     [
-        ("--cheater negated --tiers 0,2", "takes 2 honest trainers"),
-        ("--cheater negated --witnesses 6", "takes 4 honest trainers"),
+        ("--cheater negated --tiers 0,2", "requires 2 honest trainers"),
+        ("--cheater negated --witnesses 6", "requires 4 honest trainers"),
         ("--cheater negated --tiers 0,0 --set model.max_tier=0", "no tier 1"),
         ("--cheater negated --config nano-mixture", "mixture of experts"),
         ("--cheater negated --set committee.audit_fraction=0", "no audits"),

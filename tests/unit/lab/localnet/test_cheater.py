@@ -76,7 +76,7 @@ def test_summary_shows_the_conviction_and_what_was_verified(network: LocalNetwor
         "failed audit    peer 0 replayed round 1 of peer 2: relative error 2.00",
         "failed audit    peer 1 replayed round 1 of peer 2: relative error 2.00",
         "ejected         peer 2: a reason",
-        "rollback        rounds 0 to 1 undone, with 2 of the cheater's 2 updates",
+        "rollback        rounds 0 to 1 undone, including 2 of the cheater's 2 updates",
         "schema hash     5c5c5c5c5c5c5c5c",
         "attested        8 updates in 3 rounds, each by a quorum",
         "audits          0 passed, 2 failed, 0 abstained, summed over the peers",
@@ -87,8 +87,8 @@ def test_summary_shows_the_conviction_and_what_was_verified(network: LocalNetwor
 @pytest.mark.parametrize(
     ("consequences", "problem"),
     [
-        ([replace(AUDIT, verdict="abstain"), LOG], "the cheater failed no audit"),
-        ([replace(AUDIT, peer=SECOND), LOG], "the cheater failed no audit"),
+        ([replace(AUDIT, verdict="abstain"), LOG], "the cheater did not fail any audit"),
+        ([replace(AUDIT, peer=SECOND), LOG], "the cheater did not fail any audit"),
         (
             [AUDIT, replace(LOG, ejected=(), ejected_names=())],
             "peer 0 did not see the cheater ejected",

@@ -153,7 +153,7 @@ def test_member_changes_are_deduplicated_across_peers_only(
 @pytest.mark.parametrize(
     ("events", "wanted", "expected"),
     [
-        ([[closed(0), Applied(0, ("a",), 0.1)]], 3, "1 tokens were trained, 3 were wanted"),
+        ([[closed(0), Applied(0, ("a",), 0.1)]], 3, "1 tokens were trained, but 3 were expected"),
         ([[closed(0)]], 1, "peer 0 applied no round"),
         ([[Finished(5)], [Finished(6)]], 0, "peers finished after different rounds: ['5', '6']"),
         ([[Diverged(1, "a", "b")]], 0, "peer 0 found 1 times that its parameters differ"),
