@@ -84,7 +84,6 @@ def main() -> int:
     tier = options.tier or (CHOSEN if arguments else UNIT)
     os.environ.setdefault("PSYCHE_TEST_SAMPLES", tier.samples)
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # threads that wait for each other, spinning
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # tests start hundreds of processes
 
     commands = {name: [str(BIN / program), *rest] for name, (program, *rest) in tier.checks.items()}
     if tier.background and not arguments:

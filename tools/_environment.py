@@ -135,10 +135,25 @@ def install_profile(environment: Environment, profile: str) -> None:
     hashed = ["--require-hashes", "--no-deps", "-r", str(environment.root / "requirements.txt")]
     _pip(environment, "the dependencies", hashed)
     _install_torch(environment)  # or the package would take a new one from the default index
-    package = f"{environment.root}[dev]" if profile == "dev" else str(environment.root)
-    _pip(environment, f"psyche-p2p ({profile})", ["--editable", package])
     if profile == "dev":
-        _install_observer(environment)
+        # The tests import a small fraction of the installed modules, which Python compiles then.
+        _install_for_development(environment)
+    else:
+        _pip(environment, "psyche-p2p", ["--editable", str(environment.root)])
+        _compile_bytecode(environment)
+
+
+def _compile_bytecode(environment: Environment) -> None:
+    """Compile the installed modules on all cores, whereas pip would use only one.
+
+    Otherwise peers that start together would each compile torch, and with PYTHONDONTWRITEBYTECODE
+    `psyche-peer` would do so at every start.
+    """
+    _say("compiling the installed packages to bytecode")
+    packages = str(environment.folder / "lib")
+    command = [str(environment.python), "-I", "-m", "compileall", "-qq", "-j0", packages]
+    # Like pip, ignore failures: some packages ship modules for other versions of Python.
+    subprocess.run(command, capture_output=True, check=False)
 
 
 def _install_torch(environment: Environment) -> None:
@@ -171,16 +186,22 @@ def _has_own_package_source(environment: Environment) -> bool:
     return ".index-url=" in settings or ".find-links=" in settings
 
 
-def _install_observer(environment: Environment) -> None:
-    """py-libp2p compiles C code; a machine that cannot do that goes without it."""
-    missing = _missing_for_observer()
-    if missing:
-        _say(f"warning: the observer extra is left out: {missing}")
-        return
-    try:
-        _pip(environment, "the observer extra", ["--editable", f"{environment.root}[dev,observer]"])
-    except SetupError as error:
-        _say(f"warning: the observer extra is left out: {error}")
+def _install_for_development(environment: Environment) -> None:
+    """Install the package with its `dev` extra and, if its C code compiles here, with `observer`.
+
+    Both extras go into one call, because each call of pip builds the package and resolves all of
+    its dependencies again.
+    """
+    what = "psyche-p2p and the development tools"
+    obstacle = _missing_for_observer()
+    if not obstacle:
+        try:
+            _pip(environment, what, ["--editable", f"{environment.root}[dev,observer]"])
+            return
+        except SetupError as error:
+            obstacle = str(error)
+    _say(f"warning: continuing without the observer extra, whose tests will be skipped: {obstacle}")
+    _pip(environment, what, ["--editable", f"{environment.root}[dev]"])
 
 
 def _missing_for_observer() -> str:
@@ -226,17 +247,20 @@ def _pip(environment: Environment, what: str, arguments: Sequence[str]) -> None:
     began = time.monotonic()
     lock = str(environment.root / "constraints.txt")
     command = [str(environment.python), "-m", "pip", "install", "--quiet", "--constraint", lock]
-    _run([*command, *arguments], "check the network and the free disk space, then try again")
+    # Unlike --no-compile, the variable also reaches the environments in which pip builds wheels.
+    variables = os.environ | {"PIP_COMPILE": "false"}
+    remedy = "check the network and the free disk space, then try again"
+    _run([*command, *arguments], remedy, variables)
     _say(f"installed {what} in {time.monotonic() - began:.0f} s")
 
 
-def _run(command: list[str], cure: str) -> None:
-    result = subprocess.run(command, text=True, capture_output=True, check=False)
+def _run(command: list[str], remedy: str, variables: dict[str, str] | None = None) -> None:
+    result = subprocess.run(command, env=variables, text=True, capture_output=True, check=False)
     if result.returncode != 0:
         lines = [line for line in (result.stderr + result.stdout).splitlines() if line.strip()]
         errors = [line for line in lines if "error" in line.lower()] or lines
         reason = errors[-1].strip() if errors else f"exit code {result.returncode}"
-        raise SetupError(f"{Path(command[0]).name} {' '.join(command[1:4])}: {reason}; {cure}")
+        raise SetupError(f"{Path(command[0]).name} {' '.join(command[1:4])}: {reason}; {remedy}")
 
 
 def _say(line: str) -> None:
@@ -249,6 +273,8 @@ def launch(launcher: str) -> NoReturn:
     if not OLDEST_PYTHON <= sys.version_info[:2] <= NEWEST_PYTHON:
         _say(f"error: Python 3.10 to 3.14 is needed, this is {platform.python_version()}")
         sys.exit(EXIT_RESOURCES)
+    # Without cached bytecode, every process that a tool starts would compile torch again.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     try:
         python = str(Environment(ROOT, install_profile).ensure(profile))
     except (SetupError, OSError) as error:
