@@ -1,9 +1,13 @@
-"""Makes .venv on first use and runs a tool inside it. Needs nothing but Python's own library.
+"""Create .venv on first use and run a tool inside it, using only the standard library.
 
-It is updated when the lock or the package's requirements change, and made again for another Python,
-place or torch index. Two tools that start at once are safe: the second waits for the first.
+The environment is updated when the lock files or the package's requirements change. It is recreated
+when the Python version, the clone's path or the torch index changes. If two tools start at once,
+the second waits for the first.
 
-    PSYCHE_TORCH_INDEX=URL    override the index that torch comes from, now and later
+The installer is pip, although uv is faster: uv ignores pip's configuration, and would bypass the
+user's mirrors and wheel directories.
+
+    PSYCHE_TORCH_INDEX=URL    install torch from this index; later runs remember the choice
 """
 
 from __future__ import annotations
@@ -50,7 +54,7 @@ TOOLS = {
 
 
 class SetupError(Exception):
-    """Why the environment could not be made, in one line."""
+    """Why the environment could not be set up, in one line."""
 
 
 class Environment:
@@ -120,7 +124,7 @@ class Environment:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                _say("another tool is making .venv: waiting for it")
+                _say("waiting for another tool that is setting up .venv")
                 fcntl.flock(file, fcntl.LOCK_EX)
             yield
 
@@ -128,12 +132,13 @@ class Environment:
 def install_profile(environment: Environment, profile: str) -> None:
     """Create the environment if it is not there; install the package with a profile's extras."""
     if not environment.python.with_name("pip").exists():
-        _say("making .venv: the first use takes a few minutes")
+        _say("creating .venv; the first installation takes a few minutes")
         # not sys.executable: in an activated .venv that is the one just removed
         base = getattr(sys, "_base_executable", sys.executable)
-        _run([base, "-m", "venv", str(environment.folder)], _venv_cure())
+        remedy = "on Debian and Ubuntu, run: sudo apt-get install python3-venv"
+        _run([base, "-m", "venv", str(environment.folder)], remedy)
     hashed = ["--require-hashes", "--no-deps", "-r", str(environment.root / "requirements.txt")]
-    _pip(environment, "the dependencies", hashed)
+    _pip(environment, "the runtime dependencies", hashed)
     _install_torch(environment)  # or the package would take a new one from the default index
     if profile == "dev":
         # The tests import a small fraction of the installed modules, which Python compiles then.
@@ -163,13 +168,13 @@ def _install_torch(environment: Environment) -> None:
         return
     # Only a hint: the graphics of a Ryzen have this device too, and ROCm supports few of them.
     if _AMD_DEVICE.exists() and not _has_gpu():
-        _say(f"to train on this machine's AMD GPU, repeat with PSYCHE_TORCH_INDEX={_ROCM_INDEX}")
+        _say(f"to train on this machine's AMD GPU, rerun with PSYCHE_TORCH_INDEX={_ROCM_INDEX}")
     if not _has_gpu() and not _has_own_package_source(environment):
         try:
-            _pip(environment, "torch for CPUs", ["torch", "--index-url", _CPU_INDEX, "--retries=1"])
+            _pip(environment, "torch (CPU)", ["torch", "--index-url", _CPU_INDEX, "--retries=1"])
             return
         except SetupError:
-            _say("PyTorch's CPU index did not work: using the default index")
+            _say("could not install from PyTorch's CPU index; falling back to the default index")
     _pip(environment, "torch", ["torch"])
 
 
@@ -218,7 +223,7 @@ def _missing_for_observer() -> str:
     )
     if check.returncode != 0:
         command = _package_command("headers")
-        return f"no headers of GMP or of Python; install them with: {command}"
+        return f"the GMP or Python development headers are missing; install them with: {command}"
     if sys.version_info >= (3, 14):
         return "its dependency coincurve has no wheel for Python 3.14"
     return ""
@@ -236,10 +241,6 @@ def _package_command(what: str) -> str:
         return f"sudo dnf install {packages}"
     packages = "build-essential" if what == "compiler" else "libgmp-dev python3-dev"
     return f"sudo apt-get install {packages}"
-
-
-def _venv_cure() -> str:
-    return "on Debian and Ubuntu: sudo apt-get install python3-venv"
 
 
 def _pip(environment: Environment, what: str, arguments: Sequence[str]) -> None:
@@ -271,17 +272,17 @@ def launch(launcher: str) -> NoReturn:
     """Become the program of this launcher (its path), run by the environment's interpreter."""
     profile, *words = TOOLS[Path(launcher).name]
     if not OLDEST_PYTHON <= sys.version_info[:2] <= NEWEST_PYTHON:
-        _say(f"error: Python 3.10 to 3.14 is needed, this is {platform.python_version()}")
+        _say(f"error: Python 3.10 to 3.14 is required, but this is {platform.python_version()}")
         sys.exit(EXIT_RESOURCES)
     # Without cached bytecode, every process that a tool starts would compile torch again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     try:
         python = str(Environment(ROOT, install_profile).ensure(profile))
     except (SetupError, OSError) as error:
-        _say(f"error: cannot make .venv: {error}")
+        _say(f"error: cannot set up .venv: {error}")
         sys.exit(EXIT_RESOURCES)
     except KeyboardInterrupt:
-        _say("interrupted: the next start goes on")
+        _say("the installation was interrupted; run the same command again to resume it")
         sys.exit(130)
     # The lab is not installed: its programs and their child processes import it from here.
     paths = [str(ROOT / "tools"), *filter(None, [os.environ.get("PYTHONPATH")])]

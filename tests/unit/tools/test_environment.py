@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import multiprocessing
+import os
 import shutil
 import sys
 from pathlib import Path
@@ -205,3 +206,70 @@ def test_amd_gpu_gets_the_index_of_the_rocm_build(
         monkeypatch.setattr(_environment, name, lambda *_: False)
     _environment._install_torch(Environment(project(tmp_path), counting_install))
     assert "PSYCHE_TORCH_INDEX=https://download.pytorch.org/whl/rocm" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "tried"),
+    [
+        ("", ["[dev,observer]"]),
+        ("no C compiler", ["[dev]"]),
+        ("the build failed", ["[dev,observer]", "[dev]"]),
+    ],
+)
+def test_development_tools_are_installed_with_the_observer_if_possible(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    obstacle: str,
+    tried: list[str],
+) -> None:
+    extras = []
+
+    def pip(_: Environment, _what: str, arguments: list[str]) -> None:
+        extras.append(arguments[-1].removeprefix(str(tmp_path)))
+        if obstacle and "observer" in extras[-1]:
+            raise SetupError(obstacle)
+
+    missing = obstacle if obstacle == "no C compiler" else ""
+    monkeypatch.setattr(_environment, "_pip", pip)
+    monkeypatch.setattr(_environment, "_missing_for_observer", lambda: missing)
+    _environment._install_for_development(Environment(project(tmp_path), counting_install))
+    assert extras == tried
+    assert capsys.readouterr().err.rpartition(":")[2].strip() == obstacle
+
+
+def test_pip_gets_the_users_settings_and_compiles_no_bytecode(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    environment = Environment(project(tmp_path), counting_install)
+    environment.python.parent.mkdir(parents=True)
+    environment.python.write_text('#!/bin/sh\necho "$PIP_INDEX_URL $PIP_COMPILE" > "$0.seen"\n')
+    environment.python.chmod(0o755)
+    monkeypatch.setenv("PIP_INDEX_URL", OWN)
+    _environment._pip(environment, "torch", ["torch"])
+    assert environment.python.with_suffix(".seen").read_text().split() == [OWN, "false"]
+
+
+@pytest.mark.slow
+def test_bytecode_is_compiled_despite_a_module_for_another_python(tmp_path: Path) -> None:
+    environment = Environment(project(tmp_path), counting_install)
+    environment.python.parent.mkdir(parents=True)
+    environment.python.symlink_to(sys.executable)
+    packages = environment.folder / "lib" / "site-packages"
+    packages.mkdir(parents=True)
+    (packages / "ancient.py").write_text("print 'Python 2'\n")
+    (packages / "current.py").touch()
+    _environment._compile_bytecode(environment)
+    assert [path.name.partition(".")[0] for path in packages.rglob("*.pyc")] == ["current"]
+
+
+def test_tools_cache_bytecode_even_if_the_shell_disables_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
+    monkeypatch.setenv("PYTHONPATH", "")  # the launcher changes it, and this restores it
+    monkeypatch.setattr(Environment, "ensure", lambda *_: Path(sys.executable))
+    monkeypatch.setattr(os, "execv", lambda *_: sys.exit())
+    with pytest.raises(SystemExit):
+        _environment.launch("localnet")
+    assert "PYTHONDONTWRITEBYTECODE" not in os.environ
