@@ -51,7 +51,7 @@ _SECRET = re.compile(r"(token|key|secret|password)(=|$)|^hf_\w{20}", re.IGNORECA
         "Options": ("--on", "--dry-run", "--join", "--resume", "--local-sgd", "--python", "-m")
     },
     removed={
-        "--exchange": "use --local-sgd instead of --exchange weights; gradients are the default",
+        "--exchange": "use --local-sgd to exchange weights; gradients are the default",
         "--own-data": "workers receive their batches from the host, so add the data to the "
         "host's dataset",
         "--serve": "the host saves the result, so copy it from the script's output directory",

@@ -132,7 +132,7 @@ guest_options = with_options(
         "guests",
         multiple=True,
         metavar="MACHINE",
-        help="Also train on this machine or device. For a remote machine, give "
+        help="Also train on another machine or device. For a remote machine, give "
         "[USER@]HOST[:PORT][:PATH], which is reached over ssh; PATH is its Python environment, if "
         "that is not found automatically. For another local device, give its name, such as cuda:1 "
         "or cpu. Repeatable.",
