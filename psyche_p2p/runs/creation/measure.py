@@ -32,7 +32,7 @@ from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.hf_decoder import import_transformers
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
-from psyche_p2p.model.spec.lora import BaseForm, without_adapter
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, without_adapter
 from psyche_p2p.model.spec.placement import Placement
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
@@ -66,6 +66,12 @@ _ENOUGH_S = 3.0
 """The seconds of timed rounds after which no further one is begun. Short rounds are repeated, up to
 `_MAX_ROUNDS`, because the first also allocates memory.
 """
+_TOKENS_PER_THREAD = 256
+"""The tokens in a micro-batch from which a CPU thread's matrix products are near full speed.
+For SmolLM2-135M, a token then takes about 10% longer than among 512, and about 40% among 128.
+"""
+_MULTIPLICATIONS_PER_THREAD = 4e9
+"""The work of a forward pass from which PyTorch's overhead per operation no longer matters."""
 _TRIED_PROMPTS = 8
 _DECODINGS = 2  # a received update is decoded twice: to validate it, and to add it to the mean
 _Result = TypeVar("_Result")
@@ -259,8 +265,13 @@ def _name_device(device: torch.device) -> str:
 def _time_rounds(trainer: Trainer, state: TrainingState) -> _RoundTimes:
     """Return the shortest time of each part in a few rounds."""
     rounds: list[_RoundTimes] = []
-    while len(rounds) < _MAX_ROUNDS and sum(map(sum, rounds)) < _ENOUGH_S:
-        rounds.append(_time_round(trainer, state, len(rounds)))
+    began_s = time.perf_counter()
+    for index in range(_MAX_ROUNDS):
+        rounds.append(_time_round(trainer, state, index))
+        # A GPU's first round also loads kernels, which can take longer than the round itself.
+        is_warm = index > 0 or state.device.type == "cpu"
+        if is_warm and time.perf_counter() - began_s >= _ENOUGH_S:
+            break
     return _RoundTimes(*map(min, zip(*rounds, strict=True)))
 
 
@@ -366,6 +377,8 @@ def _open_state(
         micro_batch = largest_micro_batch(config, UNIVERSAL, device, batch)
     else:
         micro_batch = placement.micro_batch
+    if device.type == "cpu" and scorer is None and not _has_cost_per_pass(config.model, placement):
+        micro_batch = min(micro_batch, _count_saturating_samples(config))
     return TrainingState(
         config=config,
         options=TrainingOptions(),
@@ -382,6 +395,23 @@ def _open_state(
         tokenizer_files=dict(read_tokenizer_files(base.folder)) if base and scorer else {},
         scorer=scorer,
     )
+
+
+def _has_cost_per_pass(model: ModelConfig, placement: Placement | None) -> bool:
+    """Return whether each pass on a CPU reads, casts or dequantizes a LoRA base's weights.
+
+    That takes the same time for any number of samples, so only a full micro-batch is typical.
+    """
+    if placement is None:
+        return False
+    form = placement.form
+    return form.precision is not BasePrecision.FLOAT32 or form.count_offloaded_layers(model) > 0
+
+
+def _count_saturating_samples(config: RunConfig) -> int:
+    """Return the smallest micro-batch with which this CPU is near its full throughput."""
+    tokens = max(_TOKENS_PER_THREAD, _MULTIPLICATIONS_PER_THREAD / count_multiplied(config.model))
+    return math.ceil(tokens * torch.get_num_threads() / config.data.sequence_length)
 
 
 def _load_model(

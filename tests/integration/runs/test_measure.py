@@ -1,0 +1,64 @@
+"""Measuring a model's speed takes as little work as gives a typical time per sample."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from lab.virtual.scenes import ADAMW, tiny_run
+
+from psyche_p2p.config import LoRAConfig
+from psyche_p2p.data.load import load_samples
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
+from psyche_p2p.model.spec.placement import Placement
+from psyche_p2p.objectives.objective import Batch
+from psyche_p2p.runs.creation import measure
+from psyche_p2p.runs.progress import SILENT
+from psyche_p2p.training.gradients import GradientAccumulator
+
+MICRO_BATCH = 4
+"""What a trainer of SmolLM2-135M takes on a CPU, with samples of 128 tokens."""
+SMOLLM2_WEIGHTS = 135_000_000
+RESIDENT = BaseForm(BasePrecision.FLOAT32, recomputes=False)
+
+
+@pytest.mark.parametrize(
+    ("weights", "form", "sample_s", "expected"),
+    [
+        pytest.param(SMOLLM2_WEIGHTS, RESIDENT, 1.6, [2], id="slow-cpu"),
+        pytest.param(SMOLLM2_WEIGHTS, RESIDENT, 0.2, [2, 2, 2], id="fast-cpu"),
+        pytest.param(1_000_000, RESIDENT, 0.02, [4, 4, 4], id="tiny-model"),
+        pytest.param(SMOLLM2_WEIGHTS, RESIDENT._replace(resident_layers=0), 1, [4], id="offloaded"),
+        pytest.param(
+            SMOLLM2_WEIGHTS, RESIDENT._replace(precision=BasePrecision.STORED), 1, [4], id="cast"
+        ),
+    ],
+)
+def test_samples_of_each_timed_pass(
+    monkeypatch: pytest.MonkeyPatch,
+    weights: int,
+    form: BaseForm,
+    sample_s: float,
+    expected: list[int],
+) -> None:
+    """A tiny model is counted as one of `weights`, on a clock that only its samples advance."""
+    passes: list[int] = []
+    compute = GradientAccumulator.compute
+
+    def count_samples(gradients: GradientAccumulator, round_index: int, batch: Batch) -> float:
+        passes.append(len(batch))
+        return compute(gradients, round_index, batch)
+
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    monkeypatch.setattr(GradientAccumulator, "compute", count_samples)
+    clock = SimpleNamespace(perf_counter=lambda: sample_s * sum(passes))
+    monkeypatch.setattr(measure, "time", clock)
+    monkeypatch.setattr(measure, "choose_device", lambda _: torch.device("cpu"))
+    monkeypatch.setattr(measure, "count_multiplied", lambda _: weights)
+    monkeypatch.setattr(measure, "choose_placement", lambda *_: Placement(form, MICRO_BATCH))
+    config = tiny_run(*ADAMW, "model.max_seq_len=128", "data.sequence_length=128")
+    model = config.model.model_copy(update={"lora": LoRAConfig(rank=2), "max_tier": 0})
+    config = config.model_copy(update={"model": model})
+    measure.measure_model(config, load_samples(config), None, SILENT)
+    assert passes == expected
