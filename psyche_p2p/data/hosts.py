@@ -70,7 +70,7 @@ class HostPolicy:
         host = host_of(url)
         remedy = f"if you trust it, add --allow-host {host}"
         if not self.permits(url):
-            raise HostRefused(f"it redirects to a host that the run does not name: {remedy}")
+            raise HostRefused(f"it redirects to a host that is not in the run file: {remedy}")
         port = parts.port or _DEFAULT_PORTS[parts.scheme]
         resolved = socket.getaddrinfo(parts.hostname, port, type=socket.SOCK_STREAM)
         addresses = [str(sockaddr[0]) for *_, sockaddr in resolved]

@@ -78,7 +78,7 @@ class Mirror:
         else:
             _require_range(response.header("Content-Range"), start, size, file_bytes)
         if len(response.body) != size:
-            cause = f"it broke off after {len(response.body)} of {size} bytes"
+            cause = f"the response ended after {len(response.body)} of {size} bytes"
             raise MirrorFailed(cause, is_lasting=False)
         return response.body
 
@@ -270,7 +270,7 @@ class Mirrors:
         listed = "; ".join(f"{address}: {reason}" for address, reason in named)
         if len(reasons) > len(named):
             listed += f"; and {len(reasons) - len(named)} more"
-        cause = f"no mirror gives {what} ({listed})"
+        cause = f"no mirror could serve {what} ({listed})"
         if all_refused:
             return DataError(cause, "ask the run's founder for the right files and mirrors")
         return Unavailable(cause, "check the network, and that the mirrors are up")
@@ -396,17 +396,17 @@ def _read(response: http.client.HTTPResponse, max_bytes: int) -> bytes:
     """Read a response body; one that declares more than `max_bytes` is refused unread."""
     declared = response.length
     if declared is not None and declared > max_bytes:
-        cause = f"it declares {declared} bytes, at most {max_bytes} were asked for"
+        cause = f"it declares {declared} bytes, at most {max_bytes} were requested"
         raise MirrorFailed(cause, is_lasting=True)
     try:
         body = response.read(max_bytes + 1 if declared is None else declared)
     except http.client.IncompleteRead as error:
         body = error.partial
     if len(body) > max_bytes:
-        cause = f"it sends more than the {max_bytes} bytes that were asked for"
+        cause = f"it sends more than the {max_bytes} bytes that were requested"
         raise MirrorFailed(cause, is_lasting=True)
     if declared is not None and len(body) < declared:
-        cause = f"it broke off after {len(body)} of {declared} bytes"
+        cause = f"the response ended after {len(body)} of {declared} bytes"
         raise MirrorFailed(cause, is_lasting=False)
     return body
 
@@ -436,7 +436,7 @@ def _require_range(header: str, start: int, size: int, file_bytes: int) -> None:
         cause = f"its file has {total} bytes, the manifest says {file_bytes}"
         raise MirrorFailed(cause, is_lasting=True)
     if (int(first), int(last)) != (start, start + size - 1):
-        cause = f"it sends bytes {first} to {last}, asked for {start} to {start + size - 1}"
+        cause = f"it sends bytes {first} to {last}, expected {start} to {start + size - 1}"
         raise MirrorFailed(cause, is_lasting=True)
 
 

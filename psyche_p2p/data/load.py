@@ -184,7 +184,7 @@ class _Loader:
 
     def _load_builtin(self, place: DataConfig | DataPartConfig) -> SampleSource:
         if self.vocab_size < BYTE_VALUES:
-            cause = f"the built-in text has {BYTE_VALUES} byte values, the model's vocabulary"
+            cause = f"the built-in text has {BYTE_VALUES} byte values, but the vocabulary size is"
             raise DataError(f"{cause} {self.vocab_size}", "raise model.vocab_size")
         return load_builtin_samples(self.data.model_copy(update={"manifest": place.manifest}))
 

@@ -20,7 +20,7 @@ from psyche_p2p.crypto.hashing import DIGEST_BYTES, hash_bytes, hash_parts
 BLOCK_BYTES = 64 << 10
 BLOCKS_SUFFIX = ".blocks"
 """Suffix of the sidecar file that lists a file's chunk hashes."""
-_MANIFEST_CURE = "make it with: psyche-peer inspect data RUN_FILE --out FILE"
+_MANIFEST_CURE = "create one with: psyche-peer inspect data RUN_FILE --out FILE"
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -66,12 +66,12 @@ def describe_difference(ours: Manifest, theirs: Manifest) -> str:
     other = {entry.name: entry for entry in theirs.entries}
     for name in sorted(own.keys() | other.keys(), key=str.encode):
         if name not in own:
-            return f"{name} is missing here"
+            return f"{name} is missing from the local data"
         if name not in other:
-            return f"{name} is here but not there"
+            return f"{name} exists only in the local data"
         if own[name] != other[name]:
             return f"{name} differs: {_summary(own[name])} here, {_summary(other[name])} there"
-    return "" if ours == theirs else "the files are the same in another order"
+    return "" if ours == theirs else "the files are the same, but their order differs"
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
@@ -96,7 +96,7 @@ def decode_manifest(data: bytes, source: str) -> Manifest:
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
         raise DataError(f"{source} is not a data manifest", _MANIFEST_CURE) from error
     if not is_whole:
-        raise DataError(f"{source} is damaged: its files do not have its hash", _MANIFEST_CURE)
+        raise DataError(f"{source} is damaged: its hash does not match its entries", _MANIFEST_CURE)
     return manifest
 
 
@@ -104,7 +104,7 @@ def require_manifest(manifest: Manifest, expected: str, cure: str) -> None:
     """Raise a DataError unless the manifest has the hex digest `expected`; '' accepts any."""
     actual = manifest.digest.hex()
     if expected and actual != expected:
-        raise DataError(f"the data's manifest is {actual}, the run's is {expected}", cure)
+        raise DataError(f"the data's manifest is {actual}, but the run expects {expected}", cure)
 
 
 class BlockHasher:
@@ -150,7 +150,7 @@ def is_block(hashes: bytes, number: int, data: bytes | memoryview) -> bool:
 
 
 def _summary(entry: ManifestEntry) -> str:
-    return f"{entry.size_bytes} bytes of hash {entry.digest.hex()[:10]}"
+    return f"{entry.size_bytes} bytes with hash {entry.digest.hex()[:10]}"
 
 
 def _text(value: object) -> str:

@@ -193,7 +193,7 @@ class _Spool:
         return np.frombuffer(mapped, dtype=self._dtype)
 
     def _failed(self, error: OSError) -> Exception:
-        return storage_error("cannot keep decoded data in", self._directory, error)
+        return storage_error("cannot store the decoded data in", self._directory, error)
 
 
 def _all_sequences(
@@ -204,8 +204,8 @@ def _all_sequences(
         for sequence in _sequences(row, place, vocab_size):
             if len(sequence) > sequence_length + 1:
                 raise DataError(
-                    f"{place}: a sequence of {len(sequence)} tokens, a sample of this run "
-                    f"takes {sequence_length + 1}",
+                    f"{place}: a sequence of {len(sequence)} tokens is too long for "
+                    f"this run's samples of {sequence_length + 1}",
                     "split it, or raise data.sequence_length",
                 )
             yield sequence
@@ -246,7 +246,7 @@ def _sequences(row: Row, place: str, vocab_size: int) -> Iterator[Numbers]:
 def _masked(inputs: Numbers, labels: Numbers, place: str) -> Numbers:
     if len(labels) != len(inputs):
         cause = f"{place}: {len(labels)} labels for {len(inputs)} inputs"
-        raise DataError(cause, "write the row again")
+        raise DataError(cause, "correct the row")
     wrong = np.flatnonzero((labels != inputs) & (labels != _IGNORED))
     if len(wrong):
         at = int(wrong[0])
@@ -263,10 +263,10 @@ def _lengths(row: Row, place: str) -> Numbers:
     positions = row.position_ids
     if lengths is not None and (lengths.min(initial=0) < 0 or lengths.sum() > size):
         cause = f"{place}: sequence_lengths {_shown(lengths)} do not fit into {size} inputs"
-        raise DataError(cause, "write the row again")
+        raise DataError(cause, "correct the row")
     if positions is not None and len(positions) != size:
         cause = f"{place}: {len(positions)} position_ids for {size} inputs"
-        raise DataError(cause, "write the row again")
+        raise DataError(cause, "correct the row")
     if lengths is None:
         if positions is None:
             return np.array([size], dtype=np.int64)
@@ -275,7 +275,7 @@ def _lengths(row: Row, place: str) -> Numbers:
         expected = np.concatenate([np.arange(length) for length in lengths] or [positions[:0]])
         if not np.array_equal(positions[: len(expected)], expected):
             cause = f"{place}: position_ids do not count from 0 in every sequence"
-            raise DataError(cause, "write the row again")
+            raise DataError(cause, "correct the row")
     return lengths
 
 
@@ -292,7 +292,7 @@ def _choose_columns(schema: Any, name: str) -> tuple[str, list[str]]:
     if inputs is None:
         listed = ", ".join(f"{column} ({kind})" for column, kind in columns.items())
         cure = "it must have a column inputs of token ids; tokenize text with data prepare"
-        raise DataError(f"{name} has no column inputs, but {listed}"[:300], cure)
+        raise DataError(f"{name} has no column inputs; found {listed}"[:300], cure)
     from pyarrow import types
 
     for column in (inputs, *others):

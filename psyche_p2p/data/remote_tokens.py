@@ -92,7 +92,7 @@ class RemoteFile:
         if not is_block(hashes, number, self._mapped[start : start + size]):
 
             def check(data: bytes) -> str | None:
-                return None if is_block(hashes, number, data) else "its bytes have another hash"
+                return None if is_block(hashes, number, data) else "the chunk's hash does not match"
 
             name = self._entry.name
             data = self._mirrors.get_range(name, start, size, self._entry.size_bytes, check)
@@ -121,7 +121,9 @@ class RemoteFile:
 
     def _fetch_hashes(self) -> bytes:
         def check(data: bytes) -> str | None:
-            return None if are_hashes_of(data, self._entry) else "its hashes are not the manifest's"
+            return (
+                None if are_hashes_of(data, self._entry) else "the hashes do not match the manifest"
+            )
 
         size = count_blocks(self._entry.size_bytes) * DIGEST_BYTES
         name = self._entry.name + BLOCKS_SUFFIX
@@ -134,7 +136,7 @@ class RemoteFile:
             with self._path.open("r+b") as file:
                 os.pwrite(file.fileno(), data, start)
         except OSError as error:
-            raise storage_error("cannot keep what was fetched in", self._path, error) from error
+            raise storage_error("cannot store downloaded data in", self._path, error) from error
 
 
 class RemoteTokens:
@@ -224,7 +226,7 @@ def open_remote_tokens(
     else:
         manifest = _fetch_manifest(mirrors, place.manifest)
     if stored not in (None, manifest):
-        raise DataError(f"{str(folder)!r} holds other data than the run's", "move it away")
+        raise DataError(f"{str(folder)!r} contains a different dataset", "move or delete it")
     _require_within_bounds(manifest, place.size_bytes or manifest.size_bytes)
     _require_token_files(manifest, place.token_bytes)
     _require_no_links(manifest, folder)
@@ -277,14 +279,16 @@ def _require_no_links(manifest: Manifest, folder: Path) -> None:
     root = os.path.realpath(folder)
     for entry in manifest.entries:
         if os.path.realpath(folder / entry.name) != f"{root}/{entry.name}":
-            raise DataError(f"{str(folder / entry.name)!r} is behind a link", "remove the link")
+            raise DataError(
+                f"{str(folder / entry.name)!r} is behind a symbolic link", "remove the link"
+            )
 
 
 def _require_token_files(manifest: Manifest, token_bytes: int) -> None:
     """Validate a manifest's files; their names become paths and must not leave the directory."""
     expected = encoding_of(token_bytes)
     if manifest.encoding != expected:
-        cause = f"the mirrors' data is {manifest.encoding[:40]}, the run's is {expected}"
+        cause = f"the mirrors' data is {manifest.encoding[:40]}, but the run expects {expected}"
         raise DataError(cause, "correct data.token_bytes")
     if not manifest.entries:
         raise DataError("the mirrors' manifest names no files", "prepare the data again")
@@ -314,8 +318,8 @@ def _map(path: Path, entry: ManifestEntry) -> memoryview:
                 file.truncate(entry.size_bytes)
         mapped = map_file(path)
     except OSError as error:
-        raise storage_error("cannot keep fetched data in", path, error) from error
+        raise storage_error("cannot store downloaded data in", path, error) from error
     if len(mapped) != entry.size_bytes:
         cause = f"{str(path)!r} has {len(mapped)} bytes, the manifest says {entry.size_bytes}"
-        raise DataError(cause, "move it away")
+        raise DataError(cause, "move or delete it")
     return mapped

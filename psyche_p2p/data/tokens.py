@@ -58,7 +58,7 @@ Skipped = dict[str, tuple[int, str]]
 """Skipped rows by reason: their count, and the location of the first."""
 CUT = "cut"
 """The key in `Skipped` for rows that were kept, but cut to the length of a sample."""
-TOO_LONG = "that are longer than a sample"
+TOO_LONG = "that exceed the sequence length"
 """The key in `Skipped` for rows that were skipped because they are too long and cannot be cut."""
 BIN_TYPES: dict[int, np.dtype[np.integer]] = {2: np.dtype("<u2"), 4: np.dtype("<u4")}
 READ_ONLY = 1 << 31
@@ -136,13 +136,13 @@ def find_files(
     if not folder.is_dir():
         raise DataError(f"the data directory {str(folder)!r} does not exist", "correct --data-dir")
     if not patterns:
-        raise DataError("the run names no files", "set data.files in its configuration")
+        raise DataError("the run lists no data files", "set data.files in its configuration")
     root = folder.resolve()
     files: dict[str, Path] = {}
     for pattern in patterns:
         matches = dict(_matches(folder, root, pattern, suffixes))
         if not matches:
-            cause = f"no file below {str(folder)!r} is called {pattern!r}"
+            cause = f"no file below {str(folder)!r} matches {pattern!r}"
             raise DataError(cause, "correct --data-dir, or data.files in the run's file")
         files |= matches
     return sorted(files.items(), key=_name_bytes)
@@ -240,8 +240,8 @@ def describe_skipped(skipped: Skipped, length_remedy: str | None = None) -> Iter
     for reason, (count, first) in skipped.items():
         what = f"skipped {count} rows {reason}"
         if reason == CUT:
-            ends = "end of 1 row that is" if count == 1 else f"ends of {count} rows that are"
-            what = f"cut the {ends} longer than a sample"
+            rows = "1 row that exceeds" if count == 1 else f"{count} rows that exceed"
+            what = f"truncated {rows} the sequence length"
         remedy = f"; {length_remedy}" if length_remedy and reason in (CUT, TOO_LONG) else ""
         yield f"{what}, the first is {first}{remedy}"
 
@@ -320,7 +320,7 @@ def _matches(
             kinds = (
                 "neither " + " nor ".join(suffixes) if len(suffixes) > 1 else f"not {suffixes[0]}"
             )
-            cause = f"{pattern!r} also names {name}, which is {kinds}"
+            cause = f"{pattern!r} also matches {name}, which is {kinds}"
             raise DataError(cause, "use a narrower pattern in data.files")
         if not target.is_file():
             raise DataError(f"{name} is not a regular file", "give the data files themselves")
@@ -360,7 +360,7 @@ def _layout(
         offset = 0
         count = size_bytes // token_bytes
     if count == 0:
-        raise DataError(f"{name} holds no tokens", "remove it, or write it again")
+        raise DataError(f"{name} contains no tokens", "remove it, or write it again")
     expected_bytes = offset + count * token_bytes
     if size_bytes != expected_bytes:
         raise _wrong_size(name, size_bytes, expected_bytes, token_bytes)
@@ -394,7 +394,7 @@ def _wrong_size(name: str, size_bytes: int, expected_bytes: int, token_bytes: in
         cause = f"{name} has {size_bytes} bytes, its header declares {expected_bytes}"
     else:
         cause = f"{name} has {size_bytes} bytes, not a multiple of {token_bytes}"
-    return DataError(cause, "it is cut short or damaged: copy it again, or check data.token_bytes")
+    return DataError(cause, "it is truncated or damaged: copy it again, or check data.token_bytes")
 
 
 def _check(
@@ -423,7 +423,7 @@ def _problem_of(path: Path, entry: ManifestEntry, on_progress: Progress) -> str 
         if size_bytes != entry.size_bytes:
             return f"has {size_bytes} bytes, the manifest says {entry.size_bytes}"
         if not are_hashes_of(hashes, entry):
-            return f"has no hashes that are the manifest's: {hashes_path.name} is missing or bad"
+            return f"cannot be verified: {hashes_path.name} is missing or damaged"
         bad = list(_bad_blocks(path, hashes, on_progress))
     except FileNotFoundError:
         return "is missing"

@@ -46,7 +46,7 @@ class Progress:
     def report_lost_rows(self, skipped: Skipped) -> None:
         """Count the rows that were skipped or cut."""
         # The command is named, since `run continue` keeps its predecessor's length.
-        remedy = "run create --sequence-length keeps more"
+        remedy = "to keep more, raise run create --sequence-length"
         for line in describe_skipped(skipped, length_remedy=remedy):
             self.on_message(line)
 

@@ -159,7 +159,9 @@ def test_data_that_differs(world: World) -> None:
     template = tiny_run("data.provider=tokens", 'data.files=["*.bin"]')
     founder = world.add(data_dir=ours)
     config = world.start_run(pin_data(template, load_samples(template, ours)))
-    with pytest.raises(DataError, match=f"the run's is {config.data.manifest}; with the founder"):
+    with pytest.raises(
+        DataError, match=f"the run expects {config.data.manifest}; with the founder"
+    ):
         world.until_exit(world.join(world.add(data_dir=theirs)))
     world.until_training(founder)
 

@@ -228,7 +228,7 @@ def find_sources(
         wanted = [source for source in files if source not in reasons]
         if not wanted:
             cure = f"files in a directory must end in {' '.join(endings)}; for others, {LAUNCH}"
-            raise DataError(f"{redact_url(place)!r} holds no text", cure)
+            raise DataError(f"{redact_url(place)!r} contains no supported files", cure)
         if folder is not None and tries_files:
             reasons |= _find_unusable(wanted, field)
         for source in files:
@@ -311,8 +311,8 @@ def _find(place: str, selection: Selection) -> _Place:
         return _Place([source for url in urls for source in _find_remote(url).files], folder=None)
     found = _find_remote(place) if "://" in place else _find_local(place)
     if found.folder is None and not selection.is_whole_dataset:
-        cure = "leave out --subset, and give no --split but train or a slice of it"
-        raise DataError(f"{redact_url(place)!r} is one file", cure)
+        cure = "omit --subset; --split can only be train or a slice of train"
+        raise DataError(f"{redact_url(place)!r} is a single file", cure)
     return found
 
 
@@ -376,7 +376,9 @@ def _find_other_splits(
     root = place if "://" in place else str(Path(place).absolute())
     splits = find_other_splits(root, list(by_name), selection)
     return {
-        source: f"of split {splits[name]}" for name, source in by_name.items() if name in splits
+        source: f"part of split {splits[name]}"
+        for name, source in by_name.items()
+        if name in splits
     }
 
 
@@ -387,7 +389,7 @@ def _find_unwanted(files: Sequence[InputFile], endings: Sequence[str]) -> dict[I
     known = [source for source in files if source not in reasons]
     readmes = [source for source in known if source.name.lower() == _DESCRIPTION]
     if len(readmes) < len(known):  # if there are only READMEs, they are the data
-        reasons |= dict.fromkeys(readmes, "a description of the dataset")
+        reasons |= dict.fromkeys(readmes, "a dataset card")
     return reasons
 
 
@@ -419,13 +421,13 @@ def _find_unusable(files: Sequence[InputFile], field: str | None) -> dict[InputF
         (chats if has_chats_by_suffix[source.suffix] else texts).append(source)
     if len(errors) == len(files):
         first, *others = errors.values()
-        also = f" (no other of the {len(files)} files is usable either)" if others else ""
+        also = f" (none of the {len(files)} files is usable)" if others else ""
         raise InputError(first.cause + also, first.cure)
-    cure = "prepare each kind apart, and mix datasets"
+    cure = "prepare them separately, and use a data mixture"
     if sum(source.size_bytes for source in chats) < sum(source.size_bytes for source in texts):
-        reasons = dict.fromkeys(chats, f"chats among text; {cure}")
+        reasons = dict.fromkeys(chats, f"chats in a dataset of plain text; {cure}")
     else:
-        reasons = dict.fromkeys(texts, f"text among chats; {cure}")
+        reasons = dict.fromkeys(texts, f"plain text in a dataset of chats; {cure}")
     for source, failure in errors.items():  # the caller shows the file's name before the reason
         reasons[source] = str(failure).removeprefix(source.name).lstrip(": ")
     return reasons
@@ -500,7 +502,7 @@ def _reading(source: InputFile) -> Iterator[None]:
         except UnicodeDecodeError as error:
             raise _not_utf8(source, error) from error
         except (EOFError, zlib.error, lzma.LZMAError, BadGzipFile, BadZipFile) as error:
-            raise InputError(f"{source.name} is cut short or damaged", "copy it again") from error
+            raise InputError(f"{source.name} is truncated or damaged", "copy it again") from error
         except (OSError, ValueError) as error:
             if not source.is_local:
                 raise
@@ -568,7 +570,7 @@ def _json_pieces(file: BinaryIO, name: str, start: Cursor, field: str | None) ->
                 record = json.loads(line)
             except (ValueError, RecursionError) as error:
                 cure = "fix or remove the line; a file with one JSON array must end in .json"
-                raise InputError(f"{place}: not a line of JSON", cure) from error
+                raise InputError(f"{place}: the line is not valid JSON", cure) from error
             yield from _to_pieces(record, field, place, Cursor(start.input, file.tell()))
 
 
@@ -613,7 +615,7 @@ def _parquet_pieces(file: BinaryIO, name: str, start: Cursor, field: str | None)
         if not keys or not all("string" in str(schema.field(key).type) for key in keys):
             listed = ", ".join(f"{column.name} ({column.type})" for column in schema)
             raise InputError(
-                f"{name} has no column {field!r} of text, but {listed}"[:300], NO_FIELD
+                f"{name} has no column {field!r} of text; found {listed}"[:300], NO_FIELD
             )
         return [column for column in schema.names if column in (*keys, *EXTRA_COLUMNS)]
 

@@ -90,8 +90,8 @@ class ByteEncoder:
 
     def encode(self, pieces: Sequence[Piece]) -> Ids:
         if any(piece.content is not Content.TEXT for piece in pieces):
-            cure = "a model of bytes takes only text; for another, use `data prepare --tokenizer`"
-            raise InputError("a chat needs a model's template", cure)
+            cure = "byte-level models accept only text; for others, use `data prepare --tokenizer`"
+            raise InputError("chats need a tokenizer with a chat template", cure)
         data = b"".join(part for piece in pieces for part in self._with_separator(piece))
         return np.frombuffer(data, dtype=np.uint8).astype(np.int64)
 
@@ -264,8 +264,8 @@ class ChatTemplate:
             if error.number is None and len(conversations) > 1:
                 shown = f"the {len(conversations)} chats from {shown} on"
             reason = "".join(filter(is_printable, str(error).partition("\n")[0]))
-            cause = f"the model's chat template cannot write {shown}: {reason}"
-            raise DataError(cause[:400], "fix the chat, or take another template") from error
+            cause = f"the model's chat template cannot render {shown}: {reason}"
+            raise DataError(cause[:400], "fix the chat, or use another chat template") from error
 
     def ask(self, messages: Messages) -> str:
         """Render messages followed by the generation prompt."""
@@ -285,7 +285,7 @@ class ChatTemplate:
         if template is None:
             raise DataError(
                 "the model has no chat template",
-                "take a model made for chats, often named -Instruct or -it; or give it a template "
+                "use a chat model, often named -Instruct or -it, or provide a template "
                 "with `run create --chat-template`",
             )
         return template
@@ -311,8 +311,8 @@ def _require_tool_support(template: str, messages: Messages, tools: Any) -> None
     has_calls = any(message.get("tool_calls") for message in messages)
     if (has_calls and "tool_calls" not in template) or (tools and "tools" not in template):
         raise InputError(
-            "the data has tools or tool calls, which the model's chat template cannot write",
-            "take a model that is made for tools, or remove those rows",
+            "the data has tools or tool calls, which the model's chat template cannot render",
+            "use a model that supports tool calling, or remove those rows",
         )
 
 
@@ -392,16 +392,16 @@ def _choose_separator(tokenizer: Any, folder: Path, wanted: str | None) -> str:
         names = (*_KNOWN_SEPARATORS, _read_eos_token(folder))
         known = [name for name in names if tokenizer.token_to_id(name) is not None]
         if not known:
-            cause = "the tokenizer has none of the usual tokens for the end of a document"
+            cause = "the tokenizer has no known end-of-sequence (EOS) token"
             raise DataError(
                 cause,
-                f"name its own as eos_token in {TOKENIZER_SETTINGS}, or with "
+                f"set one as eos_token in {TOKENIZER_SETTINGS}, or with "
                 "`data prepare --separator`, which takes '' for none",
             )
         return known[0]
     if wanted and tokenizer.token_to_id(wanted) is None:
         cause = f"the tokenizer has no token {wanted!r}"
-        raise DataError(cause, "name one it has with --separator, or --separator '' for none")
+        raise DataError(cause, "pass one of its tokens to --separator, or --separator '' for none")
     return wanted
 
 

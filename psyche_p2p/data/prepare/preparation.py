@@ -401,7 +401,7 @@ def _pack(ids: Ids, token_bytes: int) -> bytes:
     """Serialize tokens. A masked one, `~token` in memory, gets the bit READ_ONLY on disk."""
     if (ids < 0).any():
         if token_bytes < 4:
-            raise InputError("there are chats among the text", "prepare chats and text apart")
+            raise InputError("the data mixes plain text and chats", "prepare them separately")
         ids = np.where(ids < 0, without_prediction(ids) + READ_ONLY, ids)
     return ids.astype(BIN_TYPES[token_bytes]).tobytes()
 
@@ -438,7 +438,9 @@ def _make_batches(plan: Preparation, start: Cursor) -> Iterator[EncodingBatch]:
     has_pairs = plan.content is Content.PAIR
     for pieces, after in group_pieces(plan, start):
         if any((piece.content is Content.PAIR) != has_pairs for piece in pieces):
-            raise InputError("only some of the rows are preference pairs", "prepare them apart")
+            raise InputError(
+                "only some of the rows are preference pairs", "prepare them separately"
+            )
         if plan.content is Content.PROMPT:
             yield EncodingBatch(pieces, list(_fit_prompts(plan, pieces)), after)
         elif plan.sample_tokens and isinstance(plan.encoder, TokenizerEncoder):
@@ -468,7 +470,7 @@ def _fit_chats(
 ) -> EncodingBatch:
     """Encode chats so that each fits a sample, and record the rows that are cut or skipped."""
     if any(piece.content is Content.TEXT for piece in pieces):
-        raise InputError("there is text among the chats", "prepare chats and text apart")
+        raise InputError("the data mixes chats and plain text", "prepare them separately")
     kept = []
     tokens = []
     losses = []
@@ -493,7 +495,7 @@ def _fit_prompts(plan: Preparation, pieces: list[Piece]) -> Iterator[Ids]:
     for piece, row in zip(pieces, read_prompts(pieces, plan.encoder), strict=True):
         ids = row.encode()
         if len(ids) > length:
-            cause = f"{piece.place}: the row takes {len(ids)} positions, a slot has {length}"
+            cause = f"{piece.place}: the row needs {len(ids)} tokens, but a sample has {length}"
             raise InputError(cause, "remove the columns that no reward needs")
         yield pad(ids, length)
 
@@ -520,7 +522,9 @@ def _finish(
     plan: Preparation, folder: Path, progress: PrepareCheckpoint, entries: list[ManifestEntry]
 ) -> Manifest:
     if not entries:
-        cause = "; ".join(["the input holds no text", *describe_skipped(progress.skipped)])
+        cause = "; ".join(
+            ["the input contains no usable text", *describe_skipped(progress.skipped)]
+        )
         raise InputError(cause, "check the files, and --field")
     manifest = Manifest(encoding_of(plan.token_bytes), tuple(entries))
     has_input_left = progress.cursor.input < len(plan.sources)

@@ -21,8 +21,8 @@ from psyche_p2p.data.prepare.formats import LAUNCH, InputError
 
 TEXT_FIELD = "text"
 NO_FIELD = (
-    "name it `text`, or `question` and `answer` for chats, or choose a column with --field; for "
-    f"other data, {LAUNCH}"
+    "name the column `text`, use `question` and `answer` for chats, or choose one with --field; "
+    f"for other data, {LAUNCH}"
 )
 _SYSTEM_COLUMNS = ("system", "system_prompt")
 EXTRA_COLUMNS = (*_SYSTEM_COLUMNS, "tools", "label", "prompt", "question", "instruction")
@@ -87,14 +87,14 @@ def read_record(record: Any, place: str, field: str) -> str | Example:
         return record
     keys = choose_keys(record, field) if isinstance(record, dict) else (field,)
     if not keys:
-        cause = f"{place}: the record has no {field!r}, but {', '.join(map(repr, record))}"
+        cause = f"{place}: the record has no {field!r}; found {', '.join(map(repr, record))}"
         raise InputError(cause[:300], NO_FIELD)
     values = [_parse_cell(record[key], key) for key in keys] if isinstance(record, dict) else [None]
     if len(keys) == 1 and isinstance(values[0], str):
         return values[0]
     if keys == _COMPLETION and isinstance(record.get("label"), bool | int | str):
         raise InputError(
-            f"{place}: `label` marks completions as good or bad, as for KTO, which is no objective",
+            f"{place}: `label` marks completions as good or bad, as for KTO, which is unsupported",
             f"keep only the good rows, without that column; or {LAUNCH}",
         )
     is_incomplete = None in values[:2]  # a third value, an instruction's context, may be missing

@@ -76,7 +76,10 @@ class Selection:
             return None
         found = _SLICE.fullmatch(self.split)
         if found is None:
-            cure = f"give one, such as train[:10%] or train[1000:2000]; to join several, {LAUNCH}"
+            cure = (
+                "give a single split, such as train[:10%] or train[1000:2000]; "
+                f"to concatenate several, {LAUNCH}"
+            )
             raise DataError(f"{self.split!r} is neither a split nor a slice of one", cure)
         start = int(found[1] or 0)
         stop = None if found[3] is None else int(found[3])
@@ -100,7 +103,7 @@ def find_hub_name(place: str) -> str | None:
 
 def list_hub_files(name: str, selection: Selection) -> list[str]:
     """Return the URLs of a split's files, at the dataset's current revision."""
-    with _asking(name, f"{name!r} is no local path, and as a dataset on the hub"):
+    with _asking(name, f"{name!r} is not a local path, and cannot be loaded from the hub"):
         splits = _read_splits(name, selection.subset)
     return list(splits[_choose_split(name, splits, selection)])
 
@@ -118,7 +121,7 @@ def find_other_splits(folder: str, names: Sequence[str], selection: Selection) -
     is_strict = is_described or selection != Selection()
     if not (is_strict or any(map(_MAY_NAME_SPLIT.search, names))):
         return {}  # importing datasets takes seconds
-    with _asking(folder, f"the splits of {redact_url(folder)!r} are unclear"):
+    with _asking(folder, f"cannot determine the splits of {redact_url(folder)!r}"):
         splits = _read_splits(folder, selection.subset) if is_described else _guess_splits(folder)
     if selection.subset and not is_described:
         raise DataError(f"{redact_url(folder)!r} has no subsets", "leave out --subset")
@@ -171,8 +174,8 @@ def _choose_split(place: str, splits: Mapping[str, object], selection: Selection
     wanted = selection.split_name
     if wanted not in splits:
         listed = make_printable(", ".join(sorted(splits)))[:200]
-        cause = f"{redact_url(place)!r} has no split {wanted!r}, but {listed}"
-        raise DataError(cause, "choose one: --split")
+        cause = f"{redact_url(place)!r} has no split {wanted!r}; found {listed}"
+        raise DataError(cause, "choose one with --split")
     return wanted
 
 

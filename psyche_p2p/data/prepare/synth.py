@@ -125,7 +125,7 @@ def _rows(source: InputFile, first: int) -> Iterator[tuple[int, Mapping[str, Any
     def choose(schema: Any) -> list[str]:
         columns = [*_TEXTS, _KIND, _SOURCES]
         if missing := set(columns) - set(schema.names):
-            cause = f"{source.name} has no column {min(missing)!r}, as SYNTH has"
+            cause = f"{source.name} has no column {min(missing)!r}, which SYNTH rows need"
             cure = "give SYNTH's own files, or replace --format synth by --tokenizer or --bytes"
             raise DataError(cause, cure)
         return columns

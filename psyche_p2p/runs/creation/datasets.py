@@ -27,8 +27,8 @@ _BUDGETS_READ = 2
 the held-out samples, and lets the owner raise the budget without a second pass.
 """
 REST_IS_UNUSED = (
-    "this run holds only the part of its dataset that was read for twice its first budget; the "
-    "rest stays unused, and a budget beyond that part repeats it"
+    "only a part of this run's dataset was tokenized, about twice the original token budget; the "
+    "rest stays unused, so a budget larger than that part repeats samples"
 )
 """The warning to an owner who raises the budget of a run with `data.truncated`."""
 
@@ -93,7 +93,7 @@ def tokenize_dataset(
     size = f"{round_off(plan.size_bytes / 1e9)} GB"
     progress.report_skipped(plan.left_out)
     if is_large(plan) and plan.enough_tokens is None:
-        progress.on_message(f"the data has {size}; with a budget in --tokens, less of it is read")
+        progress.on_message(f"tokenizing all {size} of data; set --tokens to read only a part")
     with progress.track_bytes("preparing", plan.size_bytes) as on_done:
         prepare(plan, folder, on_done=on_done)
     dataset = read_dataset_info(folder)
@@ -101,6 +101,6 @@ def tokenize_dataset(
     if dataset.is_truncated:
         progress.on_message(
             f"stopped reading after {dataset.text_bytes / 1e6:,.1f} MB of text, which covers twice "
-            f"the budget; the rest of the {size} is unused, also if the budget is raised later"
+            f"the budget; the rest of the {size} is unused, even if the budget is raised later"
         )
     return dataset

@@ -52,9 +52,7 @@ _TABLE = {
         r"as (\w+) in (\S+),",
         r"""$ echo '{"\1": "<|stop|>"}' > chat/\2 && !!""",
     ),
-    "subset of a file": Advice(
-        f"{_BYTES} a.txt --subset x", "leave out --subset", f"{_BYTES} a.txt"
-    ),
+    "subset of a file": Advice(f"{_BYTES} a.txt --subset x", "omit --subset", f"{_BYTES} a.txt"),
     "empty slice": Advice(
         f"{_PREPARE} chats.jsonl --split train[70:]", "correct (--split)", r"!! \1 train[7:]"
     ),

@@ -145,7 +145,7 @@ def test_given_schedule_stays(tmp_path: Path, model: Path) -> None:
 def test_one_chat_in_a_hundred_is_cut_and_reported(tmp_path: Path, model: Path) -> None:
     plan = Plan(tmp_path, model, [SHORT] * 198 + [LONG] * 2, "--epochs 2")
     assert plan.steps >= 40
-    assert re.search("cut the ends of 2 rows .*--sequence-length", plan.output)
+    assert re.search("truncated 2 rows .*--sequence-length", plan.output)
     assert "200 rows, packed into" in plan.output
 
 

@@ -50,7 +50,9 @@ def list_files(folder: Path, split: str = "", subset: str = "") -> list[str]:
 
 
 def test_directory_with_several_training_splits_needs_a_name(dataset: Path) -> None:
-    with pytest.raises(DataError, match="no split 'train', but test_sft, train_gen, train_sft; ch"):
+    with pytest.raises(
+        DataError, match="no split 'train'; found test_sft, train_gen, train_sft; ch"
+    ):
         list_files(dataset)
     assert list_files(dataset, "train_sft") == ["train_sft"]
     with pytest.raises(DataError, match="has no subsets"):
@@ -85,7 +87,7 @@ def test_dataset_loads_from_the_hub_by_name_and_its_script_never_runs(dataset: P
         done = prepare("org/chats", "--split", "train_sft[:-40%]")
         assert done.returncode == 0, done.stderr
         assert json.loads(done.stdout)["documents"] == SPLITS["train_sft"] - 2
-        assert "'org/other' is no local path, and as a dataset" in prepare("org/other").stderr
+        assert "'org/other' is not a local path, and cannot be" in prepare("org/other").stderr
         (dataset / "chats.py").write_text(f"open({str(dataset / 'ran')!r}, 'w')")
         assert "no loading script is ever run" in prepare("org/chats").stderr
     assert not (dataset / "ran").exists()
@@ -150,11 +152,14 @@ def test_slice_has_the_size_of_its_rows(tmp_path: Path, suffix: str) -> None:
 @pytest.mark.parametrize(
     ("split", "message"),
     [
-        ("train[5]", r"neither a split nor a slice of one; give one, such as train\[:10%\]"),
+        (
+            "train[5]",
+            r"neither a split nor a slice of one; give a single split, such as train\[:10%\]",
+        ),
         ("train[:5]+train[9:]", "psyche-peer launch"),
         ("train[:101%]", "beyond 100%"),
         ("train[10:]", "has no rows"),
-        ("test[:5]", "is one file"),
+        ("test[:5]", "is a single file"),
     ],
 )
 def test_bad_slice_is_refused(tmp_path: Path, split: str, message: str) -> None:

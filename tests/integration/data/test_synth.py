@@ -113,7 +113,7 @@ def test_row_that_is_longer_than_a_sample_is_skipped(tmp_path: Path) -> None:
     conversations = open_conversations(tmp_path / "out")
     assert (len(conversations), read_dataset_info(tmp_path / "out").documents) == (6, 6)
     assert max(len(conversations[at]) for at in range(6)) <= 128
-    count, first = read_dataset_info(tmp_path / "out").skipped["that are longer than a sample"]
+    count, first = read_dataset_info(tmp_path / "out").skipped["that exceed the sequence length"]
     assert (count, first) == (2, "synth_001.parquet row 6")
 
 
@@ -191,7 +191,9 @@ def test_plain_text_tokens_are_refused_as_conversations(rows: Path, tmp_path: Pa
     prepare(
         Preparation(find_sources([tmp_path / "a.txt"]).sources, "text", encoder), tmp_path / "text"
     )
-    with pytest.raises(DataError, match="other tokens than SYNTH's conversations; make it with"):
+    with pytest.raises(
+        DataError, match="not contain tokenized SYNTH conversations; create it with"
+    ):
         open_conversations(tmp_path / "text")
     with pytest.raises(DataError, match=r"has no about\.json; create it with"):
         open_conversations(tmp_path)
@@ -204,5 +206,7 @@ def test_other_files_are_refused(tmp_path: Path) -> None:
     pyarrow = pytest.importorskip("pyarrow")
     table = pyarrow.table({"text": ["a"]})
     pytest.importorskip("pyarrow.parquet").write_table(table, tmp_path / "b.parquet")
-    with pytest.raises(DataError, match=r"b\.parquet has no column 'constraints', as SYNTH has"):
+    with pytest.raises(
+        DataError, match=r"b\.parquet has no column 'constraints', which SYNTH rows need"
+    ):
         prepare(plan_of(tmp_path / "b.parquet"), tmp_path / "out")

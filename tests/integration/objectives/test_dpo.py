@@ -89,7 +89,7 @@ def test_loss_and_gradient_are_trls(tmp_path: Path, model: Path, form: str) -> N
         (PAIRS, {"objective": "cross_entropy"}, "the data has preference pairs"),
         (as_chats(PAIRS), {"objective": "dpo"}, "has no columns `chosen` and `rejected`"),
         (PAIRS + as_chats(PAIRS), {}, "only some of the rows are preference pairs"),
-        (PAIRS, {"sequence_length": 32}, "skipped 9 rows that are longer than a sample"),
+        (PAIRS, {"sequence_length": 32}, "skipped 9 rows that exceed the sequence length"),
     ],
 )
 def test_data_that_does_not_suit_the_objective_is_refused(

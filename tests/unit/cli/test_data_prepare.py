@@ -105,7 +105,7 @@ def test_rows_of_synth_that_are_skipped_are_counted_and_the_first_is_named(tmp_p
     cramped = ["--format", "synth", "--out", str(tmp_path / "none"), "--sample-tokens", "9"]
     code, said = run("prepare", rows, *cramped)
     assert code == ExitCode.DATA
-    assert "skipped 3 rows that are longer than a sample, the first is synth_001.parquet" in said
+    assert "skipped 3 rows that exceed the sequence length, the first is synth_001.parquet" in said
 
 
 def test_every_corrupted_file_is_listed(
@@ -122,7 +122,7 @@ def test_every_corrupted_file_is_listed(
     assert _exit_code(cli, ["inspect", "data", str(out), "--check"]) == ExitCode.DATA
     said = capsys.readouterr().err
     assert f"error: {first.name} is damaged: 1 of 16 blocks, the first from byte 196608" in said
-    assert f"error: {last.name} has no hashes that are the manifest's" in said
+    assert f"error: {last.name} cannot be verified" in said
 
 
 @pytest.mark.slow

@@ -31,5 +31,5 @@ def test_corpus_can_be_rebuilt_from_its_source() -> None:
 
 def test_another_manifest_is_refused_with_both_hashes() -> None:
     pinned = DataConfig(sequence_length=128, manifest="ab" * 32)
-    with pytest.raises(DataError, match=f"manifest is {MANIFEST}, the run's is {'ab' * 32}"):
+    with pytest.raises(DataError, match=f"manifest is {MANIFEST}, but the run expects {'ab' * 32}"):
         load_builtin_samples(pinned)

@@ -115,11 +115,11 @@ def test_files_are_read_in_argument_order_then_by_name(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ('{"text": "a"', "a.jsonl before byte 24: not a line of JSON"),
-        ('{"body": "ab"}', "the record has no 'text', but 'body'; name it `text`"),
+        ('{"text": "a"', "a.jsonl before byte 24: the line is not valid JSON"),
+        ('{"body": "ab"}', "the record has no 'text'; found 'body'; name the column `text`"),
         ('{"text": 7}', "'text' is not text"),
         ('["text"]', "'text' is not text"),
-        ("[" * 100_000, "not a line of JSON"),
+        ("[" * 100_000, "the line is not valid JSON"),
     ],
 )
 def test_bad_line_is_named(tmp_path: Path, line: str, message: str) -> None:
@@ -135,7 +135,9 @@ def test_missing_column_error_lists_the_columns(tmp_path: Path) -> None:
     parquet = pytest.importorskip("pyarrow.parquet")
     pyarrow = pytest.importorskip("pyarrow")
     parquet.write_table(pyarrow.table({"body": ["a"], "n": [1]}), tmp_path / "a.parquet")
-    with pytest.raises(DataError, match=r"no column 'text' of text, but body \(string\), n \(int"):
+    with pytest.raises(
+        DataError, match=r"no column 'text' of text; found body \(string\), n \(int"
+    ):
         pieces_of(tmp_path / "a.parquet")
     assert texts_of(pieces_of(tmp_path / "a.parquet", field="body")) == ["a"]
     with pytest.raises(DataError, match="no column 'n' of text"):
@@ -143,7 +145,9 @@ def test_missing_column_error_lists_the_columns(tmp_path: Path) -> None:
 
 
 def test_nothing_to_read_is_an_error(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match=r"holds no text; files in a directory must end in \.txt"):
+    with pytest.raises(
+        DataError, match=r"contains no supported files; files in a directory must end in \.txt"
+    ):
         find_sources([tmp_path])
     with pytest.raises(StorageError, match="No such file"):
         find_sources([tmp_path / "a.txt"])

@@ -186,7 +186,10 @@ def test_end_of_turn_token_comes_from_the_template(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("place", "message"),
     [
-        ("memory://nothing", "'memory://nothing' holds no text; files in a directory must end in"),
+        (
+            "memory://nothing",
+            "'memory://nothing' contains no supported files; files in a directory must end in",
+        ),
         (
             "nowhere://x",
             "cannot read 'nowhere://x': Protocol not known: nowhere; check the address",
@@ -203,14 +206,14 @@ def test_chats_that_cannot_be_rendered_are_refused(tmp_path: Path) -> None:
     stubborn = "{{ raise_exception('say system first') }}"
     encoder = load_encoder(write_chat_model(tmp_path / "model", stubborn), None)
     chats = find_sources([write_chats(tmp_path / "a.jsonl", [CHAT])]).sources
-    with pytest.raises(DataError, match=r"template cannot write .*Who jumps.*: say system first"):
+    with pytest.raises(DataError, match=r"template cannot render .*Who jumps.*: say system first"):
         prepare(Preparation(chats, "text", encoder, content=Content.CHAT), tmp_path / "out")
-    with pytest.raises(DataError, match="a chat needs a model's template"):
+    with pytest.raises(DataError, match="chats need a tokenizer with a chat template"):
         prepare(Preparation(chats, "text", ByteEncoder()), tmp_path / "bytes")
     (tmp_path / "b.jsonl").write_text('{"text": "a"}')
     encoder = load_encoder(write_chat_model(tmp_path / "model", PLAIN), None)
     mixed = Preparation(
         find_sources([tmp_path / "b.jsonl", tmp_path / "a.jsonl"]).sources, "text", encoder
     )
-    with pytest.raises(DataError, match="chats among the text; prepare chats and text apart"):
+    with pytest.raises(DataError, match="mixes plain text and chats; prepare them separately"):
         prepare(mixed, tmp_path / "mixed")

@@ -114,14 +114,17 @@ def write_broken_files(folder: Path) -> dict[str, str]:
     contents = {
         "cut.pdf": (write_pdf(folder / "cut.pdf", "a").read_bytes()[:200], "not a readable PDF"),
         "old.docx": (b"\xd0\xcf\x11\xe0" * 99, "not a readable Word document"),
-        "columns.csv": (b"name,price\na,1\n", "no 'text', but 'name', 'price'; name it `text`"),
+        "columns.csv": (
+            b"name,price\na,1\n",
+            "no 'text'; found 'name', 'price'; name the column `text`",
+        ),
         "ragged.csv": (b"id,text\n1,a,b\n", "line 2: 3 fields in a table of 2 columns"),
         "quote.csv": (b'text\n"never closed\n', "unexpected end of data"),
         "cut.json": (b'[{"text": "a', "not valid JSON after character 1; fix or remove"),
         "deep.json": (b'{"a":' * 100_000, "not valid JSON"),
         "array.jsonl": (b'[\n{"text": "a"}]', "one JSON array must end in .json"),
         "binary.txt": (bytes(range(256)) * 9, "not text in a common encoding"),
-        "cut.txt.gz": (gzip.compress(b"words" * 99)[:-9], "cut short or damaged"),
+        "cut.txt.gz": (gzip.compress(b"words" * 99)[:-9], "truncated or damaged"),
     }
     for name, (content, _) in contents.items():
         (folder / name).write_bytes(content)
@@ -137,7 +140,7 @@ def write_broken_files(folder: Path) -> dict[str, str]:
 def test_broken_file_is_one_line_alone_and_is_named_in_a_directory(tmp_path: Path) -> None:
     folder, out = tmp_path / "mixed", tmp_path / "out"
     expected = write_broken_files(folder)
-    for name, said in (*expected.items(), ("", "no other of the 14 files is usable either")):
+    for name, said in (*expected.items(), ("", "none of the 14 files is usable")):
         error = prepare(folder / name, out).exception
         assert isinstance(error, DataError), name
         assert said in str(error)
@@ -146,7 +149,7 @@ def test_broken_file_is_one_line_alone_and_is_named_in_a_directory(tmp_path: Pat
         assert not out.exists()
     (folder / "book.txt").write_text("Some good words. " * 9)
     others = {
-        "qa.csv": ("question,answer\na,b\n", "chats among text"),
+        "qa.csv": ("question,answer\na,b\n", "chats in a dataset of plain text"),
         "empty.csv": ("", "is empty"),
         "bad.parquet": ("PAR1", "cannot be read as parquet"),
         **{f"{number}.png": ("", "not one of .txt") for number in range(7)},

@@ -73,7 +73,7 @@ def test_redirect_into_the_local_network_is_not_followed(
     target = f"{device.address.replace('127.0.0.1', name)}router/apply.cgi?dns=203.0.113.7"
     redirecting = WebServer(tmp_path, lambda request: request.answer(b"", 302, Location=target))
     policy = HostPolicy.for_urls([target] if is_listed else [], [redirecting.host])
-    reason = "not a public address" if is_listed else "a host that the run does not name"
+    reason = "not a public address" if is_listed else "a host that is not in the run file"
     with closing(redirecting), pytest.raises(MirrorFailed, match=reason):
         get(redirecting.address, policy)
     assert (redirecting.asked, device.asked) == (["a"], [])

@@ -25,16 +25,19 @@ OURS = make_manifest("uint16-le", [("a.bin", b"aa"), ("b.bin", b"bbbb")])
     [
         (OURS, ""),
         (make_manifest("bytes", []), "our data is uint16-le, theirs bytes"),
-        (make_manifest("uint16-le", [("a.bin", b"aa")]), "b.bin is here but not there"),
+        (make_manifest("uint16-le", [("a.bin", b"aa")]), "b.bin exists only in the local data"),
         (
             make_manifest("uint16-le", [("a.bin", b"aa"), ("b.bin", b"bbbb"), ("c.bin", b"")]),
-            "c.bin is missing here",
+            "c.bin is missing from the local data",
         ),
         (
             make_manifest("uint16-le", [("a.bin", b"aa"), ("b.bin", b"bbbc")]),
-            "b.bin differs: 4 bytes of hash ",
+            "b.bin differs: 4 bytes with hash ",
         ),
-        (replace(OURS, entries=OURS.entries[::-1]), "the files are the same in another order"),
+        (
+            replace(OURS, entries=OURS.entries[::-1]),
+            "the files are the same, but their order differs",
+        ),
     ],
 )
 def test_first_difference_is_named(theirs: Manifest, difference: str) -> None:

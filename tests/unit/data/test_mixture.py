@@ -115,7 +115,7 @@ def test_manifest_names_every_file_of_every_part(folder: Path) -> None:
     assert manifest.encoding == "mixture (low uint16-le, high uint16-le)"
     right = manifest.digest.hex()
     assert load_samples(run_config(LOW, HIGH, manifest=right), folder).manifest == manifest
-    with pytest.raises(DataError, match=f"manifest is [0-9a-f]+, the run's is {right}"):
+    with pytest.raises(DataError, match=f"manifest is [0-9a-f]+, but the run expects {right}"):
         load_samples(run_config(HIGH, LOW, manifest=right), folder)
 
 
@@ -131,7 +131,7 @@ def test_pinning_covers_every_part(folder: Path) -> None:
 
 def test_error_in_a_part_names_the_part(folder: Path) -> None:
     missing = part("far", 1, provider="tokens", files=("far/*.bin",))
-    with pytest.raises(DataError, match=r"far: no file below .* is called"):
+    with pytest.raises(DataError, match=r"far: no file below .* matches"):
         load_samples(run_config(LOW, missing), folder)
     pinned = LOW.model_copy(update={"manifest": "ab" * 32})
     with pytest.raises(DataError, match="low: the data's manifest is"):

@@ -122,10 +122,10 @@ def test_manifest_depends_on_file_content(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("columns", "message"),
     [
-        ({"text": [[1]]}, r"a.parquet has no column inputs, but text \(list<.*it must have"),
+        ({"text": [[1]]}, r"a.parquet has no column inputs; found text \(list<.*it must have"),
         ({"inputs": [[1, 256]]}, "a.parquet row 0 has token 256 at position 1, the model's"),
         ({"inputs": [[1, -1]]}, "a.parquet row 0 has token -1 at position 1"),
-        ({"inputs": [[1, 2], [1] * 6]}, "a.parquet row 1: a sequence of 6 tokens, a sample of"),
+        ({"inputs": [[1, 2], [1] * 6]}, "a.parquet row 1: a sequence of 6 tokens is too long"),
         ({"inputs": [[1, 2], None]}, "a.parquet has null values"),
         ({"inputs": [[1, None]]}, "a.parquet has null values"),
         ({"inputs": [[1, 2]], "labels": [[1]]}, "row 0: 1 labels for 2 inputs"),

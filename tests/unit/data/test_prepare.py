@@ -260,7 +260,9 @@ def test_tokenizers_and_separators_that_do_not_fit_are_refused(tmp_path: Path) -
     path = write_tokenizer(tmp_path / "tokenizer.json")
     assert load_encoder(path, None).separator == "<|endoftext|>"
     assert load_encoder(path, "").separator == ""
-    with pytest.raises(DataError, match="has no token 'NOPE'; name one it has with --separator"):
+    with pytest.raises(
+        DataError, match="has no token 'NOPE'; pass one of its tokens to --separator"
+    ):
         load_encoder(path, "NOPE")
     for content in (b"{}", b"\xff", b"[1]", b"not json"):
         (tmp_path / "bad.json").write_bytes(content)
@@ -272,7 +274,7 @@ def test_tokenizers_and_separators_that_do_not_fit_are_refused(tmp_path: Path) -
 
 def test_empty_input_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text("\n")
-    with pytest.raises(DataError, match="the input holds no text"):
+    with pytest.raises(DataError, match="the input contains no usable text"):
         prepare(bytes_plan(tmp_path / "a.jsonl"), tmp_path / "out")
 
 

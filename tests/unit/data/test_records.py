@@ -66,7 +66,7 @@ def test_columns_have_their_usual_meaning(record: dict[str, Any], example: Examp
     [
         ({"prompt": "Well?", "completion": "No.", "label": False}, "as for KTO"),
         ({"prompt": ASKED, "completion": YES, "label": True}, "as for KTO"),
-        ({"prompt": ASKED}, "has no 'text', but 'prompt'"),
+        ({"prompt": ASKED}, "has no 'text'; found 'prompt'"),
         ({"chosen": "Yes.", "rejected": "No."}, "'chosen' or 'rejected' is not text"),
         ({"prompt": "Well?", "completion": YES}, "is not text"),
     ],
@@ -122,7 +122,9 @@ def test_pairs_and_prompts_of_text_and_of_messages_keep_their_order(tmp_path: Pa
 
 def test_tool_calls_need_a_template_that_writes_them(tmp_path: Path) -> None:
     rows = [{"messages": [*ASKED, CALL]}]
-    with pytest.raises(DataError, match="tool calls, which the model's chat template cannot write"):
+    with pytest.raises(
+        DataError, match="tool calls, which the model's chat template cannot render"
+    ):
         show(tmp_path, rows)
     able = PLAIN.replace("m.content", "m.content or m.tool_calls[0].function.name")
     assert show(tmp_path, rows, able).endswith("<assistant>[look</>\n]")
@@ -135,7 +137,7 @@ def test_long_chats_are_cut_or_skipped_and_counted(tmp_path: Path) -> None:
     assert text.count("|<user>Well?") == text.count("|") == 4
     lines = list(describe_skipped(read_dataset_info(tmp_path / "out").skipped))
     assert [line.partition(", the first is a.jsonl before byte")[0] for line in lines] == [
-        "cut the ends of 2 rows that are longer than a sample",
-        "skipped 2 rows that are longer than a sample",
+        "truncated 2 rows that exceed the sequence length",
+        "skipped 2 rows that exceed the sequence length",
         "skipped 2 rows without an answer",
     ]

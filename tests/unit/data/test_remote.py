@@ -197,12 +197,12 @@ def be_slow(request: Request) -> None:
 
 
 ALL_FAULTS = [
-    (truncate, "it broke off after 65535 of 65536 bytes"),
-    (truncate_without_length, "it broke off after 65535 of 65536 bytes"),
+    (truncate, "the response ended after 65535 of 65536 bytes"),
+    (truncate_without_length, "the response ended after 65535 of 65536 bytes"),
     (declare_more, "it declares 1099511627776 bytes, at most 65536"),
     (send_more, "it sends more than the 65536 bytes"),
-    (send_wrong_bytes, "its bytes have another hash"),
-    (send_another_part, "it sends bytes 1 to 65536, asked for 0 to 65535"),
+    (send_wrong_bytes, "the chunk's hash does not match"),
+    (send_another_part, "it sends bytes 1 to 65536, expected 0 to 65535"),
     (send_of_another_file, "its file has 123456 bytes, the manifest says 196608"),
     (send_malformed_range, "it sends no valid Content-Range"),
     (ignore_ranges, "it declares 196608 bytes, at most 65536"),
@@ -264,7 +264,7 @@ def test_error_lists_the_reasons_if_every_mirror_fails(
     with pytest.raises(PsycheError) as caught:
         tokens[0:9]
     message = str(caught.value)
-    assert message.startswith(f"no mirror gives shard-00000.bin at byte 0 ({bad.address}: ")
+    assert message.startswith(f"no mirror could serve shard-00000.bin at byte 0 ({bad.address}: ")
     assert reason in message
     assert "\n" not in message
     is_temporary = fault in TEMPORARY
@@ -362,7 +362,9 @@ def test_another_corpus_is_refused_and_the_next_mirror_asked(
     mirrors, _ = mirrors_of(bad, serve())
     assert len(opened(corpus, tmp_path / "cache", mirrors)) == len(everything(corpus))
     alone, _ = mirrors_of(bad)
-    with pytest.raises(DataError, match=r"no mirror gives manifest\.txt .* the data's manifest is"):
+    with pytest.raises(
+        DataError, match=r"no mirror could serve manifest\.txt .* the data's manifest is"
+    ):
         opened(corpus, tmp_path / "cache2", alone)
     mirrors.close()
     alone.close()
@@ -419,7 +421,7 @@ def test_larger_existing_file_is_never_truncated(
     mirrors, _ = mirrors_of(serve())
     (tmp_path / "cache").mkdir()
     (tmp_path / "cache" / "shard-00000.bin").write_bytes(bytes(4 * BLOCK_BYTES))
-    with pytest.raises(DataError, match="has 262144 bytes, the manifest says 196608; move it"):
+    with pytest.raises(DataError, match="has 262144 bytes, the manifest says 196608; move or"):
         opened(corpus, tmp_path / "cache", mirrors)
     mirrors.close()
 
@@ -433,7 +435,7 @@ def test_directory_with_another_dataset_is_not_modified(
     plan = Preparation(find_sources([tmp_path / "mine.txt"]).sources, "text", ByteEncoder())
     prepare(plan, own)
     before = {path.name: path.read_bytes() for path in own.iterdir()}
-    with pytest.raises(DataError, match="holds other data than the run's; move it away"):
+    with pytest.raises(DataError, match="contains a different dataset; move or delete it"):
         opened(corpus, own, mirrors_of(serve())[0])
     assert {path.name: path.read_bytes() for path in own.iterdir()} == before
 
@@ -500,7 +502,7 @@ def test_download_does_not_write_through_a_link(corpus: Path, tmp_path: Path, se
     own.write_bytes(b"mine")
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "shard-00001.bin").symlink_to(own)
-    with pytest.raises(DataError, match="is behind a link"):
+    with pytest.raises(DataError, match="is behind a symbolic link"):
         opened(corpus, tmp_path / "run", mirrors_of(serve())[0])
     assert own.read_bytes() == b"mine"
 

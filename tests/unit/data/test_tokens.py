@@ -183,9 +183,13 @@ def write(name: str, data: bytes) -> Callable[[Path], None]:
     [
         (Path.exists, ".", "is not a file pattern|no file below"),
         (Path.exists, "a**", "is not a file pattern|no file below"),
-        (Path.exists, "*.bin", r"no file below .* is called '\*\.bin'; correct --data-dir"),
-        (write("a.bin", b"abc"), "*.bin", "a.bin has 3 bytes, not a multiple of 2; it is cut"),
-        (write("a.bin", b""), "*.bin", "a.bin holds no tokens"),
+        (Path.exists, "*.bin", r"no file below .* matches '\*\.bin'; correct --data-dir"),
+        (
+            write("a.bin", b"abc"),
+            "*.bin",
+            "a.bin has 3 bytes, not a multiple of 2; it is truncated",
+        ),
+        (write("a.bin", b""), "*.bin", "a.bin contains no tokens"),
         (write("a.txt", b"ab"), "*", "names a.txt, which is neither .bin nor .npy"),
         (write("a.npy", b"\x93NUMPY\x01\x00\xff\xff{"), "*.npy", "a.npy is not a .npy file"),
         (write("a.npy", b"\x93NUMPY\x09\x00" + bytes(99)), "*.npy", "a.npy is not a .npy file"),
@@ -240,7 +244,9 @@ def test_another_manifest_than_the_runs_is_refused(tmp_path: Path) -> None:
     write_bin(tmp_path / "a.bin", list(range(100)))
     right = load_samples(run_config(), tmp_path).manifest.digest.hex()
     assert load_samples(run_config(manifest=right), tmp_path).manifest.digest.hex() == right
-    with pytest.raises(DataError, match=f"manifest is {right}, the run's is {'ab' * 32}; with"):
+    with pytest.raises(
+        DataError, match=f"manifest is {right}, but the run expects {'ab' * 32}; with"
+    ):
         load_samples(run_config(manifest="ab" * 32), tmp_path)
 
 

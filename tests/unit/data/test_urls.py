@@ -94,9 +94,9 @@ def test_query_changes_neither_format_nor_fingerprint(host: str, name: str) -> N
     ("url", "subset", "cause"),
     [
         ("{login}@{host}/notes.jsonl?expired=SECRET", "", "notes.jsonl': HTTP status 403"),
-        ("{login}@{host}/missing.jsonl?{query}", "", "missing.jsonl' holds no text"),
+        ("{login}@{host}/missing.jsonl?{query}", "", "missing.jsonl' contains no supported files"),
         ("{login}@{host}/bad.jsonl?{query}", "", "bad.jsonl before byte 2"),
-        ("{login}@{host}/notes.jsonl?{query}", "en", "notes.jsonl' is one file"),
+        ("{login}@{host}/notes.jsonl?{query}", "en", "notes.jsonl' is a single file"),
         ("{login}/SECRET@{host}/notes.jsonl", "", "cannot read 'http://127.0.0.1"),
         ("{host}/moved.jsonl", "", "moved.jsonl': 403"),
     ],

@@ -109,5 +109,5 @@ async def download_from_loading(known: Sequence[PeerId]) -> bytes:
 @pytest.mark.slow
 async def test_download_waits_for_a_loading_founder_and_for_no_other_peer() -> None:
     assert await download_from_loading([FRIEND, FOUNDER]) == b"text"
-    with pytest.raises(Unavailable, match="no mirror gives"):
+    with pytest.raises(Unavailable, match="no mirror could serve"):
         await download_from_loading([FRIEND])
