@@ -37,12 +37,15 @@ from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_tensor
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.node.run_directory import add_files_beside
+from psyche_p2p.runs import resume
 from psyche_p2p.runs.creation import create as run_create
 from psyche_p2p.runs.creation import datasets, measure
+from psyche_p2p.runs.progress import SILENT
 from psyche_p2p.runs.result import export_result
 from psyche_p2p.training.state import open_training_state
 from tests.support.cli import shell
 from tests.support.data.tokenizers_here import TEXT
+from tests.support.model.chat_model import turn
 from tests.support.model.pretrained_models import store_pretrained_model
 from tests.support.node.builders import options_of
 from tests.support.node.stand_in_hub import stand_in_hub
@@ -481,6 +484,25 @@ def test_full_disk_leaves_only_the_tokens_which_the_same_command_reuses(
 
 
 @pytest.mark.nightly
+def test_run_shuffles_chats_with_its_seed_and_a_successor_holds_out_the_same(
+    tmp_path: Path, model: Path
+) -> None:
+    rows = [turn("user", "Which?") + turn("assistant", str(number)) for number in range(80)]
+    chats = write_chats(tmp_path / "chats.jsonl", rows)
+    configs = []
+    for seed in (0, 7):
+        out = tmp_path / str(seed)
+        assert create(model, chats, out, "--set", f"data.shuffle_seed={seed}").exit_code == 0
+        configs.append(load_run_config(out / "run.toml"))
+    default, seeded = configs
+    assert default.data.manifest != seeded.data.manifest
+    wish = resume.Continuation(data=str(chats))
+    successor = resume._replace_data(seeded, wish, model, tmp_path / "next", SILENT)
+    before = load_samples(seeded, tmp_path / "7" / "tokens").heldout_samples(0, 80)
+    after = load_samples(successor, tmp_path / "next" / "tokens").heldout_samples(0, 80)
+    assert before.tolist() == after.tolist() != []
+
+
 def test_successor_changes_the_quantization_and_keeps_the_adapter(
     tmp_path: Path, model: Path
 ) -> None:
