@@ -84,7 +84,7 @@ def test_successor_can_let_its_owner_decide(
     (founder,) = finish(world, 0)
     out = world.folder / "mine"
     assert run("--home", founder.options.home, "--out", out, "--owner-decides", "--no-start") == 0
-    assert "friends wait" in capsys.readouterr().out
+    assert "they wait while that machine is offline" in capsys.readouterr().out
     assert load_run_config(out / "run.toml").committee.owner_decides
 
 

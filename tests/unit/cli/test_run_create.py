@@ -82,7 +82,10 @@ def test_pretrained_model_requires_a_checkpoint(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_deciding_owner_is_told_the_price_and_needs_a_closed_run(tmp_path: Path) -> None:
     options = ("--no-checkpoint", *SMALL, "--owner-decides")
-    assert "friends wait" in create("--out", str(tmp_path / "run"), *options).output
+    assert (
+        "they wait while that machine is offline"
+        in create("--out", str(tmp_path / "run"), *options).output
+    )
     assert load_run_config(tmp_path / "run" / "run.toml").committee.owner_decides
     words = ["create", NANO, "--out", str(tmp_path / "open"), "--open", *options]
     assert "is for closed runs" in str(CliRunner().invoke(run, words).exception)
