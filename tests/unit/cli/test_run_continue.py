@@ -78,6 +78,18 @@ def test_successor_says_that_the_rest_of_a_large_dataset_stays_unused(
     assert "the rest stays unused" in capsys.readouterr().err
 
 
+def test_decay_shrinks_to_fit_a_smaller_budget(world: World) -> None:
+    schedule = {"kind": "warmup_stable_decay", "warmup_tokens": 0, "decay_tokens": 4 * ROUND_TOKENS}
+    (founder,) = finish(
+        world, 0, changes={f"schedule.{key}": value for key, value in schedule.items()}
+    )
+    out = world.folder / "shorter"
+    options = ("--round", 1, "--more-tokens", ROUND_TOKENS, "--out", out, "--no-start")
+    assert run("--home", founder.options.home, *options) == ExitCode.OK
+    config = load_run_config(out / "run.toml")
+    assert config.schedule.decay_tokens == config.run.total_tokens <= 2 * ROUND_TOKENS
+
+
 def test_successor_can_let_its_owner_decide(
     world: World, capsys: pytest.CaptureFixture[str]
 ) -> None:
