@@ -103,6 +103,16 @@ Reader = Callable[[Sequence[InputFile], Cursor, str | None], Iterator[Piece]]
 
 
 @dataclass(frozen=True, slots=True)
+class EncodedRows:
+    """The chats or pairs of a batch, before they are fitted to the length of a sample."""
+
+    pieces: list[Piece]
+    chats: list[list[Ids]]
+    """The arrays of each piece."""
+    after: Cursor
+
+
+@dataclass(frozen=True, slots=True)
 class EncodingBatch:
     """Pieces that are encoded together, and where the next batch begins."""
 
@@ -112,6 +122,8 @@ class EncodingBatch:
     after: Cursor
     skipped: Sequence[tuple[str, str]] = ()
     """The reason and location of each skipped row."""
+    untruncated: EncodedRows | None = None
+    """For packed chats or pairs: what the tokenizer returned, which suits any sample length."""
 
     @property
     def token_count(self) -> int:
@@ -145,6 +157,8 @@ class Preparation:
     """
     shuffle_seed: int = 0
     """The seed of the order in which chats and pairs are packed."""
+    encoded_rows: Mapping[Cursor, EncodedRows] = dataclasses.field(default_factory=dict)
+    """The batches that `read_chats` has encoded, by the cursor at which each begins."""
 
     @property
     def is_shuffled(self) -> bool:
@@ -381,20 +395,34 @@ def _write_tokens(
     progress.highest_token = max(progress.highest_token, int(to_ids(tokens).max(initial=0)))
 
 
-def read_chats(plan: Preparation, most_tokens: int) -> tuple[list[Ids], int] | None:
-    """Encode a small dataset in memory, and return its chats or pairs and the number of its rows.
+@dataclass(frozen=True, slots=True)
+class ReadChats:
+    """The first chats or pairs of a dataset."""
 
-    Returns None as soon as it has more than `most_tokens`. A template may make several chats of
-    one row.
-    """
+    chats: list[Ids]
+    rows: int
+    """The number of their rows. A template may make several chats of one row."""
+    encoded_rows: dict[Cursor, EncodedRows]
+    """For `Preparation.encoded_rows`, with which `prepare` does not tokenize them again."""
+    is_complete: bool
+    """False if reading has stopped at the limit."""
+
+
+def read_chats(plan: Preparation, most_tokens: int) -> ReadChats:
+    """Encode chats or pairs in memory, and stop as soon as they have more than `most_tokens`."""
     chats: list[Ids] = []
     rows = 0
-    for batch in _make_batches(plan, Cursor(0, 0)):
+    encoded_rows = {}
+    start = Cursor(0, 0)
+    for batch in _make_batches(plan, start):
+        assert batch.untruncated is not None, "the plan packs chats or pairs"
+        encoded_rows[start] = batch.untruncated
+        start = batch.after
         chats += batch.tokens
         rows += len(batch.pieces)
         if sum(map(len, chats)) > most_tokens:
-            return None
-    return chats, rows
+            return ReadChats(chats, rows, encoded_rows, is_complete=False)
+    return ReadChats(chats, rows, encoded_rows, is_complete=True)
 
 
 def _pack(ids: Ids, token_bytes: int) -> bytes:
@@ -435,6 +463,9 @@ def _encoded(plan: Preparation, start: Cursor, tokens: int) -> Iterator[Encoding
 
 
 def _make_batches(plan: Preparation, start: Cursor) -> Iterator[EncodingBatch]:
+    while (rows := plan.encoded_rows.get(start)) is not None:
+        yield _fit_chats(rows, plan.sample_tokens)
+        start = rows.after
     has_pairs = plan.content is Content.PAIR
     for pieces, after in group_pieces(plan, start):
         if any((piece.content is Content.PAIR) != has_pairs for piece in pieces):
@@ -444,7 +475,7 @@ def _make_batches(plan: Preparation, start: Cursor) -> Iterator[EncodingBatch]:
         if plan.content is Content.PROMPT:
             yield EncodingBatch(pieces, list(_fit_prompts(plan, pieces)), after)
         elif plan.sample_tokens and isinstance(plan.encoder, TokenizerEncoder):
-            yield _fit_chats(plan.encoder, pieces, after, plan.sample_tokens)
+            yield _fit_chats(_encode_rows(plan.encoder, pieces, after), plan.sample_tokens)
         else:
             yield EncodingBatch(pieces, [_encode(plan, pieces, start)], after)
         start = after
@@ -465,16 +496,18 @@ def group_pieces(plan: Preparation, start: Cursor) -> Iterator[tuple[list[Piece]
         yield pieces, Cursor(len(plan.sources), 0)
 
 
-def _fit_chats(
-    encoder: TokenizerEncoder, pieces: list[Piece], after: Cursor, length: int
-) -> EncodingBatch:
-    """Encode chats so that each fits a sample, and record the rows that are cut or skipped."""
+def _encode_rows(encoder: TokenizerEncoder, pieces: list[Piece], after: Cursor) -> EncodedRows:
     if any(piece.content is Content.TEXT for piece in pieces):
         raise InputError("the data mixes chats and plain text", "prepare them separately")
+    return EncodedRows(pieces, encoder.encode_chats(pieces), after)
+
+
+def _fit_chats(rows: EncodedRows, length: int) -> EncodingBatch:
+    """Fit each chat into a sample, and record the rows that are truncated or skipped."""
     kept = []
     tokens = []
     losses = []
-    for piece, parts in zip(pieces, encoder.encode_chats(pieces), strict=True):
+    for piece, parts in zip(rows.pieces, rows.chats, strict=True):
         chats = [ids for ids in parts if has_target(ids)]
         is_long = any(len(ids) > length for ids in chats)
         cut = truncate_chats(chats, length)
@@ -486,7 +519,7 @@ def _fit_chats(
         tokens += cut
         if is_long:
             losses.append((CUT, piece.place))
-    return EncodingBatch(kept, tokens, after, losses)
+    return EncodingBatch(kept, tokens, rows.after, losses, rows)
 
 
 def _fit_prompts(plan: Preparation, pieces: list[Piece]) -> Iterator[Ids]:

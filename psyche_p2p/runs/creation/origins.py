@@ -67,9 +67,9 @@ from psyche_p2p.runs.creation.recipe import plan_recipe, uses_recipe, with_late_
 from psyche_p2p.runs.creation.request import LENGTH_KEY, OBJECTIVE_KEY, Dataset, Request, RunFile
 from psyche_p2p.runs.creation.rewards import find_stop_tokens, measure_prompts
 from psyche_p2p.runs.creation.sample_length import (
-    choose_chat_length,
     choose_longest_length,
     choose_text_length,
+    survey_chats,
 )
 from psyche_p2p.runs.progress import SILENT, Progress
 
@@ -324,7 +324,9 @@ class _FromDataset:
             length, row_bytes = measure_prompts(plan, config, config.data.sequence_length)
             config = choices.fill(config, {LENGTH_KEY: length, "data.row_bytes": row_bytes})
         elif plan.content is not Content.TEXT and not choices.is_given(LENGTH_KEY):
-            config = choices.fill(config, {LENGTH_KEY: choose_chat_length(config, choices, plan)})
+            progress.on_step("measuring the lengths of the rows")
+            plan = survey_chats(config, choices, plan)
+            config = choices.fill(config, {LENGTH_KEY: plan.sample_tokens})
         length = config.data.sequence_length
         seed = config.data.shuffle_seed
         dataset = tokenize_dataset(plan, folder, length, config.data.row_bytes, seed, progress)

@@ -18,6 +18,7 @@ import numpy as np
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.data.load import MAX_HELDOUT_FRACTION
+from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.data.prepare.first_fit import count_packed_samples
 from psyche_p2p.data.prepare.preparation import Preparation, read_chats
 from psyche_p2p.data.prepare.records import Content
@@ -46,21 +47,32 @@ def choose_longest_length(model: ModelConfig) -> int:
     return min(_MAX_LENGTH, model.max_seq_len)
 
 
-def choose_chat_length(config: RunConfig, choices: Choices, plan: Preparation) -> int:
-    """Choose the sequence length for chats or pairs. To shorten it, all rows must be read."""
+def survey_chats(config: RunConfig, choices: Choices, plan: Preparation) -> Preparation:
+    """Return the plan with the sample length for its chats or pairs, and the rows read for that.
+
+    Samples are shortened only if all rows have been read, since any of the others could be long.
+    """
     longest = choose_longest_length(config.model)
+    plan = replace(plan, sample_tokens=longest)
     if is_large(plan):
-        return longest
+        return plan
     most_tokens = _count_small_tokens(config, choices)
     if uses_recipe(config):
         # From this size on, one epoch has ample steps without shorter samples.
         most_tokens = AMPLE_STEPS * MIN_BATCH * longest
-    read = read_chats(replace(plan, sample_tokens=longest), most_tokens)
-    if read is None:
-        return longest
-    chats, rows = read
+    read = read_chats(plan, most_tokens)
+    length = longest
+    if read.is_complete:
+        length = _choose_chat_length(config, choices, plan.content, read.chats, read.rows)
+    return replace(plan, sample_tokens=length, encoded_rows=read.encoded_rows)
+
+
+def _choose_chat_length(
+    config: RunConfig, choices: Choices, content: Content, chats: list[Ids], rows: int
+) -> int:
+    longest = choose_longest_length(config.model)
     # A pair that does not fit is not cut, but lost.
-    cuts = 0 if plan.content is Content.PAIR else rows // _ROWS_PER_CUT
+    cuts = 0 if content is Content.PAIR else rows // _ROWS_PER_CUT
     whole = sorted(map(len, chats), reverse=True)[cuts:]
     lengths = _list_lengths(longest, shortest=max(whole, default=longest))
     count_samples = cache(partial(count_packed_samples, chats, seed=config.data.shuffle_seed))

@@ -6,6 +6,7 @@ import re
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import create_autospec
 
 import pytest
 from tokenizers import Tokenizer
@@ -14,9 +15,11 @@ import psyche_p2p
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.prepare import preparation
+from psyche_p2p.data.prepare.encoders import TokenizerEncoder
 from psyche_p2p.data.tokens import read_dataset_info
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.runs.creation import create as run_create
+from psyche_p2p.runs.creation import sample_length
 from psyche_p2p.runs.creation.lora_defaults import choose_method
 from psyche_p2p.runs.creation.plan import count_rounds
 from psyche_p2p.runs.creation.request import Choices, Dataset, Request
@@ -135,6 +138,28 @@ def test_distillation_and_grpo_do_not_get_the_recipe(
     rounds = plan.config.rounds
     sizes = (plan.length, rounds.global_batch_size, plan.steps, rounds.max_batch_growth)
     assert (*sizes, plan.config.schedule.kind) == expected
+
+
+@pytest.mark.parametrize("is_fully_surveyed", [True, False])
+def test_rows_that_are_read_to_choose_the_length_are_tokenized_once(
+    tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch, is_fully_surveyed: bool
+) -> None:
+    monkeypatch.setattr(preparation, "_BATCH_BYTES", 2000)
+    if not is_fully_surveyed:
+        monkeypatch.setattr(sample_length, "AMPLE_STEPS", 1)
+    encode = create_autospec(
+        TokenizerEncoder.encode_chats, side_effect=TokenizerEncoder.encode_chats
+    )
+    monkeypatch.setattr(TokenizerEncoder, "encode_chats", encode)
+    rows = [
+        LONG,
+        *({"messages": turn("user", "Who?") + turn("assistant", str(n))} for n in range(199)),
+    ]
+    plan = Plan(tmp_path, model, rows)
+    assert sum(len(call.args[1]) for call in encode.call_args_list) == len(rows)
+    assert (plan.length < LONGEST) == is_fully_surveyed
+    given = Plan(tmp_path / "again", model, rows, f"--sequence-length {plan.length}")
+    assert given.config.data.manifest == plan.config.data.manifest
 
 
 def test_given_schedule_stays(tmp_path: Path, model: Path) -> None:
