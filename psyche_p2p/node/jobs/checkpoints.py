@@ -169,6 +169,7 @@ class Checkpoints:
         """The optimizer's roots at each checkpoint that is written, but not published."""
         self._unwritten: dict[RoundIndex, _Losses] = {}
         """The held-out losses that `write_losses` has yet to store, by checkpoint."""
+        self._follows_log = True
 
     def open(self) -> None:
         """Create the directory and delete the unverified checkpoints of earlier processes."""
@@ -284,8 +285,14 @@ class Checkpoints:
             if (folder := await asyncio.to_thread(self.carry_out, decision)) is not None:
                 self._on_published(folder, decision.param_round)
 
+    def stop_following(self) -> None:
+        """Publish no more checkpoints: a manifest must not name a block that was never stored."""
+        self._follows_log = False
+
     def take_decided(self) -> list[Decision]:
         """Pop the pending checkpoints whose round the log has reached."""
+        if not self._follows_log:
+            return []
         through = self._history.agreed_through
         decided = sorted(param_round for param_round in self._unproven if param_round <= through)
         return [

@@ -245,8 +245,9 @@ class TrainerScheduler:
                 self._evaluator.on_claim(peer, claim)
 
     def stop_following(self) -> None:
-        """Apply no further round or rewind of the member's history."""
+        """Apply no further round or rewind of the member's history, and publish no checkpoint."""
         self._weights.forbid_changes()
+        self.results.checkpoints.stop_following()
 
     def measure(self) -> None:
         """Queue a benchmark of the trainer, whose result goes to the member.

@@ -117,6 +117,16 @@ def settle(checkpoints: Checkpoints) -> list[Path]:
     return [path for path in done if path is not None]
 
 
+def test_block_that_could_not_be_stored_publishes_no_checkpoint(
+    checkpoints: Checkpoints, history: RoundHistory
+) -> None:
+    write(checkpoints, 4, seed=1)
+    history.on_state(state_after(4, roots(1)))
+    assert checkpoints.has_work
+    checkpoints.stop_following()
+    assert settle(checkpoints) == checkpoints.published() == []
+
+
 def test_checkpoint_is_published_with_its_block_once_agreed(
     checkpoints: Checkpoints, history: RoundHistory
 ) -> None:
