@@ -81,7 +81,7 @@ def test_round_whose_block_cannot_be_stored_is_not_applied(
     world.until(lambda: founder.seen(events.Applied, param_round=1))
     with monkeypatch.context() as patch:
         patch.setattr(FileWal, "append", refuse)
-        world.until(lambda: founder.has_logged("until there is room"))
+        world.until(lambda: founder.has_logged("until there is enough free disk space"))
     stored = founder.seen(events.RoundClosed)[-1].round + 1
     assert founder.seen(events.Applied)[-1].param_round == stored
     world.until_training(founder)

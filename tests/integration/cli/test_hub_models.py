@@ -96,7 +96,7 @@ def test_all_weights_of_a_large_model_are_refused_before_the_download(
 ) -> None:
     monkeypatch.setattr("psyche_p2p.runs.creation.create.available_bytes", lambda _: 8 * 10**9)
     publish(hub, SUPPORTED)
-    with pytest.raises(ResourceError, match="no --full"):
+    with pytest.raises(ResourceError, match="without --full"):
         run(f"{CREATE} --full")
     assert WEIGHTS not in hub.requested
 

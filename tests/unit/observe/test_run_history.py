@@ -95,7 +95,7 @@ def test_panel_shows_the_backlog_until_this_peer_is_a_member_again() -> None:
     history = history_of(without_me, CatchingUp(25, "gaining"), history=after(2))
     assert describe_wait(history) == "catching up: 25 updates behind, gaining"
     history_of(CatchingUp(60, "resting"), history=history)
-    assert "a faster link" in describe_wait(history)
+    assert "more bandwidth" in describe_wait(history)
     history_of(replace(without_me, peers=(ME,)), history=history)
     assert describe_wait(history) == "finishing the step"
 
