@@ -34,6 +34,7 @@ nav:
       - how-to/own-trainer.md
       - how-to/local-sgd.md
       - how-to/several-machines.md
+      - how-to/migrate.md
       - how-to/join.md
       - how-to/cluster.md
       - how-to/invite.md
