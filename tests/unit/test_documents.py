@@ -60,6 +60,24 @@ def test_index_links_to_every_page() -> None:
     assert pages - {"index.md", *linked} == set()
 
 
+@pytest.mark.parametrize(
+    ("term", "page"),
+    [
+        ("Local SGD", "how-to/local-sgd.md"),
+        ("DiLoCo", "concepts/optimizer.md"),
+        ("DDP", "how-to/own-trainer.md"),
+        ("MatFormer", "concepts/tiers.md"),
+        ("fault tolerance", "how-to/continue.md"),
+        ("bandwidth", "how-to/choose.md"),
+        ("overhead", "benchmarks/overhead.md"),
+        ("gradient compression", "concepts/optimizer.md"),
+    ],
+)
+def test_standard_term_is_in_a_heading_of_its_page(term: str, page: str) -> None:
+    """The site's search ranks titles and headings above body text."""
+    assert any(term.lower() in heading.lower() for heading in _headings(DOCS / page))
+
+
 def test_sections_that_the_code_names_exist() -> None:
     missing = []
     for source in SOURCES:
