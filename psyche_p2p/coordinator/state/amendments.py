@@ -62,13 +62,12 @@ def enact_amendments(state: State) -> State:
 
 def _require_possible(state: State, amendment: Amendment) -> None:
     rules = state.rules
-    schedule = rules.schedule
     tokens = amendment.total_tokens
     rate = amendment.learning_rate
     if tokens is None and rate is None:
         raise Rejected("this amendment changes nothing")
     spent = count_committed(state) * rules.sequence_length
-    least = max(spent + 1, schedule.warmup_tokens + schedule.decay_tokens)
+    least = max(spent + 1, rules.schedule.warmup_tokens)
     if tokens is not None and not least <= tokens <= MAX_INTEGER:
         raise Rejected(
             f"a budget of {tokens:,} tokens, of which {spent:,} are spent or being trained on",

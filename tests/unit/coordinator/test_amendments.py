@@ -8,7 +8,11 @@ from typing import Any
 import pytest
 
 from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import EpochIndex
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import State, decode_state, encode_state, learning_rate_from_bits
+from psyche_p2p.coordinator.state.replicated import restore_state
+from psyche_p2p.coordinator.state.rules import amend_rules, rules_of
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import OwnerCommand
 from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder
@@ -119,3 +123,34 @@ def test_amendment_cannot_be_replayed_altered_or_follow_the_end() -> None:
     world.run_until(Phase.FINISHED)
     with pytest.raises(Rejected, match=r"finished.*psyche-peer run continue"):
         amend(world, total_tokens=10 * ROUND)
+
+
+DECAYING = make_config(
+    run={"owner": OWNER.peer_id, "total_rounds": 100},
+    schedule={"kind": "warmup_stable_decay", "warmup_rounds": 5, "decay_rounds": 20},
+)
+
+
+def test_decay_keeps_its_share_of_the_budget_on_every_peer() -> None:
+    world = World.start(DECAYING)
+    # At six rounds the warmup leaves room for only one of decay, which later budgets must not show.
+    for rounds, decay_rounds in ((1000, 200), (10, 2), (6, 1), (100, 20)):
+        before = world.state.rules
+        state = amend(world, total_tokens=rounds * ROUND)
+        assert state.rules.schedule.decay_tokens == decay_rounds * ROUND
+        assert decode_state(encode_state(state), DECAYING).rules == state.rules
+        assert restore_state(encode_state(state), before).rules == state.rules
+    with pytest.raises(Rejected, match=f"choose {5 * ROUND:,} to"):
+        amend(world, total_tokens=4 * ROUND)
+
+
+@pytest.mark.parametrize(
+    ("first", "rounds", "decay_rounds"), [(60, 460, 200), (90, 100, 20), (90, 200, 120)]
+)
+def test_decay_of_a_successor_scales_with_its_own_budget(
+    first: int, rounds: int, decay_rounds: int
+) -> None:
+    resume = {"resume.tokens": first * ROUND, "resume.param_root": "00" * 32}
+    rules = rules_of(with_changes(DECAYING, resume))
+    amended = amend_rules(rules, [Amendment(total_tokens=rounds * ROUND)], EpochIndex(0))
+    assert amended.schedule.decay_tokens == decay_rounds * ROUND
