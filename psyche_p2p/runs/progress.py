@@ -45,7 +45,7 @@ class Progress:
 
     def report_lost_rows(self, skipped: Skipped) -> None:
         """Count the rows that were skipped or cut."""
-        # The command is named, since `run continue` keeps its predecessor's length.
+        # The command is named, since `run continue` has no such option.
         remedy = "to keep more, raise run create --sequence-length"
         for line in describe_skipped(skipped, length_remedy=remedy):
             self.on_message(line)

@@ -158,7 +158,7 @@ class Preparation:
     shuffle_seed: int = 0
     """The seed of the order in which chats and pairs are packed."""
     encoded_rows: Mapping[Cursor, EncodedRows] = dataclasses.field(default_factory=dict)
-    """The batches that `read_chats` has encoded, by the cursor at which each begins."""
+    """The batches that are encoded already, by the cursor at which each begins."""
 
     @property
     def is_shuffled(self) -> bool:
@@ -395,34 +395,9 @@ def _write_tokens(
     progress.highest_token = max(progress.highest_token, int(to_ids(tokens).max(initial=0)))
 
 
-@dataclass(frozen=True, slots=True)
-class ReadChats:
-    """The first chats or pairs of a dataset."""
-
-    chats: list[Ids]
-    rows: int
-    """The number of their rows. A template may make several chats of one row."""
-    encoded_rows: dict[Cursor, EncodedRows]
-    """For `Preparation.encoded_rows`, with which `prepare` does not tokenize them again."""
-    is_complete: bool
-    """False if reading has stopped at the limit."""
-
-
-def read_chats(plan: Preparation, most_tokens: int) -> ReadChats:
-    """Encode chats or pairs in memory, and stop as soon as they have more than `most_tokens`."""
-    chats: list[Ids] = []
-    rows = 0
-    encoded_rows = {}
-    start = Cursor(0, 0)
-    for batch in _make_batches(plan, start):
-        assert batch.untruncated is not None, "the plan packs chats or pairs"
-        encoded_rows[start] = batch.untruncated
-        start = batch.after
-        chats += batch.tokens
-        rows += len(batch.pieces)
-        if sum(map(len, chats)) > most_tokens:
-            return ReadChats(chats, rows, encoded_rows, is_complete=False)
-    return ReadChats(chats, rows, encoded_rows, is_complete=True)
+def read_batches(plan: Preparation) -> Iterator[EncodingBatch]:
+    """Encode a dataset in the batches of `prepare`, without writing it or stopping at a limit."""
+    return _make_batches(plan, Cursor(0, 0))
 
 
 def _pack(ids: Ids, token_bytes: int) -> bytes:

@@ -64,7 +64,14 @@ from psyche_p2p.runs.creation.defaults import FULL_OPTIMIZER, choose_kept_checkp
 from psyche_p2p.runs.creation.lora_defaults import Method, choose_method
 from psyche_p2p.runs.creation.plan import ENOUGH_STEPS, Planner
 from psyche_p2p.runs.creation.recipe import plan_recipe, uses_recipe, with_late_decay
-from psyche_p2p.runs.creation.request import LENGTH_KEY, OBJECTIVE_KEY, Dataset, Request, RunFile
+from psyche_p2p.runs.creation.request import (
+    LENGTH_KEY,
+    OBJECTIVE_KEY,
+    Choices,
+    Dataset,
+    Request,
+    RunFile,
+)
 from psyche_p2p.runs.creation.rewards import find_stop_tokens, measure_prompts
 from psyche_p2p.runs.creation.sample_length import (
     choose_longest_length,
@@ -290,12 +297,13 @@ class _FromDataset:
         }
 
     def load_data(self, config: RunConfig, progress: Progress) -> tuple[RunConfig, SampleSource]:
+        choices = self.request.choices
         if not self._awaits_speed:
             folder = self.request.out / TOKENS_FOLDER
-            return self._tokenize(config, self.request.choices.tokens, folder, progress)
+            return self._tokenize(config, choices, choices.tokens, folder, progress)
         progress.on_step("reading the first rows")
         with TemporaryDirectory(prefix="psyche-trial-") as trial:  # the samples stay mapped
-            return self._tokenize(config, _TRIAL_TOKENS, Path(trial), SILENT)
+            return self._tokenize(config, choices, _TRIAL_TOKENS, Path(trial), SILENT)
 
     def complete_data(self, planner: Planner, progress: Progress) -> Planner:
         if not self._awaits_speed:
@@ -305,8 +313,21 @@ class _FromDataset:
         bound = {LENGTH_KEY: self._find_max_length()}
         config = self.request.choices.fill(unpin_data(planner.config), bound)
         folder = self.request.out / TOKENS_FOLDER
-        config, samples = self._tokenize(config, budget_tokens, folder, progress)
-        return replace(planner, config=pin_data(config, samples), samples=samples)
+        # The length is chosen for a power of two, so that noise in the measurement rarely changes
+        # it. An interrupted tokenization resumes only with the same length.
+        rounded_tokens = 1 << (budget_tokens.bit_length() - 1)
+        in_tokens = replace(self.request.choices, minutes=None, tokens=rounded_tokens)
+        config, samples = self._tokenize(config, in_tokens, budget_tokens, folder, progress)
+        measured = planner.measured
+        if self.preparation.content is not Content.PROMPT:  # whose time goes into sampling
+            # The speed was measured before the samples were shortened to suit the budget.
+            ratio = config.data.sequence_length / planner.config.data.sequence_length
+            measured = replace(
+                measured, sample_s=ratio * measured.sample_s, evaluate_s=ratio * measured.evaluate_s
+            )
+        return replace(
+            planner, config=pin_data(config, samples), samples=samples, measured=measured
+        )
 
     @property
     def _awaits_speed(self) -> bool:
@@ -314,10 +335,14 @@ class _FromDataset:
         return bool(self.request.choices.minutes) and is_large(self.preparation)
 
     def _tokenize(
-        self, config: RunConfig, budget_tokens: int | None, folder: Path, progress: Progress
+        self,
+        config: RunConfig,
+        choices: Choices,
+        budget_tokens: int | None,
+        folder: Path,
+        progress: Progress,
     ) -> tuple[RunConfig, SampleSource]:
         """Tokenize what a budget needs into `folder`, and fill in the keys that follow from it."""
-        choices = self.request.choices
         tokenizer = self.base.folder / TOKENIZER
         plan = limit_to_budget(self.preparation, budget_tokens, config)
         if plan.content is Content.PROMPT:

@@ -8,6 +8,8 @@ samples short enough for such steps. `tools/bench recipe` compares the result wi
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Callable
+from functools import partial
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
@@ -49,7 +51,9 @@ def plan_recipe(planner: Planner, sample_rows: float) -> RunConfig:
     if is_given:
         config = planner.plan_with_batch(planner.config.rounds.global_batch_size)
     else:
-        config = planner.plan_with_batch(_choose_batch(planner, sample_rows))
+        count_rounds = partial(planner.count_budget_rounds, is_tuned=True)
+        batch = choose_batch(planner.config, choices, sample_rows, count_rounds)
+        config = planner.plan_with_batch(batch)
     spare = 1 if is_given else count_steps(config) // AMPLE_STEPS
     config = choices.fill(config, {GROWTH_KEY: choose_max_growth(config, spare)})
     return with_late_decay(config, choices)
@@ -79,16 +83,22 @@ def with_late_decay(config: RunConfig, choices: Choices) -> RunConfig:
     return choices.fill(config, planned)
 
 
-def _choose_batch(planner: Planner, sample_rows: float) -> int:
-    """Choose the samples of a round. With local steps, the rule applies to each of them."""
-    local_steps = planner.config.optimizer.steps_per_round
-    sizes = _list_step_sizes(planner)
+def choose_batch(
+    config: RunConfig, choices: Choices, sample_rows: float, count_rounds: Callable[[int], int]
+) -> int:
+    """Choose the samples of a round. With local steps, the rule applies to each of them.
+
+    Args:
+        count_rounds: Returns the rounds that the budget has at a batch size.
+    """
+    local_steps = config.optimizer.steps_per_round
+    sizes = _list_step_sizes(config, choices)
 
     def find_largest(min_rounds: float) -> int:
         """Return the largest step size that leaves so many rounds, or else the smallest size."""
 
         def is_too_large(size: int) -> bool:
-            return planner.count_budget_rounds(size * local_steps, is_tuned=True) < min_rounds
+            return count_rounds(size * local_steps) < min_rounds
 
         first_too_large = bisect_left(sizes, x=True, key=is_too_large)
         return sizes[max(0, first_too_large - 1)]
@@ -99,10 +109,10 @@ def _choose_batch(planner: Planner, sample_rows: float) -> int:
     return size * local_steps
 
 
-def _list_step_sizes(planner: Planner) -> list[int]:
+def _list_step_sizes(config: RunConfig, choices: Choices) -> list[int]:
     """List the numbers of samples that a step may have, in ascending order."""
     # A step divides evenly among the expected machines, or between a lone one and its first friend.
-    machines = max(2, count_machines(planner.config, planner.choices))
+    machines = max(2, count_machines(config, choices))
     largest = max(MAX_BATCH, machines)
     even = range(machines, largest + 1, machines)
     # Many machines must not force large steps: some of them are rather left without a sample.

@@ -12,15 +12,17 @@ from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial
+from typing import NamedTuple
 
 import numpy as np
 
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.data.load import MAX_HELDOUT_FRACTION
+from psyche_p2p.data.prepare.documents import Cursor
 from psyche_p2p.data.prepare.encoders import Ids
-from psyche_p2p.data.prepare.first_fit import count_packed_samples
-from psyche_p2p.data.prepare.preparation import Preparation, read_chats
+from psyche_p2p.data.prepare.first_fit import count_packed_samples, truncate_chats
+from psyche_p2p.data.prepare.preparation import EncodedRows, Preparation, read_batches
 from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.samples import SlotSamples
 from psyche_p2p.model.spec.packing import find_begins
@@ -38,43 +40,60 @@ _ROWS_PER_CUT = 100
 """One chat in so many may be cut. Otherwise one long chat would cost all others their steps."""
 _MAX_STEP_ROWS = 1.25 * STEP_ROWS
 """A step of so many rows is close enough to the recipe's. Shorter samples have more padding."""
+_CACHED_TOKENS = 1 << 23
+"""The surveyed tokens that stay in memory for `prepare`. Later rows are tokenized twice."""
 _SURVEYED_SAMPLES = 256
 """The samples from which the lengths of packed chats are estimated."""
 
 
+class _Survey(NamedTuple):
+    """The rows that a run will use."""
+
+    chats: list[Ids]
+    """The signs of each chat's tokens. Packing needs no more, and they take one byte each."""
+    rows: int
+    """A template may make several chats of one row."""
+    shortest: int | None
+    """The least sequence length that truncates at most 1% of the rows, and drops no pair. None if
+    not all rows were read.
+    """
+    encoded_rows: dict[Cursor, EncodedRows]
+
+
 def choose_longest_length(model: ModelConfig) -> int:
-    """Return the longest default sequence length, which a large dataset gets."""
+    """Return the longest default sequence length, which a long run gets."""
     return min(_MAX_LENGTH, model.max_seq_len)
 
 
-def survey_chats(config: RunConfig, choices: Choices, plan: Preparation) -> Preparation:
+def survey_chats(
+    config: RunConfig, choices: Choices, plan: Preparation, inherited: int | None = None
+) -> Preparation:
     """Return the plan with the sample length for its chats or pairs, and the rows read for that.
 
-    Samples are shortened only if all rows have been read, since any of the others could be long.
+    Samples are shortened only once all of the run's rows are read, since any other could be long.
+
+    Args:
+        inherited: The length of a successor's predecessor. It may have been chosen to fit in
+            memory, so it is exceeded only for the sake of rows that may be longer.
     """
-    longest = choose_longest_length(config.model)
+    longest = max(choose_longest_length(config.model), inherited or 0)
     plan = replace(plan, sample_tokens=longest)
-    if is_large(plan):
+    most_tokens = _count_surveyed_tokens(config, choices, plan)
+    if not most_tokens:
         return plan
-    most_tokens = _count_small_tokens(config, choices)
-    if uses_recipe(config):
-        # From this size on, one epoch has ample steps without shorter samples.
-        most_tokens = AMPLE_STEPS * MIN_BATCH * longest
-    read = read_chats(plan, most_tokens)
-    length = longest
-    if read.is_complete:
-        length = _choose_chat_length(config, choices, plan.content, read.chats, read.rows)
-    return replace(plan, sample_tokens=length, encoded_rows=read.encoded_rows)
+    chats, rows, shortest, encoded_rows = _survey(plan, most_tokens)
+    plan = replace(plan, encoded_rows=encoded_rows)
+    if shortest is None:
+        return plan
+    lengths = _list_lengths(longest, shortest)
+    if inherited is not None:
+        lengths = _list_lengths(inherited, shortest) if shortest <= inherited else lengths[-1:]
+    return replace(plan, sample_tokens=_choose_chat_length(config, choices, lengths, chats, rows))
 
 
 def _choose_chat_length(
-    config: RunConfig, choices: Choices, content: Content, chats: list[Ids], rows: int
+    config: RunConfig, choices: Choices, lengths: list[int], chats: list[Ids], rows: int
 ) -> int:
-    longest = choose_longest_length(config.model)
-    # A pair that does not fit is not cut, but lost.
-    cuts = 0 if content is Content.PAIR else rows // _ROWS_PER_CUT
-    whole = sorted(map(len, chats), reverse=True)[cuts:]
-    lengths = _list_lengths(longest, shortest=max(whole, default=longest))
     count_samples = cache(partial(count_packed_samples, chats, seed=config.data.shuffle_seed))
 
     def allows_small_steps(length: int) -> bool:
@@ -86,7 +105,7 @@ def _choose_chat_length(
             return False
         return _count_budget_samples(choices, length, samples) >= AMPLE_STEPS * MIN_BATCH
 
-    if uses_recipe(config) and not allows_small_steps(longest):
+    if uses_recipe(config) and not allows_small_steps(lengths[0]):
         first = bisect_left(lengths, x=True, hi=len(lengths) - 1, key=allows_small_steps)
         lengths = lengths[first:]
     return _find_length_with_enough_steps(config, choices, lengths, count_samples)
@@ -114,6 +133,52 @@ def estimate_shortest_length(samples: SlotSamples) -> int:
             lengths.append(int(targets[-1]) + 1)
     whole = sorted(lengths, reverse=True)[len(lengths) // _ROWS_PER_CUT :]
     return _LENGTH_UNIT * math.ceil(max(whole, default=1) / _LENGTH_UNIT)
+
+
+def _count_surveyed_tokens(config: RunConfig, choices: Choices, plan: Preparation) -> float:
+    """Return the size of a dataset above which its samples are not shortened."""
+    if not uses_recipe(config):
+        return 0 if is_large(plan) else _count_small_tokens(config, choices)
+    # So many tokens give ample steps without shorter samples.
+    ample_tokens = AMPLE_STEPS * MIN_BATCH * choose_longest_length(config.model)
+    if choices.tokens and choices.tokens < ample_tokens:
+        return math.inf  # of a large dataset, `plan` reads only what this budget needs
+    if is_large(plan):
+        return 0
+    return math.inf if choices.minutes else ample_tokens
+
+
+def _survey(plan: Preparation, most_tokens: float) -> _Survey:
+    """Encode the rows that `prepare` would read, but stop if they exceed `most_tokens`."""
+    chats: list[Ids] = []
+    rows = 0
+    tokens = 0
+    shortest = 0
+    encoded_rows = {}
+    start = Cursor(0, 0)
+
+    def find_shortest() -> int:
+        # A pair that does not fit is not cut, but lost.
+        cuts = 0 if plan.content is Content.PAIR else rows // _ROWS_PER_CUT
+        whole = sorted(map(len, chats), reverse=True)[cuts:]
+        return max(whole, default=plan.sample_tokens)
+
+    for batch in read_batches(plan):
+        if batch.untruncated is not None and tokens < _CACHED_TOKENS:
+            encoded_rows[start] = batch.untruncated
+        start = batch.after
+        chats += [np.sign(ids).astype(np.int8) for ids in batch.tokens]
+        rows += len(batch.pieces)
+        tokens += batch.token_count
+        if tokens > most_tokens:
+            return _Survey(chats, rows, None, encoded_rows)
+        # Truncated ends do not count towards the limit, so shorter samples can make `prepare` read
+        # further. The length must suit the rows up to every batch at which reading could stop.
+        if plan.is_enough(tokens):
+            shortest = max(shortest, find_shortest())
+            if plan.is_enough(sum(map(len, truncate_chats(chats, shortest)))):
+                break
+    return _Survey(chats, rows, max(shortest, find_shortest()), encoded_rows)
 
 
 def _count_small_tokens(config: RunConfig, choices: Choices) -> int:

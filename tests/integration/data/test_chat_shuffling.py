@@ -24,7 +24,7 @@ from psyche_p2p.data.prepare.preparation import (
     plan_preparation,
     plan_prompts,
     prepare,
-    read_chats,
+    read_batches,
 )
 from psyche_p2p.data.prepare.prompts import decode_prompt
 from psyche_p2p.data.prepare.writers import SPOOL
@@ -102,10 +102,9 @@ def test_order_is_the_same_with_every_version_of_numpy() -> None:
 def test_planned_number_of_samples_is_the_prepared_one(tmp_path: Path) -> None:
     rows = [make_chat(number, answer_tokens=1 + number // 10) for number in range(400)]
     plan = replace(plan_rows(tmp_path, rows, length=32), shuffle_seed=3)
-    read = read_chats(replace(plan, sample_tokens=1024), most_tokens=1 << 20)
-    assert read.is_complete
+    (batch,) = read_batches(replace(plan, sample_tokens=1024))
     prepare(plan, tmp_path / "out")
-    assert count_packed_samples(read.chats, 32, seed=3) == len(read_answers(tmp_path / "out"))
+    assert count_packed_samples(batch.tokens, 32, seed=3) == len(read_answers(tmp_path / "out"))
     assert read_dataset_info(tmp_path / "out").skipped[CUT][0] == 110
 
 

@@ -87,7 +87,8 @@ def test_decay_shrinks_to_fit_a_smaller_budget(world: World) -> None:
     options = ("--round", 1, "--more-tokens", ROUND_TOKENS, "--out", out, "--no-start")
     assert run("--home", founder.options.home, *options) == ExitCode.OK
     config = load_run_config(out / "run.toml")
-    assert config.schedule.decay_tokens == config.run.total_tokens <= 2 * ROUND_TOKENS
+    assert config.schedule.decay_tokens == ROUND_TOKENS
+    assert config.run.total_tokens <= 2 * ROUND_TOKENS
 
 
 def test_successor_can_let_its_owner_decide(
