@@ -118,7 +118,7 @@ def summarize(
         *_warn_of_few_rounds(config),
         *_warn_of_large_steps(config, planner, rows),
         *_warn_of_low_rate(config),
-        *_warn_of_slow_host(config, planner.measured),
+        *_warn_of_slow_host(config, planner),
         *warn_of_slow_link(config, planner, predicted),
         *_warn_of_open_run(config),
     ]
@@ -255,8 +255,9 @@ def _warn_of_low_rate(config: RunConfig) -> Iterator[tuple[str, str]]:
         yield "warning", f"{cause}, so the model may learn little; try --learning-rate {usual:g}"
 
 
-def _warn_of_slow_host(config: RunConfig, measured: Measurement) -> Iterator[tuple[str, str]]:
+def _warn_of_slow_host(config: RunConfig, planner: Planner) -> Iterator[tuple[str, str]]:
     """Warn if handling its updates makes even a lone peer much slower than a plain script."""
+    measured = planner.measured
     script_s = estimate_script_s(config, measured)
     round_s = estimate_round(config, measured, (1,), config.rounds.global_batch_size).round_s
     peer_s = count_rounds(config) * round_s
@@ -272,7 +273,20 @@ def _warn_of_slow_host(config: RunConfig, measured: Measurement) -> Iterator[tup
     yield "", "to avoid the overhead, run your own script (psyche-peer launch adds machines to it)"
     if _could_use_lora(config.model):
         yield "", f"to reduce the overhead, pass {LORA_OPTIONS}"
+    # A given batch would be divided among the local steps, which would save no round.
+    if _could_use_local_steps(config) and not planner.choices.is_given(BATCH_KEY):
+        steps = config.optimizer.local_steps
+        yield "", f"to pay the overhead once in {steps} steps, pass --set optimizer.name=muloco"
     yield "", f"a larger --batch-size is faster, but {BATCH_COST}"
+
+
+def _could_use_local_steps(config: RunConfig) -> bool:
+    """Return whether a run is like the one in which `muloco` came close to AdamW's accuracy."""
+    optimizer = config.optimizer
+    is_supervised = config.objective.name == "cross_entropy" and uses_recipe(config)
+    if not is_supervised or not config.model.lora.rank or optimizer.traits.has_local_steps:
+        return False
+    return count_steps(config) >= MIN_ROUNDS * optimizer.local_steps
 
 
 def _warn_of_open_run(config: RunConfig) -> Iterator[tuple[str, str]]:

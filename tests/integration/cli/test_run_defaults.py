@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import create_autospec
@@ -160,6 +161,18 @@ def test_rows_that_are_read_to_choose_the_length_are_tokenized_once(
     assert (plan.length < LONGEST) == is_fully_surveyed
     given = Plan(tmp_path / "again", model, rows, f"--sequence-length {plan.length}")
     assert given.config.data.manifest == plan.config.data.manifest
+
+
+def test_advised_local_steps_keep_the_steps_in_fewer_rounds(
+    tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gpu = replace(MEASURED, is_on_cpu=False, sample_s=0.01)
+    monkeypatch.setattr(run_create, "measure_model", lambda *_: gpu)
+    plan = Plan(tmp_path, model, [SHORT] * 400, "--epochs 16")
+    (option,) = re.findall("once in 8 steps, pass (.*)", plan.output)
+    advised = Plan(tmp_path / "again", model, [SHORT] * 400, f"--epochs 16 {option}")
+    assert count_rounds(advised.config) == plan.steps // 8
+    assert option not in advised.output
 
 
 def test_given_schedule_stays(tmp_path: Path, model: Path) -> None:
