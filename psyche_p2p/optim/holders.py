@@ -45,4 +45,4 @@ class Holders:
             for factor, (begin, end) in zip(factors_b, pairwise(self._edges), strict=True):
                 part = slice(max(0, begin - first), max(0, end - first))
                 band = tensor[part] if dimension == 0 else tensor[:, part]
-                band *= np.float32(factor)
+                np.multiply(band, np.float32(factor), out=band)
