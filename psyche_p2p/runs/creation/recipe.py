@@ -22,12 +22,16 @@ from psyche_p2p.runs.creation.plan import (
     count_machines,
     count_steps,
 )
-from psyche_p2p.runs.creation.request import BATCH_KEY, GROWTH_KEY, Choices
+from psyche_p2p.runs.creation.request import BATCH_KEY, GROWTH_KEY, RATE_KEY, Choices
 
 STEP_ROWS = 8
 """The rows of an optimizer step to aim for: the default batch size of transformers' Trainer."""
 AMPLE_STEPS = 1000
 """Neither the plan nor batch growth enlarges steps beyond `STEP_ROWS` unless so many remain."""
+_MAX_FULL_RATE = 5e-5
+"""The default learning rate of transformers' Trainer. With twice this rate, full fine-tuning of
+Pythia-14M ended at a higher loss in small steps than in large ones.
+"""
 _DECAY_SHARE = 0.2
 """The last part of a run, over which the learning rate decays."""
 
@@ -56,7 +60,15 @@ def plan_recipe(planner: Planner, sample_rows: float) -> RunConfig:
         config = planner.plan_with_batch(batch)
     spare = 1 if is_given else count_steps(config) // AMPLE_STEPS
     config = choices.fill(config, {GROWTH_KEY: choose_max_growth(config, spare)})
+    config = choices.fill(config, {RATE_KEY: limit_rate(config, config.schedule.learning_rate)})
     return with_late_decay(config, choices)
+
+
+def limit_rate(config: RunConfig, rate: float) -> float:
+    """Lower a default learning rate to suit small steps. Only narrow models have a higher one."""
+    if config.model.lora.rank or not uses_recipe(config):
+        return rate
+    return min(rate, _MAX_FULL_RATE)
 
 
 def choose_max_growth(config: RunConfig, step_growth: int) -> int:

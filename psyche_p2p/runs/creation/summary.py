@@ -41,7 +41,7 @@ from psyche_p2p.runs.creation.plan import (
     count_steps,
     name_round,
 )
-from psyche_p2p.runs.creation.recipe import AMPLE_STEPS, STEP_ROWS, uses_recipe
+from psyche_p2p.runs.creation.recipe import AMPLE_STEPS, STEP_ROWS, limit_rate, uses_recipe
 from psyche_p2p.runs.creation.request import BATCH_KEY, TOKENS_KEY
 from psyche_p2p.runs.creation.sample_length import estimate_shortest_length
 from psyche_p2p.runs.creation.scaling_summary import HELPFUL, describe_scaling, warn_of_slow_link
@@ -248,7 +248,7 @@ def _warn_of_low_rate(config: RunConfig) -> Iterator[tuple[str, str]]:
     if not config.model.pretrained.config:
         return
     rate = config.schedule.learning_rate
-    usual = choose_rate(config, is_pretrained=True)
+    usual = limit_rate(config, choose_rate(config, is_pretrained=True))
     if rate < usual / 10 and not math.isclose(rate, usual / 10):
         method = "LoRA" if config.model.lora.rank else "full fine-tuning"
         cause = f"a learning rate of {rate:g} is under a tenth of the default for {method}"

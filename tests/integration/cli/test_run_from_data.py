@@ -76,7 +76,7 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     assert result.exit_code == 0, result.output + repr(result.exception)
     config = load_run_config(out / "run.toml")
     assert (config.run.name, config.members.init_min_members) == ("my-run", 3)
-    assert (config.optimizer.name, config.schedule.learning_rate) == ("adamw", 1e-4)
+    assert (config.optimizer.name, config.schedule.learning_rate) == ("adamw", 5e-5)
     assert config.rounds.global_batch_size % 3 == 0
     assert config.data.serve_to_peers
     assert "every machine that may join can read the data" in result.stdout

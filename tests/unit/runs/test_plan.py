@@ -201,9 +201,9 @@ def test_too_few_steps_get_a_warning_with_a_budget_that_has_enough(unit: str, am
 
 @pytest.mark.slow
 def test_rate_under_a_tenth_of_the_default_gets_a_warning() -> None:
-    (warning,) = list_warnings(make_planner(changes={"schedule.learning_rate": 6e-6}))
-    assert "try --learning-rate 7e-05" in warning
-    assert not list_warnings(make_planner(changes={"schedule.learning_rate": 7e-6}))
+    (warning,) = list_warnings(make_planner(changes={"schedule.learning_rate": 4e-6}))
+    assert "try --learning-rate 5e-05" in warning
+    assert not list_warnings(make_planner(changes={"schedule.learning_rate": 5e-6}))
 
 
 @pytest.mark.slow

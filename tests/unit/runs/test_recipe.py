@@ -60,6 +60,8 @@ def test_given_values_win() -> None:
 
     rounds = plan({"rounds.global_batch_size": 7}).rounds
     assert (rounds.global_batch_size, rounds.max_batch_growth) == (7, 1)
+    assert plan({}).schedule.learning_rate == 5e-5
+    assert plan({"schedule.learning_rate": 1e-4}).schedule.learning_rate == 1e-4
     assert plan({"rounds.max_batch_growth": 9}).rounds.max_batch_growth == 9
     config = plan({"schedule.warmup_tokens": 900_000}, tokens=10**6)
     assert config.schedule.decay_tokens == config.run.total_tokens - 900_000
