@@ -149,14 +149,14 @@ def install_profile(environment: Environment, profile: str) -> None:
 
 
 def _compile_bytecode(environment: Environment) -> None:
-    """Compile the installed modules on all cores, whereas pip would use only one.
+    """Compile the installed modules ahead of their first import.
 
     Otherwise peers that start together would each compile torch, and with PYTHONDONTWRITEBYTECODE
     `psyche-peer` would do so at every start.
     """
     _say("compiling the installed packages to bytecode")
     packages = str(environment.folder / "lib")
-    command = [str(environment.python), "-I", "-m", "compileall", "-qq", "-j0", packages]
+    command = [str(environment.python), "-I", "-m", "compileall", "-qq", packages]
     # Like pip, ignore failures: some packages ship modules for other versions of Python.
     subprocess.run(command, capture_output=True, check=False)
 
