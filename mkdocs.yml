@@ -79,6 +79,7 @@ nav:
       - benchmarks/competitors.md
       - benchmarks/pre-training.md
       - benchmarks/fine-tuning.md
+      - benchmarks/recipe.md
       - benchmarks/overhead.md
       - benchmarks/launch.md
       - benchmarks/tiers.md

@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -44,10 +45,9 @@ from psyche_p2p.model.spec.tiers import (
     slice_state,
     tier_width,
 )
-from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.objectives.distillation import plan_distillation, with_targets
 from psyche_p2p.objectives.evaluation import evaluate
-from psyche_p2p.objectives.objective import Batch
+from psyche_p2p.objectives.objective import Batch, make_objective
 from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors
 from psyche_p2p.optim.replica import Means, Replica
@@ -118,6 +118,7 @@ class Simulation:
     def __init__(self, setting: Setting) -> None:
         config = setting.config
         self._setting = setting
+        self._objective = make_objective(config)
         self._tiers = [Tier(tier) for tier in setting.tiers or (0,) * len(setting.batches)]
         self._models = {
             tier: setting.make_model(self._find_helper(tier), tier)
@@ -128,7 +129,9 @@ class Simulation:
             self._replica.weights[name][...] = parameter.detach().numpy()
         self._stripes = list_stripes(config.model, setting.groups)
         self._bits = config.optimizer.bits or DEFAULT_BITS[config.optimizer.name]
-        self._counts_v = count_frequencies(setting.samples, config.model.vocab_size)
+        self._count_tokens = cache(
+            partial(count_frequencies, setting.samples, config.model.vocab_size)
+        )
         self._round_losses: list[float] = []
         self.sent_bytes: list[int] = []
         """The size of each round's largest update."""
@@ -180,7 +183,7 @@ class Simulation:
         gradients = GradientAccumulator(config, model, len(tokens_bt), print)
 
         def backpropagate(part: slice) -> Tensors:
-            batch = as_text(tokens_bt[part])
+            batch = Batch(self._objective, tokens_bt[part])
             loss = gradients.compute(index, self._teach(index, batch) if tier else batch)
             self._round_losses.append(loss)
             return gradients.read()
@@ -188,7 +191,7 @@ class Simulation:
         work = LocalWork(
             len(tokens_bt),
             backpropagate,
-            lambda: self._counts_v,
+            self._count_tokens,
             step.learning_rate,
             step.local_steps,
         )
@@ -203,7 +206,7 @@ class Simulation:
         clipped = {name: tensor * scale for name, tensor in update.items()}
         parts = quantize_update(clipped, self._stripes, tier, self._bits, bound)
         stripes = {index: part.encode() for index, part in enumerate(parts)}
-        return PeerUpdate(tier, stripes, as_text(tokens_bt).count(), neurons=neurons)
+        return PeerUpdate(tier, stripes, self._objective.count(tokens_bt), neurons=neurons)
 
     def _average(self, updates: Sequence[PeerUpdate], groups: int = 1) -> Means:
         mean = WeightedMean(self._setting.config.model, updates)

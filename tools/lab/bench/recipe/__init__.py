@@ -1,0 +1,1 @@
+"""`tools/bench recipe`: the quality of the default fine-tuning against TRL."""

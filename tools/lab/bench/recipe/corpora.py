@@ -1,0 +1,127 @@
+"""The rows of the tasks: dictionary definitions with their subjects, and short chats."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import random
+import re
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from lab.bench.recipe.pythia import ReducedPythia, write_reduced_model
+from lab.bench.recipe.tasks import Data, Task
+from lab.bench.speedup.first_task import read_short_chats
+from psyche_p2p.common.errors import LocalError
+
+DICTIONARY = Path("/usr/share/dictd/gcide.dict.dz")
+_SUBJECTS = {
+    "Anat.": "body",
+    "Bot.": "plant",
+    "Chem.": "chemical",
+    "Law": "law",
+    "Med.": "medical",
+    "Mus.": "music",
+    "Naut.": "ship",
+    "Zool.": "animal",
+}
+_ROWS_PER_SUBJECT = 900
+_DEFINITION_WORDS = 10
+_PROMPT_WORDS = 4
+"""A chat keeps only the end of its prompt, which costs time and has no loss."""
+_CHATS = 6000
+_LONG_CHAT_EVERY = 20
+_REPLIES_PER_LONG_CHAT = 12
+
+
+class Row(NamedTuple):
+    """A chat of one exchange, a preference pair, or without a prompt, plain text."""
+
+    prompt: str | None
+    reply: str
+    rejected: str | None = None
+
+    def to_record(self) -> dict[str, Any]:
+        """Return the row in a dataset format of TRL, which psyche-p2p reads too."""
+        if self.prompt is None:
+            return {"text": self.reply}
+        prompt = [{"role": "user", "content": self.prompt}]
+        reply = [{"role": "assistant", "content": self.reply}]
+        if self.rejected is None:
+            return {"prompt": prompt, "completion": reply}
+        rejected = [{"role": "assistant", "content": self.rejected}]
+        return {"prompt": prompt, "chosen": reply, "rejected": rejected}
+
+
+@cache
+def open_corpus(folder: Path, *, has_classes: bool) -> tuple[list[Row], ReducedPythia]:
+    """Return the definitions or else the chats, and their model. `folder` caches the files."""
+    texts = _read_definitions() if has_classes else _read_chats(folder)
+    path = folder / ("pythia-definitions" if has_classes else "pythia-chats")
+    if not path.exists():
+        unfinished = path.with_suffix(".partial")
+        write_reduced_model((f"{prompt}\n{reply}" for prompt, reply in texts), unfinished)
+        unfinished.rename(path)
+    pythia = ReducedPythia(path)
+    # Keyed by the prompt, so that no unseen prompt is also a training prompt.
+    replies = {
+        pythia.drop_unknown_words(prompt): pythia.drop_unknown_words(reply)
+        for prompt, reply in texts
+    }
+    rows = [
+        Row(prompt, reply) for prompt, reply in replies.items() if prompt.strip() and reply.strip()
+    ]
+    if has_classes:
+        assert set(replies.values()) == {reply for _, reply in texts}, "each subject is one token"
+    return rows, pythia
+
+
+def draw_rows(task: Task, corpus: list[Row], seed: int) -> tuple[list[Row], list[Row]]:
+    """Return a task's training rows, and other rows for evaluation."""
+    chance = random.Random(seed)
+    shuffled = chance.sample(corpus, len(corpus))
+    count = task.unseen_rows + task.rows
+    assert count <= len(corpus), "no row is drawn twice"
+    rows = shuffled[:count]
+    if task.data is Data.PAIRS:
+        replies = {row.reply for row in corpus}
+        rows = [row._replace(rejected=chance.choice(sorted(replies - {row.reply}))) for row in rows]
+    elif task.data is Data.TEXT:
+        rows = [row._replace(prompt=None) for row in rows]
+    elif task.data is Data.MIXED_CHATS:
+        spare = shuffled[count:]
+        for index in range(0, count, _LONG_CHAT_EVERY):
+            more = [spare.pop().reply for _ in range(_REPLIES_PER_LONG_CHAT - 1)]
+            rows[index] = rows[index]._replace(reply=" ".join([rows[index].reply, *more]))
+    training = rows[task.unseen_rows :]
+    if task.data is Data.SORTED_JSON:
+        training.sort(key=lambda row: row.reply)
+    return training, rows[: task.unseen_rows]
+
+
+def _read_definitions() -> list[tuple[str, str]]:
+    """Return the first words of definitions in GCIDE, each with the subject that labels it."""
+    if not DICTIONARY.exists():
+        raise LocalError(f"{DICTIONARY} is missing", "run: apt-get install dict-gcide")
+    text = gzip.decompress(DICTIONARY.read_bytes()).decode("ascii", errors="ignore")
+    text = text.replace('["o]', "o")  # the dictionary spells "Zool." with a diaeresis
+    labels = {}
+    for label, definition in re.findall(r"\((\w+\.?)\)\s+([A-Z][^[{]+)", text):
+        words = definition.split()
+        if len(words) >= _DEFINITION_WORDS:
+            labels[" ".join(words[:_DEFINITION_WORDS])] = label
+    rows = []
+    for label, subject in _SUBJECTS.items():
+        prompts = [prompt for prompt in labels if labels[prompt] == label]
+        random.Random(0).shuffle(prompts)
+        reply = json.dumps({"subject": subject})
+        rows += [(prompt, reply) for prompt in prompts[:_ROWS_PER_SUBJECT]]
+    return rows
+
+
+def _read_chats(folder: Path) -> list[tuple[str, str]]:
+    return [
+        (" ".join(prompt["content"].split()[-_PROMPT_WORDS:]), reply["content"].strip())
+        for prompt, reply in read_short_chats(folder, seed=0)[:_CHATS]
+    ]
