@@ -282,7 +282,9 @@ def test_an_honest_difference_is_reported_once_without_ban_or_rewind(
         (report,) = machine.seen(events.DifferenceReported)
         assert f"{report.distance:.2f}" in line
         assert all(each.device.environment in line for each in world.machines)
-        assert line.endswith(f"work: psyche-peer run ban {friend.id} --failed-round {report.round}")
+        assert line.endswith(
+            f"updates: psyche-peer run ban {friend.id} --failed-round {report.round}"
+        )
     audits = founder.seen(events.Audited)
     assert len(audits) > 1
     assert all(0.25 < (audit.distance or 0) < 0.45 for audit in audits), audits

@@ -147,7 +147,7 @@ def test_stalled_peer_offers_to_go_on_and_withdraws_the_offer(world: World) -> N
     world.until_round(2)
     old = find_run(laptop)
     founder.close_lid()
-    world.until(lambda: laptop.has_logged("waiting for machine-0. Continue without them"), 30)
+    world.until(lambda: laptop.has_logged("waiting for machine-0). Continue without them"), 30)
     founder.open_lid()
     world.until_training(founder, laptop)
     laptop.operator = lambda _: "y"
