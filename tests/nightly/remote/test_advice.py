@@ -15,7 +15,7 @@ _LAUNCH = "psyche-peer launch --on pc2"
 _IDLE = """
 import pathlib, re, time
 log = pathlib.Path.home() / "log"
-while log.exists() and not re.search("pc2: (loads|failed)", log.read_text()):
+while log.exists() and not re.search("pc2: (loading|failed)", log.read_text()):
     time.sleep(0.1)
 """
 """A script that ends as soon as its guest has the files, or has failed."""
