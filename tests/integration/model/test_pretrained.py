@@ -116,7 +116,7 @@ def test_untiered_family_keeps_its_tensor_names(tmp_path: Path, family: str) -> 
     assert open_checkpoint(tmp_path / "again").config == checkpoint.config
     stored = [load_file(tmp_path / name / "model.safetensors").keys() for name in ("c", "again")]
     assert stored[0] == stored[1]
-    with pytest.raises(ModelError, match=r"tier 1 is not one of this model's tiers .* whole"):
+    with pytest.raises(ModelError, match=r"tier 1 is not one of this model's tiers .* full model"):
         plan_load(checkpoint, Tier(1))
 
 
@@ -275,7 +275,7 @@ def test_tensor_that_the_model_does_not_have_is_refused(tmp_path: Path) -> None:
 
 def test_unsorted_pretrained_model_has_no_tiers(tmp_path: Path) -> None:
     store_pretrained_model(tmp_path / "c", "qwen3")
-    with pytest.raises(ModelError, match=r"tier 1 is not one of this model's tiers .* whole"):
+    with pytest.raises(ModelError, match=r"tier 1 is not one of this model's tiers .* full model"):
         plan_load(open_checkpoint(tmp_path / "c"), Tier(1))
 
 

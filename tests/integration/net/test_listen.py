@@ -49,7 +49,7 @@ def test_port_in_use_is_an_error_even_with_reuseport(reuse: int) -> None:
         with pytest.raises(ResourceError) as caught:
             reserve_ports([ANY.with_port(port)])
     assert str(caught.value) == (
-        f"port {port} of 127.0.0.1 is taken; "
+        f"port {port} of 127.0.0.1 is already in use; "
         "stop the program that holds it, or listen on another port"
     )
 

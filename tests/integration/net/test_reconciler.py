@@ -317,7 +317,7 @@ async def test_pull_returns_missing_statements_and_wanted_ids(tmp_path: Path) ->
 async def test_pull_and_push_carry_no_more_statements_than_the_receiver_allows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("transport.protocol", "bulk.client", "bulk.services"):
+    for module in ("bulk.protocol", "bulk.client", "bulk.services"):
         monkeypatch.setattr(f"psyche_p2p.net.{module}.MAX_PULLED_STATEMENTS", 4)
     async with network(tmp_path, PEOPLE[:2]) as (ours, theirs):
         for index in range(6):

@@ -87,7 +87,7 @@ async def test_a_dead_rank_restarts_the_trainer_and_none_is_left_behind(
             long = asyncio.create_task(trainer.ask(make_train(0, 0, 4000, BITS)))
             await asyncio.sleep(0)
             os.kill(worker, signal.SIGKILL)
-            with pytest.raises(TrainerLost, match=r"is gone \(exit code 1\)"):
+            with pytest.raises(TrainerLost, match=r"has exited \(exit code 1\)"):
                 await long
         assert any("the trainer's ranks" in warning for warning in warnings)
         trained = await trainer.ask(make_train(0, 0, 3, BITS))

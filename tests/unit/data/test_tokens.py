@@ -190,7 +190,7 @@ def write(name: str, data: bytes) -> Callable[[Path], None]:
             "a.bin has 3 bytes, not a multiple of 2; it is truncated",
         ),
         (write("a.bin", b""), "*.bin", "a.bin contains no tokens"),
-        (write("a.txt", b"ab"), "*", "names a.txt, which is neither .bin nor .npy"),
+        (write("a.txt", b"ab"), "*", "matches a.txt, which is neither .bin nor .npy"),
         (write("a.npy", b"\x93NUMPY\x01\x00\xff\xff{"), "*.npy", "a.npy is not a .npy file"),
         (write("a.npy", b"\x93NUMPY\x09\x00" + bytes(99)), "*.npy", "a.npy is not a .npy file"),
         (write("a.npy", b"ab"), "*.npy", "a.npy is not a .npy file"),
