@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import time
 from bisect import bisect_right
 from collections import deque
@@ -138,6 +139,8 @@ class _RoundTimes(NamedTuple):
     store_s: float
     apply_s: float
     decode_s: float
+    user_share: float
+    """The share of the training's CPU time that was spent outside the kernel."""
 
 
 def measure_model(
@@ -274,6 +277,10 @@ def _time_rounds(trainer: Trainer, state: TrainingState) -> _RoundTimes:
         is_warm = index > 0 or state.device.type == "cpu"
         if is_warm and time.perf_counter() - began_s >= _ENOUGH_S:
             break
+    if len(rounds) == 1:
+        # A first pass spends up to a third of its time on page faults. Later ones reuse its memory.
+        (only,) = rounds
+        return only._replace(sample_s=only.user_share * only.sample_s)
     return _RoundTimes(*map(min, zip(*rounds, strict=True)))
 
 
@@ -297,7 +304,9 @@ def _time_round(trainer: Trainer, state: TrainingState, index: int) -> _RoundTim
         _, all_s = _time(lambda: trainer.evaluate(Evaluate(count)))
         evaluate_s = all_s / count
     command = Train(EpochIndex(0), RoundIndex(index), BatchInterval(0, size), rate)
+    before = os.times()
     unstored, train_s = _time(lambda: trainer.compute(command))
+    user_share = _measure_user_share(before)
     made, store_s = _time(unstored.store)
     own = made.commitment
     if state.config.optimizer.pipeline_depth:
@@ -312,7 +321,15 @@ def _time_round(trainer: Trainer, state: TrainingState, index: int) -> _RoundTim
     # The means are decoded as they are read, and a deque of length 0 reads and drops them.
     _, decode_s = _time(lambda: deque(open_means(state.config, state.store, closed, UNIVERSAL), 0))
     sample_s = state.config.data.sequence_length / made.speed.tokens_per_s
-    return _RoundTimes(evaluate_s, sample_s, train_s - size * sample_s, store_s, apply_s, decode_s)
+    rest_s = train_s - size * sample_s
+    return _RoundTimes(evaluate_s, sample_s, rest_s, store_s, apply_s, decode_s, user_share)
+
+
+def _measure_user_share(since: os.times_result) -> float:
+    now = os.times()
+    user_s = now.user - since.user
+    system_s = now.system - since.system
+    return user_s / (user_s + system_s) if user_s else 1.0
 
 
 def _time(action: Callable[[], _Result]) -> tuple[_Result, float]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -16,6 +17,8 @@ from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.runs.creation import measure
 from psyche_p2p.runs.progress import SILENT
 from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.state import TrainingState
+from psyche_p2p.training.trainer import Trainer
 
 MICRO_BATCH = 4
 """What a trainer of SmolLM2-135M takes on a CPU, with samples of 128 tokens."""
@@ -62,3 +65,22 @@ def test_samples_of_each_timed_pass(
     config = config.model_copy(update={"model": model})
     measure.measure_model(config, load_samples(config), None, SILENT)
     assert passes == expected
+
+
+@pytest.mark.parametrize(("enough_s", "expected_s"), [(0, 1.5), (1e9, 2.0)], ids=["one", "several"])
+def test_kernel_time_is_left_out_only_if_no_warm_round_was_timed(
+    monkeypatch: pytest.MonkeyPatch, enough_s: float, expected_s: float
+) -> None:
+    """Each sample takes two seconds, a quarter of them in the kernel."""
+    time_round = measure._time_round
+
+    def take_two_seconds(trainer: Trainer, state: TrainingState, index: int) -> object:
+        return time_round(trainer, state, index)._replace(sample_s=2.0)
+
+    usages = (SimpleNamespace(user=3 * tick, system=tick) for tick in count())
+    monkeypatch.setattr(measure, "os", SimpleNamespace(times=usages.__next__))
+    monkeypatch.setattr(measure, "_time_round", take_two_seconds)
+    monkeypatch.setattr(measure, "_ENOUGH_S", enough_s)
+    monkeypatch.setattr(measure, "choose_device", lambda _: torch.device("cpu"))
+    config = tiny_run(*ADAMW)
+    assert measure.measure_model(config, load_samples(config), None, SILENT).sample_s == expected_s
