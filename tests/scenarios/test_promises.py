@@ -40,7 +40,8 @@ def test_machine_that_is_left_out_is_found(world: World) -> None:
 def test_owner_that_waits_for_a_sleeper_is_found(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Rounds, "_is_deserted", lambda *_: False)
+    monkeypatch.setattr(Rounds, "attest_if_deserted", lambda _: None)
+    monkeypatch.setattr(Rounds, "_attest_late", lambda *_: None)
     _, guest = gather(world, add_machines(world, "owner decides", 30))
     guest.close_lid()
     with pytest.raises(AssertionError, match="the owner could train"):
