@@ -132,6 +132,8 @@ def test_successor_is_planned_again_only_for_new_data_or_a_new_budget(
     short = run.continue_with(tokens=10_000)
     assert (short.schedule.decay_tokens, short.rounds.max_batch_growth) == (2000, 1)
     assert run.messages[-1].endswith(f"--more-tokens {40 * old.round_tokens}")
+    advised = run.continue_with(tokens=int(run.messages[-1].split()[-1]))
+    assert advised.run.total_tokens - advised.resume.tokens == 40 * advised.round_tokens
 
     again = run.continue_with()
     assert (again.schedule, again.rounds) == (old.schedule, old.rounds)
