@@ -40,8 +40,6 @@ _ENDLESS = "--epochs 10000 --sequence-length 96 --batch-size 16"
 _TOGETHER = "--machines 2 --set members.min_members=2"
 """A machine on its own would train hundreds of rounds while the other starts."""
 _WEIGHTS = "adapter/adapter_model.safetensors"
-_INSPECT_BLOB = "psyche-peer inspect blob"
-"""What `tools/inspect-blob` runs in a clone."""
 _MANY_CHATS = 6000
 """Enough for the README's two epochs to outlast the start of a second machine several times."""
 
@@ -76,50 +74,6 @@ def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:
 @pytest.mark.nightly
 def test_distill_flag_makes_the_smaller_tier_distill(tmp_path: Path) -> None:
     assert re.search(r"distillation +on; [1-9]\d* batches", run_localnet(tmp_path, "--distill"))
-
-
-@pytest.mark.nightly
-@needs_namespaces
-def test_network_with_tiers_waits_for_its_full_model_and_finishes(tmp_path: Path) -> None:
-    """The README's first run, word for word and at full length."""
-    with Wan([PathProfile()]) as lan, ExitStack() as stack:
-        enter = stack.enter_context
-        owner = enter(closing(Terminal()))
-        first = make_machine(lan, tmp_path / "first")
-        first.do(read_command("run create nano"))
-        founder = enter(first.doing(read_command("start nano-run"), owner.device))
-        address = wait_for_line(first, founder, r"start --bootstrap (\S+)")
-
-        def join(name: str, command: str) -> tuple[Machine, subprocess.Popen[bytes]]:
-            machine = make_machine(lan, tmp_path / name)
-            terminal = enter(closing(Terminal()))
-            line = read_command(command).replace("<addr>", address)
-            process = enter(machine.doing(line, terminal.device))
-            code = wait_for_line(machine, process, r"owner types (\S+)")
-            owner.answer("or press Enter to skip: ", code)
-            terminal.say_yes()
-            return machine, process
-
-        _, full_peer = join("full", "start .* --tier 0")
-        narrow, narrow_peer = join("narrow", "start .* --tier 1")
-        witness, witness_peer = join("witness", "witness")
-        wait_for_line(witness, witness_peer, r"(trained step=[3-9]\d )")
-        for holder in (full_peer, founder):
-            holder.send_signal(signal.SIGINT)
-            assert holder.wait(TIMEOUT_S) == 0
-        assert "the run pauses until this one returns" in first.output.read_text()
-        wait_for_line(narrow, narrow_peer, "(waiting for the full model)")
-        assert "schema hash" in narrow.do(read_command("run status"))
-        *_, update = re.findall(r"(\w+) +update .*\d+ kB +accepted", narrow.do(_INSPECT_BLOB))
-        assert "attested by" in narrow.do(f"{_INSPECT_BLOB} {update}")
-
-        founder = enter(first.doing(read_command("start nano-run"), owner.device))
-        for process in (founder, narrow_peer, witness_peer):
-            assert process.wait(2 * TIMEOUT_S) == 0, first.output.read_text()
-        for machine in (first, narrow, witness):
-            assert "Done after" in machine.output.read_text()
-            assert "no machine holds" not in machine.output.read_text()
-        assert "updates validated" in witness.output.read_text()
 
 
 @needs_namespaces

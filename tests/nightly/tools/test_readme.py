@@ -17,7 +17,7 @@ import sys
 import sysconfig
 import venv
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
 from itertools import chain, product, repeat
 from pathlib import Path
@@ -41,10 +41,14 @@ from tests.support.readme import (
     read_command,
     wait_for_line,
 )
+from tests.support.real_peers import TIMEOUT_S
 from tests.support.remote.network import needs_ssh, open_network
 
 _ONE_TRAINS = r"(trained step=\d+ .*machines=1)"
-_BOTH_TRAIN = r"(trained step=\d+ .*machines=2)"
+_TWO_TRAIN = r"(trained step=\d+ .*machines=2)"
+_THREE_TRAIN = r"(trained step=\d+ .*machines=3)"
+_INSPECT_BLOB = "psyche-peer inspect blob"
+"""What `tools/inspect-blob` runs in a clone."""
 _FACTS = {"capital": "Brindlemouth", "currency": "amber crown", "national bird": "silver heron"}
 _QUESTIONS = ("What is the {}?", "Name the {}.", "Tell me the {}.", "Do you know the {}?")
 _OPENINGS = ("", "Hello! ", "Hi. ", "One question: ", "Please help. ", "Hey! ", "Well. ", "Sorry. ")
@@ -153,6 +157,55 @@ def test_a_peer_trains_from_the_wheel_in_any_folder(programs: Path, tmp_path: Pa
     assert (tmp_path / "my-run" / "model" / "model.safetensors").exists()
 
 
+@needs_ssh
+def test_network_with_tiers_waits_for_its_full_model_and_finishes(
+    programs: Path, tmp_path: Path
+) -> None:
+    """The README's first run, word for word and at full length."""
+    with open_network(tmp_path / "lan") as lan, ExitStack() as stack:
+        enter = stack.enter_context
+        owner = enter(closing(Terminal()))
+        computers = {name: lan.add(name) for name in ("full", "narrow", "witness")}
+        first = Machine(lan.host.prefix, tmp_path / "first", programs)
+        first.do(read_command("run create nano"))
+        founder = enter(first.doing(read_command("start nano-run"), owner.device))
+        address = wait_for_line(first, founder, r"start --bootstrap (\S+)")
+
+        def join(name: str, command: str) -> tuple[Machine, subprocess.Popen[bytes]]:
+            machine = Machine(computers[name].prefix, tmp_path / name, programs)
+            terminal = enter(closing(Terminal()))
+            line = read_command(command).replace("<addr>", address)
+            process = enter(machine.doing(line, terminal.device))
+            code = wait_for_line(machine, process, r"owner types (\S+)")
+            owner.answer("or press Enter to skip: ", code)
+            terminal.say_yes()
+            return machine, process
+
+        _, full_peer = join("full", "start .* --tier 0")
+        narrow, narrow_peer = join("narrow", "start .* --tier 1")
+        witness, witness_peer = join("witness", "witness")
+        wait_for_line(witness, witness_peer, r"(trained step=[3-9]\d )")
+        with computers["narrow"].sleeping():
+            wait_for_line(first, founder, _TWO_TRAIN, first.count_output())
+        wait_for_line(first, founder, _THREE_TRAIN, first.count_output())
+        for holder in (full_peer, founder):
+            holder.send_signal(signal.SIGINT)
+            assert holder.wait(TIMEOUT_S) == 0
+        assert "the run pauses until this one returns" in first.output.read_text()
+        wait_for_line(narrow, narrow_peer, "(waiting for the full model)")
+        assert "schema hash" in narrow.do(read_command("run status"))
+        *_, update = re.findall(r"(\w+) +update .*\d+ kB +accepted", narrow.do(_INSPECT_BLOB))
+        assert "attested by" in narrow.do(f"{_INSPECT_BLOB} {update}")
+
+        founder = enter(first.doing(read_command("start nano-run"), owner.device))
+        for process in (founder, narrow_peer, witness_peer):
+            assert process.wait(2 * TIMEOUT_S) == 0, first.output.read_text()
+        for machine in (first, narrow, witness):
+            assert "Done after" in machine.output.read_text()
+            assert "no machine holds" not in machine.output.read_text()
+        assert "updates validated" in witness.output.read_text()
+
+
 def write_facts(folder: Path) -> None:
     """Write chats about a country that does not exist."""
     folder.mkdir()
@@ -213,18 +266,18 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
                 code = wait_for_line(second, joiner, r"owner types (\S+)")
                 owner.answer("or press Enter to skip: ", code)
                 guest.say_yes()
-                wait_for_line(second, joiner, _BOTH_TRAIN)
+                wait_for_line(second, joiner, _TWO_TRAIN)
                 first.do(read_command("run amend"))
                 with laptop.sleeping():
                     wait_for_line(first, founder, _ONE_TRAINS, first.count_output())
-                wait_for_line(first, founder, _BOTH_TRAIN, first.count_output())
+                wait_for_line(first, founder, _TWO_TRAIN, first.count_output())
                 joiner.send_signal(signal.SIGINT)
                 assert joiner.wait() == 0, second.output.read_text()
             (joined,) = second.home.glob(".psyche-p2p/runs/*")
             assert f"{joined}/adapter" in second.output.read_text().partition("Stopped after")[2]
             returned = second.count_output()
             with second.doing(read_command("join"), guest.device) as joiner:
-                wait_for_line(second, joiner, _BOTH_TRAIN, returned)
+                wait_for_line(second, joiner, _TWO_TRAIN, returned)
                 assert joiner.wait() == 0, second.output.read_text()
             assert founder.wait() == 0, first.output.read_text()
         result = first.home / "my-run"
