@@ -412,7 +412,31 @@ def _seal(state: State, opened: OpenRound, result: RoundResult) -> SealedRound:
         patience_ms=patience_ms,
         deadline_ms=state.time_ms + patience_ms + most_ms,
         transfer_ms=_settle_transfer_ms(state, result),
+        planned_ms=_revise_planned_ms(state, opened, result),
     )
+
+
+def _revise_planned_ms(state: State, opened: OpenRound, result: RoundResult) -> int:
+    """Return the round's planned training time, or more if its trainers report lower speeds.
+
+    Shares follow a machine that slows down only over several rounds. The planner must not take its
+    longer training for communication overhead, since larger rounds would not help. As in the
+    turnaround, the f slowest trainers are ignored.
+    """
+    if not opened.planned_ms:
+        return 0
+    times_us = []
+    for index, contribution in result.accepted.items():
+        slot = opened.slots[index]
+        member = state.find_member(slot.trainer)
+        is_believed = contribution.tokens_per_s > 0 and state.is_granted(slot.trainer)
+        # A share of one sample may exceed the plan by design, and there a larger round does help.
+        if member is not None and is_believed and slot.batch.size > 1:
+            reported = replace(member, tokens_per_s=contribution.tokens_per_s)
+            cost = estimate_cost(state.rules, reported, opened.local_steps)
+            times_us.append(cost.compute_time_us(slot.batch.size))
+    longest_us = max(sorted(times_us, reverse=True)[opened.fault_bound :], default=0)
+    return max(opened.planned_ms, min(longest_us // _US_PER_MS, state.rules.max_round_ms))
 
 
 def _settle_transfer_ms(state: State, result: RoundResult) -> int:

@@ -349,6 +349,8 @@ class SealedRound:
     """From this time on, the round may close with void shards."""
     transfer_ms: int = 0
     """The time for which its updates were in transit."""
+    planned_ms: int = 0
+    """Its planned training time, revised by the speeds that its updates state; 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True)

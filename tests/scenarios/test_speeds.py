@@ -64,13 +64,13 @@ def test_trainer_is_told_a_round_ahead_which_samples_to_download(
                 assert earlier.upcoming.size <= 8 * earlier.batch.size
 
 
-@pytest.mark.nightly
 def test_trainer_that_slows_down_gets_fewer_samples_and_stays(world: World) -> None:
     _, throttled = start_run(world, (0, 0))
     world.until_round(2)
     throttled.device.tokens_per_s /= 2
     world.until_round(14)
     assert (count_samples(throttled, 2), count_samples(throttled, 14)) == (6, 4)
+    assert not throttled.seen(events.RoundResized)
     assert not list_dropped(world)
 
 

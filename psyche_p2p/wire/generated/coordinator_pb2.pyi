@@ -550,20 +550,22 @@ class Sizing(_message.Message):
     def __init__(self, bits: _Optional[int] = ..., growth: _Optional[int] = ..., since_round: _Optional[int] = ..., reason: _Optional[_Union[SizeReason, str]] = ..., timings: _Optional[_Iterable[_Union[RoundTiming, _Mapping]]] = ..., before: _Optional[_Union[RoundTiming, _Mapping]] = ..., before_bits: _Optional[int] = ..., futile_permille: _Optional[int] = ..., probe_round: _Optional[int] = ..., catch_up_rounds: _Optional[int] = ...) -> None: ...
 
 class SealedRound(_message.Message):
-    __slots__ = ("closed", "pace_ms", "turnaround_ms", "patience_ms", "deadline_ms", "transfer_ms")
+    __slots__ = ("closed", "pace_ms", "turnaround_ms", "patience_ms", "deadline_ms", "transfer_ms", "planned_ms")
     CLOSED_FIELD_NUMBER: _ClassVar[int]
     PACE_MS_FIELD_NUMBER: _ClassVar[int]
     TURNAROUND_MS_FIELD_NUMBER: _ClassVar[int]
     PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
     TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
+    PLANNED_MS_FIELD_NUMBER: _ClassVar[int]
     closed: ClosedRound
     pace_ms: int
     turnaround_ms: int
     patience_ms: int
     deadline_ms: int
     transfer_ms: int
-    def __init__(self, closed: _Optional[_Union[ClosedRound, _Mapping]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., patience_ms: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ...) -> None: ...
+    planned_ms: int
+    def __init__(self, closed: _Optional[_Union[ClosedRound, _Mapping]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., patience_ms: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., planned_ms: _Optional[int] = ...) -> None: ...
 
 class Delegation(_message.Message):
     __slots__ = ("delegate", "principal")

@@ -100,6 +100,16 @@ def test_the_time_of_frequent_audits_is_not_taken_for_waiting(
     assert (run.list_changes(12) != [(4, 1)]) == is_resized
 
 
+@pytest.mark.parametrize(("peers", "slowed", "factor"), [(2, 1, 2), (4, 1, 1), (4, 2, 2)])
+def test_planned_time_follows_the_speeds_of_more_than_f_trainers(
+    peers: int, slowed: int, factor: int
+) -> None:
+    run = start("muloco", peers=peers)
+    run.world.speeds = {member.peer: 500 for member in run.world.state.members[:slowed]}
+    run.play(1)
+    assert run.world.state.sizing.timings[-1].planned_ms == factor * TRAIN_MS
+
+
 @pytest.mark.slow
 def test_audits_during_the_exchange_do_not_hide_the_wait_for_it() -> None:
     rare, frequent = (
