@@ -74,6 +74,24 @@ def test_worker_rejoins_a_resumed_host_with_its_old_code(machines: Machines) -> 
 
 
 @pytest.mark.nightly
+def test_local_sgd_resumes_with_a_worker_of_on(machines: Machines) -> None:
+    words = ("--local-sgd", "--on", "cpu", "-m", "tests.support.sleepy_trainer")
+    first_shared_step = r"Local SGD with .* begins in step (\d+)"
+    host = machines.launch("host", *words)
+    host.read(first_shared_step)
+    host.process.send_signal(signal.SIGINT)
+    assert host.process.wait(PATIENCE_S) == -signal.SIGINT
+    saved_step = int(host.read(r"saved .*checkpoint-(\d+);"))
+
+    host = machines.shell("host", host.read("resume with: (.*)"))
+    host.read(f"resuming from .*checkpoint-{saved_step}")
+    assert int(host.read(first_shared_step)) > saved_step
+    (host.folder / "finish").touch()
+    host.finish()
+    assert read_weights(host)
+
+
+@pytest.mark.nightly
 def test_hosts_early_stop_ends_all_with_equal_weights(
     machines: Machines, recipes: Recipes, tmp_path: Path
 ) -> None:

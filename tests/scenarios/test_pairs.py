@@ -1,4 +1,4 @@
-"""Each pair of a run's mechanisms works together (docs/how-to/combine.md).
+"""Each pair of a run's mechanisms, or of a script's, works together (docs/how-to/combine.md).
 
 A new mechanism gets a name in `MECHANISMS`, and the first test then lists the pairs to play.
 """
@@ -33,7 +33,8 @@ from psyche_p2p.wire.messages import Amendment, OwnerAction
 from tests.support.cli import shell
 from tests.support.paths import ROOT
 
-MECHANISMS = "owner-decides resume continue pause late witness read follow amend on"
+MECHANISMS = "owner-decides resume continue pause late witness read follow amend on full-model"
+"""`full-model` is the wait of narrower peers for the last peer with the full model."""
 
 # Each row's test has every two of the row's mechanisms in one run. It may be in any tier.
 WORKS = (
@@ -47,6 +48,17 @@ WORKS = (
         "guest_of_on_trains_lora_with_a_reward_through_an_amendment_and_a_successor",
     ),
     ("on follow late witness read", "built_in_run_combines_all"),  # the host's side, without ssh
+    (
+        "full-model owner-decides resume continue pause late witness read follow amend on",
+        "wait_for_the_full_model_combines_with_all",  # also without ssh
+    ),
+)
+SCRIPT_MECHANISMS = "on late resume local-sgd"
+SCRIPT_WORKS = (
+    ("late resume", "worker_rejoins_a_resumed_host_with_its_old_code"),
+    ("on late resume", "crashed_worker_is_restarted_and_an_excluded_one_is_not"),
+    ("local-sgd late", "late_worker_warms_up"),
+    ("local-sgd on resume", "local_sgd_resumes_with_a_worker_of_on"),
 )
 
 Capture = pytest.CaptureFixture[str]
@@ -59,11 +71,12 @@ def list_pairs(names: str) -> set[frozenset[str]]:
 
 @pytest.mark.quick
 def test_each_pair_names_a_test_that_exists() -> None:
-    working = {pair for names, _ in WORKS for pair in list_pairs(names)}
-    assert working == list_pairs(MECHANISMS)
+    for mechanisms, rows in ((MECHANISMS, WORKS), (SCRIPT_MECHANISMS, SCRIPT_WORKS)):
+        working = {pair for names, _ in rows for pair in list_pairs(names)}
+        assert working == list_pairs(mechanisms)
     sources = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
     existing = set(re.findall(r"def test_(\w+)", sources))
-    assert not {name for _, name in WORKS} - existing
+    assert not {name for _, name in (*WORKS, *SCRIPT_WORKS)} - existing
 
 
 def pause(world: World, host: Machine) -> None:
@@ -150,6 +163,40 @@ def test_built_in_run_combines_all(world: World, owner_decides: bool, capsys: Ca
     assert witness.seen(events.Finished)
     expect_readable(friend, capsys, "FINISHED")
     assert run_command("eval", host.options.result_dir, "--home", host.options.home) == 0
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("owner_decides", [False, True])
+def test_wait_for_the_full_model_combines_with_all(
+    world: World, owner_decides: bool, capsys: Capture
+) -> None:
+    host = world.add(1, has_guests=True)
+    full = world.add(0)
+    world.start_run(with_changes(tiny_run(*ADAMW), {"committee.owner_decides": owner_decides}))
+    world.until_training(host, full)
+    stop(world, full)
+    witness = world.join(world.add(None, follows=True), world.invite(is_standing=True))
+    waiting = "waiting for the full model"
+    world.until(lambda: host.has_logged(waiting) and witness.has_logged(waiting))
+    stop(world, host)
+    expect_readable(host, capsys, "withdrawn")
+    host.log.clear()
+    host.start()
+    world.until(lambda: host.has_logged(waiting))
+    order(world, OwnerAction.PAUSE)
+    order(world, OwnerAction.AMEND, amendment=Amendment(learning_rate=_RATE))
+    order(world, OwnerAction.RESUME)
+    last_round = world.last_round
+    world.wait(20)
+    assert world.last_round == last_round, "resuming does not end the wait"
+    full.start()
+    world.until_training(host, full)
+    world.expect_one_root()
+
+    stop(world, full)
+    successor = continue_on(world, full)
+    assert successor.schedule.learning_rate == _RATE
+    world.until_training(full)
 
 
 def test_successor_has_an_amendment_that_waited_for_open_rounds(world: World) -> None:
