@@ -50,7 +50,9 @@ _BUILDING_BLOCKS = {
 _API_OPENING = """\
 The `psyche_p2p` package lets you create, train and administer runs from a script or a notebook, \
 as `psyche-peer` does from a shell. To distribute [your own training script]\
-(../how-to/own-trainer.md), see `attach` and `distribute`. Exceptions are defined in \
+(../how-to/own-trainer.md), see `attach` and `distribute`. There, the *host* runs the training \
+loop, *workers* compute gradients for it, and *divergence checks* compare their gradients with \
+the host's. Exceptions are defined in \
 `psyche_p2p.common.errors`. The examples below assume `import psyche_p2p`, and `examples/` in the \
 repository has complete programs.
 
@@ -76,21 +78,53 @@ _UNSTABLE_MODULES = (
 )
 _SECTION_COLUMNS = {"Args": ("argument", "meaning"), "Raises": ("raises", "if")}
 _LINE_CHARACTERS = 100
+_TERMS = {
+    "attest": "To sign that one holds a valid copy of an update.",
+    "audit": "The recomputation (replay) of another peer's update, to verify it.",
+    "blob": "A file that is named by its hash, such as an update or a snapshot of the weights.",
+    "block log": "The run's history, as agreed by consensus. A block's height is its position.",
+    "committee": "The peers that vote on the next block of the run's consensus log.",
+    "convicted": "Found to have cheated, by enough peers that recomputed the update.",
+    "founder": "The peer that started the run.",
+    "muloco": "A variant of DiLoCo whose local steps use the Muon optimizer.",
+    "owner": "The holder of the key that administers the run, usually its creator.",
+    "peer": "A machine in the network. The peers that a run has admitted are its members.",
+    "points": "A member's credit for its work. Points can be forfeited until they vest.",
+    "probation": "The time until an uninvited peer is verified and its updates are applied.",
+    "quorum": "The number of votes that a consensus decision needs.",
+    "root": "A Merkle hash, by which peers compare their parameters or other state.",
+    "round": "One update of the shared model.",
+    "schema": "The architecture of the full model, which peers compare by its hash.",
+    "tier": "A nested sub-model. Tier 0 is the full model, and each tier halves the FFN width.",
+    "trainer": "A peer that computes updates to the model; not a `transformers.Trainer`.",
+    "witness": "A peer that validates updates, for which it needs no model.",
+}
+"""The project's own terms. Each page explains those that it uses."""
 
 
 def render_pages() -> dict[str, str]:
     """Return the text of each generated page by its file name."""
     pages = {
-        "cli.md": ("Command line", _describe_command(cli, None, "psyche-peer")),
+        "cli.md": ("Command line", _describe_cli()),
         "config.md": ("Run configuration", _describe_config()),
         "events.md": ("Events", _describe_events()),
         "metrics.md": ("Prometheus metrics", _describe_metrics()),
         "python-api.md": ("Python API", _describe_api()),
     }
-    return {
-        name: "\n\n".join([_NOTICE, f"# {title}", *blocks]) + "\n"
-        for name, (title, blocks) in pages.items()
-    }
+    return {name: _render_page(title, *blocks) for name, (title, blocks) in pages.items()}
+
+
+def _render_page(title: str, opening: str, *blocks: str) -> str:
+    """Join a page's blocks, with a table of the terms that they use after its opening."""
+    body = "\n\n".join(blocks)
+    used = [(term, meaning) for term, meaning in _TERMS.items() if re.search(rf"\b{term}", body)]
+    terms = _make_table(("term on this page", "meaning"), used)
+    return "\n\n".join([_NOTICE, f"# {title}", opening, terms, body]) + "\n"
+
+
+def _describe_cli() -> Iterator[str]:
+    yield "This page has the `--help` text of every command."
+    yield from _describe_command(cli, None, "psyche-peer")
 
 
 def _describe_command(
@@ -173,8 +207,12 @@ def _show_limits(field: FieldInfo) -> str:
 
 def _describe_events() -> Iterator[str]:
     yield (
-        "A peer appends one JSON object per event to `events.jsonl` in its home directory. Each "
-        "has `time_ms` (Unix time), `event` (the name below), and the event's own fields."
+        "A peer appends one JSON object per event to `events.jsonl` in its state directory. Each "
+        "has `time_ms` (Unix time), `event` (the name below), and the event's own fields. "
+        "`param_round` is the number of rounds that have been applied to the weights. `epoch` "
+        "counts membership periods, each with a fixed set of voting peers. A *hub* is a peer that "
+        "relays traffic for others, and a *shard* is a part of the model whose updates one group "
+        "of peers sums."
     )
     for name, event in EVENTS.items():
         docs = read_field_docs(event)
