@@ -79,7 +79,7 @@ _AGAINST_PREVIOUS = {
         Ours("previous", {LENGTH_KEY: 32, BATCH_KEY: 16, "schedule.kind": "cosine"}),
     ),
 }
-"""For each task, the present plan, and the settings that commit d3ad79f1 planned."""
+"""For each task, the present plan, and a baseline with larger steps."""
 _TASKS = {task.name: task for task in (*_AGAINST_TRL, *_AGAINST_PREVIOUS)}
 PARTS = (*_TASKS, "muloco")
 
