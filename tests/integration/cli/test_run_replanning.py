@@ -109,6 +109,7 @@ def test_successor_keeps_longer_pairs_and_trains_on_them(world: World, model: Pa
     config = run.continue_with(data=str(write_rows(world.folder / "new.jsonl", pairs)), out=out)
     assert not read_dataset_info(out / "tokens").skipped
     assert config.data.sequence_length > run.config.data.sequence_length
+    assert any("held-out rows are drawn again" in message for message in run.messages)
     start(run.founder, out)
     world.until_exit(run.founder)
     assert run.founder.seen(events.Trained, round=config.resume.round, batch_start=0)
