@@ -110,6 +110,19 @@ def test_planned_time_follows_the_speeds_of_more_than_f_trainers(
     assert run.world.state.sizing.timings[-1].planned_ms == factor * TRAIN_MS
 
 
+def test_rounds_keep_their_size_while_shares_follow_a_much_slower_trainer() -> None:
+    world = start("muloco").world
+    peers = [member.peer for member in world.state.members]
+    world.speeds = {peers[0]: 250}
+    for _ in range(4):
+        (samples,) = (slot.batch.size for slot in head(world).slots if slot.trainer == peers[0])
+        round_ms = 4 * TRAIN_MS * samples // 6 + TRAIN_MS // 4
+        world.turnarounds_ms = dict.fromkeys(peers, round_ms)
+        world.wait(round_ms / 1000)
+        assert world.step()
+        assert world.state.sizing.growth == 1
+
+
 @pytest.mark.slow
 def test_audits_during_the_exchange_do_not_hide_the_wait_for_it() -> None:
     rare, frequent = (
