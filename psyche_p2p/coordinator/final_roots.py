@@ -237,17 +237,24 @@ def list_holders(state: State) -> list[frozenset[PeerId]]:
 
     Members without voting rights may keep alive a tier that no voter holds, if they have accepted
     work. Only a voter can restore a tier whose root is UNHELD.
+
+    Keepers of the full model without a vote attest each known tier that would otherwise be lost, or
+    left to strangers.
     """
     seated = state.holders_among(list_closers(state))
     root_signers = state.holders_among(_list_root_signers(state))
     non_voters = state.holders_among(_list_working_non_voters(state))
     known = count_known(state.param_roots)
-    return [
-        seated[place]
-        or root_signers[place]
-        or (non_voters[place] if place < known else frozenset())
-        for place in range(len(state.param_roots))
-    ]
+    keepers = state.voteless_keepers
+    holders = []
+    for place in range(len(state.param_roots)):
+        peers = seated[place] or root_signers[place]
+        if place < known:
+            peers = peers or non_voters[place]
+            if not any(state.is_invited(peer) or state.is_founders(peer) for peer in peers):
+                peers |= keepers
+        holders.append(peers)
+    return holders
 
 
 def _list_root_signers(state: State) -> frozenset[PeerId]:

@@ -217,6 +217,14 @@ class State(StateRecord):
         invited = filter(self._is_invited_trainer, self.active_members)
         return all(member.join.tier == 0 for member in invited)
 
+    @property
+    def voteless_keepers(self) -> frozenset[PeerId]:
+        """The active keepers of the full model, if no invited voter can attest its root."""
+        invited = filter(self._is_invited_trainer, self.root_signers)
+        if not self.full_holders or any(member.join.tier == 0 for member in invited):
+            return frozenset()
+        return frozenset(member.peer for member in self.active_members if self.is_keeper(member))
+
     def _is_invited_trainer(self, entry: Member | Applicant) -> bool:
         is_invited = self.is_invited(entry.peer) or self.is_founders(entry.peer)
         return is_invited and Role.TRAINER in entry.join.roles

@@ -13,7 +13,7 @@ from psyche_p2p.coordinator.final_roots import make_close_epoch
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Phase, Withdraw
 from psyche_p2p.wire.commands import Enter, OwnerCommand, PeerSignature, Release
-from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
+from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Role
 from tests.support.coordinator.invited import (
     OWNER,
     begin_next_epoch,
@@ -158,6 +158,36 @@ def test_invitee_without_work_takes_over_only_among_full_peers(
     world.run_until(Phase.TRAIN, rounds=1)
     leave(world, FOUNDER)
     assert world.state.awaits_full_model == is_waiting
+
+
+def test_invitee_that_takes_over_keeps_the_roots() -> None:
+    config = make_config(run={"owner": OWNER.peer_id, "total_rounds": 4000})
+    world = World.start(config, {1: make_join(), 2: make_join([Role.WITNESS])})
+    world.run_until(Phase.TRAIN, rounds=2)
+    leave(world, FOUNDER)
+    expect_pause(world)
+    world.decide(make_admit(world, NEWCOMER, make_code(world.run_id).ticket(NEWCOMER)))
+    world.run_until(Phase.TRAIN)
+    assert world.state.param_roots == param_roots(world.state.closed_count)
+
+
+def test_stranger_settles_no_root_without_a_holder_that_has_no_vote() -> None:
+    world = start(0, 1, 1)
+    add_voting_stranger(world)
+    delegate = identity(10)
+    join_with(world, delegate, make_code(world.run_id, inviter=identity(2)))
+    close_rounds(world, 4)
+    leave(world, FOUNDER)
+    agreed_round = world.state.param_round
+    close_rounds(world, 2)
+    assert world.state.param_round == agreed_round
+
+    world.run_until(Phase.COOLDOWN)
+    finals = world.statements().attestations
+    others = [signed for signed in finals if signed.sender != delegate.peer_id]
+    assert make_close_epoch(world.state, others, ()) is None
+    world.run_until(Phase.TRAIN)
+    assert world.state.param_roots == param_roots(world.state.closed_count)
 
 
 def test_full_model_cannot_be_dropped_while_it_trains() -> None:
