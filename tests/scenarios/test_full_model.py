@@ -126,6 +126,19 @@ def test_students_wait_for_their_teacher_through_their_own_restart(
     assert has_always_had_full_root(students[1])
 
 
+def test_new_invitee_takes_over_where_only_a_witness_waits(world: World) -> None:
+    full, witness = world.add(0), world.add(None)
+    config = world.start_run(tiny_run())
+    world.until_round(4)
+    leave(world, full)
+    until_waiting(world, full, witness)
+    world.point_code_at(config, witness)
+    invitee = world.join(world.add(0))
+    world.until_training(invitee)
+    world.expect_one_root()
+    assert has_always_had_full_root(witness)
+
+
 def test_ejection_of_the_last_holder_drops_the_full_model(world: World) -> None:
     full, *narrow = start_mixed(world, (1, 1))
     full.kill()
