@@ -55,7 +55,9 @@ class Distributor:
         self._snapshot: Snapshot | None = None
         self._step = 0
         self._has_trained = False
-        self._is_indivisible = False
+        # These cover all steps so far, because an epoch's last step may be unusually small.
+        self._has_several_batches = False
+        self._has_several_rows = False
 
     def train(self, batches: Sequence[Any]) -> list[Outcome]:
         """Add the gradient of some micro-batches to `.grad`, and return the loss of each part."""
@@ -160,16 +162,20 @@ class Distributor:
             return units, Plan(units.works, slice(None))
         transfers_s = self._estimate_transfers(self._list_free())
         plan = self._training.plan(units.works, transfers_s)
-        self._is_indivisible = len(units) == 1
+        self._has_several_batches |= len(units) > 1
         if self._checker.can_split is False:
             return units, plan
         with self._pool.supervised():
             rows = Units(batches, [self._passes.split(batch) for batch in batches])
-            self._is_indivisible = len(rows) == 1
+            self._has_several_rows |= len(rows) > 1
             finer = self._training.plan(rows.works, transfers_s)
             if finer.due_s < _SPLIT_GAIN * plan.due_s and self._checker.test_splitting(batches[0]):
                 return rows, finer
         return units, plan if self._pool.stop_reason is None else Plan(units.works, slice(None))
+
+    def _can_divide_steps(self) -> bool:
+        can_split_rows = self._has_several_rows and self._checker.can_split is not False
+        return self._has_several_batches or can_split_rows
 
     def _make_task(self, parts: list[Part], prompts: dict[str, Tensor] | None = None) -> Task:
         # Equally seeded scripts would otherwise draw equal dropout masks and rollouts.
@@ -318,7 +324,7 @@ class Distributor:
                     f", and it would compute for {show_duration(speed.unit_s * sum(plan.works))}"
                 )
             cause = f"this machine needs {single} for a step's {what}, {cause}"
-            if planner is self._training and self._is_indivisible:
+            if planner is self._training and not self._can_divide_steps():
                 cause = "a step is a single batch that cannot be split by rows"
             self._pool.warn_once(
                 (what, worker.name),
