@@ -182,8 +182,10 @@ def _pass(state: State, signer: PeerId, verdict: Verdict, account: Account) -> S
     passed = account
     if not rounds or verdict.round >= rounds[-1] + state.rules.intervals.short_rounds:
         passed = replace(passed, passed_rounds=(*rounds, verdict.round)[-_KEPT_PASSES:])
-    if not account.is_proven and signer not in account.passed_by:
-        passed = replace(passed, passed_by=(*account.passed_by, signer))
+    if not account.is_proven:
+        if signer not in account.passed_by:
+            passed = replace(passed, passed_by=(*account.passed_by, signer))
+        # The earlier signers can suffice by now, if other judges have left since they signed.
         if len(passed.passed_by) >= count_needed_passes(state, verdict.peer, verdict.tier):
             passed = replace(passed, passed_by=(), is_proven=True)
     if passed == account:

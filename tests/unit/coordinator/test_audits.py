@@ -337,6 +337,19 @@ def test_a_trainer_is_proven_by_more_than_f_members_or_all_its_judges(
     assert CHEAT not in list_unaudited(world.state)
 
 
+@pytest.mark.slow
+def test_a_second_pass_of_one_judge_proves_a_trainer_once_the_other_judge_has_left() -> None:
+    world = start((0, 0, 0, 1))
+    record(world, [FOUNDER], make_verdict(CHEAT, 1))
+    with pytest.raises(Rejected, match="such a pass"):
+        record(world, [FOUNDER], make_verdict(CHEAT, 2))
+    withdraw(world, identity(3))
+    begin_next_epoch(world)
+    assert CHEAT in list_unaudited(world.state)
+    record(world, [FOUNDER], make_verdict(CHEAT, 2))
+    assert CHEAT not in list_unaudited(world.state)
+
+
 def test_the_only_holder_of_the_full_model_does_not_prove_a_smaller_tier_alone() -> None:
     world = start((0, 1, 1, 1))
     with pytest.raises(Rejected, match="no peer keeps work"):
