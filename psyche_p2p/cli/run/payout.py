@@ -121,7 +121,7 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
     columns = ("peer", "name", ">points", ">amount")
     print_sheets([Sheet(f"shares of {statement.amount}", columns, tuple(rows))], sys.stdout)
     if unaudited:
-        click.echo(f"no other member has audited the work of {', '.join(unaudited)}")
+        click.echo(f"too few other members have audited the work of {', '.join(unaudited)}")
     click.echo(
         f"for the points that vested from period {statement.since_epoch} to "
         f"{statement.until_epoch}, by the verified log up to block {statement.height}: {status}"

@@ -219,7 +219,8 @@ def test_result_lists_own_audits_and_the_trainers_left_out(
     result = replace(trained, history=history, other_trainers=(anna, ben), left_out=(anna,))
     conclude(result, tmp_path / "events", tmp_path / "out")
     printed = " ".join(capsys.readouterr().out.split())
-    assert "anna: 1 passed, 2 abstained Audited here ben: never Left out anna:" in printed
+    audits = "anna: 1 passed, 2 abstained Audited here ben: no audit by this machine"
+    assert f"{audits} Left out anna:" in printed
 
 
 def test_result_names_unaudited_trainers_and_a_failed_audit(
