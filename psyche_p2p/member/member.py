@@ -229,6 +229,11 @@ class MemberCore:
         return self.state.phase is Phase.FINISHED
 
     @property
+    def is_leaving(self) -> bool:
+        """True once this peer has been told to leave the run."""
+        return self._membership.is_leaving
+
+    @property
     def last_audit(self) -> AuditAtOnce | None:
         """The last audit that this peer has requested, for as long as it is needed."""
         return self._audits.last.running

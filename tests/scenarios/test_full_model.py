@@ -81,6 +81,13 @@ def test_run_waits_for_its_last_holder(
     assert not narrow.seen(events.Stalled)[-1].cause
 
 
+def test_departing_holder_does_not_wait_for_itself_while_it_saves(world: World) -> None:
+    full, *_ = start_mixed(world, (1, None))
+    full.device.weights_s = 15
+    leave(world, full)
+    assert not full.has_logged("run stalled")
+
+
 @pytest.mark.ci_cases("COOLDOWN-crash", "WAITING_FOR_MEMBERS-leave")
 @pytest.mark.parametrize("go_away", [leave, crash])
 @pytest.mark.parametrize("phase", ["COOLDOWN", "WAITING_FOR_MEMBERS", "WARMUP"])

@@ -40,7 +40,7 @@ async def watch_stalls(
     home: Path,
     emit: Callable[[Stalled], None],
 ) -> None:
-    """Report each change in what the run waits for, until cancelled.
+    """Report each change in what the run waits for, until this peer leaves.
 
     While no block comes, the voters are called: a long round has no votes to reveal a dead voter.
     A cause counts once it has been seen twice in a row.
@@ -53,6 +53,8 @@ async def watch_stalls(
         await asyncio.sleep(_WATCH_S * compute_slowdown(len(directory.members())))
         if member.state.height == height:
             answering = await _call_needed(member.state, client, directory)
+        if member.is_leaving:  # it would report its own absence while it saves its model
+            return
         state = member.state
         if state.height == height:  # no block has come during the calls either
             here = answering - set(member.awaited)  # a voter may answer, and yet not vote
