@@ -37,6 +37,14 @@ def test_trainer_that_holds_the_round_up_does_not_name_itself_as_another_peer(wo
     assert (waiting.reason, waiting.peers) == ("own work", ())
 
 
+def test_trainer_that_is_as_slow_as_another_calls_itself_this_machine(world: World) -> None:
+    founder, friend = start_run(world, (0, 0))
+    world.until_round(1)
+    for machine in (founder, friend):
+        machine.device.tokens_per_s = 0.1
+    assert until_told(world, founder).cause.endswith(f"the updates of {friend} and this machine")
+
+
 def test_founder_says_only_how_many_machines_are_missing(world: World) -> None:
     """Its start takes so long that the report of a wait is due before that of the stall."""
     founder = world.add()

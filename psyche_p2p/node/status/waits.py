@@ -152,7 +152,7 @@ class WaitWatch:
         if member.lacks_weights:
             return Waiting("catching up", "this machine's weights are behind the run's", ())
         exclusion = self._explain_exclusion(state, member.peer) if is_moving else None
-        waiting = exclusion or _explain_standstill(state, member.mempool.statements())
+        waiting = exclusion or _explain_standstill(state, member.mempool.statements(), member.peer)
         if waiting.reason == "updates" and waiting.peers == (member.peer,):
             return Waiting("own work", "this machine is still training on its batch", ())
         return waiting
@@ -172,7 +172,7 @@ class WaitWatch:
         return None
 
 
-def _explain_standstill(state: State, statements: Statements) -> Waiting:
+def _explain_standstill(state: State, statements: Statements, me: PeerId) -> Waiting:
     """Say whose statements the run's next step lacks."""
     if state.phase in (Phase.WAITING_FOR_MEMBERS, Phase.PAUSED):
         return Waiting("admission", explain_wait(state) or "training is about to begin", ())
@@ -180,8 +180,17 @@ def _explain_standstill(state: State, statements: Statements) -> Waiting:
         return Waiting("admission", "waiting for a holder of the full model", state.full_holders)
     for reason, cause, peers in _list_needs(state, statements):
         if peers:
-            return Waiting(reason, cause.format(name_peers(state, peers)), tuple(sorted(peers)))
+            names = _name_awaited(state, peers, me)
+            return Waiting(reason, cause.format(names), tuple(sorted(peers)))
     return Waiting("agreement", "the voters have not agreed on the run's next step", ())
+
+
+def _name_awaited(state: State, peers: set[PeerId], me: PeerId) -> str:
+    """Join the peers' names, without this peer's own, which would read as another machine's."""
+    if peers == {me}:
+        return "this machine"
+    others = name_peers(state, peers - {me})
+    return f"{others} and this machine" if me in peers else others
 
 
 def _list_needs(
