@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import EpochIndex, PeerId
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
 from psyche_p2p.wire import Phase, Role
@@ -16,6 +17,7 @@ _BACKOFF = 4
 
 The trainer is benchmarked in an epoch's 1st, 4th, 16th, ... idle round.
 """
+_log = get_logger(__name__)
 
 
 class IdleWatch:
@@ -38,6 +40,7 @@ class IdleWatch:
         self._emit = emit
         self._measure = measure
         self._told: set[events.IdleReason] = set()
+        self._is_reported_idle = False
         self._idle_epoch: EpochIndex | None = None
         self._has_trained = False
         self._idle_rounds = 0  # the idle rounds so far in this epoch
@@ -52,6 +55,9 @@ class IdleWatch:
             return
         opened = after.open_rounds[-1]
         if any(self._me in (slot.trainer, slot.teacher) for slot in opened.slots):
+            if self._is_reported_idle:
+                _log.info("this peer has been assigned samples", step=opened.round + 1)
+            self._is_reported_idle = False
             self._has_trained = True
             return
         if self._idle_epoch != after.epoch:
@@ -68,6 +74,7 @@ class IdleWatch:
             self._measure()
         if idle.reason not in self._told:
             self._told.add(idle.reason)
+            self._is_reported_idle = True
             self._emit(idle)
 
 

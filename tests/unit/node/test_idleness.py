@@ -69,3 +69,21 @@ def test_other_reasons_are_told_apart(changes: dict[str, Any], reason: str) -> N
     me = replace(fast, **changes)
     state = with_members(world.state, {me.peer: me})
     assert explain_idleness(state, state.open_rounds[-1], me, CONFIG).reason == reason
+
+
+def test_trainer_that_was_reported_idle_says_once_that_it_has_samples(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level("INFO", "psyche_p2p")
+    world = start()
+    world.run_until(Phase.WARMUP)
+    before = world.state
+    world.run_until(Phase.TRAIN)
+    without_slots = replace(world.state.open_rounds[-1], slots=())
+    idle = IdleWatch(FAST, CONFIG, lambda _: None, lambda: None)
+    idle.on_block(before, world.state)
+    idle.on_block(before, replace(world.state, open_rounds=(without_slots,)))
+    assert not caplog.text
+    for _ in range(2):
+        idle.on_block(before, world.state)
+    assert caplog.text.count("has been assigned samples") == 1
