@@ -24,7 +24,7 @@ from psyche_p2p.remote.fleet import Fleet
 from psyche_p2p.remote.host import HostNode, HostScript
 from psyche_p2p.remote.jobs import Plan, choose_hosts_card, plan_peer, plan_script, read_variables
 from psyche_p2p.remote.machines import Remote, parse_machines
-from psyche_p2p.remote.selection import Selection, select_files
+from psyche_p2p.remote.selection import select_files
 from psyche_p2p.runs.creation.request import OWNER_DECIDES_KEY, OWNER_DECIDES_PRICE
 from psyche_p2p.script.session import say
 
@@ -89,18 +89,18 @@ def show_files(words: Sequence[str], home: Path) -> None:
         selection = select_files(Path.cwd(), arguments, home)
     for line in selection.list_decisions():
         click.echo(make_printable(line))
-    _say_notices(selection, arguments.outside)
+    _say_notices(selection.list_notices(is_dry_run=True), arguments.outside)
     say(f"--on would copy {selection.describe(selection.listing.files)}")
 
 
 def _tell_of_files(plan: Plan) -> None:
     job = next((job for machine, job in plan.jobs.items() if isinstance(machine, Remote)), None)
     if job is not None:
-        _say_notices(plan.selection, job.required)
+        _say_notices(plan.selection.list_notices(), job.required)
 
 
-def _say_notices(selection: Selection, outside: Sequence[str]) -> None:
-    for notice in selection.list_notices():
+def _say_notices(notices: Sequence[str], outside: Sequence[str]) -> None:
+    for notice in notices:
         say(notice)
     if outside:
         say(

@@ -96,7 +96,7 @@ class Selection:
         files = "1 file" if count == 1 else f"{count:,} files"
         return f"{files}, {show_bytes(sum(sizes.values()))}: {largest}" if count else files
 
-    def list_notices(self) -> list[str]:
+    def list_notices(self, *, is_dry_run: bool = False) -> list[str]:
         """Return what the user should know before the files are copied to another machine."""
         notices = []
         groups = dict(self.left_out)
@@ -110,10 +110,10 @@ class Selection:
             )
         if groups:
             shown = (f"{show_some(names, _NAMED)} ({why.value})" for why, names in groups.items())
-            notices.append(
-                f"not copied: {'; '.join(shown)}. --dry-run lists all, and a line !PATH in "
-                f"{IGNORE_FILE} adds a path"
-            )
+            advice = f"To copy such a path, add a line !PATH to {IGNORE_FILE}"
+            if not is_dry_run:
+                advice += "; --dry-run lists them all"
+            notices.append(f"not copied: {'; '.join(shown)}. {advice}")
         if settings := [name for name in self.listing.withheld if _is_dotenv(self.root / name)]:
             notices.append(
                 f"the settings in {show_some(settings, _NAMED)} do not reach workers on other "

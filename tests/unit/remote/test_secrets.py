@@ -143,7 +143,10 @@ def test_dry_run_lists_everything_and_starts_nothing(
     monkeypatch.chdir(root)
     monkeypatch.setattr(subprocess.Popen, "__init__", None)
     assert run("launch", "--on", "pc2", "--dry-run", "train.py", "--data", "data") == 0
-    assert capsys.readouterr().out.splitlines() == [
+    printed = capsys.readouterr()
+    assert "not copied: out" in printed.err
+    assert "--dry-run" not in printed.err
+    assert printed.out.splitlines() == [
         "copy      data/\N{REPLACEMENT CHARACTER}c (37 B, seems to hold a token)",
         "copy      train.py (16 B)",
         "withhold  env.sh (likely secrets)",
