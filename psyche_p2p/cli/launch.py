@@ -7,8 +7,10 @@ import json
 import os
 import re
 import shlex
+import shutil
 import signal
 import socket
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, fields
 from functools import partial
@@ -29,6 +31,7 @@ from psyche_p2p.launcher.process import ChildScript, ParentScript, Script, end_l
 from psyche_p2p.launcher.worker import Worker
 from psyche_p2p.node.options import PeerOptions, find_host_name, parse_listen, parse_name
 from psyche_p2p.node.storage.home import DEFAULT_HOME
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.remote.snapshot import remove_abandoned_snapshots
 from psyche_p2p.script.environment import (
     HOST_OPTIONS_VARIABLE,
@@ -179,7 +182,12 @@ def launch(script: str | None, arguments: tuple[str, ...], **args: Any) -> int:
     The exit code is the script's own. A worker exits with 3 if the host refuses it, and with 6 if
     the host finishes without it.
     """
-    args["home"] = args["home"].expanduser()
+    if os.environ.get("PSYCHE_OPTIONS"):  # ignoring it could drop a restriction such as --listen
+        raise ConfigError(
+            "PSYCHE_OPTIONS was removed",
+            "unset it, and pass the options to `psyche-peer launch`, or as attach(options=[...])",
+        )
+    args["home"] = open_home(args["home"]).path
     if args["notebook"]:
         click.echo(f"import sys; sys.path.insert(0, {str(prepare_injection(args['home']))!r})")
         return 0
@@ -191,11 +199,6 @@ def launch(script: str | None, arguments: tuple[str, ...], **args: Any) -> int:
         raise ConfigError("--on is for the host", f"leave out --join and ${JOIN_VARIABLE}")
     if args["variables"] and not args["guests"]:
         raise click.UsageError("--env is for the machines of --on")
-    if os.environ.get("PSYCHE_OPTIONS"):  # ignoring it could drop a restriction such as --listen
-        raise ConfigError(
-            "PSYCHE_OPTIONS was removed",
-            "unset it, and pass the options to `psyche-peer launch`, or as attach(options=[...])",
-        )
     if args["dry_run"]:
         from psyche_p2p.cli.guests import show_files  # late, for a quick start without it
 
@@ -267,7 +270,7 @@ def _advise_resuming(words: Sequence[str], args: Mapping[str, Any]) -> str:
     if any(map(_SECRET.search, words)) or any("=" in text for text in args["variables"]):
         return "the same command, and --resume after the word launch"
     context = click.get_current_context()
-    command = ["psyche-peer", "launch", "--resume"]
+    command = [_name_program(), "launch", "--resume"]
     for option in context.command.params:
         name = str(option.name)
         is_typed = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
@@ -279,3 +282,10 @@ def _advise_resuming(words: Sequence[str], args: Mapping[str, Any]) -> str:
             for value in args[name] if option.multiple else [args[name]]:
                 command += [option.opts[0], str(value)]
     return shlex.join([*command, *words])
+
+
+def _name_program() -> str:
+    """Return how the user's shell reaches this command, which may be outside its environment."""
+    path = sys.argv[0]
+    is_called_by_path = Path(path).name == "psyche-peer" and shutil.which("psyche-peer") != path
+    return path if is_called_by_path else "psyche-peer"

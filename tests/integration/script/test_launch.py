@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import socket
+import sys
 import venv
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +12,7 @@ from random import Random
 
 import psutil
 import pytest
-from lab.scripts.machines import PATIENCE_S, Machines, Script, open_machines
+from lab.scripts.machines import LAUNCHER_OPTIONS, PATIENCE_S, Machines, Script, open_machines
 
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.crypto.identity import Identity
@@ -136,6 +137,16 @@ def test_host_without_a_network_runs_unless_it_must_wait(machines: Machines) -> 
         script.read("(?s)no worker can join.*is already in use.*The Zen of Python")
         waiting = machines.launch("host", "--machines", 2, *words)
         assert waiting.process.wait(PATIENCE_S) == ExitCode.RESOURCES
+
+
+def test_advice_keeps_the_path_of_a_command_that_the_shell_would_not_find(
+    machines: Machines, tmp_path: Path
+) -> None:
+    (path := tmp_path / "t.py").write_text("import os; print(os.environ['PSYCHE_RESUME_COMMAND'])")
+    program = tmp_path / "psyche-peer"
+    program.symlink_to(Path(sys.executable).with_name(program.name))
+    host = machines.run("host", program, "launch", *LAUNCHER_OPTIONS, path)
+    host.read(f"{program} launch --resume ")
 
 
 def test_advice_repeats_the_command_but_no_secret(machines: Machines, tmp_path: Path) -> None:

@@ -54,6 +54,8 @@ WITH_HOME = (
     "join --follow --service",
     "witness",
     "start my-run --on pc2",
+    "launch -m train",
+    "launch --notebook",
     "run status",
     "run invite",
     "run invite --list",
@@ -176,7 +178,7 @@ def test_every_command_refuses(line: str, origin: str, capsys: pytest.CaptureFix
 def test_no_command_with_a_home_is_missing_above() -> None:
     for name, command in list_commands(cli):
         has_home = any(parameter.name == "home" for parameter in command.params)
-        if has_home and name not in ("doctor", "launch"):  # one reports it, the other reads no run
+        if has_home and name != "doctor":  # which reports the home instead
             assert any(line.startswith(name) for line in WITH_HOME), name
 
 
