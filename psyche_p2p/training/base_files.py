@@ -78,7 +78,8 @@ def fetch_base(
     pause_s = _FIRST_PAUSE_S
     for line in model.lora.files:
         while not files.fetch(line):
-            if pause_s in (_FIRST_PAUSE_S, _LONGEST_PAUSE_S):
+            # The first failures are normal: the founder may still be loading the model.
+            if pause_s == _LONGEST_PAUSE_S:
                 _log.warning("no peer serves the base model yet; give a local copy with --base")
             pause(pause_s)
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)

@@ -92,6 +92,22 @@ def test_corrupt_file_is_fetched_again_from_another_peer(
     assert [path.read_bytes() for path in (tmp_path / "base").iterdir()] == [DATA]
 
 
+def test_only_a_long_wait_for_peers_causes_a_warning(
+    tmp_path: Path, model: ModelConfig, hub: WebServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    quiet_s: list[float] = []
+
+    def pause(seconds: float) -> None:
+        if "no peer serves the base model" in caplog.text:
+            raise InterruptedError
+        quiet_s.append(seconds)
+        assert sum(quiet_s) < 60
+
+    with pytest.raises(InterruptedError):
+        fetch_base(tmp_path / "base", model, hub.address, pause)
+    assert sum(quiet_s) >= 30
+
+
 def test_partial_download_is_resumed(tmp_path: Path, model: ModelConfig, peers: Peers) -> None:
     (tmp_path / "base").mkdir()
     (tmp_path / "base" / f"{NAME}.partial").write_bytes(DATA[:PIECE_BYTES])
