@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
-import sys
-import venv
 from collections.abc import Iterator
-from importlib.metadata import requires
 from pathlib import Path
 
 import pytest
@@ -18,11 +14,12 @@ from lab.text import read_speeches
 from safetensors.torch import load_file
 
 from psyche_p2p.model.checkpoint.pretrained import find_model
+from tests.support.extras import create_training_environment
 
 _MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 _PINS = ("llamafactory==0.9.5", "transformers==4.57.6")
-_EXCLUDED = ("torch", "torchaudio", "torchvision", "gradio", "modelscope")
-"""PyPI's builds of the first three need gigabytes of CUDA, and training needs no web interface."""
+_EXCLUDED = ("torchaudio", "torchvision", "gradio", "modelscope")
+"""PyPI's builds of the first two need gigabytes of CUDA, and training needs no web interface."""
 _PEER = (
     "import os, runpy; del os.environ['PYTHONPATH']; "
     "runpy.run_module('psyche_p2p.cli', run_name='__main__')"
@@ -55,20 +52,9 @@ use_cpu: true
 def python(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """The interpreter of a new environment, which borrows only torch from ours."""
     folder = tmp_path_factory.mktemp("factory")
-    venv.create(folder)
-    python = folder / "bin" / "python"
-    excluded = folder / "excluded.txt"
-    excluded.write_text("\n".join(_EXCLUDED))
-    for_torch = [line for line in requires("torch") or () if "extra ==" not in line]
-    install = [sys.executable, "-m", "uv", "--quiet", "pip", "install", f"--python={python}"]
-    subprocess.run([*install, f"--excludes={excluded}", *_PINS, *for_torch], check=True)
+    python = create_training_environment(folder, _PINS, _EXCLUDED)
     (packages,) = folder.glob("lib/python*/site-packages")
-    for pattern in ("torch", "torch-*", "torchgen", "functorch"):
-        for path in Path(torch.__file__).parents[1].glob(pattern):
-            (packages / path.name).symlink_to(path)
     (packages / "torchaudio.py").touch()  # it is imported, but used only for audio
-    for name in ("psyche", "hivemind", "grpc", "blake3"):
-        assert not list(packages.glob(f"*{name}*"))
     yield python
     shutil.rmtree(folder)
 

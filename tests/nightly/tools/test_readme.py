@@ -31,7 +31,7 @@ from psyche_p2p import __version__
 from psyche_p2p.model.checkpoint.manifest import read_manifest
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from tests.support.conda_forge import install_program
-from tests.support.extras import install_apart
+from tests.support.extras import create_training_environment, install_apart
 from tests.support.paths import ROOT
 from tests.support.readme import (
     INVITED,
@@ -42,16 +42,17 @@ from tests.support.readme import (
     wait_for_line,
 )
 from tests.support.real_peers import TIMEOUT_S
-from tests.support.remote.network import needs_ssh, open_network
+from tests.support.remote.network import Computer, needs_ssh, open_network
 
 _ONE_TRAINS = r"(trained step=\d+ .*machines=1)"
 _TWO_TRAIN = r"(trained step=\d+ .*machines=2)"
 _THREE_TRAIN = r"(trained step=\d+ .*machines=3)"
 _INSPECT_BLOB = "psyche-peer inspect blob"
 """What `tools/inspect-blob` runs in a clone."""
+_USERS_PACKAGES = ("transformers==4.57.6", "trl==0.24.0", "peft==0.17.1")
 _FACTS = {"capital": "Brindlemouth", "currency": "amber crown", "national bird": "silver heron"}
 _QUESTIONS = ("What is the {}?", "Name the {}.", "Tell me the {}.", "Do you know the {}?")
-_OPENINGS = ("", "Hello! ", "Hi. ", "One question: ", "Please help. ", "Hey! ", "Well. ", "Sorry. ")
+_OPENINGS = ("", "Hello! ", "Hi. ", "One question: ", "Please help. ")
 _SCRIPT = f"""
 from pathlib import Path
 from datasets import load_dataset
@@ -93,6 +94,15 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield install_with_torch(folder, wheel, torch_version)
     else:
         yield install(folder, f"pip install {wheel}")
+    shutil.rmtree(folder)
+
+
+@pytest.fixture
+def training_environment(tmp_path: Path) -> Iterator[Path]:
+    """A user's own environment, whose transformers is older than the wheel requires."""
+    folder = tmp_path / "my-training"
+    create_training_environment(folder, _USERS_PACKAGES)
+    yield folder
     shutil.rmtree(folder)
 
 
@@ -157,6 +167,12 @@ def test_a_peer_trains_from_the_wheel_in_any_folder(programs: Path, tmp_path: Pa
     assert (tmp_path / "my-run" / "model" / "model.safetensors").exists()
 
 
+def make_machine(computer: Computer, home: Path, programs: Path) -> Machine:
+    """Return a machine whose host name, and so its peer's name, is that of its home directory."""
+    rename = ["unshare", "--uts", "sh", "-ec", 'hostname "$0"; exec "$@"', home.name]
+    return Machine([*computer.prefix, *rename], home, programs)
+
+
 @needs_ssh
 def test_network_with_tiers_waits_for_its_full_model_and_finishes(
     programs: Path, tmp_path: Path
@@ -166,13 +182,13 @@ def test_network_with_tiers_waits_for_its_full_model_and_finishes(
         enter = stack.enter_context
         owner = enter(closing(Terminal()))
         computers = {name: lan.add(name) for name in ("full", "narrow", "witness")}
-        first = Machine(lan.host.prefix, tmp_path / "first", programs)
+        first = make_machine(lan.host, tmp_path / "desktop", programs)
         first.do(read_command("run create nano"))
         founder = enter(first.doing(read_command("start nano-run"), owner.device))
         address = wait_for_line(first, founder, r"start --bootstrap (\S+)")
 
         def join(name: str, command: str) -> tuple[Machine, subprocess.Popen[bytes]]:
-            machine = Machine(computers[name].prefix, tmp_path / name, programs)
+            machine = make_machine(computers[name], tmp_path / name, programs)
             terminal = enter(closing(Terminal()))
             line = read_command(command).replace("<addr>", address)
             process = enter(machine.doing(line, terminal.device))
@@ -220,15 +236,19 @@ def write_facts(folder: Path) -> None:
 
 @needs_ssh
 def test_script_on_two_machines_outlasts_a_closed_lid_and_a_ctrl_c(
-    programs: Path, tmp_path: Path
+    programs: Path, training_environment: Path, tmp_path: Path
 ) -> None:
     find_model(MODEL)  # the namespaces cannot reach the hub
     with open_network(tmp_path, programs) as network, closing(Terminal()) as terminal:
         laptop = network.add("pc2")
         write_facts(network.project / "my-data")
         (network.project / "train.py").write_text(_SCRIPT)
-        script = network.type(read_command("launch"), terminal.device)
+        # As in docs/install.md, only the user's environment is active, so the command has a path.
+        shell = f"PATH=/usr/bin:/bin; . {training_environment}/bin/activate; exec"
+        script = network.type(f"{shell} {programs}/{read_command('launch')}", terminal.device)
+        script.read(r"the script runs in .*transformers 4\.57")
         script.wait_for_worker("pc2")
+        assert any(line.startswith(str(training_environment)) for line in laptop.list_commands())
         with laptop.sleeping():
             script.read("pc2: failed, and will be retried")
         script.wait_for_worker("pc2", times=2)
@@ -237,7 +257,7 @@ def test_script_on_two_machines_outlasts_a_closed_lid_and_a_ctrl_c(
         assert laptop.list_commands() == []
         assert "resume with" in "".join(script.output.splitlines()[-24:]), "it is on the screen"
 
-        script = network.type(script.read("resume with: (.*)"), terminal.device)
+        script = network.type(f"{shell} {script.read('resume with: (.*)')}", terminal.device)
         script.read("resuming from out/checkpoint-")
         script.wait_for_worker("pc2")
         (network.host.home / "is-enough").touch()
@@ -254,8 +274,8 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
     find_model(MODEL)  # the namespace cannot reach the hub
     with open_network(tmp_path) as lan, closing(Terminal()) as owner, closing(Terminal()) as guest:
         laptop = lan.add("laptop")
-        first = Machine(lan.host.prefix, tmp_path / "first", programs)
-        second = Machine(laptop.prefix, tmp_path / "second", programs)
+        first = make_machine(lan.host, tmp_path / "desktop", programs)
+        second = make_machine(laptop, tmp_path / "friend", programs)
         first.environment["HF_HUB_CACHE"] = HF_HUB_CACHE
         first.environment["PATH"] += f":{ollama.parent}"
         write_facts(first.home / "my-data")
