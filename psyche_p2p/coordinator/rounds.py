@@ -412,19 +412,15 @@ def _seal(state: State, opened: OpenRound, result: RoundResult) -> SealedRound:
         patience_ms=patience_ms,
         deadline_ms=state.time_ms + patience_ms + most_ms,
         transfer_ms=_settle_transfer_ms(state, result),
-        planned_ms=_revise_planned_ms(state, opened, result),
+        reported_ms=_compute_reported_ms(state, opened, result),
     )
 
 
-def _revise_planned_ms(state: State, opened: OpenRound, result: RoundResult) -> int:
-    """Return the round's planned training time, or more if its trainers report lower speeds.
+def _compute_reported_ms(state: State, opened: OpenRound, result: RoundResult) -> int:
+    """Return the round's training time at the speeds that its updates report; 0 if unknown.
 
-    Shares follow a machine that slows down only over several rounds. The planner must not take its
-    longer training for communication overhead, since larger rounds would not help. As in the
-    turnaround, the f slowest trainers are ignored.
+    As in the turnaround, the f slowest trainers are ignored.
     """
-    if not opened.planned_ms:
-        return 0
     times_us = []
     for index, contribution in result.accepted.items():
         slot = opened.slots[index]
@@ -436,7 +432,7 @@ def _revise_planned_ms(state: State, opened: OpenRound, result: RoundResult) -> 
             cost = estimate_cost(state.rules, reported, opened.local_steps)
             times_us.append(cost.compute_time_us(slot.batch.size))
     longest_us = max(sorted(times_us, reverse=True)[opened.fault_bound :], default=0)
-    return max(opened.planned_ms, min(longest_us // _US_PER_MS, state.rules.max_round_ms))
+    return min(longest_us // _US_PER_MS, state.rules.max_round_ms)
 
 
 def _settle_transfer_ms(state: State, result: RoundResult) -> int:

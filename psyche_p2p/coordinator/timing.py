@@ -48,7 +48,9 @@ def measure_round(state: State, sealed: SealedRound) -> RoundTiming:
     if fastest is not None and samples and not is_alone(state):
         alone_us = estimate_cost(rules, fastest, opened.local_steps).compute_time_us(samples)
         alone_ms = max(1, alone_us // _US_PER_MS)
-    return RoundTiming(max(1, round_ms), sealed.planned_ms, sealed.transfer_ms, alone_ms)
+    return RoundTiming(
+        max(1, round_ms), opened.planned_ms, sealed.transfer_ms, alone_ms, sealed.reported_ms
+    )
 
 
 def is_alone(state: State) -> bool:

@@ -308,6 +308,8 @@ class RoundTiming:
     """The time for which its updates were in transit."""
     alone_ms: int | None
     """The time in which the fastest machine alone would have trained its samples, if known."""
+    reported_ms: int = 0
+    """Its training time at the speeds that its updates report; 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -349,8 +351,8 @@ class SealedRound:
     """From this time on, the round may close with void shards."""
     transfer_ms: int = 0
     """The time for which its updates were in transit."""
-    planned_ms: int = 0
-    """Its planned training time, revised by the speeds that its updates state; 0 if unknown."""
+    reported_ms: int = 0
+    """Its training time at the speeds that its updates report; 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -514,16 +514,18 @@ class ClosedRound(_message.Message):
     def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., delegations: _Optional[_Iterable[_Union[Delegation, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ...) -> None: ...
 
 class RoundTiming(_message.Message):
-    __slots__ = ("round_ms", "planned_ms", "transfer_ms", "alone_ms")
+    __slots__ = ("round_ms", "planned_ms", "transfer_ms", "alone_ms", "reported_ms")
     ROUND_MS_FIELD_NUMBER: _ClassVar[int]
     PLANNED_MS_FIELD_NUMBER: _ClassVar[int]
     TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
     ALONE_MS_FIELD_NUMBER: _ClassVar[int]
+    REPORTED_MS_FIELD_NUMBER: _ClassVar[int]
     round_ms: int
     planned_ms: int
     transfer_ms: int
     alone_ms: int
-    def __init__(self, round_ms: _Optional[int] = ..., planned_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., alone_ms: _Optional[int] = ...) -> None: ...
+    reported_ms: int
+    def __init__(self, round_ms: _Optional[int] = ..., planned_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., alone_ms: _Optional[int] = ..., reported_ms: _Optional[int] = ...) -> None: ...
 
 class Sizing(_message.Message):
     __slots__ = ("bits", "growth", "since_round", "reason", "timings", "before", "before_bits", "futile_permille", "probe_round", "catch_up_rounds")
@@ -550,22 +552,22 @@ class Sizing(_message.Message):
     def __init__(self, bits: _Optional[int] = ..., growth: _Optional[int] = ..., since_round: _Optional[int] = ..., reason: _Optional[_Union[SizeReason, str]] = ..., timings: _Optional[_Iterable[_Union[RoundTiming, _Mapping]]] = ..., before: _Optional[_Union[RoundTiming, _Mapping]] = ..., before_bits: _Optional[int] = ..., futile_permille: _Optional[int] = ..., probe_round: _Optional[int] = ..., catch_up_rounds: _Optional[int] = ...) -> None: ...
 
 class SealedRound(_message.Message):
-    __slots__ = ("closed", "pace_ms", "turnaround_ms", "patience_ms", "deadline_ms", "transfer_ms", "planned_ms")
+    __slots__ = ("closed", "pace_ms", "turnaround_ms", "patience_ms", "deadline_ms", "transfer_ms", "reported_ms")
     CLOSED_FIELD_NUMBER: _ClassVar[int]
     PACE_MS_FIELD_NUMBER: _ClassVar[int]
     TURNAROUND_MS_FIELD_NUMBER: _ClassVar[int]
     PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
     TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
-    PLANNED_MS_FIELD_NUMBER: _ClassVar[int]
+    REPORTED_MS_FIELD_NUMBER: _ClassVar[int]
     closed: ClosedRound
     pace_ms: int
     turnaround_ms: int
     patience_ms: int
     deadline_ms: int
     transfer_ms: int
-    planned_ms: int
-    def __init__(self, closed: _Optional[_Union[ClosedRound, _Mapping]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., patience_ms: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., planned_ms: _Optional[int] = ...) -> None: ...
+    reported_ms: int
+    def __init__(self, closed: _Optional[_Union[ClosedRound, _Mapping]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., patience_ms: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., reported_ms: _Optional[int] = ...) -> None: ...
 
 class Delegation(_message.Message):
     __slots__ = ("delegate", "principal")

@@ -101,13 +101,13 @@ def test_the_time_of_frequent_audits_is_not_taken_for_waiting(
 
 
 @pytest.mark.parametrize(("peers", "slowed", "factor"), [(2, 1, 2), (4, 1, 1), (4, 2, 2)])
-def test_planned_time_follows_the_speeds_of_more_than_f_trainers(
+def test_reported_time_follows_the_speeds_of_more_than_f_trainers(
     peers: int, slowed: int, factor: int
 ) -> None:
     run = start("muloco", peers=peers)
     run.world.speeds = {member.peer: 500 for member in run.world.state.members[:slowed]}
     run.play(1)
-    assert run.world.state.sizing.timings[-1].planned_ms == factor * TRAIN_MS
+    assert run.world.state.sizing.timings[-1].reported_ms == factor * TRAIN_MS
 
 
 def test_rounds_keep_their_size_while_shares_follow_a_much_slower_trainer() -> None:
