@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
+from statistics import median_low
 
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import BlobHash, PeerId
@@ -181,15 +182,25 @@ class Pieces:
                 self._give_receipt(self.shard)
         if not self._is_witness:
             return
+        typical_ms = self._measure_typical_half_ms()
         for place, update in self._updates.items():
             if update.vouched_count == len(self._vouched) or update.signed.sender == self._me:
                 continue
-            is_overdue = self._is_overdue(update, interval_ms)
+            is_overdue = self._is_overdue(update, typical_ms, interval_ms)
             for shard, vouched in enumerate(self._vouched):
                 if not _has_bit(vouched, place) and (is_overdue or self._lacks_seats(shard, place)):
                     self._fetch_committed(shard, place)
 
-    def _is_overdue(self, update: _Update, interval_ms: int) -> bool:
+    def _measure_typical_half_ms(self) -> int:
+        """Return the median time until half of an update's pieces were vouched for, or 0."""
+        times_ms = [
+            update.half_ms - update.seen_ms
+            for update in self._updates.values()
+            if update.half_ms is not None
+        ]
+        return median_low(times_ms) if times_ms else 0
+
+    def _is_overdue(self, update: _Update, typical_ms: int, interval_ms: int) -> bool:
         """Return True if some pieces take over three times as long as those that have arrived.
 
         While none has, the trainer's link is the likely cause, and more requests would slow it.
@@ -199,7 +210,9 @@ class Pieces:
             return True
         if update.half_ms is not None:
             margin_ms = interval_ms + min(_MAX_MARGIN_MS, self._state.usual_round_ms // 8)
-            return waited_ms >= 3 * (update.half_ms - update.seen_ms) + margin_ms
+            # Half of the pieces may have been first in the trainer's upload queue by chance.
+            half_ms = max(update.half_ms - update.seen_ms, typical_ms)
+            return waited_ms >= 3 * half_ms + margin_ms
         if update.vouched_ms is not None:  # a few early pieces say less about the rest
             return waited_ms >= 3 * (update.vouched_ms - update.seen_ms) + STALL_MS
         return False
