@@ -112,7 +112,8 @@ def test_fast_link_keeps_all_bits() -> None:
 
 @pytest.mark.nightly
 def test_rounds_return_to_their_size_when_the_link_recovers() -> None:
-    slow = replace(connect(replace(PRETRAINING, rounds=256), 100), uplinks=())
+    """Updates are applied at once: that time alone would keep utilization below the aim of 85%."""
+    slow = replace(connect(replace(PRETRAINING, rounds=256, apply_ms=0), 100), uplinks=())
     world = World(slow)
 
     def restore_bandwidth() -> None:
