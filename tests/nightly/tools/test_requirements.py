@@ -106,7 +106,7 @@ def test_two_trainers_learn_one_adapter_at_the_floors(
     model = write_chat_model(tmp_path / "model")
     (script := tmp_path / "train.py").write_text(_TRAINER)
     monkeypatch.setattr(sys, "executable", str(oldest_python))
-    launch = (*module_command("psyche_p2p.cli")[1:], "launch")
+    launch = (*module_command("psyche_p2p.cli")[1:], "launch", "--python", str(oldest_python))
     with open_machines(tmp_path) as machines:
         host = machines.run("host", *launch, "--machines", 2, script, model)
         guest = machines.run("guest", *launch, "--join", host.code, script, model)
