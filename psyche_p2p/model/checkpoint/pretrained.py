@@ -121,15 +121,24 @@ def find_files(source: str, files: Sequence[str], revision: str | None = None) -
     from huggingface_hub.errors import GatedRepoError, LocalEntryNotFoundError
     from huggingface_hub.utils.tqdm import tqdm
 
+    bars = ExitStack()
+
     class DelayedBar(tqdm):  # type: ignore[misc]
         """A progress bar that a cached model is too quick to show."""
 
         def __init__(self, *arguments: Any, **options: Any) -> None:
             super().__init__(*arguments, **options, delay=1)
+            bars.callback(self.close)  # the hub leaves them open, on top of later output
+
+        def refresh(self, *arguments: Any, **options: Any) -> None:
+            # The hub renames its bars at the end, which would draw them regardless of the delay.
+            if self.n and not self.disable and self.format_dict["elapsed"] >= self.delay:
+                super().refresh(*arguments, **options)
 
     download = partial(snapshot_download, source, revision=revision, allow_patterns=list(files))
     try:
-        return Path(download(tqdm_class=DelayedBar))
+        with bars:
+            return Path(download(tqdm_class=DelayedBar))
     except GatedRepoError as error:
         raise ModelError(
             f"{source!r} is a gated model on the Hugging Face hub",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 
 from psyche_p2p.model.checkpoint.pretrained import (
@@ -17,3 +18,13 @@ def test_real_model_is_found_by_its_name_on_the_hub() -> None:
     tokens_bt = torch.tensor([[464, 3139, 286, 4881, 318, 6342, 13]])  # The capital of France is
     require_same_loss(model, tokens_bt)
     assert compute_loss(model, tokens_bt).item() < 6  # 10.8 if it had learned nothing
+
+
+def test_cached_model_leaves_no_empty_progress_bar(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    find_model("distilbert/distilgpt2")
+    capsys.readouterr()
+    monkeypatch.setenv("TQDM_POSITION", "-1")  # the hub then draws its bars as on a terminal
+    find_model("distilbert/distilgpt2")
+    assert "0.00B" not in capsys.readouterr().err
