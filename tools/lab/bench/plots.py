@@ -123,7 +123,7 @@ def _plot_launch(results: Results) -> BarChart:
         "Two machines, 1 Gbit/s and 5.6M trained parameters unless noted.",
         Axis(
             "Speedup over a single machine in steady state (below 1 is a slowdown)",
-            (0, 0.5, 1, 1.5, 2, 2.5),
+            (0, 0.5, 1, 1.5, 2, 2.5, 3),
         ),
         baseline=1,
     )

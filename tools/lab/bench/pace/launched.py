@@ -13,7 +13,7 @@ from statistics import fmean
 
 import psutil
 
-from lab.bench.figures import Figure, Result, Shortfall, remember
+from lab.bench.figures import Figure, Result, remember
 from lab.bench.pace.rivals import Rivals
 from lab.bench.pace.workloads import ADAPTERS, BATCH, LINKS, Machine
 from lab.scripts.machines import WATCHED, Script, open_machines
@@ -44,7 +44,6 @@ class Row:
     is_flat: bool = False
     """True if fewer rows are no faster, as on an underused GPU."""
     has_faults: bool = False
-    known: Shortfall | None = None
 
     def list_words(self, steps: int, slowdown: float = 1.0) -> list[object]:
         passes_s = slowdown * self.passes_s
@@ -54,9 +53,9 @@ class Row:
 
 _ONE_WORKER = "1.3s"
 ROWS = {
-    _ONE_WORKER: Row(1.3, "1000", least=1.6, known=Shortfall(1.56)),
-    "1.3s-100mbit": Row(1.3, "100", least=1.3, known=Shortfall(1.27)),
-    "0.4s": Row(0.4, "1000", least=1.2, steps=72, known=Shortfall(1.13)),
+    _ONE_WORKER: Row(1.3, "1000", least=1.6),
+    "1.3s-100mbit": Row(1.3, "100", least=1.3),
+    "0.4s": Row(0.4, "1000", least=1.2, steps=72),
     "110m": Row(0.1, "1000", _NEVER_SLOWER, steps=80, adapter="110m"),
     "slow-worker": Row(1.3, "1000", least=1.05, steps=20, slowdown=4),
     "three-workers": Row(1.3, "1000", _NEVER_SLOWER, workers=3),
@@ -91,7 +90,7 @@ class Comparison:
         if row.workers > 1:
             least = single["step_s"] / self._remember_launched(_ONE_WORKER)["step_s"]
         speedup = single["step_s"] / launched["step_s"]
-        yield Figure(f"{name}: steady speedup", speedup, least=least, known=row.known)
+        yield Figure(f"{name}: steady speedup", speedup, least=least)
         ddp = remember(self._folder, f"ddp-{name}", partial(self._time_ddp, row))
         yield Figure(f"{name}: speedup of DDP", ddp["speedup"])
         whole = (single["once_s"] + row.steps * single["step_s"]) / launched["train_s"]
