@@ -111,9 +111,10 @@ def test_fast_link_keeps_all_bits() -> None:
 
 
 @pytest.mark.nightly
-def test_rounds_return_to_their_size_when_the_link_recovers() -> None:
-    """Updates are applied at once: that time alone would keep utilization below the aim of 85%."""
-    slow = replace(connect(replace(PRETRAINING, rounds=256, apply_ms=0), 100), uplinks=())
+@pytest.mark.parametrize(("apply_ms", "steps"), [(0, 8), (PRETRAINING.apply_ms, 16)])
+def test_rounds_shrink_when_the_link_recovers(apply_ms: int, steps: int) -> None:
+    """With a realistic time to apply updates, 8 local steps miss the utilization aim of 85%."""
+    slow = replace(connect(replace(PRETRAINING, rounds=256, apply_ms=apply_ms), 100), uplinks=())
     world = World(slow)
 
     def restore_bandwidth() -> None:
@@ -122,7 +123,7 @@ def test_rounds_return_to_their_size_when_the_link_recovers() -> None:
     world.loop.call_at(600_000, restore_bandwidth)
     sizes = finish(world).sizes
     assert sizes[10] == (2, 4 * 1024, 32)
-    assert sizes[-1][2] == 8
+    assert sizes[-1][2] == steps
 
 
 @pytest.mark.ci_cases("adamw-10.6")
