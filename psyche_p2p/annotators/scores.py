@@ -106,8 +106,8 @@ def open_scores(folder: Path, conversations: Conversations) -> Scores:
         cause = f"the scores in {str(folder)!r} are not complete"
         raise DataError(cause, "make them with psyche-peer data score")
     if scoring.data != conversations.manifest.digest.hex():
-        cure = "run `data score` on this data with another --out, and give that as --scores"
-        raise DataError(f"{str(folder)!r} holds scores of other data", cure)
+        remedy = "run `data score` on this data with another --out, and give that as --scores"
+        raise DataError(f"{str(folder)!r} holds scores of other data", remedy)
     logprobs = _map(folder)
     if _hash(logprobs) != scoring.digest:
         cause = f"{str(folder / _SCORES)!r} is damaged"
@@ -126,8 +126,10 @@ def write_weighted(scores: Scores, data: DataConfig, path: Path) -> None:
     scored = range(math.ceil(len(scores.logprobs) / length))
     slots = sorted(set(scored).difference(heldout))
     if len(slots) < 2:
-        cure = "run `data score` with a higher --share and another --out, and give that as --scores"
-        raise DataError("too few conversations are scored", cure)
+        remedy = (
+            "run `data score` with a higher --share and another --out, and give that as --scores"
+        )
+        raise DataError("too few conversations are scored", remedy)
     means = scores.scoring.reasoning_mean, scores.scoring.answer_mean
     try:
         with path.open("wb") as file:
@@ -257,5 +259,5 @@ def _read_metadata(folder: Path) -> Scoring | None:
     except OSError as error:
         raise storage_error("cannot read", path, error) from error
     except (ValueError, TypeError) as error:
-        cure = "move it away, and score the data again"  # it may be a file of the user's own
-        raise DataError(f"{str(path)!r} is damaged", cure) from error
+        remedy = "move it away, and score the data again"  # it may be a file of the user's own
+        raise DataError(f"{str(path)!r} is damaged", remedy) from error

@@ -74,7 +74,7 @@ class Teacher(Protocol):
 
 
 @torch.no_grad()
-def require_plain_logits(model: Any, cure: str) -> None:
+def require_plain_logits(model: Any, remedy: str) -> None:
     """Raise ModelError unless a model's logits are exactly lm_head(last hidden state).
 
     Scores and losses apply the head themselves, in chunks, and so skip any scaling or soft-capping
@@ -98,7 +98,7 @@ def require_plain_logits(model: Any, cure: str) -> None:
         logits_btv = model(input_ids=tokens_bt, use_cache=False).logits
     if not any(is_close(fed, hidden_btd) and is_close(logits_btv, probe) for fed, probe in calls):
         cause = f"{type(model).__name__} scales or soft-caps its logits, which is not supported"
-        raise ModelError(cause, cure)
+        raise ModelError(cause, remedy)
 
 
 class ModelTeacher:
@@ -163,7 +163,7 @@ class ServerTeacher:
             with ThreadPoolExecutor(_REQUESTS_AT_ONCE) as pool:
                 return list(pool.map(lambda reply: self._score_reply(reply, top), replies))
         except RemoteError as error:
-            raise RemoteError(f"{self._address}: {error.cause}", error.cure) from error
+            raise RemoteError(f"{self._address}: {error.cause}", error.remedy) from error
 
     def _score_reply(self, reply: Reply, top: int) -> Logprobs:
         score = self._score_by_vllm if self._api == "vllm" else self._score_by_sglang
@@ -240,10 +240,10 @@ def _look_up(response: Any, *path: str | int) -> Any:
             value = value[key]
     except (KeyError, IndexError, TypeError) as error:
         cause = f"the teacher's response has no {'.'.join(map(str, path))}: {str(response)[:100]}"
-        cure = (
+        remedy = (
             "name the server's kind: --teacher-api on a peer, --api in `data score` and `distill`"
         )
-        raise RemoteError(cause, cure) from error
+        raise RemoteError(cause, remedy) from error
     return value
 
 

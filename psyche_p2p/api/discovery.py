@@ -60,8 +60,8 @@ def find_run(
     own = None if home.runner() is None else _read_invite_code(home)
     # Any machine on the LAN can announce a run, so some callers must not fall back to the LAN.
     if own is None and not trust_lan:
-        cure = "start it, give its --home, or name one that you trust: --bootstrap"
-        raise ConfigError(f"no peer is running in {str(home.path)!r}", cure)
+        remedy = "start it, give its --home, or name one that you trust: --bootstrap"
+        raise ConfigError(f"no peer is running in {str(home.path)!r}", remedy)
     invited = choose_run([own] if own else _discover_lan_runs())
     return addresses_of(invited), run or invited.run_id.hex()
 

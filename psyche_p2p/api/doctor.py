@@ -57,7 +57,7 @@ def examine_machine(home: Path) -> Iterator[Finding]:
     try:
         open_home(home)
     except PsycheError as error:
-        yield Finding("home", error.cause, error.cure)
+        yield Finding("home", error.cause, error.remedy)
 
 
 async def examine_upnp() -> Finding:
@@ -82,7 +82,7 @@ async def examine_network(code: str) -> AsyncIterator[Finding]:
             discovery = await stack.enter_async_context(Discovery(daemon, addresses_of(invited)))
             peers = await discovery.lookup(invited.run_id)
         except PsycheError as error:
-            yield Finding("network", error.cause, error.cure or "ask for a new invite code")
+            yield Finding("network", error.cause, error.remedy or "ask for a new invite code")
             return
         if discovery.clock_offset_s is not None:
             yield Finding("clock", f"{abs(discovery.clock_offset_s):.1f} s from the other peers'")

@@ -107,7 +107,7 @@ def examine_gpu() -> Iterator[Finding]:
             yield from _examine_lora(Path(folder), device)
             yield from _examine_pretraining(Path(folder), device)
     except PsycheError as error:
-        yield Finding("failure", error.cause, error.cure or _REPORT)
+        yield Finding("failure", error.cause, error.remedy or _REPORT)
     except Exception as error:  # noqa: BLE001 - finding these is the purpose
         yield Finding("failure", f"{type(error).__name__}: {describe_error(error)}", _REPORT)
 

@@ -1,6 +1,6 @@
 """The one tree of errors, and the exit codes they end in.
 
-    PsycheError                what went wrong (`cause`) and what to do about it (`cure`)
+    PsycheError                what went wrong (`cause`) and what to do about it (`remedy`)
     |-- LocalError             this machine: our bug, our operator, our disk
     |   |-- ConfigError        an invalid run configuration
     |   |   `-- VersionError   a run of another protocol version
@@ -55,13 +55,13 @@ class PsycheError(Exception):
 
     exit_code: ExitCode = ExitCode.BUG
 
-    def __init__(self, cause: str, cure: str = "") -> None:
+    def __init__(self, cause: str, remedy: str = "") -> None:
         super().__init__(cause)
         self.cause = cause
-        self.cure = cure
+        self.remedy = remedy
 
     def __str__(self) -> str:
-        return f"{self.cause}; {self.cure}" if self.cure else self.cause
+        return f"{self.cause}; {self.remedy}" if self.remedy else self.cause
 
 
 class LocalError(PsycheError):
@@ -149,9 +149,9 @@ _KINDS: dict[ExitCode, type[LocalError]] = {
 }
 
 
-def local_error(exit_code: ExitCode, cause: str, cure: str = "") -> LocalError:
+def local_error(exit_code: ExitCode, cause: str, remedy: str = "") -> LocalError:
     """Rebuild the error that a child process reported."""
-    return _KINDS.get(exit_code, LocalError)(cause, cure)
+    return _KINDS.get(exit_code, LocalError)(cause, remedy)
 
 
 def advise_extra(extra: str) -> str:
@@ -166,8 +166,8 @@ def require_library(module: str, extra: str, purpose: str) -> Any:
         return importlib.import_module(module)
     except ImportError as error:
         library = module.partition(".")[0]
-        cure = advise_extra(extra)
-        raise ResourceError(f"{purpose} needs {library}, which is not installed", cure) from error
+        remedy = advise_extra(extra)
+        raise ResourceError(f"{purpose} needs {library}, which is not installed", remedy) from error
 
 
 class DeviceFault(ResourceError):
@@ -196,8 +196,8 @@ class WireCode(Enum):
 class WireError(RemoteError):
     """Bytes that are not an acceptable message of this protocol."""
 
-    def __init__(self, code: WireCode, cause: str, cure: str = "") -> None:
-        super().__init__(f"{code.value}: {cause}", cure)
+    def __init__(self, code: WireCode, cause: str, remedy: str = "") -> None:
+        super().__init__(f"{code.value}: {cause}", remedy)
         self.code = code
 
 

@@ -33,7 +33,7 @@ _RENAME_EXCHANGE = 2
 _UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
 _MOST_OPEN_FILES = 1 << 16
 """The most file descriptors to which `allow_open_files` raises the soft limit."""
-_CURES = {
+_REMEDIES = {
     errno.ENOSPC: "free some space on that disk",
     errno.EDQUOT: "free some of your disk quota",
     errno.EFBIG: "raise the file size limit (ulimit -f)",
@@ -236,7 +236,7 @@ def storage_error(action: str, path: Path, error: OSError | ValueError) -> Stora
     if not code:
         return StorageError(f"{action} {str(path)!r}: {error}")
     kind = DiskFull if code in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) else StorageError
-    return kind(f"{action} {str(path)!r}: {os.strerror(code)}", _CURES.get(code, ""))
+    return kind(f"{action} {str(path)!r}: {os.strerror(code)}", _REMEDIES.get(code, ""))
 
 
 def _name_partial(target: Path) -> Path:

@@ -114,8 +114,8 @@ def find_point(state: State, target: int) -> RewindPoint:
 def order_rewind(state: State, target: RoundIndex) -> State:
     """Have the current epoch, or else the next, end with a rewind to `target` or before it."""
     if state.phase is Phase.FINISHED:
-        cure = "train on from an earlier state: psyche-peer run continue RUN --round ROUND"
-        raise Rejected("the run is finished", cure)
+        remedy = "train on from an earlier state: psyche-peer run continue RUN --round ROUND"
+        raise Rejected("the run is finished", remedy)
     pending = target if state.rewind_target is None else state.rewind_target
     return replace(state, rewind_target=min(target, pending))
 

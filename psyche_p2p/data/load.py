@@ -161,7 +161,7 @@ class _Loader:
             samples = replace(self, downloads=downloads)._load_place(part)
             require_manifest(samples.manifest, part.manifest, _COMPARE)
         except DataError as error:
-            raise DataError(f"{part.name}: {error.cause}", error.cure) from error
+            raise DataError(f"{part.name}: {error.cause}", error.remedy) from error
         return samples
 
     def _load_place(self, place: DataConfig | DataPartConfig) -> SampleSource:

@@ -20,7 +20,7 @@ from psyche_p2p.crypto.hashing import DIGEST_BYTES, hash_bytes, hash_parts
 BLOCK_BYTES = 64 << 10
 BLOCKS_SUFFIX = ".blocks"
 """Suffix of the sidecar file that lists a file's chunk hashes."""
-_MANIFEST_CURE = "create one with: psyche-peer inspect data RUN_FILE --out FILE"
+_MANIFEST_REMEDY = "create one with: psyche-peer inspect data RUN_FILE --out FILE"
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -94,17 +94,19 @@ def decode_manifest(data: bytes, source: str) -> Manifest:
         manifest = Manifest(_text(head["encoding"]), entries)
         is_whole = head["digest"] == manifest.digest.hex()
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
-        raise DataError(f"{source} is not a data manifest", _MANIFEST_CURE) from error
+        raise DataError(f"{source} is not a data manifest", _MANIFEST_REMEDY) from error
     if not is_whole:
-        raise DataError(f"{source} is damaged: its hash does not match its entries", _MANIFEST_CURE)
+        raise DataError(
+            f"{source} is damaged: its hash does not match its entries", _MANIFEST_REMEDY
+        )
     return manifest
 
 
-def require_manifest(manifest: Manifest, expected: str, cure: str) -> None:
+def require_manifest(manifest: Manifest, expected: str, remedy: str) -> None:
     """Raise a DataError unless the manifest has the hex digest `expected`; '' accepts any."""
     actual = manifest.digest.hex()
     if expected and actual != expected:
-        raise DataError(f"the data's manifest is {actual}, but the run expects {expected}", cure)
+        raise DataError(f"the data's manifest is {actual}, but the run expects {expected}", remedy)
 
 
 class BlockHasher:

@@ -291,8 +291,8 @@ def _choose_columns(schema: Any, name: str) -> tuple[str, list[str]]:
     others = [column for column in _OTHER_NAMES if column in columns]
     if inputs is None:
         listed = ", ".join(f"{column} ({kind})" for column, kind in columns.items())
-        cure = "it must have a column inputs of token ids; tokenize text with data prepare"
-        raise DataError(f"{name} has no column inputs; found {listed}"[:300], cure)
+        remedy = "it must have a column inputs of token ids; tokenize text with data prepare"
+        raise DataError(f"{name} has no column inputs; found {listed}"[:300], remedy)
     from pyarrow import types
 
     for column in (inputs, *others):

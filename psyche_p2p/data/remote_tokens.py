@@ -260,18 +260,20 @@ def _fetch_manifest(mirrors: Mirrors, pinned: str) -> Manifest:
 
 def _require_within_bounds(manifest: Manifest, size_bytes: int) -> None:
     """Refuse a manifest that would take more disk than the operator was shown."""
-    cure = "ask the run's founder to create the run again"
+    remedy = "ask the run's founder to create the run again"
     if manifest.size_bytes != size_bytes:
         cause = f"the manifest lists {manifest.size_bytes} bytes, the run declares {size_bytes}"
-        raise DataError(cause, cure)
+        raise DataError(cause, remedy)
     if size_bytes > MAX_INTEGER:
-        raise DataError("the manifest lists more bytes than any disk holds", cure)
+        raise DataError("the manifest lists more bytes than any disk holds", remedy)
     path_count = sum(entry.name.count("/") + 1 for entry in manifest.entries)
     if path_count > _FREE_PATHS + size_bytes // _BYTES_PER_PATH:
         cause = f"the manifest lists {path_count} files and directories for {size_bytes} bytes"
-        raise DataError(cause, f"{cure}, with larger token files")
+        raise DataError(cause, f"{remedy}, with larger token files")
     if any(len(entry.name.encode()) > _MAX_NAME_BYTES for entry in manifest.entries):
-        raise DataError(f"the manifest has a file name of more than {_MAX_NAME_BYTES} bytes", cure)
+        raise DataError(
+            f"the manifest has a file name of more than {_MAX_NAME_BYTES} bytes", remedy
+        )
 
 
 def _require_no_links(manifest: Manifest, folder: Path) -> None:

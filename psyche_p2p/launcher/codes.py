@@ -31,7 +31,7 @@ _LENGTH_BYTES = 2
 # The length is limited because decoding base58 takes quadratic time.
 _CODE = re.compile(rf"{LAUNCH_CODE_PREFIX}({VERSION_PATTERN}):(\w{{1,1500}})")
 _RUN_CODE = re.compile(rf"psyche:{VERSION_PATTERN}:")
-_CURE = "copy the whole code that the host has printed"
+_REMEDY = "copy the whole code that the host has printed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,18 +54,18 @@ def format_code(code: Code) -> str:
 def parse_code(text: str) -> Code:
     """Decode a code. A ConfigError says how any other text differs, without repeating it."""
     if _RUN_CODE.match(text):
-        cure = "join that run with: psyche-peer join CODE"
-        raise ConfigError("this code is for a run of the network, and not for a script", cure)
+        remedy = "join that run with: psyche-peer join CODE"
+        raise ConfigError("this code is for a run of the network, and not for a script", remedy)
     found = _CODE.fullmatch(text.strip())
     if found is None:
-        raise ConfigError(f"this is not a code of the form {LAUNCH_CODE_PREFIX}...", _CURE)
+        raise ConfigError(f"this is not a code of the form {LAUNCH_CODE_PREFIX}...", _REMEDY)
     if int(found[1]) != PROTOCOL_VERSION:
         cause = f"the host has protocol version {found[1]}, and this machine {PROTOCOL_VERSION}"
         raise VersionError(cause, "install the same psyche-p2p on both machines")
     try:
         return _decode(base58_decode(found[2]))
     except ValueError as error:
-        raise ConfigError(f"this code is damaged: {error}", _CURE) from error
+        raise ConfigError(f"this code is damaged: {error}", _REMEDY) from error
 
 
 def _decode(raw: bytes) -> Code:

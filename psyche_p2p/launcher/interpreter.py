@@ -58,8 +58,8 @@ def find_interpreter(named: str | None, guesses: Sequence[str] = ()) -> Interpre
                 return found
     found = _inspect(named or sys.executable)
     if found is None:
-        cure = "name an interpreter or an environment's directory, such as .venv"
-        raise ConfigError(f"{named} is not Python 3.10 or later", cure)
+        remedy = "name an interpreter or an environment's directory, such as .venv"
+        raise ConfigError(f"{named} is not Python 3.10 or later", remedy)
     return found
 
 

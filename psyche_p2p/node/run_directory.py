@@ -25,8 +25,8 @@ _PREFACE = """\
 def require_free_name(out: Path) -> None:
     """Raise StorageError if `out` already exists."""
     if out.exists():
-        cure = "choose another name, or move the old directory away"
-        raise StorageError(f"{str(out)!r} exists already", cure)
+        remedy = "choose another name, or move the old directory away"
+        raise StorageError(f"{str(out)!r} exists already", remedy)
 
 
 def make_run_folder(out: Path) -> None:

@@ -154,8 +154,8 @@ def _is_wanted(signal: str) -> bool:
     if is_disabled or "otlp" not in exporters or not read("ENDPOINT"):
         return False
     if read("PROTOCOL") not in (None, _PROTOCOL):
-        cure = f"use the collector's HTTP port and OTEL_EXPORTER_OTLP_PROTOCOL={_PROTOCOL}"
-        raise ConfigError(f"OTLP over {read('PROTOCOL')!r} is not supported", cure)
+        remedy = f"use the collector's HTTP port and OTEL_EXPORTER_OTLP_PROTOCOL={_PROTOCOL}"
+        raise ConfigError(f"OTLP over {read('PROTOCOL')!r} is not supported", remedy)
     return True
 
 

@@ -307,7 +307,7 @@ def _main() -> None:
             link.send(messages.Exited(_Agent(link, job).run()))
         except PsycheError as error:
             may_pass = isinstance(error, Unavailable | DiskFull)
-            link.send(messages.Failed(error.cause, error.cure, may_pass))
+            link.send(messages.Failed(error.cause, error.remedy, may_pass))
 
 
 if __name__ == "__main__":

@@ -99,15 +99,17 @@ def compare_installations(
     is_script = bool(_select_script(here))
     if "executable" not in there:
         if machine.python is not None and not is_script:
-            cure = "correct that path, or leave it out"
+            remedy = "correct that path, or leave it out"
             raise ConfigError(
                 f"{machine.python} on that machine is not a Python environment with psyche-p2p",
-                cure,
+                remedy,
             )
         install = "python3 -m venv psyche && psyche/bin/pip install"
         command = _advise_installing(machine, here, install)
-        cure = f"name its environment with --on {machine.name}:PATH, or install it with: {command}"
-        raise ConfigError("psyche-p2p was not found there", cure)
+        remedy = (
+            f"name its environment with --on {machine.name}:PATH, or install it with: {command}"
+        )
+        raise ConfigError("psyche-p2p was not found there", remedy)
     pip = _format_pip(there)
     if there.get("protocol") != here["protocol"]:
         # Without the removal, pip would keep another commit of the same version.
@@ -121,8 +123,8 @@ def compare_installations(
     if not is_script:
         return _compare_libraries(machine, here, there, required=probe.OWN_LIBRARIES)
     if "executable" not in _select_script(there):
-        cure = "correct that path, or leave it out"
-        raise ConfigError(f"{machine.python} is not Python 3.10 or later there", cure)
+        remedy = "correct that path, or leave it out"
+        raise ConfigError(f"{machine.python} is not Python 3.10 or later there", remedy)
     ours, theirs = (
         _select_script(each) | {"psyche-p2p": each.get("psyche-p2p", "")} for each in (here, there)
     )

@@ -112,8 +112,8 @@ def _parse_machine(text: str) -> Machine:
         return Device(text)
     found = _REMOTE.fullmatch(text)
     if found is None or found[1] in ("cpu", "cuda", "mps"):
-        cure = "write it like pc2, me@rented:2222, pc2:~/my-env, cuda:1 or cpu"
-        raise ConfigError(f"--on {text[:80]!r} is not a valid machine name", cure)
+        remedy = "write it like pc2, me@rented:2222, pc2:~/my-env, cuda:1 or cpu"
+        raise ConfigError(f"--on {text[:80]!r} is not a valid machine name", remedy)
     destination, port, python = found.groups()
     return Remote(destination, None if port is None else int(port), python)
 
@@ -132,8 +132,8 @@ def explain_ssh_failure(machine: Remote, output: Sequence[str]) -> PsycheError:
     if "Host key verification failed" in text:
         return ConfigError("its host key is unknown or has changed", f"check it with: ssh {login}")
     if "Permission denied" in text or "Too many authentication failures" in text:
-        cure = f"unlock your key with ssh-add, or install it with: ssh-copy-id {login}"
-        return ConfigError("it accepts none of your ssh keys", cure)
+        remedy = f"unlock your key with ssh-add, or install it with: ssh-copy-id {login}"
+        return ConfigError("it accepts none of your ssh keys", remedy)
     cause = output[-1] if output else "it does not answer"
     return Unavailable(cause, f"check it with: ssh {login}")
 

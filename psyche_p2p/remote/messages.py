@@ -102,7 +102,7 @@ class Failed:
     """The agent cannot run the guest."""
 
     cause: str
-    cure: str
+    remedy: str
     may_pass: bool
 
 

@@ -105,8 +105,8 @@ class Session:
                 self.has_connected = True
                 return await self._converse(agent)
             except (ValueError, IndexError, RecursionError) as error:
-                cure = "install the same psyche-p2p on both machines"
-                raise ConfigError("its response cannot be parsed", cure) from error
+                remedy = "install the same psyche-p2p on both machines"
+                raise ConfigError("its response cannot be parsed", remedy) from error
             finally:
                 agent.stdin.close()
                 # The tunnel must stay open while the guest announces that it leaves.
@@ -182,8 +182,8 @@ class Session:
                     if stage is not None:  # a script may train again after it has finished
                         self.has_finished = stage == "finished"
                     self._say(text)
-                case messages.Failed(cause, cure, may_pass):
-                    raise Unavailable(cause, cure) if may_pass else LocalError(cause, cure)
+                case messages.Failed(cause, remedy, may_pass):
+                    raise Unavailable(cause, remedy) if may_pass else LocalError(cause, remedy)
                 case messages.Exited(code):
                     return code
         # ssh passes on the agent's own exit code, as after an import that fails there.
@@ -224,8 +224,8 @@ class Session:
         """Send files from the snapshot and from the working directory. Return rsync's failure."""
         if wanted.rsync is None:
             install = shlex.quote(format_apt("rsync", self._installation))
-            cure = f"install it, on Debian or Ubuntu with: ssh -t {machine.login} {install}"
-            raise ConfigError("it has no rsync", cure)
+            remedy = f"install it, on Debian or Ubuntu with: ssh -t {machine.login} {install}"
+            raise ConfigError("it has no rsync", remedy)
         arguments = machine.list_rsync_arguments(wanted.rsync, wanted.folder, self._ssh_options)
         command = with_parent_death_signal([_find_program("rsync", "rsync"), *arguments])
         self._say(f"copying {self._selection.describe(names)}")
@@ -262,8 +262,8 @@ class Session:
 def _find_program(name: str, package: str) -> str:
     if (path := shutil.which(name)) is None:
         install = format_apt(package, probe.read_installation())
-        cure = f"install it, on Debian or Ubuntu with: {install}"
-        raise ConfigError(f"this machine has no {name}", cure)
+        remedy = f"install it, on Debian or Ubuntu with: {install}"
+        raise ConfigError(f"this machine has no {name}", remedy)
     return path
 
 

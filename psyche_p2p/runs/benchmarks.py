@@ -33,11 +33,11 @@ class Harness:
         if not set(names) <= set(self._manager.all_tasks):
             self._manager = make_manager(include_path=task_dir)
         if unknown := sorted(set(names).difference(self._manager.all_tasks)):
-            cure = (
+            remedy = (
                 "list the tasks with `lm-eval ls tasks`, which takes about a minute, or add your "
                 "own with --task-dir"
             )
-            raise DataError(f"there is no task {unknown[0]!r}", cure)
+            raise DataError(f"there is no task {unknown[0]!r}", remedy)
         with _failing_as(f"cannot load {', '.join(names)}"):
             self._manager.load(self._names)  # fail before a model is loaded
 
@@ -69,5 +69,5 @@ def _failing_as(what: str) -> Iterator[None]:
         raise
     except Exception as error:  # tasks are code, and may raise anything
         cause = f"{type(error).__name__} {error}".splitlines()[0][:200]
-        cure = "check the access to its dataset, or define it on local files with --task-dir"
-        raise DataError(f"{what}: {cause}", cure) from error
+        remedy = "check the access to its dataset, or define it on local files with --task-dir"
+        raise DataError(f"{what}: {cause}", remedy) from error

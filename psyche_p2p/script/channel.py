@@ -127,8 +127,8 @@ class _Worker(WorkerSession):
 
     def restart(self) -> NoReturn:
         if _Process.launcher is not None:
-            cure = "create the model and the trainer again, and attach with the same code"
-            raise ConfigError("the host has been restarted", cure)
+            remedy = "create the model and the trainer again, and attach with the same code"
+            raise ConfigError("the host has been restarted", remedy)
         say("the host has been restarted, so this worker's script starts again")
         with suppress(OSError, ValueError):
             sys.stdout.flush()

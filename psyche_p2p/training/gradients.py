@@ -128,8 +128,8 @@ class GradientAccumulator:
     def stop_compiling(self, cause: str) -> None:
         """Run eagerly from now on, and say why."""
         self.compiles = False
-        cure = "training without it, which is slower; --no-compile skips the attempt"
-        self._emit(Warned(f"torch.compile failed ({cause}): {cure}"))
+        remedy = "training without it, which is slower; --no-compile skips the attempt"
+        self._emit(Warned(f"torch.compile failed ({cause}): {remedy}"))
 
     def _accumulate(self, batch: Batch, *, is_warm_up: bool = False) -> dict[str, float]:
         self._model.zero_grad(set_to_none=True)

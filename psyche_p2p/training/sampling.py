@@ -37,7 +37,7 @@ _NEW_TOKENS = 64
 _NEW_BYTES = 200
 """The number of tokens to generate with a byte-level model, in place of `_NEW_TOKENS`."""
 _MAX_CHARACTERS = 2000
-_CURE = "try a checkpoint: psyche-peer generate CHECKPOINT --prompt TEXT"
+_REMEDY = "try a checkpoint: psyche-peer generate CHECKPOINT --prompt TEXT"
 _SAMPLING = Sampling(temperature=0.7)
 _UNCACHED_PARAMETERS = 20_000_000
 """The parameter count below which a model generates without a KV cache: importing transformers (5
@@ -59,7 +59,7 @@ def generate_sample(state: TrainingState, limit_s: float) -> Generated:
     try:
         return _generate_sample(state, limit_s)
     except RuntimeError as error:  # such as too little memory
-        raise ModelError(f"no text sample: {describe_error(error)}", _CURE) from error
+        raise ModelError(f"no text sample: {describe_error(error)}", _REMEDY) from error
 
 
 def _generate_sample(state: TrainingState, limit_s: float) -> Generated:
@@ -73,7 +73,7 @@ def _generate_sample(state: TrainingState, limit_s: float) -> Generated:
     elif is_byte_level(state.config.model):
         prompt = choose_prompt(state.samples.heldout_samples(0, 1)[0])
     else:
-        raise ModelError("no text sample: the model has no tokenizer", _CURE)
+        raise ModelError("no text sample: the model has no tokenizer", _REMEDY)
     count = _NEW_BYTES if tokenizer is None else _NEW_TOKENS
     tokens: list[int] = []
     times_s: list[float] = []

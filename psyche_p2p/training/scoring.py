@@ -52,11 +52,11 @@ class Scorer:
             cause = f"this run's reward is {needs}"
             if source:
                 cause += ", but --reward names a different file"
-            cure = (
+            remedy = (
                 "get the file from the run's owner, review it, and pass it as --reward: it runs "
                 "with your user's permissions"
             )
-            raise ConfigError(cause, cure if pinned else "leave out --reward")
+            raise ConfigError(cause, remedy if pinned else "leave out --reward")
         self._config = config
         self._own = OwnReward(source)
         self._tokenizer: SafeTokenizer | None = None

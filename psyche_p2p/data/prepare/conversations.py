@@ -63,7 +63,7 @@ def open_conversations(
 ) -> Conversations:
     """Open and validate the conversations of a prepared directory."""
     if read_dataset_info(folder).encoder != HarmonyEncoder().digest.hex():
-        cure = "create it with psyche-peer data prepare --format synth"
-        raise DataError(f"{str(folder)!r} does not contain tokenized SYNTH conversations", cure)
+        remedy = "create it with psyche-peer data prepare --format synth"
+        raise DataError(f"{str(folder)!r} does not contain tokenized SYNTH conversations", remedy)
     manifest, tokens = open_token_files(folder, ("*.bin",), _TOKEN_BYTES, VOCAB_SIZE, on_progress)
     return Conversations(manifest, tokens, gpt_oss_dialect())

@@ -219,16 +219,16 @@ def find_sources(
         files, folder = _find(place, selection)
         if folder is None:
             if files and files[0].suffix in _NO_TEXT:
-                cure = f"convert it to one of {' '.join(_ENDINGS)}"
-                raise DataError(f"{files[0].name} cannot be read as text", cure)
+                remedy = f"convert it to one of {' '.join(_ENDINGS)}"
+                raise DataError(f"{files[0].name} cannot be read as text", remedy)
             reasons = {}
         else:
             other_splits = _find_other_splits(place, files, folder, selection)
             reasons = other_splits | _find_unwanted(files, endings)
         wanted = [source for source in files if source not in reasons]
         if not wanted:
-            cure = f"files in a directory must end in {' '.join(endings)}; for others, {LAUNCH}"
-            raise DataError(f"{redact_url(place)!r} contains no supported files", cure)
+            remedy = f"files in a directory must end in {' '.join(endings)}; for others, {LAUNCH}"
+            raise DataError(f"{redact_url(place)!r} contains no supported files", remedy)
         if folder is not None and tries_files:
             reasons |= _find_unusable(wanted, field)
         for source in files:
@@ -311,8 +311,8 @@ def _find(place: str, selection: Selection) -> _Place:
         return _Place([source for url in urls for source in _find_remote(url).files], folder=None)
     found = _find_remote(place) if "://" in place else _find_local(place)
     if found.folder is None and not selection.is_whole_dataset:
-        cure = "omit --subset; --split can only be train or a slice of train"
-        raise DataError(f"{redact_url(place)!r} is a single file", cure)
+        remedy = "omit --subset; --split can only be train or a slice of train"
+        raise DataError(f"{redact_url(place)!r} is a single file", remedy)
     return found
 
 
@@ -422,12 +422,12 @@ def _find_unusable(files: Sequence[InputFile], field: str | None) -> dict[InputF
     if len(errors) == len(files):
         first, *others = errors.values()
         also = f" (none of the {len(files)} files is usable)" if others else ""
-        raise InputError(first.cause + also, first.cure)
-    cure = "prepare them separately, and use a data mixture"
+        raise InputError(first.cause + also, first.remedy)
+    remedy = "prepare them separately, and use a data mixture"
     if sum(source.size_bytes for source in chats) < sum(source.size_bytes for source in texts):
-        reasons = dict.fromkeys(chats, f"chats in a dataset of plain text; {cure}")
+        reasons = dict.fromkeys(chats, f"chats in a dataset of plain text; {remedy}")
     else:
-        reasons = dict.fromkeys(texts, f"plain text in a dataset of chats; {cure}")
+        reasons = dict.fromkeys(texts, f"plain text in a dataset of chats; {remedy}")
     for source, failure in errors.items():  # the caller shows the file's name before the reason
         reasons[source] = str(failure).removeprefix(source.name).lstrip(": ")
     return reasons
@@ -520,8 +520,8 @@ def _reading_from(place: str) -> Iterator[None]:
         reason = describe_failure(error, place).splitlines()[0]
         store = _STORES.get(place.partition("://")[0])
         access = "a gated dataset needs `hf auth login`" if store is None else store.access
-        cure = f"check the address and the network; {access}"
-        raise DataError(f"cannot read {redact_url(place)!r}: {reason[:200]}", cure) from None
+        remedy = f"check the address and the network; {access}"
+        raise DataError(f"cannot read {redact_url(place)!r}: {reason[:200]}", remedy) from None
 
 
 def _seek(file: BinaryIO, position: int) -> int:
@@ -569,8 +569,8 @@ def _json_pieces(file: BinaryIO, name: str, start: Cursor, field: str | None) ->
             try:
                 record = json.loads(line)
             except (ValueError, RecursionError) as error:
-                cure = "fix or remove the line; a file with one JSON array must end in .json"
-                raise InputError(f"{place}: the line is not valid JSON", cure) from error
+                remedy = "fix or remove the line; a file with one JSON array must end in .json"
+                raise InputError(f"{place}: the line is not valid JSON", remedy) from error
             yield from _to_pieces(record, field, place, Cursor(start.input, file.tell()))
 
 

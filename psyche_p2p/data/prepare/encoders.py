@@ -90,8 +90,10 @@ class ByteEncoder:
 
     def encode(self, pieces: Sequence[Piece]) -> Ids:
         if any(piece.content is not Content.TEXT for piece in pieces):
-            cure = "byte-level models accept only text; for others, use `data prepare --tokenizer`"
-            raise InputError("chats need a tokenizer with a chat template", cure)
+            remedy = (
+                "byte-level models accept only text; for others, use `data prepare --tokenizer`"
+            )
+            raise InputError("chats need a tokenizer with a chat template", remedy)
         data = b"".join(part for piece in pieces for part in self._with_separator(piece))
         return np.frombuffer(data, dtype=np.uint8).astype(np.int64)
 

@@ -109,16 +109,16 @@ def read_table(file: TextIO, name: str) -> Records:
     candidates = "\t,;" if ".tsv" in name.lower() else ",;\t"  # in a tie, the first wins
     delimiter = max(candidates, key=header.count)
     rows = csv.reader(map(count, chain([header], file)), delimiter=delimiter, strict=True)
-    cure = 'put fields with a separator, quote or line break in "quotes", and double their quotes'
+    remedy = 'put fields with a separator, quote or line break in "quotes", and double their quotes'
     try:
         columns = [column.strip().lower() for column in next(rows, [])]
         for row in filter(any, rows):
             if len(row) != len(columns):
                 sizes = f"{len(row)} fields in a table of {len(columns)} columns"
-                raise InputError(f"{name} line {rows.line_num}: {sizes}", cure)
+                raise InputError(f"{name} line {rows.line_num}: {sizes}", remedy)
             yield done, dict(zip(columns, row, strict=True))
     except csv.Error as error:
-        raise InputError(f"{name} line {rows.line_num}: {error}", cure) from error
+        raise InputError(f"{name} line {rows.line_num}: {error}", remedy) from error
 
 
 def extract_pdf(data: bytes, name: str) -> str:

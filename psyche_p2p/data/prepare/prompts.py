@@ -67,8 +67,8 @@ def _read_columns(piece: Piece, encoder: Encoder) -> dict[str, Any]:
     is_chat = isinstance(prompt, list) and all(isinstance(turn, dict) for turn in prompt)
     if prompt and (isinstance(prompt, str) or (is_chat and isinstance(encoder, TokenizerEncoder))):
         return columns
-    cure = "give rows of JSON, CSV or parquet with a column `prompt` or `question`"
-    raise InputError(f"{piece.place or 'the data'} has no prompt of text or messages", cure)
+    remedy = "give rows of JSON, CSV or parquet with a column `prompt` or `question`"
+    raise InputError(f"{piece.place or 'the data'} has no prompt of text or messages", remedy)
 
 
 def decode_prompt(sample_t: Ids) -> PromptRow | None:

@@ -76,11 +76,11 @@ class Selection:
             return None
         found = _SLICE.fullmatch(self.split)
         if found is None:
-            cure = (
+            remedy = (
                 "give a single split, such as train[:10%] or train[1000:2000]; "
                 f"to concatenate several, {LAUNCH}"
             )
-            raise DataError(f"{self.split!r} is neither a split nor a slice of one", cure)
+            raise DataError(f"{self.split!r} is neither a split nor a slice of one", remedy)
         start = int(found[1] or 0)
         stop = None if found[3] is None else int(found[3])
         is_percent = bool(found[2] or found[4])  # one sign holds for both bounds
@@ -192,7 +192,7 @@ def _asking(place: str, cause: str) -> Iterator[None]:
     except Exception as error:  # noqa: BLE001 - not chained, since it may quote credentials
         message = describe_failure(error, place).partition("Example of usage")[0]
         reason = make_printable(" ".join(message.split()))
-        cure = "check the name and --subset; a gated dataset needs `hf auth login`"
+        remedy = "check the name and --subset; a gated dataset needs `hf auth login`"
         if type(error) is RuntimeError:  # `datasets` has no class of its own for a loading script
-            cure = f"no loading script is ever run: use a copy in parquet or JSON, or {LAUNCH}"
-        raise DataError(f"{cause}: {reason[:300]}", cure) from None
+            remedy = f"no loading script is ever run: use a copy in parquet or JSON, or {LAUNCH}"
+        raise DataError(f"{cause}: {reason[:300]}", remedy) from None

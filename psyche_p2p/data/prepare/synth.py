@@ -126,8 +126,8 @@ def _rows(source: InputFile, first: int) -> Iterator[tuple[int, Mapping[str, Any
         columns = [*_TEXTS, _KIND, _SOURCES]
         if missing := set(columns) - set(schema.names):
             cause = f"{source.name} has no column {min(missing)!r}, which SYNTH rows need"
-            cure = "give SYNTH's own files, or replace --format synth by --tokenizer or --bytes"
-            raise DataError(cause, cure)
+            remedy = "give SYNTH's own files, or replace --format synth by --tokenizer or --bytes"
+            raise DataError(cause, remedy)
         return columns
 
     with parquet_errors(source.name), source.open() as file:

@@ -35,7 +35,7 @@ MANIFEST_FILE = "psyche.json"
 _FORMAT = 1
 _MAX_BYTES = 4 << 20
 _READ_BYTES = 1 << 20
-_CURE = "fetch the checkpoint again"
+_REMEDY = "fetch the checkpoint again"
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +141,7 @@ def read_manifest(folder: Path) -> CheckpointManifest | None:
     values = read_json_object(path, _MAX_BYTES)
     if values.get("format") != _FORMAT:
         written = str(values.get("format"))[:20]
-        raise ModelError(f"{str(path)!r} has format {written}, not {_FORMAT}", _CURE)
+        raise ModelError(f"{str(path)!r} has format {written}, not {_FORMAT}", _REMEDY)
     try:
         manifest = CheckpointManifest(
             SchemaHash(_digest(values["schema_hash"])),
@@ -154,26 +154,28 @@ def read_manifest(folder: Path) -> CheckpointManifest | None:
     except VersionError:  # only decoding the origin raises it
         return manifest
     except (KeyError, TypeError, ValueError, AttributeError, ConfigError) as error:
-        raise ModelError(f"{str(path)!r} is not a checkpoint's manifest: {error}", _CURE) from error
+        raise ModelError(
+            f"{str(path)!r} is not a checkpoint's manifest: {error}", _REMEDY
+        ) from error
 
 
 def verify_files(folder: Path, manifest: CheckpointManifest, needed: set[str]) -> None:
     """Raise a ModelError for the first file that is missing, unlisted or modified."""
     unlisted = sorted(needed - manifest.files.keys())
     if unlisted:
-        raise ModelError(f"{str(folder / unlisted[0])!r} is not in {MANIFEST_FILE}", _CURE)
+        raise ModelError(f"{str(folder / unlisted[0])!r} is not in {MANIFEST_FILE}", _REMEDY)
     for name, expected in sorted(manifest.files.items()):
         path = folder / name
         if not path.is_file():
-            raise ModelError(f"{str(path)!r} is missing", _CURE)
+            raise ModelError(f"{str(path)!r} is missing", _REMEDY)
         size = path.stat().st_size
         if size != expected.size_bytes:
             raise ModelError(
-                f"{str(path)!r} has {size} bytes, {expected.size_bytes} were written", _CURE
+                f"{str(path)!r} has {size} bytes, {expected.size_bytes} were written", _REMEDY
             )
         if digest_file(path) != expected:
             raise ModelError(
-                f"{str(path)!r} has changed since it was written: its hash differs", _CURE
+                f"{str(path)!r} has changed since it was written: its hash differs", _REMEDY
             )
 
 

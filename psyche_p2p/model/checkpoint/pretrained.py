@@ -81,7 +81,7 @@ def check_hub_config(source: str, snapshot: Path) -> ModelConfig:
     try:
         return check_config(read_values(snapshot), snapshot, name=source).model
     except QuantizedModel as error:
-        raise QuantizedModel(error.cause + _mention_base(source), error.cure) from error
+        raise QuantizedModel(error.cause + _mention_base(source), error.remedy) from error
 
 
 def _explain_other_format(source: str, missing: str) -> ModelError:

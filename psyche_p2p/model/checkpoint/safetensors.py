@@ -35,7 +35,7 @@ _MAX_DIMENSIONS = 8
 _MAX_SIZE = 1 << 48
 """The exclusive limit on the length of any one dimension of a tensor."""
 _REASON_CHARACTERS = 200
-_CURE = "fetch the checkpoint again"
+_REMEDY = "fetch the checkpoint again"
 StoredDtype = Literal["float32", "float16", "bfloat16"]
 
 
@@ -189,17 +189,17 @@ def _indexed_tensors(folder: Path, index: Path) -> dict[str, StoredTensor]:
     values = read_json_object(index, _MAX_INDEX_BYTES)
     places = values.get("weight_map")
     if not isinstance(places, dict) or not places:
-        raise ModelError(f"{str(index)!r} has no weight_map", _CURE)
+        raise ModelError(f"{str(index)!r} has no weight_map", _REMEDY)
     tensors: dict[str, StoredTensor] = {}
     for name in sorted({_require_file_name(index, place) for place in places.values()}):
         if not (folder / name).is_file():
-            raise ModelError(f"{str(index)!r} names {name!r}, which does not exist", _CURE)
+            raise ModelError(f"{str(index)!r} names {name!r}, which does not exist", _REMEDY)
         for tensor in read_header(folder / name).values():
             if places.get(tensor.name) != name:
                 raise ModelError(
                     f"{str(folder / name)!r} holds tensor {tensor.name[:200]!r}, "
                     f"which {INDEX_FILE} places in {str(places.get(tensor.name))[:200]!r}",
-                    _CURE,
+                    _REMEDY,
                 )
             tensors[tensor.name] = tensor
     for tensor_name, place in places.items():
@@ -207,7 +207,7 @@ def _indexed_tensors(folder: Path, index: Path) -> dict[str, StoredTensor]:
             raise ModelError(
                 f"{str(index)!r} places tensor {tensor_name[:200]!r} in {place!r}, "
                 "which does not hold it",
-                _CURE,
+                _REMEDY,
             )
     _require_total(index, values, tensors)
     return tensors
@@ -216,7 +216,7 @@ def _indexed_tensors(folder: Path, index: Path) -> dict[str, StoredTensor]:
 def _require_file_name(index: Path, name: Any) -> str:
     if not isinstance(name, str) or Path(name).name != name or not name.endswith(".safetensors"):
         raise ModelError(
-            f"{str(index)!r} names {str(name)[:200]!r}, which is not a weights file", _CURE
+            f"{str(index)!r} names {str(name)[:200]!r}, which is not a weights file", _REMEDY
         )
     return name
 
@@ -228,7 +228,7 @@ def _require_total(index: Path, values: dict[str, Any], tensors: dict[str, Store
     if claimed is not None and claimed != total:
         raise ModelError(
             f"{str(index)!r} claims {str(claimed)[:40]} bytes of tensors, the files hold {total}",
-            _CURE,
+            _REMEDY,
         )
 
 
@@ -265,7 +265,7 @@ def _describe_tensor(path: Path, file: Any, name: str) -> StoredTensor:
     if dtype not in types:
         known = ", ".join(STORED_TYPES)
         error = _damaged(path, f"tensor {name[:200]!r} has type {dtype!r}; known: {known}")
-        raise ModelError(error.cause, f"use a release that is not quantized, or {_CURE}")
+        raise ModelError(error.cause, f"use a release that is not quantized, or {_REMEDY}")
     if len(shape) > _MAX_DIMENSIONS or max(shape, default=0) >= _MAX_SIZE:
         raise _damaged(path, f"tensor {name[:200]!r} has an implausible shape")
     return StoredTensor(name, path, types[dtype], shape, file)
@@ -283,4 +283,4 @@ def _translating_errors(path: Path) -> Iterator[None]:
 
 
 def _damaged(path: Path, problem: str) -> ModelError:
-    return ModelError(f"{str(path)!r} is not an acceptable safetensors file: {problem}", _CURE)
+    return ModelError(f"{str(path)!r} is not an acceptable safetensors file: {problem}", _REMEDY)

@@ -9,7 +9,7 @@ from typing import Any
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.files import open_regular_file, storage_error
 
-_CURE = "fetch the checkpoint again"
+_REMEDY = "fetch the checkpoint again"
 
 
 def read_json_object(path: Path, max_bytes: int) -> dict[str, Any]:
@@ -20,7 +20,7 @@ def read_json_object(path: Path, max_bytes: int) -> dict[str, Any]:
     except (OSError, ValueError) as error:
         raise storage_error("cannot read", path, error) from error
     if len(data) > max_bytes:
-        raise ModelError(f"{str(path)!r} is larger than {max_bytes} bytes", _CURE)
+        raise ModelError(f"{str(path)!r} is larger than {max_bytes} bytes", _REMEDY)
     return parse_json_object(data, str(path))
 
 
@@ -30,9 +30,9 @@ def parse_json_object(data: bytes, source: str) -> dict[str, Any]:
         value = json.loads(data.decode(), object_pairs_hook=_unique, parse_constant=_refuse)
     except (ValueError, RecursionError) as error:
         reason = "nested too deeply" if isinstance(error, RecursionError) else error
-        raise ModelError(f"{source!r} is not JSON: {reason}", _CURE) from error
+        raise ModelError(f"{source!r} is not JSON: {reason}", _REMEDY) from error
     if not isinstance(value, dict):
-        raise ModelError(f"{source!r} does not hold a JSON object", _CURE)
+        raise ModelError(f"{source!r} does not hold a JSON object", _REMEDY)
     return value
 
 

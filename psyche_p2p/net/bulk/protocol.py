@@ -109,8 +109,8 @@ def from_rpc_error(peer: str, error: grpc.aio.AioRpcError) -> PsycheError:
     if code is grpc.StatusCode.NOT_FOUND:
         return NotHeld(f"peer {peer}: {details}")
     if code is grpc.StatusCode.FAILED_PRECONDITION:
-        cure = "check the run's id, or ask a peer that is in this run"
-        return UnknownRun(f"peer {peer} is in another run or in none", cure)
+        remedy = "check the run's id, or ask a peer that is in this run"
+        return UnknownRun(f"peer {peer} is in another run or in none", remedy)
     if code is grpc.StatusCode.UNIMPLEMENTED:
         return NotAdmitted(f"peer {peer} does not offer this", "update the older of the two peers")
     if code is grpc.StatusCode.INVALID_ARGUMENT:

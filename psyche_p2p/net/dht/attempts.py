@@ -87,13 +87,13 @@ async def _try_one(
 def bootstrap_error(failures: Sequence[PsycheError]) -> PsycheError:
     """Combine the failures of all bootstrap peers into one error."""
     first = failures[0]
-    if len(failures) == 1 and first.cure:
+    if len(failures) == 1 and first.remedy:
         return first
     kind = ConfigError if all(isinstance(f, ConfigError) for f in failures) else Unavailable
     cause = f"none of {len(failures)} bootstrap peers can be reached; the first: {first.cause}"
     return kind(
         first.cause if len(failures) == 1 else cause,
-        first.cure or "check the network, and ask a member of the run for its current address",
+        first.remedy or "check the network, and ask a member of the run for its current address",
     )
 
 

@@ -140,5 +140,5 @@ def _read_head(
 
 
 def _misbehaviour(contact: Contact, what: str) -> Misbehaviour:
-    cure = "ask another peer, and check the run's id"
-    return Misbehaviour(f"peer {short_id(contact.peer)} gave {what}", cure)
+    remedy = "ask another peer, and check the run's id"
+    return Misbehaviour(f"peer {short_id(contact.peer)} gave {what}", remedy)

@@ -87,7 +87,7 @@ async def require_matching_genesis(
         raise DataError(
             f"the training data here ({ready.data_manifest.hex()[:16]}) is not the run's "
             f"({genesis.data_manifest.hex()[:16]}){detail}",
-            _data_cure(config),
+            _data_remedy(config),
         )
     if config.resume.param_root and not ready.first_roots:
         return  # the weights are fetched from peers
@@ -117,7 +117,7 @@ async def _first_roots(config: RunConfig, ready: Ready) -> tuple[ParamRoot, ...]
     )
 
 
-def _data_cure(config: RunConfig) -> str:
+def _data_remedy(config: RunConfig) -> str:
     if config.data.provider == "builtin":
         return "use the version of psyche-p2p that the run was created with"
     return "copy the data of a peer in the run, and give it as --data-dir"

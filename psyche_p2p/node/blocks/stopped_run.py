@@ -52,8 +52,8 @@ def apply_confirmations(folder: RunFolder, state: State) -> State:
         for path in paths:
             state = mark_paid(state, open_confirmation(path.read_bytes(), state))
     except (OSError, WireError, Rejected) as error:
-        cure = "delete it, and repeat the `run payout --paid` of its statement"
-        raise StorageError(f"the confirmation {str(path)!r} is damaged", cure) from error
+        remedy = "delete it, and repeat the `run payout --paid` of its statement"
+        raise StorageError(f"the confirmation {str(path)!r} is damaged", remedy) from error
     return state
 
 

@@ -73,13 +73,13 @@ class TrainerFailed(PsycheError):
     """A command failed in the trainer, which supplies the message, hint and exit code."""
 
     def __init__(self, failed: Failed) -> None:
-        super().__init__(failed.cause, failed.cure)
+        super().__init__(failed.cause, failed.remedy)
         self.command = failed.command
         self.exit_code = ExitCode(failed.exit_code)
 
     def as_local_error(self) -> LocalError:
         """Convert to this peer's own error, for a trainer that fails to start."""
-        return local_error(self.exit_code, self.cause, self.cure)
+        return local_error(self.exit_code, self.cause, self.remedy)
 
 
 class TrainerLink(Protocol):

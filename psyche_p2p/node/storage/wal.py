@@ -36,7 +36,7 @@ _BODY_CHECK_BYTES = 16
 _PREFIX_BYTES = _LENGTH_BYTES + _LENGTH_CHECK_BYTES + _BODY_CHECK_BYTES
 _END_MARK = b"\xff" * 4
 _log = get_logger(__name__)
-_CURE = "move the file away and start again: the peer votes once it has caught up"
+_REMEDY = "move the file away and start again: the peer votes once it has caught up"
 _MAX_FRAME_BYTES = 1 << 12
 
 
@@ -120,7 +120,7 @@ class FileWal:
     def _parse(self, data: bytes) -> tuple[list[WalRecord], int]:
         """Return the records and the offset of their end; raise StorageError on corruption."""
         if not data.startswith(self._header):
-            raise StorageError(f"{str(self._path)!r} is not this run's write-ahead log", _CURE)
+            raise StorageError(f"{str(self._path)!r} is not this run's write-ahead log", _REMEDY)
         records = []
         offset = len(self._header)
         while (body := self._body_at(data, offset)) is not None:
@@ -157,7 +157,7 @@ class FileWal:
         else:  # torn only if the write has stopped within the length or its checksum
             is_torn = written_end < offset + _LENGTH_BYTES + _LENGTH_CHECK_BYTES
         if not is_torn:
-            raise StorageError(f"{str(self._path)!r} is damaged at byte {offset}", _CURE)
+            raise StorageError(f"{str(self._path)!r} is damaged at byte {offset}", _REMEDY)
         return None
 
 

@@ -201,10 +201,10 @@ def _describe_rewards(state: TrainingState, groups: Sequence[RolloutGroup]) -> I
     assert state.scorer is not None, "it has sampled"
     for group in groups:
         if group.failure:
-            cure = (
+            remedy = (
                 "a reward function must accept TRL's keyword arguments and return a list of numbers"
             )
-            raise ConfigError(group.failure, cure)
+            raise ConfigError(group.failure, remedy)
         again_g = state.scorer.score(group.row, group.rollouts).rewards_g
         if not np.array_equal(again_g, group.rewards_g):
             cause = "the reward differs between two calls, so honest peers would fail their audits"

@@ -27,7 +27,7 @@ _MODEL = ModelConfig(
 )
 _MAX_ERROR = 0.1
 """The largest relative error of the test gradient on a sound device; bf16 causes about 0.003."""
-BUILD_CURE = (
+BUILD_REMEDY = (
     "update its driver, or install the PyTorch build for it (CUDA 12.6 for a GTX 10 or older, ROCm "
     'for AMD): see docs/how-to/troubleshoot.md, "If the GPU is not used"'
 )
@@ -37,25 +37,27 @@ def require_sound_device(device: torch.device) -> None:
     """Raise ResourceError unless a GPU computes a small model's gradient as the CPU does."""
     if device.type == "cpu":
         return
-    cure = f"use --device cpu, or {advise_on_fault(device)}"
+    remedy = f"use --device cpu, or {advise_on_fault(device)}"
     try:
         precision = Precision.BFLOAT16 if is_bfloat16_fast(device) else Precision.FLOAT32
         found_n = _compute_gradient(device, precision)
     except RuntimeError as failure:
         if is_out_of_memory(failure):
-            cure = "close the other programs that use it, or choose another --device"
-            raise ResourceError(f"the memory of {device} is full", cure) from failure
-        raise DeviceFault(f"{device} cannot compute: {describe_error(failure)}", cure) from failure
+            remedy = "close the other programs that use it, or choose another --device"
+            raise ResourceError(f"the memory of {device} is full", remedy) from failure
+        raise DeviceFault(
+            f"{device} cannot compute: {describe_error(failure)}", remedy
+        ) from failure
     exact_n = _compute_gradient(torch.device("cpu"), Precision.FLOAT32)
     error = float((found_n - exact_n).norm() / exact_n.norm())
     if math.isnan(error) or error > _MAX_ERROR:
         cause = f"{device} computes wrong results: a test gradient has a relative error of"
-        raise DeviceFault(f"{cause} {error:.2g}", cure)
+        raise DeviceFault(f"{cause} {error:.2g}", remedy)
 
 
 def advise_on_fault(device: torch.device) -> str:
     """Return the remedy for a GPU that has a `DeviceFault`."""
-    return "update macOS and PyTorch" if device.type == "mps" else BUILD_CURE
+    return "update macOS and PyTorch" if device.type == "mps" else BUILD_REMEDY
 
 
 def describe_error(error: Exception) -> str:

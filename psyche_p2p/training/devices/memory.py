@@ -199,8 +199,8 @@ def translate_out_of_memory(config: RunConfig, tier: Tier) -> Iterator[None]:
 
 def advise_on_memory(config: RunConfig, tier: Tier) -> str:
     """Return the remedy for a trainer that has run out of memory."""
-    cure = "close other programs that use the device"
-    return f"{cure}, or use --tier {tier + 1}" if tier < config.model.max_tier else cure
+    remedy = "close other programs that use the device"
+    return f"{remedy}, or use --tier {tier + 1}" if tier < config.model.max_tier else remedy
 
 
 def require_memory(

@@ -16,7 +16,7 @@ from psyche_p2p.common.errors import DeviceFault, ResourceError
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.model.nn.precision import is_bfloat16_fast
 from psyche_p2p.training.devices.health import (
-    BUILD_CURE,
+    BUILD_REMEDY,
     advise_on_fault,
     require_sound_device,
 )
@@ -132,7 +132,7 @@ def find_device_problem(wanted: str, device: torch.device) -> str | None:
     if (gpu := find_gpu()) is not None:
         return _explain_fallback(gpu)
     if any(path.exists() for path in _GPU_DEVICE_NODES):
-        return f"this machine seems to have a GPU that PyTorch cannot use; {BUILD_CURE}"
+        return f"this machine seems to have a GPU that PyTorch cannot use; {BUILD_REMEDY}"
     if torch.version.cuda and _has_nvidia_chip():
         return "using the CPU, since the NVIDIA GPU has no driver: install it"
     return None
@@ -176,7 +176,7 @@ def _require_cuda(number: int) -> None:
             else "this build of PyTorch has no CUDA support"
         )
         cause = f"torch sees no CUDA device: {why}"
-        raise ResourceError(cause, f"use --device cpu, or {BUILD_CURE}")
+        raise ResourceError(cause, f"use --device cpu, or {BUILD_REMEDY}")
     if number >= torch.cuda.device_count():
         count = torch.cuda.device_count()
         raise ResourceError(f"there is no cuda:{number}, only {count}", "choose a smaller number")

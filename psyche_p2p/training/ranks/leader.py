@@ -157,7 +157,7 @@ class Launch:
         report: RankReady | Failed = decode_message(self.store.get(f"rank {rank}"))
         where = f"rank {rank} on {self.store.get(f'host {rank}').decode()}"
         if isinstance(report, Failed):
-            raise local_error(ExitCode(report.exit_code), f"{where}: {report.cause}", report.cure)
+            raise local_error(ExitCode(report.exit_code), f"{where}: {report.cause}", report.remedy)
         if report.build != own.build:
             raise ModelError(
                 f"{where} builds a different model ({report.build}) than rank 0 ({own.build})",
@@ -186,8 +186,8 @@ def launch_ranks(setup: Setup, stack: ExitStack, on_loss: Callable[[str], None])
     try:
         listener = socket.create_server(_parse_place(place))
     except (OSError, ValueError) as error:
-        cure = "give --rendezvous an IPv4 address of this machine and a free port"
-        raise ResourceError(f"cannot listen for ranks on {place!r}: {error}", cure) from error
+        remedy = "give --rendezvous an IPv4 address of this machine and a free port"
+        raise ResourceError(f"cannot listen for ranks on {place!r}: {error}", remedy) from error
     host, port = listener.getsockname()
     store = dist.TCPStore(
         host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()

@@ -101,7 +101,7 @@ def test_invalid_response_is_an_error_that_names_the_server(corrupt: Corrupt, me
         teacher = ServerTeacher(address, "vllm", VOCAB, pauses.append)
         with pytest.raises(PsycheError, match=message) as caught:
             teacher.score(REPLIES[:1], 0)
-    assert caught.value.cure
+    assert caught.value.remedy
     assert address in str(caught.value), "the error must name the server"
 
 

@@ -289,7 +289,7 @@ async def test_clock_skew_is_reported(offset_s: float, direction: str) -> None:
             async with discovery_of(alice, address_of(seed), clock=WrongClock(offset_s)):
                 pass
     assert f"clock is 3600 s {direction} the swarm's" in str(caught.value)
-    assert "timedatectl" in caught.value.cure
+    assert "timedatectl" in caught.value.remedy
 
 
 async def test_wrong_peer_at_bootstrap_address_gives_clear_error() -> None:

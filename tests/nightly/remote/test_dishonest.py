@@ -29,7 +29,7 @@ if kind == "Job":
 if kind == "Invitation":
     print(values["codes"][min(values["codes"])], file=open("codes", "a"), flush=True)
     send("Status", text="training", stage="trains")
-    send("Failed", cause="feigned", cure="", may_pass=len(open("codes").readlines()) < 5)
+    send("Failed", cause="feigned", remedy="", may_pass=len(open("codes").readlines()) < 5)
 """
 _FLOOD = """
 if kind == "Job":
@@ -39,7 +39,7 @@ elif os.path.exists("go"):
     text = "\\x1b]0;title\\x07" + "x" * 1500
     {flood}
 """
-_GIVE_UP = '\n    send("Failed", cause="\\x1b[2J", cure="", may_pass=False)'
+_GIVE_UP = '\n    send("Failed", cause="\\x1b[2J", remedy="", may_pass=False)'
 _FLOODS = {
     "lines": "for _ in range(100_000): print(text, file=sys.stderr)" + _GIVE_UP,
     "long lines": "for _ in range(500): print(text * 200, file=sys.stderr)" + _GIVE_UP,

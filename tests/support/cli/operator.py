@@ -44,7 +44,7 @@ def require_one_error(stderr: str) -> str:
     assert "Traceback" not in stderr, stderr
     lines = [line for line in stderr.splitlines() if line.startswith("error: ")]
     assert lines == stderr.splitlines()[-1:], stderr
-    assert "; " in lines[0], f"no cure: {lines[0]}"
+    assert "; " in lines[0], f"no remedy: {lines[0]}"
     return lines[0]
 
 

@@ -244,7 +244,7 @@ def test_advice_fits_the_homes_last_run(user: Path, capsys: pytest.CaptureFixtur
 def advise_home() -> str:
     with pytest.raises(VersionError) as raised:
         open_home(HOME)
-    return raised.value.cure
+    return raised.value.remedy
 
 
 def test_a_home_is_not_moved_into_an_earlier_backup(user: Path) -> None:

@@ -85,7 +85,7 @@ def test_edited_run_file_is_refused_with_the_command_that_has_its_effect(
 ) -> None:
     with pytest.raises(ConfigError, match=f"changes {section}.{next(iter(changes))} from") as error:
         stopped.start_edited(section, **changes)
-    assert shell.run(*shlex.split(error.value.cure.partition("psyche-peer ")[2])) == ExitCode.OK
+    assert shell.run(*shlex.split(error.value.remedy.partition("psyche-peer ")[2])) == ExitCode.OK
     assert [{key: getattr(entry, key) for key in changes} for entry in logged] == [changes]
 
 

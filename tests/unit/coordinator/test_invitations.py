@@ -91,7 +91,7 @@ def test_bad_ticket_is_refused_by_blocks_proposers_and_the_mempool(kind: str) ->
     command = make_admit(world, GUEST, make(world.run_id))
     with pytest.raises(Rejected, match=reason) as refused:
         world.decide(command)
-    assert "psyche-peer run invite" in refused.value.cure
+    assert "psyche-peer run invite" in refused.value.remedy
     assert "\n" not in str(refused.value)
     statements = replace(world.statements(), joins=(world.sign(GUEST.peer_id, command.join),))
     assert command not in due_commands(world.state, statements, world.clock_ms)

@@ -144,7 +144,7 @@ def test_broken_file_is_one_line_alone_and_is_named_in_a_directory(tmp_path: Pat
         error = prepare(folder / name, out).exception
         assert isinstance(error, DataError), name
         assert said in str(error)
-        assert error.cure
+        assert error.remedy
         assert str(error).isprintable()
         assert not out.exists()
     (folder / "book.txt").write_text("Some good words. " * 9)

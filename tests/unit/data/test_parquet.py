@@ -144,7 +144,7 @@ def test_wrong_rows_are_named(tmp_path: Path, columns: dict[str, Any], message: 
     write(tmp_path / "a.parquet", columns)
     with pytest.raises(DataError, match=message) as caught:
         all_rows(tmp_path)
-    assert caught.value.cure
+    assert caught.value.remedy
     assert "\n" not in str(caught.value)
 
 

@@ -215,7 +215,7 @@ def test_bad_input_gives_one_line_with_a_hint(
     make(folder)
     with pytest.raises(DataError, match=message) as caught:
         opened(folder, pattern)
-    assert caught.value.cure
+    assert caught.value.remedy
     assert "\n" not in str(caught.value)
 
 

@@ -166,7 +166,7 @@ def test_one_non_finite_batch_is_no_divergence(tmp_path: Path) -> None:
         evaluator.require_converging(0.04)
 
 
-def test_rewind_cures_a_divergence_and_its_higher_loss_is_no_jump(tmp_path: Path) -> None:
+def test_rewind_ends_a_divergence_and_its_higher_loss_is_no_jump(tmp_path: Path) -> None:
     harness = Harness(tmp_path, (slot(ME, 1),))
     evaluator, jumps = harness.evaluator, []
     for applied, harness.loss in enumerate((2, 2.01, 9, 9, 20, 19), 1):

@@ -163,7 +163,7 @@ def test_the_first_field_that_differs_is_named_with_both_values(tmp_path: Path) 
     with pytest.raises(ModelError) as caught:
         begin(tmp_path, serving(OTHER), run_with(OTHER_HASH))
     assert caught.value.cause == f"{HASHES}: config.qk_norm is True there, (none) here"
-    assert "use the version of psyche-p2p that the run was started with" in caught.value.cure
+    assert "use the version of psyche-p2p that the run was started with" in caught.value.remedy
 
 
 @pytest.mark.slow

@@ -143,7 +143,7 @@ def test_many_that_start_at_once_install_once(tmp_path: Path) -> None:
     assert installs(root) == ["run"]
 
 
-def test_a_failing_command_is_one_line_with_its_cure() -> None:
+def test_a_failing_command_is_one_line_with_its_remedy() -> None:
     script = "import sys; print('noise'); print('ERROR: no space', file=sys.stderr); sys.exit(1)"
     with pytest.raises(SetupError, match=r"ERROR: no space; free some$"):
         _environment._run([sys.executable, "-c", script], "free some")

@@ -120,8 +120,8 @@ class Internet:
 
     def __enter__(self) -> Self:
         if reason := why_unavailable():
-            cure = "as root: apt-get install iproute2 nftables conntrack miniupnpd-nftables"
-            raise ResourceError(f"cannot emulate NAT: {reason}", cure)
+            remedy = "as root: apt-get install iproute2 nftables conntrack miniupnpd-nftables"
+            raise ResourceError(f"cannot emulate NAT: {reason}", remedy)
         with ExitStack() as undo:
             undo.push(self._stack)
             self._stack.enter_context(self._wan)

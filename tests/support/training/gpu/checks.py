@@ -79,8 +79,8 @@ def _attempt(action: Callable[[], Any]) -> Any:
     try:
         return action()
     except PsycheError as error:
-        line, cure = str(error), error.cure
-    assert cure, line
+        line, remedy = str(error), error.remedy
+    assert remedy, line
     assert "\n" not in line
     return line
 

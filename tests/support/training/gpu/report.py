@@ -35,9 +35,9 @@ _REPORTED_LINES = 12
 def main(*wanted: str) -> int:
     gpu = find_gpu()
     if gpu is None:
-        cure = find_device_problem("auto", torch.device("cpu"))
-        cure = cure or "tools/test --nightly plays the scenes on a simulated one"
-        click.echo(f"error: PyTorch {torch.__version__} sees no GPU to test; {cure}", err=True)
+        remedy = find_device_problem("auto", torch.device("cpu"))
+        remedy = remedy or "tools/test --nightly plays the scenes on a simulated one"
+        click.echo(f"error: PyTorch {torch.__version__} sees no GPU to test; {remedy}", err=True)
         return ExitCode.RESOURCES
     known = list_scenes(gpu.type)
     if unknown := [name for name in wanted if name not in known]:
