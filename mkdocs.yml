@@ -34,7 +34,6 @@ nav:
       - how-to/own-trainer.md
       - how-to/local-sgd.md
       - how-to/several-machines.md
-      - how-to/migrate.md
       - how-to/join.md
       - how-to/cluster.md
       - how-to/invite.md

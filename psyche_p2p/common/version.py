@@ -18,12 +18,13 @@ LAUNCH_CODE_PREFIX = "psyche:launch"
 """What precedes the version in a code of `launch`, and sets it apart from a run's invite code."""
 
 
-def require_protocol_version(stated: int, subject: str) -> None:
+def require_protocol_version(stated: int, subject: str, *, if_older: str | None = None) -> None:
     """Check the version that a run file, invite code or other input states.
 
     Args:
         stated: The protocol version of the input.
         subject: What the error calls the input, such as "this invite code".
+        if_older: The remedy for input of an older version, if it is not up to the run's owner.
 
     Raises:
         VersionError: The version is not this software's. The message says which side must update.
@@ -33,8 +34,8 @@ def require_protocol_version(stated: int, subject: str) -> None:
     cause = f"{subject} is for protocol version {stated}, this software speaks {PROTOCOL_VERSION}"
     if stated > PROTOCOL_VERSION:
         raise VersionError(cause, "update psyche-p2p on this machine")
-    raise VersionError(
-        cause,
+    remedy = if_older or (
         "the run's owner must update psyche-p2p and create the run again (or use a release that "
-        f"speaks {stated} here)",
+        f"speaks {stated} here)"
     )
+    raise VersionError(cause, remedy)

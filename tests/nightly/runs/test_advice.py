@@ -38,7 +38,6 @@ _TABLE = {
         r"the time, pass (--minutes \d+)",
         rf"{_TEXT} --out other \1",
     ),
-    "speeds": Advice(f"{_FILE} --machines 2:1", "is now (.*)", rf"{_FILE} \1"),
     "one speed": Advice(f"{_FILE} --predict-for 1", "such as (.*)", r"!! --predict-for \1"),
     "no reward": Advice(
         f"{_TEXT} --data prompts.jsonl --objective grpo --max-completion-length 4",

@@ -1,4 +1,4 @@
-"""An option has one meaning in all commands, and a renamed one says its new name."""
+"""An option has one meaning in all commands."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ import click
 import pytest
 
 from psyche_p2p.cli.main import cli
-from psyche_p2p.common.errors import ExitCode
-from tests.unit.cli.test_main import peer, refused
+from tests.unit.cli.test_main import peer
 
 pytestmark = pytest.mark.slow  # some commands import transformers
 
@@ -111,30 +110,3 @@ def test_every_inspect_command_takes_a_home() -> None:
 
 def test_model_is_another_name_for_from() -> None:
     assert ["--from", "--model"] in [option.opts for option in dict(walk())["run create"]]
-
-
-@pytest.mark.parametrize(
-    ("command", "old", "new"),
-    [
-        ("run create", "--passes 2", "--epochs"),
-        ("run create", "--passes=2", "--epochs"),
-        ("run create", "--trainers 2", "--machines"),
-        ("run create", "--machines 4:1:1", "--predict-for"),
-        ("run amend", "--passes 2", "--epochs"),
-        ("run amend", "--epoch 2", "--period"),
-        ("run continue", "--passes 2", "--more-epochs"),
-        ("run continue", "--tokens 2", "--more-tokens"),
-        ("run continue", "--name next", "--run-name"),
-        ("run payout", "--verify file", "--statement"),
-        ("generate", "--tokens 2", "--max-new-tokens"),
-        ("checkpoint upcycle", "--top-k 2", "--active-experts"),
-        ("inspect blob", "--store dir", "--home"),
-        ("inspect data", "--compare file", "--diff"),
-        ("bootstrap", "--key file", "--identity"),
-    ],
-)
-def test_renamed_option_gets_one_line_with_its_new_name(command: str, old: str, new: str) -> None:
-    code, line = refused(*command.split(), *old.split())
-    assert code is ExitCode.USAGE
-    assert f" is now {new}" in line
-    assert any(new in option.opts for option in dict(walk())[command])

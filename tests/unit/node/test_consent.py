@@ -24,7 +24,6 @@ from psyche_p2p.node.permission.following import Following, write_following
 from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.node.permission.terms import Consent
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.storage.records import write_record
 from psyche_p2p.wire.messages import InviteCode
 from tests.support.coordinator.world import identity
 from tests.support.node.builders import make_config, options_of
@@ -298,15 +297,6 @@ async def test_consent_carries_over_to_no_other_run(options: PeerOptions) -> Non
     for other in (forged, members_own, older, unrelated):
         with pytest.raises(ConfigError, match="needs your consent"):
             await obtain_consent(other, options, None, 0)
-
-
-async def test_consent_that_0_3_recorded_unasked_covers_no_successor(options: PeerOptions) -> None:
-    first = make_owned()
-    footprint = await obtain_consent(first, replace(options, assume_yes=True), None, 0)
-    unasked = replace(Consent.of(first, options, footprint), terms=frozenset({"join", "train"}))
-    write_record(Home(options.home).locate_run(run_id(first)).consent, unasked)
-    with pytest.raises(ConfigError, match="needs your consent"):
-        await obtain_consent(succeed(first, {}), options, None, 0)
 
 
 async def follow(config: RunConfig, options: PeerOptions) -> Following:

@@ -22,7 +22,6 @@ def test_environments_outputs_and_secrets_stay(root: Path) -> None:
     write(root, needed)
     write(root, ".git/config .env prod.env hf_token.txt data/credentials.json secrets.yaml")
     write(root, "e/pyvenv.cfg c/conda-meta/x __pycache__/x wandb/x a/training_args.bin mine/x")
-    write(root, "_psyche-run/run.toml")
     write(root, "h/peer.key h/x new-home/x owner.key")
     assert list_copied(root, ". --report_to wandb --output_dir mine") == set(needed.split())
 
