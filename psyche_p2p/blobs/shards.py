@@ -74,7 +74,7 @@ class Shard:
     count: int
     stripes: Sequence[Stripe]
 
-    def bound_bytes(self, bits: int) -> int:
+    def bound_bytes(self, bits: float) -> int:
         """Return the size limit of a piece or sum of this shard, at `bits` bits a parameter."""
         # Tier 0 is the full model, which has the most blocks.
         sizes = (max_encoded_bytes(stripe.count_blocks(0), bits) for stripe in self.stripes)
@@ -146,7 +146,9 @@ def check_table(view: BlobView) -> None:
         _require_hash(place, claimed, data)
 
 
-def check_piece(view: BlobView, origin: Origin, shard: Shard, entry: PieceEntry, bits: int) -> None:
+def check_piece(
+    view: BlobView, origin: Origin, shard: Shard, entry: PieceEntry, bits: float
+) -> None:
     """Raise BlobError unless this is a valid piece, and the one that `entry` describes."""
     _require_canonical(view, _draft(BlobKind.PIECE, origin, shard))
     if (len(view.data), hash_bytes(view.sections()[0])) != (entry.size_bytes, entry.table_hash):
@@ -155,7 +157,7 @@ def check_piece(view: BlobView, origin: Origin, shard: Shard, entry: PieceEntry,
         raise BlobError("the piece's norm is not what its index says")
 
 
-def check_sum(view: BlobView, origin: Origin, shard: Shard, bits: int, max_norm: float) -> None:
+def check_sum(view: BlobView, origin: Origin, shard: Shard, bits: float, max_norm: float) -> None:
     """Raise BlobError unless this is a well-formed sum whose norm is at most `max_norm`."""
     _require_canonical(view, _draft(BlobKind.SUM, origin, shard))
     norm = math.sqrt(measure_stripes(view, shard, bits))
@@ -163,7 +165,7 @@ def check_sum(view: BlobView, origin: Origin, shard: Shard, bits: int, max_norm:
         raise BlobError(f"the sum's norm is {norm:.4g}, valid updates give at most {max_norm:.4g}")
 
 
-def measure_stripes(view: BlobView, shard: Shard, bits: int) -> float:
+def measure_stripes(view: BlobView, shard: Shard, bits: float) -> float:
     """Return the squared norm of a blob's stripes; BlobError unless they decode with these bits."""
     encoded = map_stripes(view, shard)
     squares = []
@@ -171,7 +173,7 @@ def measure_stripes(view: BlobView, shard: Shard, bits: int) -> float:
         with as_blob_error():
             part = Quantized.decode(encoded[stripe.index], stripe.count_blocks(view.header.tier))
         if part.bits != bits:
-            raise BlobError(f"stripe {stripe.index} has {part.bits} bits, the round has {bits}")
+            raise BlobError(f"stripe {stripe.index} has {part.bits} bits, the round has {bits:g}")
         squares.append(part.compute_squared_norm())
     return math.fsum(squares)
 

@@ -75,7 +75,7 @@ def check_update_layout(view: BlobView) -> None:
         check_table(view)
 
 
-def check_update_values(view: BlobView, whole: Shard, bits: int, max_norm: float) -> None:
+def check_update_values(view: BlobView, whole: Shard, bits: float, max_norm: float) -> None:
     """Raise BlobError unless an update of valid layout has these bits and at most this norm.
 
     `whole` is the single shard of a round that is not sharded: it has all of the model's stripes.

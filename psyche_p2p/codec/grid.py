@@ -3,13 +3,14 @@
 For a block x of up to 256 values and a nominal size of b bits per value:
 
     b = 1     step = mean |x|                                        q = sign(x)
-    b > 1     step = max(2^(2 - b) * rms(x), max |x| / largest)      q = round(x / step)
+    b = 1.2   step = max(min(2 * rms(x), max |x|), max |x| / 7)      q = round(x / step)
+    b >= 2    step = max(2^(2 - b) * rms(x), max |x| / largest)      q = round(x / step)
 
 Here `largest` is the largest integer that can be sent. The step is rounded to a quarter of an
 octave (a power of 2^(1/4)), and sent as a one-byte *code*. No value is clipped, because clipping
 would cost local steps much of their gain, and none is dithered. A sequence of blocks is encoded as
 
-    b (1 byte) | the steps' codes (1 byte a block) | one zstd frame of the packed integers
+    b's index (1 byte) | the steps' codes (1 byte a block) | one zstd frame of the packed integers
 
 Reducers must produce equal bytes. So by default `quantize` uses only correctly rounded operations
 in a fixed order, and the version of zstd is part of the protocol.
@@ -32,10 +33,10 @@ from numpy.typing import NDArray
 
 from psyche_p2p.codec.compression import decompress_exactly
 from psyche_p2p.common.errors import WireCode, WireError
+from psyche_p2p.config.optimizers import BIT_WIDTHS, COARSE_BITS
 
 BLOCK = 256
 """The number of values in a block, which share one step."""
-MAX_BITS = 8
 _QUARTER_OCTAVES = (1.0, 1.1892071, 1.4142135, 1.6817929)
 STEPS = np.array([math.ldexp(_QUARTER_OCTAVES[i % 4], i // 4 - 44) for i in range(256)], np.float32)
 """The step that each one-byte code stands for, from 2^-44 up in quarters of an octave.
@@ -61,7 +62,7 @@ The integers are noise, in which encoding a repeated sequence costs more than it
 class Quantized:
     """Quantized blocks of an update or a sum. A value is its integer times its block's step."""
 
-    bits: int
+    bits: float
     codes_b: NDArray[np.uint8]
     """Indices into `STEPS`."""
     integers_bk: NDArray[np.int8]
@@ -69,11 +70,11 @@ class Quantized:
     @staticmethod
     def decode(data: bytes | memoryview, blocks: int) -> Quantized:
         """Invert `encode` for untrusted data that must hold `blocks` blocks, or raise WireError."""
-        # Byte 0 is the bit width, then comes one code for each block, and the rest is zstd's.
-        if len(data) <= 1 + blocks or not 1 <= data[0] <= MAX_BITS:
-            cause = f"not a bit width of 1 to {MAX_BITS} and the scales of {blocks} blocks"
+        # Byte 0 names the bit width, then comes one code for each block, and the rest is zstd's.
+        if len(data) <= 1 + blocks or data[0] >= len(BIT_WIDTHS):
+            cause = f"not a known bit width and the scales of {blocks} blocks"
             raise WireError(WireCode.MALFORMED, cause)
-        bits = data[0]
+        bits = BIT_WIDTHS[data[0]]
         width = _choose_width(bits)
         packed = decompress_exactly(data[1 + blocks :], blocks * BLOCK * width // 8)
         packed_b1k = np.frombuffer(packed, np.int8).reshape(blocks, 1, BLOCK * width // 8)
@@ -103,7 +104,7 @@ class Quantized:
         for index in range(1, per_byte):
             packed = (packed * np.uint8(1 << width)) | (fields[:, index] & low_bits)
         frame = zstandard.ZstdCompressor(compression_params=_ZSTD).compress(packed.ravel().data)
-        return b"".join((bytes([self.bits]), self.codes_b.tobytes(), frame))
+        return b"".join((bytes([BIT_WIDTHS.index(self.bits)]), self.codes_b.tobytes(), frame))
 
     def expand(self, factor: float = 1.0) -> NDArray[np.float32]:
         """Return the values, times `factor`."""
@@ -132,7 +133,7 @@ class Quantized:
 def quantize(
     values_bk: Any,
     counts_b: NDArray[np.float32],
-    bits: int,
+    bits: float,
     xp: ModuleType = np,
     to_host: Callable[[Any], Any] = np.asarray,
     *,
@@ -154,12 +155,16 @@ def quantize(
             squares_b = _sum_rows(values_bk * values_bk)
         else:
             squares_b = xp.linalg.vecdot(values_bk, values_bk)
-        step_per_rms = math.ldexp(_HALF_A_CODE, 2 - bits)
+        step_per_rms = math.ldexp(_HALF_A_CODE, 2 - math.floor(bits))
         least_b = xp.sqrt(squares_b) / xp.sqrt(counts) * step_per_rms
         # A block with an outlier gets a coarser step, so that the outlier is not clipped. No value
         # exceeds sqrt(BLOCK) times the RMS, so with 3 or 4 bits there is no need to look for one.
         if largest * step_per_rms <= math.sqrt(BLOCK):
-            least_b = xp.maximum(least_b, xp.amax(abs(values_bk), 1) / largest)
+            peak_b = xp.amax(abs(values_bk), 1)
+            if bits == COARSE_BITS:
+                # Values of one magnitude would lie at half a step, and all vanish or all double.
+                least_b = xp.minimum(least_b, peak_b * _HALF_A_CODE)
+            least_b = xp.maximum(least_b, peak_b / largest)
     # The first step that is at least `least_b`. Leaving out the last one caps the code at 255.
     codes_b = xp.searchsorted(steps[:-1], least_b)
     if bits == 1:
@@ -174,18 +179,18 @@ def quantize(
     return Quantized(bits, host_b, np.asarray(to_host(integers_bk)))
 
 
-def max_encoded_bytes(blocks: int, bits: int) -> int:
+def max_encoded_bytes(blocks: int, bits: float) -> int:
     """Return the size limit of an encoding of `blocks` blocks, if zstd saves nothing."""
     # Each block gets 2 bytes beyond its integers: its code, and one to spare.
     return _FRAME_BYTES + blocks * (2 + BLOCK * _choose_width(bits) // 8)
 
 
-def _choose_width(bits: int) -> int:
+def _choose_width(bits: float) -> int:
     """Return the bits that one integer takes before compression.
 
-    That is 2 if `bits` is 1, 4 if `bits` is 2, and otherwise 8.
+    That is 2 if `bits` is 1, 4 if `bits` is 1.2 or 2, and otherwise 8.
     """
-    return min(1 << bits, 8)
+    return min(1 << math.ceil(bits), 8)
 
 
 def _sum_rows(values_bk: Any) -> Any:

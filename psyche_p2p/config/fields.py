@@ -10,6 +10,7 @@ from pydantic_core import PydanticCustomError
 
 from psyche_p2p.common.ids import PeerId, public_key_from_peer_id
 from psyche_p2p.common.text import is_printable
+from psyche_p2p.config.optimizers import BIT_WIDTHS, COARSE_BITS
 
 MAX_INTEGER = 2**53 - 1
 """The largest integer that every JSON parser reads exactly."""
@@ -49,6 +50,12 @@ def _require_mirror(value: str) -> str:
     return value
 
 
+def _require_bit_width(value: float) -> float:
+    if value and value not in BIT_WIDTHS:
+        raise PydanticCustomError("bits", "must be whole, or {coarse}", {"coarse": COARSE_BITS})
+    return value
+
+
 def require_printable(value: str) -> str:
     if not is_printable(value):
         raise PydanticCustomError("printable", "must be one line of printable text")
@@ -68,6 +75,7 @@ Fraction = Annotated[float, Field(ge=0, le=1, allow_inf_nan=False)]
 PositiveFloat = Annotated[float, Field(gt=0, le=MAX_FLOAT, allow_inf_nan=False)]
 NonNegativeFloat = Annotated[float, Field(ge=0, le=MAX_FLOAT, allow_inf_nan=False)]
 Decay = Annotated[float, Field(ge=0, lt=1, allow_inf_nan=False)]
+Bits = Annotated[float, Field(ge=0, le=8), AfterValidator(_require_bit_width)]
 Seconds = Annotated[float, Field(gt=0, le=10 * 365 * 86400, allow_inf_nan=False)]
 HashText = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 PeerIdText = Annotated[str, AfterValidator(_require_peer_id)]

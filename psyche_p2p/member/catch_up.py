@@ -43,7 +43,7 @@ class _Backlog:
     time_ms: int
     applied: RoundIndex
     rounds: int
-    bits: int
+    bits: float
     """The size of their updates, in bits per parameter."""
 
 
@@ -98,7 +98,7 @@ class CatchUp:
     def _measure_backlog(self) -> _Backlog:
         applied = self._own.applied
         history = self._history
-        bits = 0
+        bits = 0.0
         for index in range(max(applied, history.known_round), history.closed_count):
             if (closed := history.round(RoundIndex(index))) is not None:
                 # A round with groups is applied from its sums, which are the size of one update.

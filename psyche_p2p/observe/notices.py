@@ -80,7 +80,7 @@ def make_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
             return Notice(time_ms, "dropped the full model", None, event.cause, is_own=False)
         case RoundResized():
             steps = f" in {event.local_steps} local steps" if event.local_steps > 1 else ""
-            size = f"{event.samples} samples{steps}, {event.bits}-bit updates: {event.reason}"
+            size = f"{event.samples} samples{steps}, {event.bits:g}-bit updates: {event.reason}"
             return Notice(time_ms, "changed its step settings", None, size, is_own=False)
     return _make_own_notice(time_ms, event, peer)
 

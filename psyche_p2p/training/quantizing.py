@@ -18,7 +18,7 @@ from psyche_p2p.codec.grid import STEPS
 from psyche_p2p.common.errors import LossDiverged
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.common.threads import map_in_threads
-from psyche_p2p.optim.aggregation import ROUNDING
+from psyche_p2p.optim.aggregation import allow_for_rounding
 from psyche_p2p.optim.optimizer import Tensors, Vector
 
 _FIRST_SHRINK = 1.05
@@ -33,7 +33,7 @@ def quantize_update(
     update: Tensors,
     stripes: Sequence[Stripe],
     tier: Tier,
-    bits: int,
+    bits: float,
     norm_bound: float,
     scale: float = 1.0,
 ) -> list[Quantized]:
@@ -44,12 +44,13 @@ def quantize_update(
     """
     is_on_cpu = next(iter(update.values())).is_cpu
     quantize_stripes = _quantize_on_host if is_on_cpu else _quantize_on_gpu
+    max_norm = allow_for_rounding(norm_bound, bits)
     shrink = _FIRST_SHRINK
     while True:
         parts = list(quantize_stripes(update, stripes, tier, bits, scale))
         squares = map_in_threads(Quantized.compute_squared_norm, parts, torch.get_num_threads())
         norm = math.sqrt(math.fsum(squares))
-        if norm < ROUNDING * norm_bound - 1e-9 * norm:  # witnesses may add in another order
+        if norm < max_norm - 1e-9 * norm:  # witnesses may add in another order
             return parts
         scale /= shrink
         shrink *= shrink  # ever faster: a bound below the finest grid leaves only zero
@@ -76,7 +77,7 @@ def pack_stripe(update: Mapping[str, Vector], stripe: Stripe, tier: Tier) -> Vec
 
 
 def _quantize_on_host(
-    update: Tensors, stripes: Sequence[Stripe], tier: Tier, bits: int, scale: float
+    update: Tensors, stripes: Sequence[Stripe], tier: Tier, bits: float, scale: float
 ) -> Iterator[Quantized]:
     """Quantize in numpy, whose views and calls cost far less than torch's, a stripe a thread."""
     arrays = {name: tensor.detach().numpy() for name, tensor in update.items()}
@@ -92,7 +93,7 @@ def _quantize_on_host(
 
 
 def _quantize_on_gpu(
-    update: Tensors, stripes: Sequence[Stripe], tier: Tier, bits: int, scale: float
+    update: Tensors, stripes: Sequence[Stripe], tier: Tier, bits: float, scale: float
 ) -> Iterator[Quantized]:
     for first in range(0, len(stripes), _GPU_STRIPES):
         yield from _quantize_together(
@@ -101,7 +102,7 @@ def _quantize_on_gpu(
 
 
 def _quantize_together(
-    update: Tensors, stripes: Sequence[Stripe], tier: Tier, bits: int, scale: float
+    update: Tensors, stripes: Sequence[Stripe], tier: Tier, bits: float, scale: float
 ) -> list[Quantized]:
     """Quantize some stripes in one buffer on the device, however many tensors they have."""
     counts = [stripe.count_values(tier) for stripe in stripes]

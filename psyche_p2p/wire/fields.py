@@ -245,7 +245,7 @@ def _check_bytes(value: Any) -> bytes:
 
 
 def _check_float(value: Any) -> float:
-    if not isinstance(value, float) or not math.isfinite(value):
+    if isinstance(value, bool) or not isinstance(value, (int, float)) or not math.isfinite(value):
         raise ValueError("needs a finite number")
     return value + 0.0  # turns -0.0 into 0.0, so that zero has one encoding
 

@@ -9,7 +9,7 @@ from lab.virtual.world import World
 from psyche_p2p.common import events
 
 
-def list_bits(world: World) -> set[int]:
+def list_bits(world: World) -> set[float]:
     """Return the bits that the run has had: 4 at first, and those of every reported change."""
     return {4, *(event.bits for event in world.machines[0].seen(events.RoundResized))}
 

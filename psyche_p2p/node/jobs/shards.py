@@ -42,7 +42,13 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.tasks import Watchdog, cancel_all, gather_in_threads
 from psyche_p2p.node.jobs.contributions import Contributions, Members, require_size
-from psyche_p2p.optim.aggregation import SUM_ROUNDING, PeerUpdate, WeightedMean, choose_sum_bits
+from psyche_p2p.optim.aggregation import (
+    SUM_ROUNDING,
+    PeerUpdate,
+    WeightedMean,
+    allow_for_rounding,
+    choose_sum_bits,
+)
 from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards, open_contributions
 from psyche_p2p.wire.messages import AttestedBlob, ShardSum
 from psyche_p2p.wire.records import ClosedRound, OpenRound
@@ -123,7 +129,8 @@ class ShardWorker:
         shard = self._find_shard(closed, named.shard)
         bits = choose_sum_bits(closed.bits)
         # A mean of valid updates keeps their norm bound, except for the error of its own rounding.
-        max_norm = SUM_ROUNDING * compute_norm_bound(self._config, closed.local_steps)
+        bound = compute_norm_bound(self._config, closed.local_steps)
+        max_norm = SUM_ROUNDING * allow_for_rounding(bound, closed.bits)
 
         def check(data: memoryview) -> None:
             origin = self._origin(request.epoch, closed.round)

@@ -36,22 +36,21 @@ _AUDITED_UPDATES = 0.5
 """The updates per round that are added for those that audits fetch, and for eviction's margin."""
 _SPARE_BYTES = 16 << 20
 _DISK_POLL_S = 2.0
-_FINEST_BITS = 4
 _COARSEST_SUM_BITS = 2
 _SCALE_BITS = 0.15
 """An update's overhead in bits per parameter: block scales, and zstd's excess over the entropy."""
 
 
-def estimate_update_bytes(config: RunConfig, bits: int = 0) -> int:
+def estimate_update_bytes(config: RunConfig, bits: float = 0) -> int:
     """Estimate the size of an update of the full model, at `bits` per parameter.
 
     With 0, it takes the finest quantization that the run may use.
     """
-    bits = bits or config.optimizer.bits or _FINEST_BITS
+    bits = bits or config.optimizer.bits or config.optimizer.max_bits
     return round(count_parameters(config.model) * (bits + _SCALE_BITS) / 8)
 
 
-def estimate_round_bytes(config: RunConfig, members: int, bits: int = 0) -> int:
+def estimate_round_bytes(config: RunConfig, members: int, bits: float = 0) -> int:
     """Estimate the bytes that each of `members` trainers sends in a round; it receives as many."""
     rules = rules_of(config)
     group_size = rules.group_size
@@ -65,7 +64,7 @@ def estimate_round_bytes(config: RunConfig, members: int, bits: int = 0) -> int:
     return pieces_bytes + sum_bytes * (members - group_size) // members
 
 
-def estimate_written_bytes(config: RunConfig, members: int, bits: int) -> int:
+def estimate_written_bytes(config: RunConfig, members: int, bits: float) -> int:
     """Estimate the bytes that each of `members` trainers writes to its disk in a mean round.
 
     This is an upper bound where rounds are so short that every other snapshot is skipped.

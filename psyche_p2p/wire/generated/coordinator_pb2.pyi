@@ -478,14 +478,14 @@ class OpenRound(_message.Message):
     seed: bytes
     learning_rate_bits: int
     local_steps: int
-    bits: int
+    bits: float
     slots: _containers.RepeatedCompositeFieldContainer[Slot]
     committee: _containers.RepeatedScalarFieldContainer[bytes]
     fault_bound: int
     planned_ms: int
     samples: int
     groups: _containers.RepeatedCompositeFieldContainer[Group]
-    def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ..., planned_ms: _Optional[int] = ..., samples: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ..., planned_ms: _Optional[int] = ..., samples: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ...) -> None: ...
 
 class ClosedRound(_message.Message):
     __slots__ = ("round", "learning_rate_bits", "local_steps", "bits", "accepted", "copies", "unproven", "probation", "delegations", "groups", "sums")
@@ -503,7 +503,7 @@ class ClosedRound(_message.Message):
     round: int
     learning_rate_bits: int
     local_steps: int
-    bits: int
+    bits: float
     accepted: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
     copies: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
     unproven: _containers.RepeatedScalarFieldContainer[bytes]
@@ -511,7 +511,7 @@ class ClosedRound(_message.Message):
     delegations: _containers.RepeatedCompositeFieldContainer[Delegation]
     groups: _containers.RepeatedCompositeFieldContainer[Group]
     sums: _containers.RepeatedCompositeFieldContainer[_round_pb2.ShardSum]
-    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., delegations: _Optional[_Iterable[_Union[Delegation, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., delegations: _Optional[_Iterable[_Union[Delegation, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ...) -> None: ...
 
 class RoundTiming(_message.Message):
     __slots__ = ("round_ms", "planned_ms", "transfer_ms", "alone_ms", "reported_ms")
@@ -539,17 +539,17 @@ class Sizing(_message.Message):
     FUTILE_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     PROBE_ROUND_FIELD_NUMBER: _ClassVar[int]
     CATCH_UP_ROUNDS_FIELD_NUMBER: _ClassVar[int]
-    bits: int
+    bits: float
     growth: int
     since_round: int
     reason: SizeReason
     timings: _containers.RepeatedCompositeFieldContainer[RoundTiming]
     before: RoundTiming
-    before_bits: int
+    before_bits: float
     futile_permille: int
     probe_round: int
     catch_up_rounds: int
-    def __init__(self, bits: _Optional[int] = ..., growth: _Optional[int] = ..., since_round: _Optional[int] = ..., reason: _Optional[_Union[SizeReason, str]] = ..., timings: _Optional[_Iterable[_Union[RoundTiming, _Mapping]]] = ..., before: _Optional[_Union[RoundTiming, _Mapping]] = ..., before_bits: _Optional[int] = ..., futile_permille: _Optional[int] = ..., probe_round: _Optional[int] = ..., catch_up_rounds: _Optional[int] = ...) -> None: ...
+    def __init__(self, bits: _Optional[float] = ..., growth: _Optional[int] = ..., since_round: _Optional[int] = ..., reason: _Optional[_Union[SizeReason, str]] = ..., timings: _Optional[_Iterable[_Union[RoundTiming, _Mapping]]] = ..., before: _Optional[_Union[RoundTiming, _Mapping]] = ..., before_bits: _Optional[float] = ..., futile_permille: _Optional[int] = ..., probe_round: _Optional[int] = ..., catch_up_rounds: _Optional[int] = ...) -> None: ...
 
 class SealedRound(_message.Message):
     __slots__ = ("closed", "pace_ms", "turnaround_ms", "patience_ms", "deadline_ms", "transfer_ms", "reported_ms")

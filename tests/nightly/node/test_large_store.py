@@ -37,7 +37,7 @@ _CONFIG = tiny_run(
     "rounds.epoch_s=4500",  # each epoch ends with a snapshot, so the store fills sooner
     "rounds.warmup_s=600",
     "checkpoint.every_rounds=12",
-    f"optimizer.bits={LLAMA_1B.optimizer.bits}",
+    f"optimizer.bits={LLAMA_1B.optimizer.max_bits}",
     f"committee.audit_fraction={LLAMA_1B.committee.audit_fraction}",
     f"network.anti_entropy_s={LLAMA_1B.network.anti_entropy_s}",
 )

@@ -112,7 +112,7 @@ def average(config: ModelConfig, updates: Sequence[PeerUpdate]) -> Means:
     return [(stripe, mean.compute(stripe, UNIVERSAL)) for stripe in list_stripes(config)]
 
 
-def train_together(seed: int, bits: int) -> float:
+def train_together(seed: int, bits: float) -> float:
     task = Task(seed)
     config = task.config
     replica = Replica(RUN.optimizer, config, UNIVERSAL)
@@ -135,7 +135,7 @@ def train_together(seed: int, bits: int) -> float:
     return task.measure_accuracy()
 
 
-def measure_lost_points(bits: int) -> float:
+def measure_lost_points(bits: float) -> float:
     """Return the accuracy that two machines lose against a single machine, as a mean over seeds."""
     alone = [train_alone(seed) for seed in SEEDS]
     together = [train_together(seed, bits) for seed in SEEDS]

@@ -55,7 +55,7 @@ def make_stripes(
     *,
     tier: int = 0,
     shards: int = 1,
-    bits: int = BITS,
+    bits: float = BITS,
     norm: float = 0.5,
 ) -> list[Quantized]:
     """Quantize a random update of about this norm."""

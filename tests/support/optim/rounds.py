@@ -60,7 +60,7 @@ def draw_values(seed: int, tier: int = 0, model: ModelConfig = MODEL) -> dict[st
 
 
 def make_update(
-    values: Arrays, tier: int = 0, bits: int = 8, shards: int = 1, **fields: Any
+    values: Arrays, tier: int = 0, bits: float = 8, shards: int = 1, **fields: Any
 ) -> PeerUpdate:
     """Quantize and encode an update of `MODEL`."""
     stripes = {}

@@ -13,10 +13,11 @@ from numpy.typing import NDArray
 from psyche_p2p.codec import BLOCK, Quantized, quantize
 from psyche_p2p.codec.grid import STEPS, max_encoded_bytes
 from psyche_p2p.common.errors import WireError
+from psyche_p2p.config.optimizers import BIT_WIDTHS, COARSE_BITS
 
 BLOCKS = 400
 FULL_B = np.full(BLOCKS, BLOCK, np.float32)
-ALL_BITS = range(1, 9)
+ALL_BITS = sorted(BIT_WIDTHS)
 
 
 def draw(seed: int = 0) -> NDArray[np.float32]:
@@ -27,9 +28,9 @@ def draw(seed: int = 0) -> NDArray[np.float32]:
 
 @pytest.mark.parametrize(
     ("bits", "most_bits", "error"),
-    [(1, 1.1, 0.61), (2, 2.25, 0.3), (4, 4.2, 0.075), (8, 7.6, 0.008)],
+    [(1, 1.1, 0.61), (1.2, 1.36, 0.59), (2, 2.25, 0.3), (4, 4.2, 0.075), (8, 7.6, 0.008)],
 )
-def test_size_and_error_follow_the_bits(bits: int, most_bits: float, error: float) -> None:
+def test_size_and_error_follow_the_bits(bits: float, most_bits: float, error: float) -> None:
     values_bk = draw()
     data = quantize(values_bk, FULL_B, bits).encode()
     errors_b = np.linalg.norm(Quantized.decode(data, BLOCKS).expand() - values_bk, axis=1)
@@ -42,12 +43,18 @@ def test_one_bit_is_plain_signs() -> None:
 
 
 @pytest.mark.parametrize("bits", ALL_BITS[1:])
-def test_outlier_is_rounded_and_not_clipped(bits: int) -> None:
+def test_outlier_is_rounded_and_not_clipped(bits: float) -> None:
     values_bk = draw()
     values_bk[:, 5] *= 1000
     rounded = quantize(values_bk, FULL_B, bits)
     steps_b1 = STEPS[rounded.codes_b][:, None]
     assert (np.abs(rounded.expand() - values_bk) <= 0.5001 * steps_b1).all()
+
+
+def test_coarse_values_of_one_magnitude_neither_vanish_nor_double() -> None:
+    values_bk = np.sign(draw()) * np.geomspace(1e-3, 1, BLOCKS, dtype=np.float32)[:, None]
+    rounded = quantize(values_bk, FULL_B, COARSE_BITS)
+    np.testing.assert_allclose(rounded.expand(), values_bk, rtol=0.1)
 
 
 def test_padding_does_not_refine_a_short_blocks_grid() -> None:
@@ -59,7 +66,7 @@ def test_padding_does_not_refine_a_short_blocks_grid() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", ALL_BITS)
-def test_torch_rounds_as_numpy_does(bits: int) -> None:
+def test_torch_rounds_as_numpy_does(bits: float) -> None:
     ours = quantize(draw(), FULL_B, bits)
     theirs = quantize(torch.from_numpy(draw()), FULL_B, bits, torch, torch.Tensor.cpu)
     assert ours.encode() == theirs.encode()
@@ -69,8 +76,8 @@ def test_torch_rounds_as_numpy_does(bits: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", ALL_BITS)
 @pytest.mark.parametrize("blocks", [0, 1, 700])
-def test_any_integers_survive_within_the_size_limit(bits: int, blocks: int) -> None:
-    generator, largest = np.random.default_rng(0), {1: 1, 2: 7}.get(bits, 127)
+def test_any_integers_survive_within_the_size_limit(bits: float, blocks: int) -> None:
+    generator, largest = np.random.default_rng(0), {1: 1, 1.2: 7, 2: 7}.get(bits, 127)
     integers_bk = generator.integers(-largest, largest + 1, (blocks, BLOCK), np.int8)
     data = Quantized(bits, generator.integers(0, 256, blocks, np.uint8), integers_bk).encode()
     decoded = Quantized.decode(data, blocks)
@@ -91,7 +98,6 @@ _HEAD = _VALID[: 1 + BLOCKS]
 _UNSIZED = zstandard.ZstdCompressor(write_content_size=False)
 _HOSTILE = {
     "empty": (b"", "bit width"),
-    "no bits": (b"\0" + _VALID[1:], "bit width"),
     "nine bits": (b"\x09" + _VALID[1:], "bit width"),
     "another width": (b"\x02" + _VALID[1:], "the integers take 51200"),
     "cut short": (_VALID[:-9], "zstd"),

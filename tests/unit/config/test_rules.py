@@ -43,7 +43,8 @@ def broken_by(**changes: Any) -> list[str]:
     ("path", "allowed", "refused"),
     [
         ("optimizer__name", ("adamw", "muloco"), ("adam", "AdamW", "")),
-        ("optimizer__bits", (0, 1, 8), (-1, 9, 4.0)),
+        ("optimizer__bits", (0, 1, 1.2, 8), (-1, 1.5, 9, nan)),
+        ("optimizer__max_bits", (2, 4), (0, 3)),
         ("optimizer__max_grad_norm", (0.0, 1e6), (-1.0, 2e6, inf, nan)),
         ("optimizer__weight_decay", (0.0, 0.99), (-0.1, 1.0, nan)),
         ("optimizer__adam_beta1", (0.0, 0.99), (-0.1, 1.0, nan)),

@@ -38,17 +38,18 @@ class Run:
     latency_ms: int = 0
     """The part of the fixed time that witnesses measure as transfer."""
 
-    def play(self, rounds: int) -> list[tuple[int, int]]:
+    def play(self, rounds: int) -> list[tuple[float, int]]:
         """Close rounds, and return the bits and the growth of each round that opens."""
         world, sizes = self.world, []
         for _ in range(rounds):
             opened, members = head(world), [member.peer for member in world.state.members]
-            exchange_ms = self.fixed_ms + opened.bits * self.bit_ms
+            transfer_ms = round(opened.bits * self.bit_ms)
+            exchange_ms = self.fixed_ms + transfer_ms
             depth = world.state.rules.pipeline_depth
             turnaround_ms = opened.planned_ms + exchange_ms
             turnaround_ms = max(turnaround_ms, (depth + 1) * opened.planned_ms)
             world.turnarounds_ms = dict.fromkeys(members, turnaround_ms)
-            world.transfers_ms = dict.fromkeys(members, self.latency_ms + opened.bits * self.bit_ms)
+            world.transfers_ms = dict.fromkeys(members, self.latency_ms + transfer_ms)
             if self.false_ms is not None:
                 world.turnarounds_ms[members[0]] = self.false_ms
                 world.transfers_ms[members[0]] = self.false_ms
@@ -58,7 +59,7 @@ class Run:
             sizes.append((newest.bits, newest.samples // (6 * len(members))))
         return sizes
 
-    def list_changes(self, rounds: int) -> list[tuple[int, int]]:
+    def list_changes(self, rounds: int) -> list[tuple[float, int]]:
         return [size for size, _ in groupby(self.play(rounds))]
 
 
@@ -87,7 +88,7 @@ def start(
     ],
 )
 def test_adamw_lowers_its_bits_and_then_grows_as_far_as_it_may(
-    bit_ms: int, growth: int, expected: list[tuple[int, int]]
+    bit_ms: int, growth: int, expected: list[tuple[float, int]]
 ) -> None:
     assert start(bit_ms=bit_ms, rounds={"max_batch_growth": growth}).list_changes(16) == expected
 
@@ -179,7 +180,7 @@ def test_fewer_bits_are_kept_even_if_trainers_are_busy_for_under_a_permille() ->
     ],
 )
 def test_size_stays_within_the_configuration_the_budget_and_the_deadline(
-    sections: dict[str, Any], expected: tuple[int, int]
+    sections: dict[str, Any], expected: tuple[float, int]
 ) -> None:
     assert start("muloco", bit_ms=3000, **sections).play(10)[-1] == expected
 
@@ -277,7 +278,7 @@ def test_lone_trainer_keeps_the_configured_size() -> None:
 @pytest.mark.parametrize(("bit_ms", "expected"), [(0, (4, 1)), (300, (2, 1))])
 @pytest.mark.parametrize("false_ms", [0, 1, FOREVER_MS])
 def test_f_byzantine_witnesses_cannot_change_the_round_size(
-    bit_ms: int, expected: tuple[int, int], false_ms: int
+    bit_ms: int, expected: tuple[float, int], false_ms: int
 ) -> None:
     run = start(bit_ms=bit_ms, peers=4)
     run.false_ms = false_ms

@@ -117,9 +117,9 @@ def test_a_smaller_budget_shortens_the_checkpoint_interval_of_a_file() -> None:
     ("name", "link_mbit", "sample_s", "expected"),
     [
         ("muloco", 20, 0.01, (0.15, 2)),
-        ("muloco", 1000, 0.01, (0.05, 0)),
-        ("muloco", 20, 100, (0.05, 0)),
-        ("adamw", 20, 0.01, (0.05, 0)),
+        ("muloco", 1000, 0.01, (0.05, 4)),
+        ("muloco", 20, 100, (0.05, 4)),
+        ("adamw", 20, 0.01, (0.05, 4)),
     ],
 )
 def test_trainers_audit_more_only_where_they_would_wait(
@@ -127,7 +127,7 @@ def test_trainers_audit_more_only_where_they_would_wait(
 ) -> None:
     planner = make_planner(speeds=(1,) * 3, link_mbit=link_mbit, changes={"optimizer.name": name})
     config = replace(planner, measured=replace(MEASURED, sample_s=sample_s)).plan_budget()
-    assert (config.committee.audit_fraction, config.optimizer.bits) == expected
+    assert (config.committee.audit_fraction, config.optimizer.max_bits) == expected
 
 
 @pytest.mark.parametrize("minutes", [10, 60, 6000])

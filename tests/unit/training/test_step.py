@@ -20,7 +20,7 @@ from psyche_p2p.common.ids import BatchInterval, Helper, RoundIndex, Tier
 from psyche_p2p.config import RunConfig
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import find_neurons
-from psyche_p2p.optim.aggregation import ROUNDING, list_stripes
+from psyche_p2p.optim.aggregation import allow_for_rounding, list_stripes
 from psyche_p2p.training.ipc.messages import Load, Previous, Snapshot, Train
 from psyche_p2p.training.ipc.rounds import check_update, open_means
 from psyche_p2p.training.quantizing import quantize_update
@@ -221,10 +221,21 @@ def test_update_that_rounding_makes_too_long_shrinks(bits: int, bound: float, le
         tensor.view(-1)[::4] = 1.55
     unbounded = quantize_update(update, stripes, Tier(0), bits, math.inf)
     size = math.sqrt(sum(tensor.square().sum() for tensor in update.values()))
-    assert bits == 1 or sum(p.compute_squared_norm() for p in unbounded) > (ROUNDING * size) ** 2
+    most = allow_for_rounding(size, bits)
+    assert bits == 1 or sum(p.compute_squared_norm() for p in unbounded) > most**2
     parts = quantize_update(update, stripes, Tier(0), bits, bound * size)
     norm = math.sqrt(sum(part.compute_squared_norm() for part in parts))
-    assert least * bound * size <= norm <= ROUNDING * bound * size
+    assert least * bound * size <= norm <= bound * most
+
+
+def test_coarse_update_at_the_norm_bound_does_not_shrink() -> None:
+    generator = torch.Generator().manual_seed(0)
+    shapes = parameter_shapes(MODEL)
+    update = {name: torch.randn(shape, generator=generator) for name, shape in shapes.items()}
+    size = math.sqrt(sum(tensor.square().sum() for tensor in update.values()))
+    bounded = quantize_update(update, list_stripes(MODEL), Tier(0), 1.2, size)
+    unbounded = quantize_update(update, list_stripes(MODEL), Tier(0), 1.2, math.inf)
+    assert [part.encode() for part in bounded] == [part.encode() for part in unbounded]
 
 
 @pytest.mark.slow

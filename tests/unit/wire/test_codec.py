@@ -147,7 +147,7 @@ def test_invalid_field_is_refused_on_encoding(field: str, value: Any) -> None:
         wire.encode(replace(VOTE, **{field: value}))
 
 
-@pytest.mark.parametrize("loss", [float("nan"), float("inf"), 1])
+@pytest.mark.parametrize("loss", [float("nan"), float("inf"), True, "1"])
 def test_a_loss_is_a_finite_float(loss: Any) -> None:
     with pytest.raises(ValueError, match="loss: needs a finite number"):
         wire.encode(header(loss=loss))

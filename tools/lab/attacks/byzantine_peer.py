@@ -54,7 +54,7 @@ from psyche_p2p.member.inputs import (
 )
 from psyche_p2p.node.driver import Driver
 from psyche_p2p.node.peer import Peer
-from psyche_p2p.optim.aggregation import ROUNDING
+from psyche_p2p.optim.aggregation import allow_for_rounding
 from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards, read_update
 from psyche_p2p.wire import Commitment, Join
 from psyche_p2p.wire.messages import ShardSum, WarmupDone
@@ -205,7 +205,7 @@ class ByzantineDriver(Driver):
         norm = math.sqrt(sum(part.compute_squared_norm() for _, part in parts))
         if opened is None or not norm:
             return honest
-        most = ROUNDING * compute_norm_bound(config, opened.local_steps)
+        most = allow_for_rounding(compute_norm_bound(config, opened.local_steps), opened.bits)
         return self.with_stripes(honest, forgery.lengthen(_OVERSHOOT * most / norm))
 
     def with_push(self, honest: Commitment, *, is_slight: bool) -> Commitment:

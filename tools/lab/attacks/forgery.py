@@ -60,7 +60,7 @@ def push(parts: Sequence[Quantized], kept: float, norm: float) -> list[Quantized
 
 def change_bits(part: Quantized) -> bytes:
     counts_b = np.full(len(part.codes_b), BLOCK, np.float32)
-    return quantize(part.expand(), counts_b, part.bits - 1 or 2).encode()
+    return quantize(part.expand(), counts_b, 1 if part.bits == 2 else 2).encode()
 
 
 def shorten(part: Quantized) -> bytes:

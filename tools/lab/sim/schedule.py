@@ -136,7 +136,7 @@ class Schedule:
     """Each peer's uplink in bytes a millisecond; without them only downlinks limit."""
     parameters: int = 0
     """The trained parameters. With any, the sizes of updates and sums follow the round's bits."""
-    bits: int = 0
+    bits: float = 0
     max_batch_growth: int = 0
     apply_ms: int = 0
     """The time to apply a round, for which the training of the round that opens then waits."""
@@ -165,10 +165,10 @@ class Schedule:
         claims = self.claimed_speeds or self.speeds
         return claims[peer] if claims else TOKENS_PER_S
 
-    def count_update_bytes(self, bits: int) -> int:
+    def count_update_bytes(self, bits: float) -> int:
         return round(self.parameters * (bits + _EXTRA_BITS) / 8) or BLOB_BYTES
 
-    def count_sum_bytes(self, bits: int) -> int:
+    def count_sum_bytes(self, bits: float) -> int:
         """Return the size of all shards' sums together."""
         return self.count_update_bytes(max(2, bits)) if self.parameters else 3 * BLOB_BYTES
 

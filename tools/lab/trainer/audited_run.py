@@ -128,7 +128,7 @@ class AuditedRun:
         config: RunConfig,
         participants: Sequence[Participant] = (Participant(),),
         *,
-        bits: int = 4,
+        bits: float = 4,
         shard_count: int = 1,
         samples: int = SAMPLES,
         **options: Any,

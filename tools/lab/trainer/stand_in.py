@@ -66,7 +66,7 @@ class StandIn:
         self._speed = messages.Measured(tokens_per_s, step_s)
         self._store = BlobStore.open(Path(setup.store), setup.store_bytes)
         self._rng = np.random.default_rng(list(setup.peer.encode()))
-        self._noise: dict[tuple[int, int], list[Quantized]] = {}
+        self._noise: dict[tuple[float, int], list[Quantized]] = {}
         """The stripes of an update, by its bits and shards."""
         tiers = range(config.model.max_tier, self._tier - 1, -1)
         self._roots = tuple(ParamRoot(hash_bytes(bytes([tier]))) for tier in tiers)
@@ -185,7 +185,7 @@ class StandIn:
         self._rng.shuffle(self._noise[key][0].integers_bk[0])
         return self._noise[key]
 
-    def _draw_blocks(self, counts_b: NDArray[np.float32], rms: float, bits: int) -> Quantized:
+    def _draw_blocks(self, counts_b: NDArray[np.float32], rms: float, bits: float) -> Quantized:
         values_bk = self._rng.standard_normal((len(counts_b), BLOCK), np.float32)
         values_bk *= np.float32(rms) * (np.arange(BLOCK) < counts_b[:, None])
         return quantize(values_bk, counts_b, bits)

@@ -45,7 +45,7 @@ PRETRAINING = replace(make_run(3, 135_000_000, 8 * 128, 8 * 2.2, 512), optimizer
 class Outcome:
     speedup: float
     """Tokens a second over the whole run, against one GPU that never waits."""
-    sizes: list[tuple[int, int, int]]
+    sizes: list[tuple[float, int, int]]
     """The bits, samples and local steps of each round."""
 
 

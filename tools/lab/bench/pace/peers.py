@@ -42,7 +42,7 @@ class Steady:
     timing: Timing
     usage: Usage
     """Of a mean peer in a mean round."""
-    bits: tuple[int, ...]
+    bits: tuple[float, ...]
     """Of the measured rounds, in ascending order: several if the run has not settled."""
     rounds: int
     """All that the run has had, since the founder began alone."""

@@ -53,7 +53,7 @@ class Cell:
 
     @property
     def bits(self) -> str:
-        return " and ".join(map(str, self.steady.bits))
+        return " and ".join(f"{bits:g}" for bits in self.steady.bits)
 
     def to_speedup(self, samples_per_s: float) -> float:
         return samples_per_s * self.alone_s / BATCH

@@ -109,7 +109,7 @@ def time_rounds(records: Sequence[PeerRecord], rounds: range) -> Timing:
     )
 
 
-def list_bits(resizes: Sequence[RoundResized], rounds: range) -> tuple[int, ...]:
+def list_bits(resizes: Sequence[RoundResized], rounds: range) -> tuple[float, ...]:
     """Return all the bits per parameter that these rounds have had, in ascending order."""
     earlier = [each.bits for each in resizes if each.round <= rounds.start]
     first = earlier[-1] if earlier else _FIRST_BITS

@@ -67,7 +67,7 @@ class Outcome:
     """The run's time, divided by that of its fastest machine alone."""
     says_so: bool
     """True if the run's state ends with the verdict that it is slower."""
-    bits: int
+    bits: float
     growth: int
 
     def keeps_promise(self, cell: Cell) -> bool:
