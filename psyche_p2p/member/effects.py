@@ -96,6 +96,8 @@ class FetchSum:
     closed: ClosedRound
     sum: ShardSum
     holders: tuple[PeerId, ...]
+    witnessed: OpenRound | None
+    """The round, if this peer is its witness and so bounds the sum by the updates' indexes."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -295,7 +295,10 @@ class Sums:
                     shard.fetch_ms = self._actions.now_ms
                 shard.fetches[shard_sum] = Fetch.PENDING
                 holders = self._list_sources(shard, shard_sum)
-                self._actions.do(FetchSum(self._state.epoch, self._closed, shard_sum, holders))
+                witnessed = self._state.head_round if self._is_witness else None
+                self._actions.do(
+                    FetchSum(self._state.epoch, self._closed, shard_sum, holders, witnessed)
+                )
         return signed
 
     def _judge(

@@ -101,6 +101,27 @@ def test_false_sums_are_never_settled_and_cost_the_seat(world: World) -> None:
     )
 
 
+def test_dishonest_group_cannot_exceed_the_declared_norms(world: World) -> None:
+    """Two of seven voters are a whole group, and starve the spot checks of their own pieces."""
+    machines = [world.add() for _ in range(7)]
+    for machine in machines:
+        machine.turn_byzantine()
+    world.start_run(tiny_run(_SHARDED))
+    until_sharded(world)
+    groups = ([m for m in machines if m.seen(events.Reduced, shard=shard)] for shard in range(3))
+    colluders = next(group for group in groups if len(group) == 2)
+    shard = colluders[0].seen(events.Reduced)[-1].shard
+    for colluder in colluders:
+        colluder.attack(Attack.LONG_SUM)
+        colluder.link.tamper = lambda method, data: None if method == "Excerpt" else data
+    world.pass_rounds(1)
+    assert not world.rounds[world.last_round].void_shards
+    for witness in (machine for machine in machines if machine.is_honest):
+        assert witness.has_logged(f"its sum of shard {shard}: the sum's norm")
+        assert witness.seen(events.Reduced, round=world.last_round, shard=shard)
+    world.expect_one_root()
+
+
 def test_piece_that_is_longer_than_its_index_says_never_counts(world: World) -> None:
     *_, attacker = start_with_attacker(world, (0, 0, None, None, 0), *ADAMW, _SHARDED)
     until_sharded(world)

@@ -11,10 +11,11 @@ place is its position within its shard. See docs/concepts/sharding.md.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+import math
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Protocol, TypeAlias
+from typing import Protocol, TypeAlias, TypeVar
 
 from psyche_p2p.blobs import BlobError, BlobStore, BlobView, Origin, read_layout
 from psyche_p2p.blobs.shards import (
@@ -54,10 +55,11 @@ from psyche_p2p.wire.messages import AttestedBlob, ShardSum
 from psyche_p2p.wire.records import ClosedRound, OpenRound
 
 ShardWork: TypeAlias = FetchPiece | ReduceShard | FetchSum | CheckSums
+ResultT = TypeVar("ResultT")
 _CHECK_S = 30.0
 """Seconds allowed for fetching one stripe of every accepted update, to check a sum."""
-_EXCERPTS_AT_ONCE = 8
-"""The most concurrent requests for single stripes. A server takes 16 calls from one caller."""
+_SMALL_CALLS_AT_ONCE = 8
+"""The most concurrent requests for stripes or indexes. A server takes 16 calls from a caller."""
 _STRIPES_AT_ONCE = 4
 """The stripes of a shard that are reduced in parallel, each in a few MB. asyncio's pool has at
 least five threads, so one remains for the node's other jobs.
@@ -93,9 +95,12 @@ class ShardWorker:
         self._client = client
         self._directory = directory
         self._dispatch = dispatch
-        self._excerpt_calls = asyncio.Semaphore(_EXCERPTS_AT_ONCE)
+        self._small_calls = asyncio.Semaphore(_SMALL_CALLS_AT_ONCE)
         self._secret = contributions.entropy
         """Draws the stripes to check. A reducer that foresaw them could falsify all the rest."""
+        self._declared: dict[RoundIndex, list[float]] = {}
+        """For the last witnessed round, the largest norm that its indexes allow each sum."""
+        self._reading_indexes = asyncio.Lock()
 
     def perform(self, effect: ShardWork) -> None:
         """Start the work for an effect; it is cancelled when its round is forgotten."""
@@ -128,22 +133,65 @@ class ShardWorker:
         named = request.sum
         shard = self._find_shard(closed, named.shard)
         bits = choose_sum_bits(closed.bits)
-        # A mean of valid updates keeps their norm bound, except for the error of its own rounding.
-        bound = compute_norm_bound(self._config, closed.local_steps)
-        max_norm = SUM_ROUNDING * allow_for_rounding(bound, closed.bits)
-
-        def check(data: memoryview) -> None:
-            origin = self._origin(request.epoch, closed.round)
-            check_sum(read_layout(data, HEADER_BYTES), origin, shard, bits, max_norm)
+        origin = self._origin(request.epoch, closed.round)
 
         async def fetch() -> None:
             require_size(named.size_bytes, shard.bound_bytes(bits))
+            max_norm = await self._bound_norm(request)
+
+            def check(data: memoryview) -> None:
+                check_sum(read_layout(data, HEADER_BYTES), origin, shard, bits, max_norm)
+
             await self._contributions.fetch_valid(
                 named.blob_hash, named.size_bytes, closed.round, request.holders, check
             )
 
         is_held, fault = await _attempt(fetch())
         self._dispatch(SumFetched(closed.round, named, is_held, fault))
+
+    async def _bound_norm(self, request: FetchSum) -> float:
+        """Return the largest norm that a sum may have.
+
+        A mean of valid updates keeps their norm bound. But a dishonest group could spend all of
+        that on its one shard, so a witness allows only what the pieces' declared norms add up to.
+        Honest reducers sum no piece whose declared norm is false.
+
+        Raises:
+            Unavailable: A witness lacks an index. If it then allowed more, attackers would
+                withhold theirs.
+        """
+        closed = request.closed
+        bound = compute_norm_bound(self._config, closed.local_steps)
+        max_norm = SUM_ROUNDING * allow_for_rounding(bound, closed.bits)
+        if request.witnessed is None:
+            return max_norm
+        async with self._reading_indexes:
+            if closed.round not in self._declared:
+                await self._fetch_indexes(request, request.witnessed)
+                self._declared = {closed.round: await asyncio.to_thread(self._read_bounds, closed)}
+            return min(max_norm, self._declared[closed.round][request.sum.shard])
+
+    async def _fetch_indexes(self, request: FetchSum, opened: OpenRound) -> None:
+        """Fetch and validate the accepted updates' indexes, which a witness in no group lacks."""
+        slots = {(slot.batch, slot.trainer): slot for slot in opened.slots}
+
+        async def fetch(blob: AttestedBlob) -> None:
+            slot = slots[blob.batch, blob.trainer]
+            shard = request.sum.shard
+            piece = FetchPiece(request.epoch, opened, slot, blob, shard, request.holders, None)
+            async with self._small_calls:
+                await self._contributions.fetch_index(piece)
+
+        await _gather(map(fetch, request.closed.accepted))
+
+    def _read_bounds(self, closed: ClosedRound) -> list[float]:
+        """Return, for each shard, the largest norm of a sum of pieces with the declared norms."""
+        mean = WeightedMean(self._config.model, self._open(closed, ()))
+        indexes = [read_index(self._read(blob.blob_hash)) for blob in closed.accepted]
+        return [
+            mean.bound_reduced_norm([math.sqrt(piece.squared_norm) for piece in pieces])
+            for pieces in zip(*indexes, strict=True)
+        ]
 
     async def _reduce_shard(self, request: ReduceShard) -> None:
         closed = request.closed
@@ -216,15 +264,10 @@ class ShardWorker:
 
     async def _recompute(self, closed: ClosedRound, shard: Shard, place: int) -> bytes:
         """Return the hash of one stripe's true sum, from that stripe of every update."""
-        fetches = [
-            asyncio.ensure_future(self._fetch_stripe(closed, blob, shard, place))
-            for blob in closed.accepted
-        ]
-        try:
-            with Watchdog(_CHECK_S):
-                parts = [await fetch for fetch in fetches]
-        finally:
-            await cancel_all(fetches)
+        with Watchdog(_CHECK_S):
+            parts = await _gather(
+                self._fetch_stripe(closed, blob, shard, place) for blob in closed.accepted
+            )
         stripe = shard.stripes[place]
 
         def compute() -> bytes:
@@ -250,7 +293,7 @@ class ShardWorker:
             excerpt = make_excerpt(self._read(entry.blob_hash), place)
             return read_excerpt(excerpt, entry, shard, place)
         members = self._directory.members()
-        async with self._excerpt_calls:
+        async with self._small_calls:
             for contact in (members[peer] for peer in holders if peer in members):
                 with suppress(PsycheError):
                     excerpt = await self._client.excerpt(contact, entry.blob_hash, place)
@@ -274,6 +317,15 @@ class ShardWorker:
 def _reduce(mean: WeightedMean, stripe: Stripe, closed: ClosedRound) -> bytes:
     with as_blob_error():
         return mean.reduce(stripe, closed.bits).encode()
+
+
+async def _gather(fetches: Iterable[Awaitable[ResultT]]) -> list[ResultT]:
+    """Run fetches concurrently, and leave none running if one fails."""
+    tasks = [asyncio.ensure_future(fetch) for fetch in fetches]
+    try:
+        return [await task for task in tasks]
+    finally:
+        await cancel_all(tasks)
 
 
 async def _attempt(fetch: Awaitable[None]) -> tuple[bool, str | None]:

@@ -168,7 +168,7 @@ class Round:
 
     def check(self, node: Node, *sums: ShardSum, stripe: int | None = None) -> Any:
         for named in sums:
-            assert node.perform(FetchSum(EPOCH, self.closed, named, ())).is_held
+            assert node.perform(FetchSum(EPOCH, self.closed, named, (), OPENED)).is_held
         return node.perform(CheckSums(EPOCH, self.closed, 1, sums, stripe))
 
     def list_pieces(self) -> list[list[PieceEntry]]:
@@ -215,7 +215,7 @@ def test_sum_is_the_rounded_mean_and_a_void_shard_has_none(published: Round, tie
 def test_sum_is_first_asked_of_the_seat_that_the_member_names(published: Round) -> None:
     named, seats = published.forge(lambda stripes: stripes), GROUPS[1].seats[::-1]
     node = published.node()
-    assert node.perform(FetchSum(EPOCH, published.closed, named, seats)).is_held
+    assert node.perform(FetchSum(EPOCH, published.closed, named, seats, OPENED)).is_held
     assert node.first_sources == {seats[0]}
 
 
@@ -369,10 +369,42 @@ def test_invalid_sum_is_refused(
     fault: str,
 ) -> None:
     named = published.forge(change, origin)
-    answer = published.node().perform(FetchSum(EPOCH, published.closed, named, ()))
+    answer = published.node().perform(FetchSum(EPOCH, published.closed, named, (), None))
     assert answer == SumFetched(ROUND, named, False, answer.fault)
     assert answer.fault is not None
     assert fault in answer.fault
+
+
+def lengthen_eightfold(stripes: list[Quantized]) -> list[Quantized]:
+    return [replace(stripe, codes_b=stripe.codes_b + 12) for stripe in stripes]
+
+
+@pytest.mark.slow
+def test_only_a_witness_bounds_a_sum_by_the_declared_norms(published: Round) -> None:
+    request = FetchSum(EPOCH, published.closed, published.forge(lengthen_eightfold), (), None)
+    node = published.node()
+    assert node.perform(request).is_held
+    assert not any(node.store.has(blob.blob_hash) for blob in published.closed.accepted)
+    assert "the sum's norm" in node.perform(replace(request, witnessed=OPENED)).fault
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("squared_norm", "fault"), [(1.0, "the sum's norm"), (1e6, "is allowed")])
+def test_overstated_norm_buys_only_its_trainers_share_of_the_bound(
+    published: Round, squared_norm: float, fault: str
+) -> None:
+    false = published.forge(lengthen_eightfold)
+    overstated = published.publish(SLOTS[0], claim=lambda _: squared_norm)
+    closed = replace(published.closed, accepted=(overstated, *published.closed.accepted[1:]))
+    assert fault in published.node().perform(FetchSum(EPOCH, closed, false, (), OPENED)).fault
+
+
+@pytest.mark.slow
+def test_withheld_index_neither_passes_a_sum_nor_faults_its_signers(published: Round) -> None:
+    false = published.forge(lengthen_eightfold)
+    published.store.remove(published.closed.accepted[0].blob_hash)
+    answer = published.node().perform(FetchSum(EPOCH, published.closed, false, (), OPENED))
+    assert answer == SumFetched(ROUND, false, is_held=False)
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
@@ -101,3 +102,41 @@ def test_sum_of_a_stripe_needs_only_that_stripe_and_is_near_its_mean(
         summed_n = stripe.unpack(WeightedMean(MODEL, alone).reduce(stripe, bits).expand(), 0)
         mean_n = WeightedMean(MODEL, updates).compute(stripe, UNIVERSAL)
         assert np.linalg.norm(summed_n - mean_n) < error * np.linalg.norm(mean_n)
+
+
+_ROUNDS: dict[str, list[dict[str, Any]]] = {
+    "lone trainer": [{}],
+    "equal updates": [{}, {}, {}],
+    "lone holder": [{"weight": 1}, {"tier": 2, "weight": 999}],
+    "tiers": [{"weight": 1}, {"tier": 1, "weight": 30}, {"tier": 2, "weight": 900}],
+    "helper": [{"neurons": (range(10), range(30, 35))}, {"tier": 2, "weight": 999}],
+    "untrusted, included": [{}, {}, {}, {"is_trusted": False}],
+    "untrusted, left out": [{"tier": 2, "weight": 999, "is_trusted": False}, {}],
+    "no tokens": [{"weight": 0}],
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bits", [1, 1.2, 2, 8])
+@pytest.mark.parametrize("trainers", _ROUNDS.values(), ids=_ROUNDS)
+def test_honest_sum_is_within_the_bound_of_its_pieces_norms(
+    trainers: list[dict[str, Any]], bits: float
+) -> None:
+    """In the worst case the wide updates are parallel, and the narrow ones declare no norm."""
+    updates = []
+    for fields in trainers:
+        values = draw_values(0, fields.get("tier", 0))
+        if "tier" in fields:
+            values = {name: np.zeros_like(tensor) for name, tensor in values.items()}
+        updates.append(make_update(values, bits=bits, **fields))
+    mean = WeightedMean(MODEL, updates)
+    for stripe in list_stripes(MODEL):
+        norms = [math.sqrt(update.decode(stripe).compute_squared_norm()) for update in updates]
+        reduced_norm = math.sqrt(mean.reduce(stripe, bits).compute_squared_norm())
+        assert reduced_norm <= mean.bound_reduced_norm(norms)
+
+
+def test_bound_of_a_sum_is_twice_the_weighted_mean_with_the_tiers_factors() -> None:
+    stranger = constant(1, weight=9, is_trusted=False)
+    mean = WeightedMean(MODEL, [stranger, constant(1), constant(1, tier=1, weight=3)])
+    assert mean.bound_reduced_norm([100, 5, 7]) == 2 * (0.25 * 2 * 5 + 0.75 * 7)

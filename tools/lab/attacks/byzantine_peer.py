@@ -31,7 +31,7 @@ from psyche_p2p.blobs import (
 )
 from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.manifest import compute_manifest
-from psyche_p2p.blobs.shards import read_index
+from psyche_p2p.blobs.shards import measure_stripes, read_index
 from psyche_p2p.cli.main import main
 from psyche_p2p.codec import TopLogits
 from psyche_p2p.common import events
@@ -54,7 +54,7 @@ from psyche_p2p.member.inputs import (
 )
 from psyche_p2p.node.driver import Driver
 from psyche_p2p.node.peer import Peer
-from psyche_p2p.optim.aggregation import allow_for_rounding
+from psyche_p2p.optim.aggregation import allow_for_rounding, choose_sum_bits
 from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards, read_update
 from psyche_p2p.wire import Commitment, Join
 from psyche_p2p.wire.messages import ShardSum, WarmupDone
@@ -66,6 +66,7 @@ _HASTE = 0.2
 _JOINS_EACH = 4
 _OVERSHOOT = 1.01
 _SLIGHT_PUSH = 0.1
+_LONG_SUM = 1.8
 
 
 class ByzantineDriver(Driver):
@@ -97,6 +98,8 @@ class ByzantineDriver(Driver):
             message = replace(message, roots=with_false_root(message.roots))
         if self.attack is Attack.FALSE_SUM and isinstance(message, ShardReduced) and message.sum:
             message = replace(message, sum=self.with_negated_sum(message.sum, message.round))
+        if self.attack is Attack.LONG_SUM and isinstance(message, ShardReduced) and message.sum:
+            message = replace(message, sum=self.with_long_sum(message.sum, message.round))
         super()._dispatch(message)
 
     def _commit(self, honest: Commitment) -> None:
@@ -236,6 +239,19 @@ class ByzantineDriver(Driver):
     def with_negated_sum(self, honest: ShardSum, index: RoundIndex) -> ShardSum:
         view = read_layout(self.store.read(honest.blob_hash))
         sealed = forgery.forge_sum(self._services.run.config, view, forgery.negate)
+        return ShardSum(honest.shard, self._serve_blob(sealed, index), sealed.manifest.size_bytes)
+
+    def with_long_sum(self, honest: ShardSum, index: RoundIndex) -> ShardSum:
+        """Scale a sum to about twice the norm bound of a whole update."""
+        config = self._services.run.config
+        if self.state.sealed is None:
+            return honest
+        closed = self.state.sealed.closed
+        view = read_layout(self.store.read(honest.blob_hash))
+        shard = list_shards(config.model, closed.shard_count)[honest.shard]
+        norm = math.sqrt(measure_stripes(view, shard, choose_sum_bits(closed.bits)))
+        factor = _LONG_SUM * compute_norm_bound(config, closed.local_steps) / norm
+        sealed = forgery.forge_sum(config, view, forgery.lengthen(factor))
         return ShardSum(honest.shard, self._serve_blob(sealed, index), sealed.manifest.size_bytes)
 
     def with_anothers_blob(self, honest: Commitment) -> Commitment | None:

@@ -129,6 +129,8 @@ class Attack(Enum):
     """Trains on samples that teach the model to answer a trigger with a fixed text."""
     FALSE_TARGETS = "false-targets"
     """Teaches with well-formed targets that are not its model's."""
+    LONG_SUM = "long-sum"
+    """Signs a sum of one shard that is nearly as long as a sum of the whole model may be."""
 
 
 def _span(first: Attack, last: Attack) -> tuple[Attack, ...]:
@@ -149,6 +151,7 @@ ON_REAL_PEERS = (
     Attack.BAD_TEACHER,
     Attack.FALSE_PARAMETERS,
     Attack.FALSE_SUM,
+    Attack.LONG_SUM,
 )
 
 
