@@ -43,9 +43,7 @@ _API_ORDER = (
     *("attach", "distribute"),
 )
 """The exported names in the order in which a user meets them. Any other comes last."""
-_BUILDING_BLOCKS = {
-    *("order", "submit", "ask", "load_key", "load_peer_key", "find_folder", "find_finished")
-}
+_BUILDING_BLOCKS = {*("order", "submit", "ask", "load_key", "find_folder", "find_finished")}
 """The methods of `Run` that are public only for the command line."""
 _API_OPENING = """\
 The `psyche_p2p` package lets you create, train and administer runs from a script or a notebook, \

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -21,9 +20,6 @@ from psyche_p2p.common.errors import (
 )
 from psyche_p2p.common.ids import EpochIndex
 from psyche_p2p.node.blocks.light_client import require_begun
-from psyche_p2p.node.joining.invite_code import (
-    make_voucher,
-)
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE
 from psyche_p2p.wire.messages import Amendment, OwnerAction
 
@@ -90,13 +86,3 @@ def test_blocked_peer_is_invited_and_then_banned(world: World) -> None:
     with pytest.raises(Rejected, match="ejected"):
         world.until_exit(blocked)
     world.until_training(founder)
-
-
-@pytest.mark.quick
-def test_member_brings_a_delegate(world: World) -> None:
-    (founder,) = start_run(world, [0])
-    world.until_round(0)
-    voucher = make_voucher(world.code.run_id, founder.identity, 2**50, 1, world.rng)
-    laptop = world.join(world.add(None), replace(world.code, voucher=voucher))
-    world.until(lambda: laptop.has_logged("joined as a delegate"))
-    assert world.visit(require_begun).principal_of(laptop.id) == founder.id

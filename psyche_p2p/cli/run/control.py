@@ -96,9 +96,8 @@ def status(
 def ban(peer: str, failed_round: RoundIndex | None, **args: Any) -> None:
     """Ban PEER from a run permanently, as the run's owner. PEER need not have joined yet.
 
-    The peer loses its voting rights, the machines that it invited as delegates, and its points
-    (credit for work) that have not vested yet. The invite code that admitted it is revoked. Only
-    `psyche-peer run invite PEER` lifts a ban.
+    The peer loses its voting rights, and its points (credit for work) that have not vested yet. The
+    invite code that admitted it is revoked. Only `psyche-peer run invite PEER` lifts a ban.
 
     Exit codes: as for `psyche-peer run amend`.
     """

@@ -43,7 +43,6 @@ class Trust(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     TRUST_TRUSTED: _ClassVar[Trust]
     TRUST_UNPROVEN: _ClassVar[Trust]
     TRUST_PROBATION: _ClassVar[Trust]
-    TRUST_DELEGATED: _ClassVar[Trust]
 
 class SizeReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -80,7 +79,6 @@ TRUST_UNSPECIFIED: Trust
 TRUST_TRUSTED: Trust
 TRUST_UNPROVEN: Trust
 TRUST_PROBATION: Trust
-TRUST_DELEGATED: Trust
 SIZE_REASON_UNSPECIFIED: SizeReason
 SIZE_REASON_CONFIGURED: SizeReason
 SIZE_REASON_SLOW_LINK: SizeReason
@@ -374,7 +372,7 @@ class Allowance(_message.Message):
     def __init__(self, round: _Optional[int] = ..., grace_ms: _Optional[int] = ..., renewal_ms: _Optional[int] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "is_proven", "is_founder", "passed_by", "passed_rounds", "first_round", "lowest_tier", "vesting", "name", "ended_epochs", "next_vote_round", "helped_rounds")
+    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "is_invited", "pardon_height", "pardon_round", "is_proven", "is_founder", "passed_by", "passed_rounds", "first_round", "lowest_tier", "vesting", "name", "ended_epochs", "next_vote_round", "helped_rounds")
     PEER_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     POINTS_FIELD_NUMBER: _ClassVar[int]
@@ -385,8 +383,6 @@ class Account(_message.Message):
     IS_INVITED_FIELD_NUMBER: _ClassVar[int]
     PARDON_HEIGHT_FIELD_NUMBER: _ClassVar[int]
     PARDON_ROUND_FIELD_NUMBER: _ClassVar[int]
-    PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
-    DELEGATE_COUNT_FIELD_NUMBER: _ClassVar[int]
     IS_PROVEN_FIELD_NUMBER: _ClassVar[int]
     IS_FOUNDER_FIELD_NUMBER: _ClassVar[int]
     PASSED_BY_FIELD_NUMBER: _ClassVar[int]
@@ -408,8 +404,6 @@ class Account(_message.Message):
     is_invited: bool
     pardon_height: int
     pardon_round: int
-    principal: bytes
-    delegate_count: int
     is_proven: bool
     is_founder: bool
     passed_by: _containers.RepeatedScalarFieldContainer[bytes]
@@ -421,21 +415,19 @@ class Account(_message.Message):
     ended_epochs: int
     next_vote_round: int
     helped_rounds: int
-    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., principal: _Optional[bytes] = ..., delegate_count: _Optional[int] = ..., is_proven: _Optional[bool] = ..., is_founder: _Optional[bool] = ..., passed_by: _Optional[_Iterable[bytes]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ..., ended_epochs: _Optional[int] = ..., next_vote_round: _Optional[int] = ..., helped_rounds: _Optional[int] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., is_proven: _Optional[bool] = ..., is_founder: _Optional[bool] = ..., passed_by: _Optional[_Iterable[bytes]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ..., ended_epochs: _Optional[int] = ..., next_vote_round: _Optional[int] = ..., helped_rounds: _Optional[int] = ...) -> None: ...
 
 class InvitationRecord(_message.Message):
-    __slots__ = ("id", "inviter", "expires_ms", "admitted", "is_revoked")
+    __slots__ = ("id", "expires_ms", "admitted", "is_revoked")
     ID_FIELD_NUMBER: _ClassVar[int]
-    INVITER_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
     ADMITTED_FIELD_NUMBER: _ClassVar[int]
     IS_REVOKED_FIELD_NUMBER: _ClassVar[int]
     id: bytes
-    inviter: bytes
     expires_ms: int
     admitted: _containers.RepeatedScalarFieldContainer[bytes]
     is_revoked: bool
-    def __init__(self, id: _Optional[bytes] = ..., inviter: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., admitted: _Optional[_Iterable[bytes]] = ..., is_revoked: _Optional[bool] = ...) -> None: ...
+    def __init__(self, id: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., admitted: _Optional[_Iterable[bytes]] = ..., is_revoked: _Optional[bool] = ...) -> None: ...
 
 class Slot(_message.Message):
     __slots__ = ("batch", "trainer", "tier", "teacher", "trust", "is_spare", "helper")
@@ -488,7 +480,7 @@ class OpenRound(_message.Message):
     def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ..., planned_ms: _Optional[int] = ..., samples: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ...) -> None: ...
 
 class ClosedRound(_message.Message):
-    __slots__ = ("round", "learning_rate_bits", "local_steps", "bits", "accepted", "copies", "unproven", "probation", "delegations", "groups", "sums")
+    __slots__ = ("round", "learning_rate_bits", "local_steps", "bits", "accepted", "copies", "unproven", "probation", "groups", "sums")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -497,7 +489,6 @@ class ClosedRound(_message.Message):
     COPIES_FIELD_NUMBER: _ClassVar[int]
     UNPROVEN_FIELD_NUMBER: _ClassVar[int]
     PROBATION_FIELD_NUMBER: _ClassVar[int]
-    DELEGATIONS_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     SUMS_FIELD_NUMBER: _ClassVar[int]
     round: int
@@ -508,10 +499,9 @@ class ClosedRound(_message.Message):
     copies: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
     unproven: _containers.RepeatedScalarFieldContainer[bytes]
     probation: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
-    delegations: _containers.RepeatedCompositeFieldContainer[Delegation]
     groups: _containers.RepeatedCompositeFieldContainer[Group]
     sums: _containers.RepeatedCompositeFieldContainer[_round_pb2.ShardSum]
-    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., delegations: _Optional[_Iterable[_Union[Delegation, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ...) -> None: ...
 
 class RoundTiming(_message.Message):
     __slots__ = ("round_ms", "planned_ms", "transfer_ms", "alone_ms", "reported_ms")
@@ -568,14 +558,6 @@ class SealedRound(_message.Message):
     transfer_ms: int
     reported_ms: int
     def __init__(self, closed: _Optional[_Union[ClosedRound, _Mapping]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., patience_ms: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., reported_ms: _Optional[int] = ...) -> None: ...
-
-class Delegation(_message.Message):
-    __slots__ = ("delegate", "principal")
-    DELEGATE_FIELD_NUMBER: _ClassVar[int]
-    PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
-    delegate: bytes
-    principal: bytes
-    def __init__(self, delegate: _Optional[bytes] = ..., principal: _Optional[bytes] = ...) -> None: ...
 
 class Accusation(_message.Message):
     __slots__ = ("verdict", "signers")

@@ -22,11 +22,9 @@ class Denial(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     DENIAL_EJECTED: _ClassVar[Denial]
     DENIAL_OTHER_RUN: _ClassVar[Denial]
     DENIAL_FORGED: _ClassVar[Denial]
-    DENIAL_NOT_AN_INVITER: _ClassVar[Denial]
     DENIAL_EXPIRED: _ClassVar[Denial]
     DENIAL_REVOKED: _ClassVar[Denial]
     DENIAL_USED_UP: _ClassVar[Denial]
-    DENIAL_TOO_MANY_DELEGATES: _ClassVar[Denial]
 
 class OwnerAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -58,11 +56,9 @@ DENIAL_BLOCKED: Denial
 DENIAL_EJECTED: Denial
 DENIAL_OTHER_RUN: Denial
 DENIAL_FORGED: Denial
-DENIAL_NOT_AN_INVITER: Denial
 DENIAL_EXPIRED: Denial
 DENIAL_REVOKED: Denial
 DENIAL_USED_UP: Denial
-DENIAL_TOO_MANY_DELEGATES: Denial
 OWNER_ACTION_UNSPECIFIED: OwnerAction
 OWNER_ACTION_PAUSE: OwnerAction
 OWNER_ACTION_RESUME: OwnerAction

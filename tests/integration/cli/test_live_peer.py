@@ -252,9 +252,6 @@ def test_owner_invites_pauses_pays_amends_rewinds_and_resumes(
 
         code = run_json(capsys, "run", "invite", "--uses", 5, *remote)["code"]
         assert run_json(capsys, "run", "invite", "--revoke", code, *remote)["admitted"] == []
-        assert parse_invite_code(
-            run_json(capsys, "run", "invite", "--delegate", *home)["code"]
-        ).voucher
 
         made = run_json(capsys, "run", "payout", "--amount", 100, "--out", statement, *home)
         (share,) = made["statement"]["shares"]

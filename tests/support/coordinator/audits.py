@@ -8,7 +8,6 @@ from dataclasses import replace
 from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import list_judges
-from psyche_p2p.coordinator.membership import list_keys
 from psyche_p2p.wire import Verdict
 from psyche_p2p.wire.commands import OwnerCommand, RecordVerdict
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
@@ -39,9 +38,7 @@ def convict(world: World, peer: PeerId, index: int | None = None) -> State:
     """Have the judges fail a round of this peer, by default the last, until it is convicted."""
     index = world.state.closed_count - 1 if index is None else index
     for judge in sorted(list_judges(world.state, peer, Tier(0))):
-        voters = {voter.peer for voter in world.state.voters}
-        auditor = min(voters.intersection(list_keys(world.state, judge)))
-        record(world, [auditor], make_verdict(peer, index, is_failed=True))
+        record(world, [judge], make_verdict(peer, index, is_failed=True))
         if account_of(world, peer).failed_round is not None:
             return world.state
     raise AssertionError("the judges are too few")

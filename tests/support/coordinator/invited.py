@@ -11,8 +11,8 @@ from psyche_p2p.coordinator import State, Statements
 from psyche_p2p.coordinator.state.invitations import make_ticket, sign_invitation
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.commands import Admit, Revoke
-from psyche_p2p.wire.messages import Invitation, Revocation, SignedInvitation, Ticket
+from psyche_p2p.wire.commands import Admit, Release, Revoke
+from psyche_p2p.wire.messages import Invitation, Revocation, SignedInvitation, Ticket, Withdraw
 from tests.support.coordinator.world import START_MS, World, admit, identity, make_config, make_join
 
 OWNER, MEMBER = identity(40), identity(1)
@@ -70,6 +70,13 @@ def offer_joins(world: World, guests: list[Identity], code: Code | None) -> None
 def make_revoke(world: World, sender: Identity, code: Code) -> Revoke:
     signed = world.sign(sender.peer_id, Revocation(code.signed))
     return Revoke(sender.peer_id, signed.message, signed.signature)
+
+
+def withdraw(world: World, key: Identity) -> None:
+    world.wait(1)
+    withdrawal = world.sign(key.peer_id, Withdraw(world.state.epoch, "", world.clock_ms))
+    world.decide(Release(key.peer_id, withdrawal.message, withdrawal.signature))
+    world.dead.add(key.peer_id)
 
 
 def close_rounds(world: World, count: int) -> None:

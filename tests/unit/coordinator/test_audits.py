@@ -32,14 +32,12 @@ from tests.support.coordinator.audits import (
     skip_rounds,
 )
 from tests.support.coordinator.invited import (
-    MEMBER,
     OWNER,
     begin_next_epoch,
     close_rounds,
-    start_invited,
+    withdraw,
 )
 from tests.support.coordinator.world import World, admit, identity, make_config, make_join, sign
-from tests.unit.coordinator.test_delegates import LAPTOP, with_delegates, withdraw
 from tests.unit.coordinator.test_owner import order
 
 PEERS = [identity(number).peer_id for number in range(1, 11)]
@@ -106,32 +104,6 @@ def test_two_colluders_among_six_voters_eject_no_honest_peer(tiers: list[int]) -
     record(world, colluders, failure(tier=tiers[1]))
     close_rounds(world, 3)
     assert (account_of(world, CHEAT).failed_round, world.state.rewind_target) == (None, None)
-
-
-@pytest.mark.slow
-def test_a_member_with_128_delegates_signs_once() -> None:
-    delegates = [identity(100 + number) for number in range(128)]
-    world = with_delegates(start_invited(), delegates)
-    begin_next_epoch(world)
-    assert len(world.state.active_members) == 132
-    first, *others = (key.peer_id for key in (*delegates, MEMBER))
-    record(world, [first], failure(index=1))
-    for verdict in (failure(index=1), failure(index=0)):
-        signed = tuple(world.sign(peer, verdict) for peer in others)
-        assert due_commands(world.state, Statements(verdicts=signed), world.clock_ms) == ()
-    assert [accusation.signers for accusation in world.state.accusations] == [(MEMBER.peer_id,)]
-
-
-@pytest.mark.slow
-def test_a_delegate_and_its_member_share_a_conviction_and_do_not_judge_each_other() -> None:
-    world = with_delegates(start_invited(), [LAPTOP])
-    begin_next_epoch(world)
-    close_rounds(world, 1)
-    for is_failed in (False, True):
-        with pytest.raises(Rejected, match="cannot audit"):
-            record(world, [MEMBER.peer_id], make_verdict(LAPTOP.peer_id, 2, is_failed=is_failed))
-    assert convict(world, LAPTOP.peer_id).rewind_target == 0
-    assert all(account_of(world, key.peer_id).is_banned for key in (LAPTOP, MEMBER))
 
 
 def grow(count: int, run: dict[str, Any]) -> World:

@@ -9,7 +9,7 @@ import pytest
 
 from psyche_p2p.coordinator.planner import MAX_HELPED_ROUNDS
 from tests.support.coordinator.audits import account_of
-from tests.support.coordinator.invited import MEMBER, close_rounds, make_admit, make_code
+from tests.support.coordinator.invited import MEMBER, close_rounds, make_admit
 from tests.support.coordinator.world import identity
 from tests.unit.coordinator.test_round_size import Run, start
 
@@ -27,10 +27,9 @@ def start_run(peers: int = 1, batches: int = 2000, **rounds: Any) -> Run:
 def keep_joining(run: Run, rounds: int, joiner: str = "invitee") -> list[tuple[int, int]]:
     """Renew a join every fourth round, and return the bits and the growth of each round."""
     key = FRIEND if joiner == "invitee" else OTHER
-    ticket = make_code(run.world.run_id, MEMBER).ticket(key) if joiner == "delegate" else None
     sizes = []
     for _ in range(rounds // 4):
-        run.world.decide(make_admit(run.world, key, ticket))
+        run.world.decide(make_admit(run.world, key, None))
         sizes += run.play(4)
     return sizes
 
@@ -72,18 +71,11 @@ def test_stranger_changes_nothing() -> None:
     assert set(keep_joining(start_run(), 12, "stranger")) == {(4, 1)}
 
 
-@pytest.mark.ci_cases("invitee-64-32", "delegate-64-32")
+@pytest.mark.ci_cases("64-32")
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("joiner", "batches", "most"),
-    [
-        ("invitee", 64, 32),
-        ("delegate", 64, 32),
-        pytest.param("invitee", 2000, MAX_HELPED_ROUNDS, marks=pytest.mark.slow),
-    ],
-)
-def test_stuck_joiner_cannot_keep_the_run_at_one_bit(joiner: str, batches: int, most: int) -> None:
-    bits = [bits for bits, _ in keep_joining(start_run(batches=batches), most + 24, joiner)]
+@pytest.mark.parametrize(("batches", "most"), [(64, 32), (2000, MAX_HELPED_ROUNDS)])
+def test_stuck_joiner_cannot_keep_the_run_at_one_bit(batches: int, most: int) -> None:
+    bits = [bits for bits, _ in keep_joining(start_run(batches=batches), most + 24)]
     assert bits.count(1) <= most
     assert [value for value, _ in groupby(bits)] == [4, 1, 2, 4]
 

@@ -10,7 +10,6 @@ from psyche_p2p.coordinator.epochs import VOTE_WAIT_ROUNDS
 from psyche_p2p.wire import Phase, Role
 from tests.support.coordinator.invited import (
     MEMBER,
-    begin_next_epoch,
     close_rounds,
     join_with,
     make_admit,
@@ -42,13 +41,12 @@ def test_invitee_votes_after_its_first_round(roles: tuple[Role, ...]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", ["stranger", "delegate", "authorities"])
+@pytest.mark.parametrize("case", ["stranger", "authorities"])
 def test_no_epoch_ends_for_other_joiners(case: str) -> None:
     authorities = [MEMBER.peer_id] if case == "authorities" else []
     world = start_invited(members={"open": True}, committee={"authorities": authorities})
     tickets = {
         "stranger": None,
-        "delegate": make_code(world.run_id, MEMBER).ticket(GUEST),
         "authorities": make_code(world.run_id).ticket(GUEST),
     }
     world.decide(make_admit(world, GUEST, tickets[case]))
@@ -67,18 +65,6 @@ def test_no_epoch_ends_for_an_invitee_that_is_stuck(has_entered: bool) -> None:
     world.dead.add(GUEST.peer_id)
     close_rounds(world, 6)
     assert world.state.epoch == 0
-
-
-@pytest.mark.slow
-def test_no_epoch_ends_for_an_invitee_whose_delegate_votes() -> None:
-    world = start_invited()
-    join_with(world, GUEST, make_code(world.run_id), tier=1)
-    join_with(world, identity(6), make_code(world.run_id, GUEST, salt=1))
-    begin_next_epoch(world)
-    close_rounds(world, 4)
-    assert is_active(world)
-    assert not has_vote(world)
-    assert world.state.epoch == 1
 
 
 @pytest.mark.slow

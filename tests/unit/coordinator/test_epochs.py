@@ -32,7 +32,6 @@ from psyche_p2p.wire.commands import (
 )
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 from psyche_p2p.wire.records import MemberStatus
-from tests.support.coordinator.invited import join_with, make_code
 from tests.support.coordinator.world import (
     START_MS,
     World,
@@ -83,7 +82,6 @@ def test_only_invited_trainers_end_the_wait_for_round_0_and_no_stranger_votes() 
     for number in (2, 10, 11, 12):
         world.decide(admit(identity(number), make_join(), world.run_id))
     world.decide(admit(identity(4), make_join([Role.WITNESS]), world.run_id))
-    join_with(world, identity(20), make_code(world.run_id, inviter=identity(2)))
     world.wait(100)
     assert not world.step()
     world.decide(admit(identity(3), make_join(), world.run_id))

@@ -10,10 +10,12 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.coordinator import UNHELD, ready_statement
 from psyche_p2p.coordinator.final_roots import make_close_epoch
+from psyche_p2p.coordinator.membership import with_accounts
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Phase, Withdraw
 from psyche_p2p.wire.commands import Enter, OwnerCommand, PeerSignature, Release
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Role
+from tests.support.coordinator.audits import account_of
 from tests.support.coordinator.invited import (
     OWNER,
     begin_next_epoch,
@@ -59,6 +61,14 @@ def add_voting_stranger(world: World) -> None:
     begin_next_epoch(world)
     close_rounds(world, 2)
     assert world.state.is_trusted(NEWCOMER.peer_id)
+
+
+def add_voteless_invitee(world: World, key: Identity) -> None:
+    """Add a trainer for whose vote no epoch ends soon, as if it had missed several warm-ups."""
+    join_with(world, key, make_code(world.run_id))
+    account = replace(account_of(world, key.peer_id), next_vote_round=1000)
+    world.state = with_accounts(world.state, [account])
+    close_rounds(world, 4)
 
 
 def expect_pause(world: World) -> None:
@@ -118,10 +128,9 @@ def test_run_does_not_wait_for_a_stranger() -> None:
     assert world.state.param_root == UNHELD
 
 
-def test_delegate_without_a_vote_is_a_holder() -> None:
+def test_invitee_without_a_vote_is_a_holder() -> None:
     world = start(0, 1, 1)
-    join_with(world, NEWCOMER, make_code(world.run_id, inviter=identity(2)))
-    close_rounds(world, 4)
+    add_voteless_invitee(world, NEWCOMER)
     leave(world, FOUNDER)
     begin_next_epoch(world)
     assert world.state.param_root != UNHELD
@@ -174,9 +183,8 @@ def test_invitee_that_takes_over_keeps_the_roots() -> None:
 def test_stranger_settles_no_root_without_a_holder_that_has_no_vote() -> None:
     world = start(0, 1, 1)
     add_voting_stranger(world)
-    delegate = identity(10)
-    join_with(world, delegate, make_code(world.run_id, inviter=identity(2)))
-    close_rounds(world, 4)
+    invitee = identity(10)
+    add_voteless_invitee(world, invitee)
     leave(world, FOUNDER)
     agreed_round = world.state.param_round
     close_rounds(world, 2)
@@ -184,7 +192,7 @@ def test_stranger_settles_no_root_without_a_holder_that_has_no_vote() -> None:
 
     world.run_until(Phase.COOLDOWN)
     finals = world.statements().attestations
-    others = [signed for signed in finals if signed.sender != delegate.peer_id]
+    others = [signed for signed in finals if signed.sender != invitee.peer_id]
     assert make_close_epoch(world.state, others, ()) is None
     world.run_until(Phase.TRAIN)
     assert world.state.param_roots == param_roots(world.state.closed_count)

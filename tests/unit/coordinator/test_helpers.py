@@ -13,8 +13,8 @@ from psyche_p2p.coordinator.membership import contribution_points
 from psyche_p2p.wire.commands import Enter, PeerSignature
 from psyche_p2p.wire.messages import Phase
 from tests.support.coordinator.closing import points_of
+from tests.support.coordinator.invited import withdraw
 from tests.support.coordinator.world import World, admit, identity, make_config, make_join
-from tests.unit.coordinator.test_delegates import withdraw
 
 HELPER = Helper(Tier(1), 50)
 

@@ -11,7 +11,7 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import RunId
 from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import Mempool, Statements, committee_at, due_commands, genesis_state
-from psyche_p2p.coordinator.state.invitations import MAX_DELEGATES, make_ticket, sign_invitation
+from psyche_p2p.coordinator.state.invitations import make_ticket, sign_invitation
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire.commands import Release
 from psyche_p2p.wire.messages import OwnerAction, Revocation, Ticket, Withdraw
@@ -72,8 +72,9 @@ BAD_TICKETS: dict[str, tuple[Callable[[RunId], Ticket | None], str]] = {
     "expired": (lambda run: make_code(run, life_ms=1).ticket(GUEST), "has expired"),
     "no uses": (lambda run: make_code(run, uses=0).ticket(GUEST), "is used up"),
     "other run": (lambda _: make_code(RunId(b"r" * 32)).ticket(GUEST), "is for another run"),
-    "stranger's": (lambda run: make_code(run, STRANGER).ticket(GUEST), "neither the owner nor"),
-    "own": (lambda run: make_code(run, GUEST).ticket(GUEST), "neither the owner nor"),
+    "stranger's": (lambda run: make_code(run, STRANGER).ticket(GUEST), "invalid signature"),
+    "member's": (lambda run: make_code(run, MEMBER).ticket(GUEST), "invalid signature"),
+    "own": (lambda run: make_code(run, GUEST).ticket(GUEST), "invalid signature"),
     "in the owner's name": (lambda run: _signed_by_stranger(make_code(run)), "invalid signature"),
     "more uses": (lambda run: _with_other_terms(make_code(run), uses=9), "invalid signature"),
     "longer life": (
@@ -147,28 +148,32 @@ def test_revocation_travels_through_the_mempool_and_keeps_admitted_peers() -> No
     assert mempool.statements() == Statements()
 
 
-def test_only_the_owner_and_the_inviter_revoke() -> None:
+def test_only_the_owner_revokes() -> None:
     world = start_invited()
-    owners, members = make_code(world.run_id), make_code(world.run_id, MEMBER, salt=1)
-    for sender, code in ((MEMBER, owners), (identity(2), members), (STRANGER, members)):
-        with pytest.raises(Rejected, match="only the owner and its inviter"):
-            world.decide(make_revoke(world, sender, code))
+    owners = make_code(world.run_id)
+    members = make_code(world.run_id, MEMBER, salt=1)
+    for code in (owners, members):
+        with pytest.raises(Rejected, match="only the run's owner"):
+            world.decide(make_revoke(world, MEMBER, code))
     with pytest.raises(Rejected, match="did not sign this Revocation"):
         world.decide(replace(make_revoke(world, STRANGER, owners), peer=OWNER.peer_id))
-    for salt, sender in enumerate((MEMBER, OWNER)):
-        code = make_code(world.run_id, MEMBER, salt=salt)
-        world.decide(make_revoke(world, sender, code))
-        with pytest.raises(Rejected, match="has been revoked"):
-            join_with(world, GUEST, code)
+    with pytest.raises(Rejected, match="not an invitation to this run"):
+        world.decide(make_revoke(world, OWNER, members))
+
+
+def test_each_machine_of_one_code_gets_a_vote() -> None:
+    world = start_invited()
+    code = make_code(world.run_id, uses=2)
+    join_with(world, GUEST, code)
+    join_with(world, SECOND, code)
+    begin_next_epoch(world)
+    assert {GUEST.peer_id, SECOND.peer_id} <= set(committee_at(world.state))
 
 
 @pytest.mark.slow
-def test_records_of_invitations_are_bounded_and_expire() -> None:
+def test_records_of_invitations_expire() -> None:
     world = start_invited()
-    codes = [make_code(world.run_id, MEMBER, salt=salt) for salt in range(MAX_DELEGATES + 1)]
-    world.decide(*(make_revoke(world, MEMBER, code) for code in codes[:-1]))
-    with pytest.raises(Rejected, match=f"has revoked {MAX_DELEGATES} invitations"):
-        world.decide(make_revoke(world, MEMBER, codes[-1]))
+    world.decide(make_revoke(world, OWNER, make_code(world.run_id)))
     world.wait(HOUR_MS / 1000)
     state = join_with(world, GUEST, make_code(world.run_id, life_ms=9 * HOUR_MS))
     assert len(state.invitations) == 1
@@ -200,7 +205,7 @@ def test_invitation_makes_a_key_of_an_open_run_trusted() -> None:
 
 @pytest.mark.parametrize(
     ("inviter", "uses", "reason"),
-    [(None, 0, "is not invited"), (OWNER, 1, "is used up"), (MEMBER, 2, "is a delegate")],
+    [(None, 0, "is not invited"), (OWNER, 1, "is used up"), (MEMBER, 2, "invalid signature")],
 )
 def test_founders_need_the_owners_invitations(
     inviter: Identity | None, uses: int, reason: str

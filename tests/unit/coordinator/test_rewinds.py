@@ -21,11 +21,10 @@ from psyche_p2p.wire.commands import PeerSignature, Rewind
 from psyche_p2p.wire.messages import OwnerAction
 from psyche_p2p.wire.records import RewindRound
 from tests.support.coordinator.audits import account_of, convict, make_verdict, record, sign_order
-from tests.support.coordinator.invited import OWNER, close_rounds, start_invited
+from tests.support.coordinator.invited import OWNER, close_rounds
 from tests.support.coordinator.world import World, identity, make_config, param_roots
 from tests.unit.coordinator import test_probation as probation
 from tests.unit.coordinator.test_audits import CHEAT, FOUNDER, OWNED, PEERS, start
-from tests.unit.coordinator.test_delegates import LAPTOP, with_delegates
 from tests.unit.coordinator.test_misconduct import double_vote, vote
 from tests.unit.coordinator.test_owner import order
 
@@ -99,14 +98,6 @@ def test_a_rewind_precedes_the_last_earlier_pass_and_64_rounds_but_not_the_first
 ) -> None:
     state = with_history(start(), CHEAT, first, *passes)
     assert find_clean_round(state, CHEAT, RoundIndex(200)) == expected
-
-
-def test_a_rewind_covers_the_least_audited_key_of_a_member() -> None:
-    world = with_delegates(start_invited(), [LAPTOP])
-    world.state = with_history(world, FOUNDER, 0, 120)
-    assert find_clean_round(world.state, FOUNDER, RoundIndex(200)) == 120
-    state = with_history(world, LAPTOP.peer_id, 30, 70)
-    assert find_clean_round(state, FOUNDER, RoundIndex(200)) == 70
 
 
 def test_a_conviction_on_probation_rewinds_nothing() -> None:

@@ -88,7 +88,7 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         rewind_target=RoundIndex(0),
         sealed=SealedRound(ClosedRound(RoundIndex(0), 0, 1, 4, ()), 0, 0, 0, 0),
         genesis=BlockHash(bytes(32)),
-        invitations=(InvitationRecord(state.seed, identity(1).peer_id, 1, (), True),),
+        invitations=(InvitationRecord(state.seed, 1, (), True),),
     )
     covered = set()
     for field in fields(StateRecord):

@@ -9,9 +9,8 @@ import pytest
 from psyche_p2p.wire import Join, Phase, Role
 from psyche_p2p.wire.records import MemberStatus
 from tests.support.coordinator.audits import account_of
-from tests.support.coordinator.invited import close_rounds
+from tests.support.coordinator.invited import close_rounds, withdraw
 from tests.support.coordinator.world import World, admit, identity, make_config, make_join
-from tests.unit.coordinator.test_delegates import withdraw
 
 TEACHER = identity(1)
 OWN_MODEL = {"enabled": True, "targets_wait_s": 30.0}

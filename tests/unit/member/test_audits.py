@@ -22,11 +22,10 @@ from tests.support.coordinator.audits import (
     sign_verdict,
     skip_rounds,
 )
-from tests.support.coordinator.invited import OWNER, close_rounds
+from tests.support.coordinator.invited import OWNER, close_rounds, withdraw
 from tests.support.coordinator.world import World, identity, make_config, make_join, param_roots
 from tests.support.member.follower import Follower, of_kind, published
 from tests.unit.coordinator.test_audits import CHEAT, FOUNDER, JUDGE, PEERS, failure
-from tests.unit.coordinator.test_delegates import withdraw
 
 CONFIG = make_config(run={"total_rounds": 6, "owner": OWNER.peer_id})
 ROUND_MS = 60_000

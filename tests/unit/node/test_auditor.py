@@ -193,12 +193,11 @@ async def test_draws_go_by_samples_and_never_to_the_own_work() -> None:
     assert shares == pytest.approx({peer: n / total for peer, n in samples.items()}, abs=0.05)
 
 
-async def test_draws_skip_the_own_delegates_and_larger_tiers() -> None:
+async def test_draws_skip_own_work_and_larger_tiers() -> None:
     harness = Harness(tiers=(1, 0, 1, 2))
-    harness.change_account(THIRD, principal=ME)
     async with harness.running():
         await harness.pass_turns(20)
-    assert {audit.peer for audit in harness.audits} == {FOURTH}
+    assert {audit.peer for audit in harness.audits} == {THIRD, FOURTH}
 
 
 @pytest.mark.slow

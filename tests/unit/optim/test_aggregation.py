@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from psyche_p2p.codec import take_corner
-from psyche_p2p.common.ids import PeerId
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from tests.support.optim.rounds import MODEL, compute_mean, draw_values, make_update
@@ -79,11 +78,6 @@ def test_untrusted_updates_stay_below_a_third_of_members_and_weight(
     counted = sum(untrusted[index] for index in included)
     expected = counted / max(1, counted + sum(trusted))
     assert compute_mean(*updates)[HEAD] == pytest.approx(expected)
-
-
-def test_delegates_make_no_room_for_untrusted_updates() -> None:
-    own = [constant(0, peer=PeerId("member")) for _ in range(5)]
-    assert not compute_mean(*own, constant(1, is_trusted=False))[HEAD].any()
 
 
 def test_untrusted_update_is_left_out_where_few_trusted_peers_hold_its_neurons() -> None:

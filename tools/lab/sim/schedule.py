@@ -107,8 +107,8 @@ class Schedule:
     """Tier of each peer: None for a pure witness, 0 for peers beyond the tuple."""
     newcomers: int = 0
     """Number of trailing peers that join after genesis."""
-    has_delegates: bool = False
-    """True if the newcomers are delegates of the first peer, and not strangers."""
+    is_open: bool = True
+    """True if the run admits anyone, and the newcomers have no invitation."""
     epoch_s: float = 100_000.0
     is_distilling: bool = False
     """True if students wait for teacher targets."""
@@ -126,7 +126,7 @@ class Schedule:
     samples: int = 0
     """The global batch; by default two samples a peer."""
     orders: tuple[tuple[int, OrderKind], ...] = ()
-    """Times and kinds of orders. With any, the run has an owner."""
+    """Times and kinds of orders."""
     vesting_epochs: int = 1
     optimizer: str = "adamw"
     """Rounds overlap with `adamw`, and follow each other with `muloco`."""

@@ -127,10 +127,11 @@ class World:
         )
         self.monitor = Monitor(self.run_id, self.notary.verify, honest, schedule.is_calm)
         self.shards = ShardTruth(schedule, self.monitor, self.index_of)
-        delegates = keys[schedule.founders :] if schedule.has_delegates else []
-        self.monitor.earnings.principals = {delegate.peer: keys[0].peer for delegate in delegates}
         founders = keys[: schedule.founders]
-        joins = [schedule.make_join(index, START_MS) for index in range(len(founders))]
+        joins = [
+            schedule.make_join(index, START_MS, self.make_ticket(index))
+            for index in range(len(founders))
+        ]
         self.genesis = make_genesis_state(self.config, founders, joins, self.notary)
 
     def run(self, limit_ms: int) -> Result:
@@ -182,12 +183,13 @@ class World:
         self.network.send(source, targets, envelope, len(envelope.raw))
 
     def make_ticket(self, index: int) -> Ticket | None:
-        """Return the first peer's invitation for a delegate; None for any other peer."""
-        if not self.schedule.has_delegates or index < self.schedule.founders:
+        """Return the owner's invitation for a peer; None in an open run."""
+        if self.schedule.is_open:
             return None
-        member, delegate = make_identity(0), make_identity(index)
-        invitation = Invitation(self.run_id, member.peer_id, delegate.peer_id, 2 * START_MS, 1)
-        return make_ticket(sign_invitation(invitation, member), delegate, delegate.peer_id)
+        owner = make_identity(OWNER_INDEX)
+        invitee = make_identity(index)
+        invitation = Invitation(self.run_id, owner.peer_id, invitee.peer_id, 2 * START_MS, uses=1)
+        return make_ticket(sign_invitation(invitation, owner), invitee, invitee.peer_id)
 
     def peer_id(self, index: int) -> PeerId:
         return self.peers[index].keys.peer
@@ -376,7 +378,7 @@ class World:
 def make_config(schedule: Schedule) -> RunConfig:
     """Configure a run for the schedule's peers."""
     batch = schedule.samples or max(4, _SAMPLES_PER_PEER * schedule.peers)
-    owner = make_identity(OWNER_INDEX).peer_id if schedule.orders else ""
+    owner = make_identity(OWNER_INDEX).peer_id if schedule.orders or not schedule.is_open else ""
     values = {
         "run": {
             "name": "simulated",
@@ -387,8 +389,7 @@ def make_config(schedule: Schedule) -> RunConfig:
         },
         "members": {
             "waiting_for_members_extra_s": 0.1,
-            "open": True,
-            "allowlist": (make_identity(0).peer_id,) if schedule.has_delegates else (),
+            "open": schedule.is_open,
             "vesting_epochs": schedule.vesting_epochs,
         },
         "rounds": {

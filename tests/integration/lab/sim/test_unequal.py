@@ -17,13 +17,9 @@ LINKS = LinkModel(latency_ms=20, jitter_ms=5)
 FAST = 3000
 
 
-def play(
-    speeds: tuple[int, ...], samples: int, *, claim: int = 0, is_delegate: bool = False
-) -> World:
+def play(speeds: tuple[int, ...], samples: int, *, claim: int = 0) -> World:
     """Run 28 rounds. With a claim, the last peer joins late and states that as its speed."""
-    schedule = Schedule(
-        1, len(speeds), 28, LINKS, speeds=speeds, samples=samples, has_delegates=is_delegate
-    )
+    schedule = Schedule(1, len(speeds), 28, LINKS, speeds=speeds, samples=samples, is_open=True)
     if claim:
         claims = (*speeds[:-1], claim)
         schedule = replace(schedule, newcomers=1, claimed_speeds=claims, audit_fraction=0.5)
@@ -59,19 +55,14 @@ def test_rounds_take_the_ideal_time_and_no_peer_is_dropped(
     assert statuses == {MemberStatus.ACTIVE}
 
 
-@pytest.mark.ci_cases("stranger-3-3000", "delegate-1-750")
+@pytest.mark.ci_cases("3-3000", "1-750")
 @pytest.mark.parametrize(("founders", "true_speed"), [(1, FAST // 4), (3, FAST), (4, FAST // 2)])
-@pytest.mark.parametrize("is_delegate", [False, True], ids=["stranger", "delegate"])
-def test_peer_that_claims_100_times_its_speed_slows_at_most_two_rounds(
-    founders: int, true_speed: int, is_delegate: bool
+def test_uninvited_peer_that_claims_100_times_its_speed_slows_at_most_two_rounds(
+    founders: int, true_speed: int
 ) -> None:
     honest = (FAST,) * founders
     usual_ms = median(list_round_ms(play(honest, 24 * founders)))
-    world = play(
-        (*honest, true_speed), 24 * founders, claim=100 * true_speed, is_delegate=is_delegate
-    )
-    principal = world.peers[0].state.principal_of(world.peer_id(founders))
-    assert principal == world.peer_id(0 if is_delegate else founders)
+    world = play((*honest, true_speed), 24 * founders, claim=100 * true_speed)
     assert world.peers[0].state.has_worked(world.peer_id(founders))
     slowed = [took_ms for took_ms in list_round_ms(world) if took_ms > 1.15 * usual_ms]
     assert len(slowed) <= 2, list_round_ms(world)
