@@ -31,7 +31,7 @@ _KEY_COLUMNS = ("key", "default", "allowed", "meaning")
 Row = tuple[str, str, str, str]
 _LARGEST_SHOWN_BOUND = 1 << 40  # larger ones only keep a number representable
 _RECORDS = (
-    *("run.protocol_version", "run.founder", "run.nonce", "run.signature", "run.revoked"),
+    *("run.protocol_version", "run.founder", "run.nonce", "run.signature"),
     *("resume", "network.max_blob_bytes"),
     *("model.pretrained", "model.lora.files", "model.lora.multimodal"),
     *("data.title", "data.manifest", "data.size_bytes", "data.bos_token_id"),

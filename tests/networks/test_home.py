@@ -1,4 +1,4 @@
-"""A default run in a home: the specification's commands, a founder that dies, and a follower."""
+"""A default run in a home: the specification's commands, and a founder that dies."""
 
 from __future__ import annotations
 
@@ -82,10 +82,10 @@ def test_machines_knock_and_go_on_without_their_founder(tmp_path: Path) -> None:
         expect_valid_update(pc)
         expect_observer_to_hear(tmp_path / "my-run" / "run.toml", address)
 
-        code = json.loads(call("run", "invite", "--standing", "--json", "--home", pc.home))["code"]
-        assert "every run" in call("run", "invite", "--list", "--home", pc.home)
-        follower = start("follower", "join", code, "--follow", "--witness", "--yes")
-        wait_until([follower], "the follower follows the run", lambda: follower.tally.accepted)
+        code = json.loads(call("run", "invite", "--json", "--home", pc.home))["code"]
+        assert "0 of 1" in call("run", "invite", "--list", "--home", pc.home)
+        friend = start("friend", "join", code, "--witness", "--yes")
+        wait_until([friend], "the friend follows the run", lambda: friend.tally.accepted)
 
         pc.kill()
         assert read_line(laptop, r"waiting for (\w+)\" remedy=.*run continue") == "pc"
@@ -99,7 +99,7 @@ def test_machines_knock_and_go_on_without_their_founder(tmp_path: Path) -> None:
             return len({e.run_id for e in peer.tally.noted if isinstance(e, RunFound)}) == 2
 
         pc = start("pc", "start", tmp_path / "my-run", *_TRAINER)
-        peers = [successor, pc, follower]
+        peers = [successor, pc, friend]
         wait_until(peers, "all are in the successor", lambda: all(map(has_moved, peers)))
         wait_until(
             peers,

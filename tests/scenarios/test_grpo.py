@@ -47,9 +47,7 @@ def test_reward_rises_and_honest_peers_pass(world: World, tmp_path: Path) -> Non
     assert 0 < founder.seen(events.Evaluated)[0].loss < 1
 
 
-def test_follower_with_a_reward_file_trains_with_built_in_rewards(
-    world: World, tmp_path: Path
-) -> None:
+def test_joiner_trains_with_built_in_rewards(world: World, tmp_path: Path) -> None:
     config, places = create_grpo_run(tmp_path, write_chat_model(tmp_path / "model"), batch_size=6)
     changes = {
         "objective.rewards": ["json"],
@@ -59,7 +57,4 @@ def test_follower_with_a_reward_file_trains_with_built_in_rewards(
     founder = world.add(**places | {"reward": None})
     world.create_run(with_changes(config, changes), founder)
     founder.start()
-    (reward := tmp_path / "of-another-run.py").write_text("raise SystemExit('it must not run')")
-    places["reward"] = reward
-    follower = world.add(**places, follows=True)
-    world.until_training(world.join(follower, world.invite(is_standing=True)))
+    world.until_training(world.join(world.add(**places | {"reward": None})))

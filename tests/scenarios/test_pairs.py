@@ -33,13 +33,13 @@ from psyche_p2p.wire.messages import Amendment, OwnerAction
 from tests.support.cli import shell
 from tests.support.paths import ROOT
 
-MECHANISMS = "owner-decides resume continue pause late witness read follow amend on full-model"
+MECHANISMS = "owner-decides resume continue pause late witness read amend on full-model"
 """`full-model` is the wait of narrower peers for the last peer with the full model."""
 
 # Each row's test has every two of the row's mechanisms in one run. It may be in any tier.
 WORKS = (
     (
-        "owner-decides resume continue pause late witness read follow amend",
+        "owner-decides resume continue pause late witness read amend",
         "built_in_run_combines_all",
     ),
     ("on owner-decides resume", "built_in_run_goes_on_without_its_guests"),
@@ -47,9 +47,9 @@ WORKS = (
         "on amend pause continue",
         "guest_of_on_trains_lora_with_a_reward_through_an_amendment_and_a_successor",
     ),
-    ("on follow late witness read", "built_in_run_combines_all"),  # the host's side, without ssh
+    ("on late witness read", "built_in_run_combines_all"),  # the host's side, without ssh
     (
-        "full-model owner-decides resume continue pause late witness read follow amend on",
+        "full-model owner-decides resume continue pause late witness read amend on",
         "wait_for_the_full_model_combines_with_all",  # also without ssh
     ),
 )
@@ -133,8 +133,8 @@ def test_built_in_run_combines_all(world: World, owner_decides: bool, capsys: Ca
     world.until_round(0)
     pause(world, host)
     order(world, OwnerAction.AMEND, amendment=Amendment(learning_rate=_RATE))
-    friend = world.join(world.add(follows=True), world.invite(is_standing=True))
-    witness = world.join(world.add(None, follows=True), world.invite(is_standing=True))
+    friend = world.join(world.add())
+    witness = world.join(world.add(None))
     world.until(lambda: friend.seen(events.Stalled) and witness.seen(events.Stalled))
     restart_in_a_pause(world, host, friend, witness)
     order(world, OwnerAction.RESUME)
@@ -175,7 +175,7 @@ def test_wait_for_the_full_model_combines_with_all(
     world.start_run(with_changes(tiny_run(*ADAMW), {"committee.owner_decides": owner_decides}))
     world.until_training(host, full)
     stop(world, full)
-    witness = world.join(world.add(None, follows=True), world.invite(is_standing=True))
+    witness = world.join(world.add(None))
     waiting = "waiting for the full model"
     world.until(lambda: host.has_logged(waiting) and witness.has_logged(waiting))
     stop(world, host)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.promises import require_final_model
-from lab.virtual.scenes import SHORT_EPOCHS, lasting, order, read_saved_root, start_run, tiny_run
+from lab.virtual.scenes import SHORT_EPOCHS, lasting, order, read_saved_root, start_run
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
@@ -93,23 +93,6 @@ def test_owner_that_has_only_the_log_names_the_holder(world: World) -> None:
     assert not owner.seen(events.Finished)
     owner.start()
     friend.start()
-    expect_same_model(world.until_exit(owner), final)
-
-
-@pytest.mark.ci_cases("False")
-@pytest.mark.parametrize("is_restarted", [False, True])
-def test_follower_serves_the_result_while_it_waits(world: World, is_restarted: bool) -> None:
-    owner = world.add()
-    world.create_run(tiny_run(lasting(8), "members.init_min_members=2"), owner)
-    owner.start()
-    follower = world.join(world.add(follows=True), world.invite(is_standing=True))
-    leave_early(world, owner)
-    (final,) = world.until(lambda: follower.results)
-    world.wait(100)
-    if is_restarted:
-        follower.kill()
-        follower.start(assume_yes=False)
-    owner.start()
     expect_same_model(world.until_exit(owner), final)
 
 

@@ -18,9 +18,7 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.crypto.identity import Identity, save_key
 from psyche_p2p.data.load import load_samples, pin_data
 from psyche_p2p.node import connect
-from psyche_p2p.node.blocks.orders import revoke_invitation
 from psyche_p2p.node.founding import is_announced
-from psyche_p2p.node.joining.invite_code import open_voucher
 from psyche_p2p.node.options import TOKENS_FOLDER
 from psyche_p2p.node.storage.home import OWNER_KEY
 from psyche_p2p.wire.messages import OwnerAction
@@ -91,14 +89,13 @@ def test_owners_successor_carries_bans_and_retires_the_run_on_a_machine_that_ret
     assert len(founder.seen(events.RunFound, run_id=old)) == known, "it is never started again"
 
 
-def test_successor_without_the_owners_key_is_its_makers_and_no_follower_joins_it(
+def test_successor_without_the_owners_key_is_its_makers_and_no_member_joins_it(
     world: World,
 ) -> None:
     founder, second, maker = (world.add() for _ in range(3))
     world.start_run(tiny_run())
-    follower = world.add()
-    follower.options = replace(follower.options, follows=True)
-    world.until_training(world.join(follower, world.invite(is_standing=True)))
+    member = world.add()
+    world.until_training(world.join(member))
     old = find_run(founder)
     for machine in (founder, second, maker):
         machine.kill()
@@ -107,7 +104,7 @@ def test_successor_without_the_owners_key_is_its_makers_and_no_follower_joins_it
     assert is_announced(config)
     world.until_training(maker)
     world.wait(60)
-    assert find_run(follower) == old
+    assert find_run(member) == old
 
 
 def test_successor_that_falsely_claims_the_owner_is_refused(
@@ -231,17 +228,14 @@ def test_wrong_key_and_a_damaged_update_leave_no_successor(world: World) -> None
     assert not list(founder.options.home.glob("continued/*"))
 
 
-def test_revoked_code_does_not_admit_to_the_successor(world: World) -> None:
+def test_code_of_the_earlier_run_does_not_admit_to_the_successor(world: World) -> None:
     (founder,) = start_run(world, [0])
-    leaked = world.invite(is_standing=True).voucher
-    assert leaked is not None
-    signed, _ = open_voucher(world.code.run_id, leaked)
+    leaked = world.invite().voucher
     world.until_round(0)
-    world.visit(lambda client: revoke_invitation(client, world.owner, signed, world.timeline, 60))
     founder.kill()
     continue_on(world, founder, key_path=world.folder / OWNER_KEY)
     thief = world.join(world.add(), replace(world.code, voucher=leaked))
-    with pytest.raises(Rejected, match="has been revoked"):
+    with pytest.raises(Rejected, match="invalid signature"):
         world.until_training(thief)
 
 

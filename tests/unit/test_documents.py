@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import re
 import shlex
+import shutil
+import subprocess
+import sys
+import textwrap
 from itertools import takewhile
 from pathlib import Path
 
@@ -110,6 +114,18 @@ def test_commands_that_the_documents_write_exist() -> None:
     ]
     assert len(lines) > 20
     assert [line for line in lines if not _is_command(line)] == []
+
+
+def test_systemd_accepts_the_unit_of_the_guide(tmp_path: Path) -> None:
+    guide = (DOCS / "how-to" / "service.md").read_text()
+    (text,) = re.findall(r"```ini\n(.*?)```", guide, re.DOTALL)
+    (command,) = re.findall("ExecStart=(.*)", text)
+    assert _is_command(command)
+    unit = tmp_path / "psyche-peer.service"
+    unit.write_text(textwrap.dedent(text).replace("/path/to/psyche-peer", sys.executable))
+    if checker := shutil.which("systemd-analyze"):
+        checked = subprocess.run([checker, "verify", unit], capture_output=True, check=True)
+        assert unit.name.encode() not in checked.stderr  # an unknown setting is only a warning
 
 
 def test_nothing_installs_the_project_by_its_name() -> None:

@@ -138,18 +138,16 @@ class AdmissionRequest(_message.Message):
     def __init__(self, run_id: _Optional[bytes] = ..., shown: _Optional[_Union[JoinerPass, _Mapping]] = ..., knock: _Optional[_Union[Knock, _Mapping]] = ...) -> None: ...
 
 class Knock(_message.Message):
-    __slots__ = ("name", "pake", "proof", "is_follower", "needs_proof")
+    __slots__ = ("name", "pake", "proof", "needs_proof")
     NAME_FIELD_NUMBER: _ClassVar[int]
     PAKE_FIELD_NUMBER: _ClassVar[int]
     PROOF_FIELD_NUMBER: _ClassVar[int]
-    IS_FOLLOWER_FIELD_NUMBER: _ClassVar[int]
     NEEDS_PROOF_FIELD_NUMBER: _ClassVar[int]
     name: str
     pake: bytes
     proof: bytes
-    is_follower: bool
     needs_proof: bool
-    def __init__(self, name: _Optional[str] = ..., pake: _Optional[bytes] = ..., proof: _Optional[bytes] = ..., is_follower: _Optional[bool] = ..., needs_proof: _Optional[bool] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., pake: _Optional[bytes] = ..., proof: _Optional[bytes] = ..., needs_proof: _Optional[bool] = ...) -> None: ...
 
 class KnockAnswer(_message.Message):
     __slots__ = ("pake", "proof", "signature")

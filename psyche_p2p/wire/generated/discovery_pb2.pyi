@@ -42,20 +42,18 @@ class Endpoint(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., addresses: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Voucher(_message.Message):
-    __slots__ = ("inviter", "secret", "expires_ms", "uses", "signature", "is_standing")
+    __slots__ = ("inviter", "secret", "expires_ms", "uses", "signature")
     INVITER_FIELD_NUMBER: _ClassVar[int]
     SECRET_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
     USES_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
-    IS_STANDING_FIELD_NUMBER: _ClassVar[int]
     inviter: bytes
     secret: bytes
     expires_ms: int
     uses: int
     signature: bytes
-    is_standing: bool
-    def __init__(self, inviter: _Optional[bytes] = ..., secret: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., uses: _Optional[int] = ..., signature: _Optional[bytes] = ..., is_standing: _Optional[bool] = ...) -> None: ...
+    def __init__(self, inviter: _Optional[bytes] = ..., secret: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., uses: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class InviteCode(_message.Message):
     __slots__ = ("run_id", "endpoints", "height", "block_hash", "voucher")

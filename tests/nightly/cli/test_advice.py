@@ -15,7 +15,7 @@ from unittest.mock import patch
 import pytest
 import torch
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import ADAMW, ROUND_TOKENS, find_log, lasting, tiny_run
+from lab.virtual.scenes import ADAMW, find_log, lasting, tiny_run
 from lab.virtual.world import World, open_world
 
 from psyche_p2p.common import events
@@ -331,35 +331,20 @@ def test_witness_cannot_found(world: World) -> None:
     assert witness.machine.seen(events.Started, role="witness")
 
 
-def test_follower_whose_knock_no_owner_hears(world: World) -> None:
-    owner = found(world)
+def test_machine_on_the_lan_whose_knock_no_owner_hears(world: World) -> None:
+    owner = found(world, "members.open=true")
     friend = invite(world, owner)
     world.pass_rounds(4)  # the friend gets its vote, so that the run goes on without the owner
-    follower = add(world)
-    single = find_command(owner.enter(f"run invite {owner.home}"))
+    joiner = add(world)
     owner.stop()
-    command = find_command(refuse(follower, f"{single} --follow {follower.home}"))
+    advertised = [friend.machine.seen(events.Invited)[-1].invitation]
+    with patch.object(Machine, "find_on_lan", return_value=advertised):
+        refusal = refuse(joiner, f"join {joiner.home}")
+    assert "the owner's peer is not responding" in refusal
+    command = find_command(refusal)
     printed = owner.enter(f"{command} {owner.home} --bootstrap {friend.machine.address}")
-    follower.enter(f"{find_command(printed)} {follower.home}")
-    until_trained(world, follower)
-    assert follower.machine.options.follows
-
-
-def test_follower_joins_a_skipped_run_with_higher_limits(world: World) -> None:
-    owner = found(world)
-    follower = add(world)
-    join = find_command(owner.enter(f"run invite --standing {owner.home}"))
-    follower.enter(f"{join} --limits memory=0.001 {follower.home}")
-    until_trained(world, follower)
-    owner.enter(f"run amend --tokens {(world.last_round + 9) * ROUND_TOKENS} {owner.home}")
-    owner.finish()
-    create("model.num_layers=2", name="larger")
-    owner.enter(f"start larger {owner.home}")
-    world.until(lambda: follower.machine.has_logged("raise --limits"))
-    follower.stop()
-    follower.machine.options = replace(follower.machine.options, assume_yes=False)
-    follower.enter(f"join --follow --limits memory=8 {follower.home}")
-    until_trained(world, follower)
+    joiner.enter(f"{find_command(printed)} {joiner.home}")
+    until_trained(world, joiner)
 
 
 def test_store_without_room_for_a_snapshot(world: World) -> None:

@@ -14,19 +14,15 @@ from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.checkpoint.pretrained import find_revision
-from psyche_p2p.node.options import Limits, PeerOptions
+from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.cached_base import link_cached_base
 from psyche_p2p.node.permission.consent import obtain_consent
-from psyche_p2p.node.permission.following import Following, write_following
 from psyche_p2p.node.permission.footprint import Footprint, compute_footprint
-from psyche_p2p.node.permission.terms import Consent
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.training.base_files import download_base
 from tests.support.data.web_server import Request, WebServer
 from tests.support.node.builders import options_of
 from tests.unit.node.test_consent import (
-    OTHER_LINE,
-    OWNER,
     PIN,
     TOKENS,
     Operator,
@@ -68,7 +64,7 @@ class Joiner:
 
     async def join(self, config: RunConfig, operator: Operator | None) -> Footprint:
         """Consent, link and download, in the order of a peer and its trainer."""
-        footprint = await obtain_consent(config, self.options, operator, 0)
+        footprint = await obtain_consent(config, self.options, operator)
         link_cached_base(footprint.cached_base, self.locate_base(config))
         assert footprint.base_url is not None
         hosts = self.options.allowed_hosts
@@ -123,8 +119,8 @@ async def test_cached_model_needs_neither_hub_nor_peers(joiner: Joiner) -> None:
     config = succeed(make_run(), {"data.serve_to_peers": False})
     options = replace(joiner.options, hub="", data_dir=Path("/tokens"), run_file=Path("run.toml"))
     with pytest.raises(ConfigError, match="needs your consent"):  # a run file may be a stranger's
-        await obtain_consent(config, options, None, 0)
-    assert (await obtain_consent(config, options, Operator(agrees=True), 0)).cached_base
+        await obtain_consent(config, options, None)
+    assert (await obtain_consent(config, options, Operator(agrees=True))).cached_base
 
 
 async def test_cached_model_is_served_only_with_share_base(joiner: Joiner) -> None:
@@ -162,7 +158,7 @@ async def test_other_tokenizer_comes_from_the_pinned_revision_without_a_token(
 async def test_guess_at_a_private_model_finds_what_an_empty_cache_gives(
     joiner: Joiner, guess: RunConfig
 ) -> None:
-    footprint = await obtain_consent(guess, joiner.options, Operator(agrees=True), 0)
+    footprint = await obtain_consent(guess, joiner.options, Operator(agrees=True))
     assert footprint == compute_footprint(guess, joiner.options)
 
 
@@ -173,15 +169,11 @@ def test_model_name_cannot_be_a_path(name: str) -> None:
 
 
 @pytest.mark.slow
-async def test_follower_uses_the_cache_only_for_a_model_that_it_accepted(joiner: Joiner) -> None:
-    config, home = make_run(), Home(joiner.options.home)
-    joiner.options = replace(joiner.options, follows=True, share_base=True)
+async def test_successor_uses_the_cache_for_a_model_that_was_accepted(joiner: Joiner) -> None:
+    config = make_run()
     accepted = await joiner.join(config, Operator(agrees=True))
-    for number, agreed in enumerate((accepted, compute_footprint(config, joiner.options)), 1):
-        consent = Consent.of(config, joiner.options, agreed)
-        write_following(home, Following(OWNER.peer_id, Limits(), consent, None, ()))
-        later = succeed(config, OTHER_LINE, number)
-        assert (await joiner.join(later, None)).cached_base == agreed.cached_base
+    assert accepted.cached_base is not None
+    assert (await joiner.join(succeed(config, {}), None)).cached_base == accepted.cached_base
 
 
 @pytest.mark.slow

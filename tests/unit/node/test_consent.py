@@ -18,11 +18,9 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
 from psyche_p2p.model.spec.memory import estimate_bytes
 from psyche_p2p.node.founding import sign_run
-from psyche_p2p.node.options import Limits, PeerOptions
-from psyche_p2p.node.permission.consent import is_agreed, obtain_consent
-from psyche_p2p.node.permission.following import Following, write_following
+from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.permission.consent import obtain_consent
 from psyche_p2p.node.permission.footprint import compute_footprint
-from psyche_p2p.node.permission.terms import Consent
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.wire.messages import InviteCode
 from tests.support.coordinator.world import identity
@@ -70,7 +68,7 @@ async def test_question_shows_the_whole_footprint(options: PeerOptions) -> None:
     owner, operator = identity(1).peer_id, Operator(agrees=True)
     data = mixture(HTTP | PIN, PARQUET | PIN)
     config = make_config(run={"name": "friendly", "owner": owner}, model=LORA, data=data)
-    await obtain_consent(config, replace(options, data_dir=Path("/datasets")), operator, 0)
+    await obtain_consent(config, replace(options, data_dir=Path("/datasets")), operator)
     (question,) = operator.questions
     for expected in (
         "run:      friendly",
@@ -95,7 +93,7 @@ async def test_only_a_short_run_has_an_estimate_of_its_disk_use(
 ) -> None:
     operator = Operator(agrees=True)
     config = make_config(run={"total_rounds": rounds})
-    await obtain_consent(config, replace(options, store_bytes=0), operator, 0)
+    await obtain_consent(config, replace(options, store_bytes=0), operator)
     assert re.search(f"disk: +{disk} in ", operator.questions[0])
 
 
@@ -110,31 +108,29 @@ async def test_operator_is_asked_again_only_for_more(options: PeerOptions) -> No
         ({"tier": None}, 3),
     ]
     for changes, question_count in steps:
-        await obtain_consent(config, replace(options, **changes), operator, 0)
+        await obtain_consent(config, replace(options, **changes), operator)
         assert len(operator.questions) == question_count, changes
-    await obtain_consent(config, options, None, 0)  # a service needs no --yes from now on
-    await obtain_consent(make_config(), options, operator, 0)
+    await obtain_consent(config, options, None)  # a service needs no --yes from now on
+    await obtain_consent(make_config(), options, operator)
     assert len(operator.questions) == 4
 
 
 async def test_without_consent_nothing_is_written(options: PeerOptions) -> None:
     with pytest.raises(ConfigError, match="you declined the run"):
-        await obtain_consent(make_config(), options, Operator(agrees=False), 0)
+        await obtain_consent(make_config(), options, Operator(agrees=False))
     with pytest.raises(ConfigError, match=r"no terminal for the prompt; .* add --yes"):
-        await obtain_consent(make_config(), options, None, 0)
+        await obtain_consent(make_config(), options, None)
     assert is_untouched(options)
-    await obtain_consent(
-        make_config(), replace(options, assume_yes=True), Operator(agrees=False), 0
-    )
+    await obtain_consent(make_config(), replace(options, assume_yes=True), Operator(agrees=False))
     assert not is_untouched(options)
 
 
 async def test_run_file_needs_consent_only_for_web_servers(options: PeerOptions) -> None:
     founder = replace(options, run_file=Path("run.toml"))
-    await obtain_consent(make_config(), founder, None, 0)
+    await obtain_consent(make_config(), founder, None)
     for config in (make_config(data=HTTP | PIN), make_config(model=LORA)):
         with pytest.raises(ConfigError, match="needs your consent"):
-            await obtain_consent(config, founder, None, 0)
+            await obtain_consent(config, founder, None)
 
 
 @pytest.mark.parametrize(
@@ -151,7 +147,7 @@ async def test_download_larger_than_the_disk_is_refused(
     options: PeerOptions, sections: dict[str, Any]
 ) -> None:
     with pytest.raises(StorageError, match=r"^run nano needs .* GB, .* free; .* --home$"):
-        await obtain_consent(make_config(**sections), replace(options, assume_yes=True), None, 0)
+        await obtain_consent(make_config(**sections), replace(options, assume_yes=True), None)
     assert is_untouched(options)
 
 
@@ -166,9 +162,9 @@ async def test_restart_needs_space_only_for_the_rest(
     with (data / "a.bin").open("wb") as file:
         file.truncate(3 << 20)
     with pytest.raises(StorageError):
-        await obtain_consent(config, options, operator, 0)
+        await obtain_consent(config, options, operator)
     (data / "a.bin").write_bytes(b"x" * (2 << 20))
-    await obtain_consent(config, options, operator, 0)
+    await obtain_consent(config, options, operator)
 
 
 @pytest.mark.parametrize(
@@ -190,7 +186,7 @@ async def test_unpinned_data_is_refused_whatever_the_operator_allows(
 ) -> None:
     willing = replace(options, data_dir=Path("/datasets"), share_data=True, assume_yes=True)
     with pytest.raises(ConfigError, match=f"does not pin its .* data: {missing} is not set"):
-        await obtain_consent(make_config(data=data), willing, None, 0)
+        await obtain_consent(make_config(data=data), willing, None)
     assert is_untouched(options)
 
 
@@ -221,8 +217,6 @@ def test_footprint_counts_the_tokenizer_in_every_checkpoint(options: PeerOptions
 
 OWNER = identity(1)
 LARGER = {"model.num_layers": 8}
-OTHER_LINE = {"resume.first_run": HASH}
-"""Makes a later run of the same owner that replaces no accepted run."""
 
 
 def make_owned(**sections: Any) -> RunConfig:
@@ -243,11 +237,11 @@ def succeed(earlier: RunConfig, changes: dict[str, Any], number: int = 1) -> Run
 
 async def test_consent_carries_over_to_successors_that_take_no_more(options: PeerOptions) -> None:
     first = make_owned(data=HTTP | PIN)
-    await obtain_consent(first, options, Operator(agrees=True), 0)
+    await obtain_consent(first, options, Operator(agrees=True))
     smaller = succeed(first, {"data.size_bytes": 1000})
-    await obtain_consent(smaller, options, None, 0)
+    await obtain_consent(smaller, options, None)
     missed = succeed(smaller, {"data.size_bytes": PIN["size_bytes"]}, number=2)
-    await obtain_consent(succeed(missed, {}, number=3), options, None, 0)
+    await obtain_consent(succeed(missed, {}, number=3), options, None)
 
 
 @pytest.mark.slow
@@ -269,26 +263,26 @@ async def test_successor_that_takes_more_asks_despite_yes(
 ) -> None:
     willing = replace(options, assume_yes=True, data_dir=Path("/datasets"), share_data=True)
     first = make_owned(data=data | PIN)
-    await obtain_consent(first, willing, None, 0)
+    await obtain_consent(first, willing, None)
     later = succeed(first, changes)
     operator = Operator(agrees=False)
     with pytest.raises(ConfigError, match="you declined"):
-        await obtain_consent(later, willing, operator, 0)
+        await obtain_consent(later, willing, operator)
     assert f"what you accepted for the previous run: {excess}" in operator.questions[0]
     code = InviteCode(run_id(later), (), None, None)
-    await obtain_consent(later, replace(willing, invite_code=code), None, 0)
+    await obtain_consent(later, replace(willing, invite_code=code), None)
 
 
 async def test_witness_is_asked_about_a_larger_model(options: PeerOptions) -> None:
     witness = replace(options, tier=None, assume_yes=True)
-    await obtain_consent(make_owned(), witness, None, 0)
+    await obtain_consent(make_owned(), witness, None)
     with pytest.raises(ConfigError, match="needs your consent"):
-        await obtain_consent(succeed(make_owned(), LARGER), witness, None, 0)
+        await obtain_consent(succeed(make_owned(), LARGER), witness, None)
 
 
 async def test_consent_carries_over_to_no_other_run(options: PeerOptions) -> None:
     accepted = succeed(make_owned(), {}, number=5)
-    await obtain_consent(accepted, options, Operator(agrees=True), 0)
+    await obtain_consent(accepted, options, Operator(agrees=True))
     member = identity(2)
     forged = sign_run(succeed(accepted, {}, number=6), member)
     members_own = sign_run(succeed(accepted, {"run.owner": member.peer_id}, number=6), member)
@@ -296,46 +290,4 @@ async def test_consent_carries_over_to_no_other_run(options: PeerOptions) -> Non
     unrelated = succeed(make_owned(checkpoint={"keep": 1}), {}, number=6)
     for other in (forged, members_own, older, unrelated):
         with pytest.raises(ConfigError, match="needs your consent"):
-            await obtain_consent(other, options, None, 0)
-
-
-async def follow(config: RunConfig, options: PeerOptions) -> Following:
-    """Accept a first run, and record its owner as a follower does once it is admitted."""
-    footprint = await obtain_consent(config, options, Operator(agrees=True), 0)
-    following = Following(OWNER.peer_id, Limits(), Consent.of(config, options, footprint), None, ())
-    write_following(Home(options.home), following)
-    return following
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("changes", "excess"),
-    [
-        ({"data.files": ["secret/*.bin"]}, "read 'secret/*.bin'"),
-        ({"data.manifest": "cd" * 32}, "read '**/*.bin' with hash cdcd"),
-        ({"data.serve_to_peers": True}, "serve the data"),
-        ({"members.open": True}, "admit anyone"),
-    ],
-)
-async def test_follower_is_asked_about_another_use_of_its_files(
-    options: PeerOptions, changes: dict[str, Any], excess: str
-) -> None:
-    options = replace(options, follows=True, data_dir=Path("/datasets"), share_data=True)
-    first = make_owned(data=TOKENS | PIN)
-    following = await follow(first, options)
-    later = succeed(first, OTHER_LINE | changes)
-    operator = Operator(agrees=True)
-    await obtain_consent(later, options, operator, 0)
-    (question,) = operator.questions
-    assert f"what you accepted for this owner's later runs: {excess}" in question
-    assert not is_agreed(following, later, options, 0)
-    await obtain_consent(succeed(later, {}, number=2), options, None, 0)  # the answer carries over
-
-
-async def test_follower_downloads_and_serves_unasked_within_limits(options: PeerOptions) -> None:
-    options = replace(options, follows=True, hub="")
-    await follow(make_owned(), options)
-    served = make_owned(model=LORA, data=TOKENS | PIN | {"serve_to_peers": True})
-    footprint = await obtain_consent(succeed(served, LARGER), options, None, 0)
-    assert footprint.serves_data
-    assert footprint.serves_base
+            await obtain_consent(other, options, None)

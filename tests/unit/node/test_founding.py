@@ -84,8 +84,7 @@ def test_template_resumes_its_run_but_a_new_run_directory_does_not(
 @pytest.mark.parametrize("name", ["run.toml", "nano.toml"])
 def test_only_a_run_directory_records_its_founding(home: Home, tmp_path: Path, name: str) -> None:
     path = write_run_file(TEMPLATE, tmp_path / name)
-    revoking = with_changes(TEMPLATE, {"run.revoked": ["1" * 64, "2" * 64]})
-    config = found_run(revoking, path, home, random.Random(0), NOW_MS)
+    config = found_run(TEMPLATE, path, home, random.Random(0), NOW_MS)
     path.write_text(f"# mine\n{path.read_text()}")
     record_founding(path, config)
     assert load_run_config(path) == (config if name == "run.toml" else TEMPLATE)

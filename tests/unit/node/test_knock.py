@@ -139,7 +139,7 @@ def test_expired_code_opens_nothing(tmp_path: Path) -> None:
     "pake", [b"", b"A", b"B" + bytes(32), b"A" + bytes(32), b"A" + b"\xff" * 32]
 )
 def test_malformed_knock_spends_the_code_and_nothing_else(tmp_path: Path, pake: bytes) -> None:
-    door, knock = Door.open(tmp_path), Knock("", pake, b"proof", False)
+    door, knock = Door.open(tmp_path), Knock("", pake, b"proof")
     door.type(f"{module._compute_tag(THIEF, OWNER.peer_id, knock)}-AAAA")
     assert door.inviter.doorman.on_knock(THIEF.peer_id, knock).granted is None
 
@@ -154,7 +154,7 @@ def test_flood_of_knocks_neither_floods_the_owner_nor_keeps_a_friend_out(tmp_pat
 
     async def flood_for_an_hour() -> None:
         telling = asyncio.create_task(door.inviter.doorman.run(ignore))
-        knock = Knock("x" * 500, b"", b"", False)
+        knock = Knock("x" * 500, b"", b"")
         for number in range(3600):
             door.inviter.doorman.on_knock(THIEF.peer_id, replace(knock, pake=b"%d" % number))
             await asyncio.sleep(1)

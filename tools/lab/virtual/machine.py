@@ -81,8 +81,6 @@ class Machine:
         self.log: list[str] = []
         self.operator: Callable[[str], str | None] | None = None
         """Answers a prompt, or leaves it open with None. Without one there is no terminal."""
-        self.results: list[TrainedModel] = []
-        """The results of the runs that a follower has finished."""
         self.process: asyncio.Task[Any] | None = None
         """The main task of the current process; None while the machine is off."""
         self._internet = internet
@@ -228,6 +226,7 @@ class Machine:
         return VirtualNetwork(self._internet, guest.peer_id, self.port, self.entropy)
 
     async def find_on_lan(self) -> list[str]:
+        """Stand in for mDNS, on a LAN where nothing is advertised."""
         return []
 
     def make_trainer(self, _command: Sequence[str] = ()) -> VirtualTrainer:
@@ -243,7 +242,7 @@ class Machine:
 
         with EventLog.open(self.options.event_log, self.clock) as event_log:
             prompt = None if self.operator is None else self._prompt
-            peer = Peer(self.options, self, emit, prompt, self.results.append)
+            peer = Peer(self.options, self, emit, prompt)
             peer.driver_type = self.driver_type
             return await peer.run(self._interrupted)
 

@@ -177,7 +177,7 @@ class Machine:
             permitted.private_addresses = (PRIVATE_ADDRESS,) * len(options.allowed_hosts)
             return "y"
 
-        footprint = await obtain_consent(config, options, confirm, 0)
+        footprint = await obtain_consent(config, options, confirm)
         directory = Home(self.home).run_folder(run_id(config))
         async with AsyncExitStack() as stack:
             peer = identity(2).peer_id
