@@ -91,6 +91,21 @@ def test_decay_shrinks_to_fit_a_smaller_budget(world: World) -> None:
     assert config.run.total_tokens <= 2 * ROUND_TOKENS
 
 
+def test_short_successor_of_a_linear_decay_starts_at_a_tenth_of_the_peak(world: World) -> None:
+    schedule = {"kind": "linear", "warmup_tokens": 0, "final_ratio": 0.0, "learning_rate": 0.01}
+    (founder,) = finish(
+        world, 0, changes={f"schedule.{key}": value for key, value in schedule.items()}
+    )
+    out = world.folder / "longer"
+    options = ("--more-tokens", ROUND_TOKENS // 6, "--out", out, "--no-start")
+    assert run("--home", founder.options.home, *options) == ExitCode.OK
+    founder.options = add_files_beside(founder.options, out / "run.toml")
+    founder.start(run_file=out / "run.toml")
+    world.until_exit(founder)
+    (closed,) = founder.seen(events.RoundClosed, round=4)
+    assert closed.learning_rate == pytest.approx(0.001)
+
+
 def test_successor_can_let_its_owner_decide(
     world: World, capsys: pytest.CaptureFixture[str]
 ) -> None:

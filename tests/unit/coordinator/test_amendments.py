@@ -12,7 +12,8 @@ from psyche_p2p.common.ids import EpochIndex
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import State, decode_state, encode_state, learning_rate_from_bits
 from psyche_p2p.coordinator.state.replicated import restore_state
-from psyche_p2p.coordinator.state.rules import amend_rules, rules_of
+from psyche_p2p.coordinator.state.rules import Rules, amend_rules, rules_of
+from psyche_p2p.coordinator.state.schedule import compute_learning_rate
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import OwnerCommand
 from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder
@@ -154,3 +155,45 @@ def test_decay_of_a_successor_scales_with_its_own_budget(
     rules = rules_of(with_changes(DECAYING, resume))
     amended = amend_rules(rules, [Amendment(total_tokens=rounds * ROUND)], EpochIndex(0))
     assert amended.schedule.decay_tokens == decay_rounds * ROUND
+
+
+LINEAR = make_config(
+    run={"owner": OWNER.peer_id, "total_rounds": 1000},
+    schedule={"kind": "linear", "learning_rate": 1.0, "warmup_rounds": 0, "final_ratio": 0.0},
+)
+
+
+def compute_rate(rules: Rules, index: int) -> float:
+    tokens = range(index * ROUND, (index + 1) * ROUND)
+    return float(compute_learning_rate(rules.schedule, rules.total_tokens, tokens))
+
+
+def continue_linear(earlier: Rules, rounds: int) -> Rules:
+    """Return the rules of a finished run's successor, which has so many more rounds."""
+    total = earlier.total_tokens + rounds * ROUND
+    changes = {
+        "resume.tokens": earlier.total_tokens,
+        "resume.param_root": "00" * 32,
+        "run.total_tokens": total,
+        "schedule.decay_tokens": earlier.restart_decay(earlier.total_tokens, total),
+    }
+    return rules_of(with_changes(LINEAR, changes))
+
+
+def test_linear_decay_follows_the_line_of_an_amended_budget() -> None:
+    rules = amend(World.start(LINEAR), total_tokens=2000 * ROUND).rules
+    assert [compute_rate(rules, index) for index in (500, 1000, 1999)] == [0.75, 0.5, 0.0005]
+
+
+@pytest.mark.parametrize(("rounds", "first_rate"), [(10, 0.1), (110, 0.1), (250, 0.2), (1000, 0.5)])
+def test_linear_successor_decays_over_its_own_tokens(rounds: int, first_rate: float) -> None:
+    rules = continue_linear(rules_of(LINEAR), rounds)
+    assert compute_rate(rules, 1000) == first_rate
+    assert compute_rate(rules, 1000 + rounds // 2) == first_rate / 2
+    assert compute_rate(continue_linear(rules, 2), 1000 + rounds) == 0.1
+
+
+def test_amended_linear_successor_keeps_the_start_of_its_line() -> None:
+    rules = continue_linear(rules_of(LINEAR), 10)
+    amended = amend_rules(rules, [Amendment(total_tokens=1090 * ROUND)], EpochIndex(0))
+    assert [compute_rate(amended, index) for index in (1000, 1045)] == [0.5, 0.25]

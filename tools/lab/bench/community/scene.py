@@ -92,6 +92,8 @@ def make_config(tokens: int, seed: int, folder: Path) -> RunConfig:
         "run.total_tokens": tokens,
         "data.shuffle_seed": seed,
         "data.files": (f"speeches-{_VOCAB_SIZE}.bin",),
+        "schedule.kind": "warmup_stable_decay",
+        "schedule.final_ratio": 0.1,
         "schedule.warmup_tokens": tokens // 50,
         "schedule.decay_tokens": round(DECAY_SHARE * tokens),
     }
