@@ -9,7 +9,8 @@ a round can be audited alone. With H local steps, and n trainers of equal speed:
                w -= min(cbrt(n) / 2, 1) * (d + mu * v)
 
 The mean of several trainers' steps is shorter than each of them, and less noisy. The cube root
-makes up for that, so that one machine's learning rate suits any number of them.
+makes up for that, so that one machine's learning rate suits any number of them. The momentum mu
+rises with n too, from 0.6 to 0.9. Each round records it (`compute_momentum_permille`).
 """
 
 from __future__ import annotations
@@ -34,7 +35,6 @@ from psyche_p2p.optim.optimizer import (
     split_samples,
 )
 
-OUTER_MOMENTUM = 0.6
 # The RMS of a Muon step, in units of the learning rate, for hidden matrices, token tables
 # (embedding and LM head) and all other tensors. The three values must differ, because `muon_step_`
 # tells the kinds of tensor apart by them.
@@ -74,7 +74,7 @@ class MuLoCo:
 
     def step(self, state: Sequence[Vector], mean_n: Vector, step: Step, count: int) -> None:  # noqa: ARG002
         outer_rate = np.float32(compute_outer_rate(step.batches))
-        momentum = np.float32(OUTER_MOMENTUM)
+        momentum = np.float32(step.momentum_permille / 1000)
         for weights, velocity, move in in_chunks(*state, mean_n):
             move *= np.float32(step.learning_rate)
             velocity *= momentum

@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
+from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE
+
 if TYPE_CHECKING:
     from torch import Tensor
 
@@ -64,6 +66,8 @@ class Step:
     local_steps: int = 1
     batches: Sequence[int] = (1,)
     """The number of samples in each trusted update of the round."""
+    momentum_permille: int = MIN_MOMENTUM_PERMILLE
+    """The momentum of MuLoCo's outer step."""
 
 
 class Optimizer(Protocol):

@@ -30,7 +30,11 @@ from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.common.ids import BatchInterval, Helper, Tier
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import parse_changes, with_changes
-from psyche_p2p.coordinator.state.schedule import compute_distillation_beta, compute_learning_rate
+from psyche_p2p.coordinator.state.schedule import (
+    compute_distillation_beta,
+    compute_learning_rate,
+    compute_momentum_permille,
+)
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.model.nn.feed_forward import compute_gate
@@ -77,6 +81,10 @@ class Setting:
     """The share of their FFN suffix that the peers of smaller tiers also train, as helpers."""
     pretrained: Mapping[str, Tensor] | None = None
     """The initial weights at tier 0, or with LoRA those of the base model."""
+    later_batches: tuple[int, ...] = ()
+    """If peers leave halfway: each remaining peer's samples from then on, with the same sum."""
+    momentum_permille: int | None = None
+    """A constant outer momentum, in place of the protocol's."""
 
     @property
     def rounds(self) -> int:
@@ -87,11 +95,28 @@ class Setting:
         tokens = range(index * size, (index + 1) * size)
         return float(compute_learning_rate(config.schedule, config.run.total_tokens, tokens))
 
+    def list_batches(self, index: int) -> tuple[int, ...]:
+        """Return each peer's number of samples in a round."""
+        if self.later_batches and index >= self.rounds // 2:
+            return self.later_batches
+        return self.batches
+
+    def make_step(self, index: int) -> Step:
+        """Return what the log would record for a round's replicated step."""
+        batches = self.list_batches(index)
+        momentum = self.momentum_permille
+        if momentum is None:
+            size = sum(batches)
+            samples = range(index * size, (index + 1) * size)
+            momentum = compute_momentum_permille(batches, samples, self.rounds * size)
+        local_steps = self.config.optimizer.steps_per_round
+        return Step(self.compute_rate(index), local_steps, batches, momentum)
+
     def load_batches(self, index: int) -> tuple[Tensor, ...]:
         """Return each peer's samples of a round, which follow each other as in a run."""
         size = sum(self.batches)
         samples_bt = self.samples.train_samples(BatchInterval(index * size, (index + 1) * size))
-        return torch.from_numpy(samples_bt).split(list(self.batches))  # type: ignore[no-any-return,no-untyped-call]
+        return torch.from_numpy(samples_bt).split(list(self.list_batches(index)))  # type: ignore[no-any-return,no-untyped-call]
 
     def make_model(self, helper: Helper | None = None, tier: Tier = UNIVERSAL) -> Transformer:
         """Build a model at the initial weights."""
@@ -147,7 +172,7 @@ class Simulation:
         setting, optimizer = self._setting, self._setting.config.optimizer
         pending: list[tuple[list[PeerUpdate], Step]] = []
         for index in range(setting.rounds):
-            step = Step(setting.compute_rate(index), optimizer.steps_per_round, setting.batches)
+            step = setting.make_step(index)
             updates = []
             self._round_losses.clear()
             for peer, tokens_bt in enumerate(setting.load_batches(index)):

@@ -15,7 +15,7 @@ from psyche_p2p.config import OptimizerConfig
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import list_stripes
-from psyche_p2p.optim.muloco import OUTER_MOMENTUM, compute_outer_rate
+from psyche_p2p.optim.muloco import compute_outer_rate
 from psyche_p2p.optim.optimizer import Step, Vector, split_samples
 from psyche_p2p.optim.replica import STATE_PREFIX, Replica, compute_optimizer_roots
 from tests.support.optim.rounds import MODEL, Way, draw_values, make_replica, take_steps
@@ -55,8 +55,8 @@ def test_adamw_is_torchs_without_decay_of_norms() -> None:
 
 def test_muloco_takes_a_nesterov_step() -> None:
     named = [(name, torch.from_numpy(values)) for name, values in draw_values(0).items()]
-    step = Step(0.03, 8, (4, 4, 4))
-    sgd = torch.optim.SGD(named, compute_outer_rate(step.batches), OUTER_MOMENTUM, nesterov=True)
+    step = Step(0.03, 8, (4, 4, 4), momentum_permille=850)
+    sgd = torch.optim.SGD(named, compute_outer_rate(step.batches), 0.85, nesterov=True)
     follow_torch(make_replica(OptimizerConfig()), sgd, step, step.learning_rate)
 
 

@@ -19,7 +19,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import click
 import torch
@@ -32,7 +31,6 @@ from lab.dense import RIVAL_MUON
 from lab.simulate_training import Setting, Simulation, train_dense
 from lab.text import make_samples, tokenize_speeches
 from psyche_p2p.common.errors import ExitCode
-from psyche_p2p.optim import muloco
 from psyche_p2p.runs.creation.efficiency import estimate_speedup_on_free_links
 
 SAMPLES = 12_544
@@ -50,7 +48,6 @@ _HELDOUT_SAMPLES = 1024
 _GROUP_SIZE = 4
 _ROUNDS_DIVISOR = 2
 _STEPS_DIVISOR = 8
-_HIGHER_MOMENTUM = 0.75
 _MAX_OPTIMISM = 1.15
 """The factor by which the estimate of `run create` may exceed a measured speedup."""
 _OPTIMISM_SHORTFALLS = {"2.steps": Shortfall(1.49), "32.steps": Shortfall(1.31)}
@@ -83,22 +80,17 @@ class Experiment:
     folder: Path
     seed: int
 
-    def train_peers(
-        self, plan: Plan, rate: float = LEARNING_RATE, momentum: float = muloco.OUTER_MOMENTUM
-    ) -> Result:
+    def train_peers(self, plan: Plan) -> Result:
         """Return a scaled-down plan's held-out `loss`, and the `samples` that each peer trained."""
         samples, steps = plan.scale_down()
 
         def train() -> Result:
-            changes = {"optimizer.local_steps": steps, "schedule.learning_rate": rate}
+            changes = {"optimizer.local_steps": steps, "schedule.learning_rate": LEARNING_RATE}
             setting = self._make_setting(SAMPLES, (samples,) * plan.peers, changes)
-            # The outer momentum is a constant of the protocol, for which a run has no option.
-            with mock.patch.object(muloco, "OUTER_MOMENTUM", momentum):
-                model = Simulation(setting).run()
-            loss = setting.measure(model, _HELDOUT_SAMPLES)[0]
+            loss = setting.measure(Simulation(setting).run(), _HELDOUT_SAMPLES)[0]
             return {"loss": loss, "samples": setting.rounds * samples}
 
-        name = f"growth-{plan.peers}-{samples}-{steps}-{rate:.3g}-{momentum:g}-{self.seed}"
+        name = f"growth-{plan.peers}-{samples}-{steps}-{self.seed}"
         return remember(self.folder, name, train)
 
     def train_baseline(self, samples: int, recipe: Recipe) -> float:
@@ -161,24 +153,12 @@ def compare_plans(experiment: Experiment) -> Iterator[Figure]:
         yield Figure(f"{batch.peers}.batch_over_steps", ratio, least=1)
 
 
-def try_variants(experiment: Experiment, plan: Plan) -> Iterator[Figure]:
-    """Yield the changes in loss from twice the learning rate, and from more outer momentum."""
-    default = experiment.train_peers(plan)["loss"]
-    variants = {
-        "twice_the_learning_rate": experiment.train_peers(plan, rate=2 * LEARNING_RATE),
-        "more_outer_momentum": experiment.train_peers(plan, momentum=_HIGHER_MOMENTUM),
-    }
-    for name, result in variants.items():
-        yield Figure(f"{plan.peers}.batch.{name}", result["loss"] - default, "nats")
-
-
 def _list_figures(experiment: Experiment, *, quick: bool) -> Iterator[Figure]:
     _, eight_peers, _ = BATCH_PLANS
     if quick:
         yield from describe_plan(experiment, eight_peers, "batch")
     else:
         yield from compare_plans(experiment)
-        yield from try_variants(experiment, eight_peers)
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench speedup growth --quick --check")
