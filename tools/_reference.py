@@ -91,7 +91,7 @@ _TERMS = {
     "probation": "The time until an uninvited peer is verified and its updates are applied.",
     "quorum": "The number of votes that a consensus decision needs.",
     "root": "A Merkle hash, by which peers compare their parameters or other state.",
-    "round": "One update of the shared model.",
+    "round": "One exchange of updates.",
     "schema": "The architecture of the full model, which peers compare by its hash.",
     "tier": "A nested sub-model. Tier 0 is the full model, and each tier halves the FFN width.",
     "trainer": "A peer that computes updates to the model; not a `transformers.Trainer`.",

@@ -47,8 +47,8 @@ class Result:
     Example:
         ```python
         result = psyche_p2p.train("my-run")
-        for step, loss in result.heldout_losses.items():
-            print(f"step {step}: held-out loss {loss:.3f}")
+        for rounds, loss in result.heldout_losses.items():
+            print(f"after {rounds} rounds: held-out loss {loss:.3f}")
         ```
     """
 

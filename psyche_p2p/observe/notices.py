@@ -81,7 +81,7 @@ def make_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
         case RoundResized():
             steps = f" in {event.local_steps} local steps" if event.local_steps > 1 else ""
             size = f"{event.samples} samples{steps}, {event.bits:g}-bit updates: {event.reason}"
-            return Notice(time_ms, "changed its step settings", None, size, is_own=False)
+            return Notice(time_ms, "changed its round settings", None, size, is_own=False)
     return _make_own_notice(time_ms, event, peer)
 
 

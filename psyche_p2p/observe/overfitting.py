@@ -39,7 +39,7 @@ def _warn_of_overfitting(points: Sequence[Point]) -> str | None:
     if last.loss - best.loss <= max(_HELDOUT_NATS, _HELDOUT_SHARE * best.loss):
         return None
     return (
-        f"the held-out loss has risen from {best.loss:.3f} at step {best.round} to "
+        f"the held-out loss has risen from {best.loss:.3f} at round {best.round} to "
         f"{last.loss:.3f}: the model overfits, or the learning rate is too high"
     )
 

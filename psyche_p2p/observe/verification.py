@@ -31,7 +31,7 @@ class Rollback:
         return self.to_round <= index < self.round
 
     def describe(self) -> str:
-        return f"from step {self.round:,} to step {self.to_round:,}"
+        return f"from round {self.round:,} to round {self.to_round:,}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,7 +46,7 @@ _MANY_CHATS = 6000
 
 def run_localnet(folder: Path, *flags: str) -> str:
     _, *program = TOOLS["localnet"]
-    options = ["--tiers=0,1", "--exit-after-steps=6", "--json=out.json", "--keep=network"]
+    options = ["--tiers=0,1", "--exit-after-rounds=6", "--json=out.json", "--keep=network"]
     options += [f"--set={change}" for change in SMALL_MODEL]
     command = [sys.executable, *program, *options, *flags]
     result = subprocess.run(command, cwd=folder, text=True, capture_output=True, check=False)

@@ -44,7 +44,7 @@ def test_pause_leaves_equal_checkpoints_and_the_run_resumes_there(world: World) 
         text = (Path(last.folder) / MODEL_CARD_FILE).read_text()
         from_the_log.add(text.partition("## Evaluation")[0])
     (text,) = from_the_log
-    assert f"{state.param_round:,} steps and {state.trained_tokens:,} tokens" in text
+    assert f"{state.param_round:,} rounds and {state.trained_tokens:,} tokens" in text
     order(world, OwnerAction.RESUME)
     world.until_training(*machines)
     assert sorted(world.rounds) == list(range(len(world.rounds)))

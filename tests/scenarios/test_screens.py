@@ -1,4 +1,4 @@
-"""A healthy run's default screens have the Trainer's words, and none of the protocol's."""
+"""A healthy run's default screens speak of rounds, epochs and machines, and not of consensus."""
 
 from __future__ import annotations
 
@@ -17,16 +17,14 @@ from tests.support.cli.screens import read_screens
 
 _ALARMS = "WARNING|ERROR|stalled|waits"
 _PROTOCOL = (
-    "round|height|block|genesis|quorum|vote|voter|committee|(?<!parameter )root|member|period|"
+    "height|block|genesis|quorum|vote|voter|committee|(?<!parameter )root|member|period|"
     "certificate|point|vested|snapshot|run_id|distance|peers asked|(?:next|this|the) epoch"
 )
 _FOREIGN = re.compile(rf"\b(?:{_ALARMS}|{_PROTOCOL})s?(?![a-z])")
-_PATH = re.compile(r"=/\S+")
-"""A checkpoint's directory is named after its round."""
 
 
 def find_foreign(lines: list[str]) -> list[str]:
-    return [line for line in lines if _FOREIGN.search(_PATH.sub("", line))]
+    return [line for line in lines if _FOREIGN.search(line)]
 
 
 def start_pair(
@@ -51,14 +49,15 @@ def test_run_with_a_late_friend_shows_no_alarm_and_no_protocol(world: World, kin
     world.until_training(*machines)
     screens = read_screens(world, machines[0])
     assert find_foreign("\n".join(screens.values()).splitlines()) == []
-    assert re.search(r"step \d+", screens["panel"])
+    assert re.search(r"round \d+", screens["panel"])
+    assert not re.search(r"step \d|\d steps", "\n".join(screens.values()))
     for machine in machines:
         world.until_exit(machine)
         assert machine.has_logged("trained ")
         assert find_foreign(machine.log) == []
 
 
-def test_awaited_friend_and_slow_steps_are_explained_without_alarm(world: World) -> None:
+def test_awaited_friend_and_slow_rounds_are_explained_without_alarm(world: World) -> None:
     founder, friend = start_pair(world, "built-in", 2, 70, is_late=False)
     for machine in (founder, friend):
         world.until_exit(machine)

@@ -77,12 +77,12 @@ def expect_from_log(archive: Machine, viewer: Machine) -> list[str]:
         old.round: len(old.accepted) for state in states for old in state.closed_rounds
     }
     seen = {event.round for event in viewer.seen(events.RoundClosed)}
-    steps = count_closed(archive)
-    work = f" {steps} steps attested, {sum(accepted[index] for index in seen)} updates accepted"
-    if len(seen) < steps:
+    rounds = count_closed(archive)
+    work = f" {rounds} rounds attested, {sum(accepted[index] for index in seen)} updates accepted"
+    if len(seen) < rounds:
         work += f" in the {len(seen)} seen here"
-    root = f"{head.param_root.hex()[:16]}, agreed after {head.param_round} steps"
-    rollbacks = [f"from step {old.round} to step {old.to_round}" for old in head.rewinds]
+    root = f"{head.param_root.hex()[:16]}, agreed after {head.param_round} rounds"
+    rollbacks = [f"from round {old.round} to round {old.to_round}" for old in head.rewinds]
     return [head.schema_hash.hex()[:16], root, work, *rollbacks]
 
 
@@ -91,7 +91,7 @@ def expect_from_events(machine: Machine, rejected: int = 0) -> list[str]:
     valid = {(event.round, event.peer) for event in machine.seen(events.Received)}
     attested = {event.round for event in machine.seen(events.Attested) if event.held}
     assert valid
-    checks = f" {len(valid)} updates validated, {rejected} rejected, {len(attested)} step"
+    checks = f" {len(valid)} updates validated, {rejected} rejected, {len(attested)} round"
     if machine.options.is_witness:
         return [checks]
     passed, failed, abstained = (
@@ -182,6 +182,6 @@ def test_status_from_anchors_counts_the_whole_run(world: World) -> None:
     world.until(lambda: founder.seen(events.PhaseEntered, phase="PAUSED"))
     remote = world.visit(lambda client: fetch_report(client, world.folder / "elsewhere"))
     assert remote["verification"]["peer"] is None
-    assert ("whole run", f"{count_closed(founder)} steps attested") in run_sheets(remote)[0].rows
+    assert ("whole run", f"{count_closed(founder)} rounds attested") in run_sheets(remote)[0].rows
     local = world.visit(lambda client: fetch_report(client, founder.options.home))
     assert local["verification"]["peer"]["updates_validated"] == len(founder.seen(events.Received))

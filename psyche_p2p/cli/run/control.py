@@ -155,5 +155,5 @@ def _format_result(values: Mapping[str, Any]) -> str:
     if values["order"] == "drop_full_model":
         return line + "the run continues without the machines that held it"
     if values["is_pause_pending"]:
-        return line + "the run pauses after the steps in progress"
+        return line + "the run pauses after the rounds in progress"
     return line + f"the run is {PHASES[values['phase']]}"

@@ -22,7 +22,7 @@ def explain_slowdown(state: State) -> Slowdown | None:
     name = "one machine" if fastest is None else fastest.join.name or short_id(fastest.peer)
     cause, remedy = _find_cause(state, timing, timing.alone_ms)
     times = (
-        f"a step takes {_show(timing.round_ms)}, but {name} would need only "
+        f"a round takes {_show(timing.round_ms)}, but {name} would need only "
         f"{_show(timing.alone_ms)} by itself"
     )
     factor = round(timing.round_ms / timing.alone_ms, 2)
@@ -44,7 +44,7 @@ def _find_cause(state: State, timing: RoundTiming, alone_ms: int) -> tuple[str, 
         cause = "the other machines are too slow to make up for the overhead of their updates"
         return cause, f"use faster machines, or {larger}"
     cause = (
-        f"training takes only {_show(timing.planned_ms)} of each step, and the rest is the "
+        f"training takes only {_show(timing.planned_ms)} of each round, and the rest is the "
         "overhead of encoding, agreeing on and applying updates"
     )
     return cause, f"free some CPU cores on every machine, reduce the network latency, or {larger}"

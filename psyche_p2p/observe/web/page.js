@@ -96,7 +96,7 @@ function showCurves() {
   });
   byId("chart").append(series.some(({ points }) => points.length)
     ? key(curves.map(({ kind, name }) => [kind, name]))
-    : none("The first step is not done yet."));
+    : none("The first round is not done yet."));
 }
 
 function key(entries) {
@@ -134,7 +134,7 @@ function showRounds(id, rounds) {
   const peers = [...new Set(rounds.flatMap(({ work }) => work.map(({ peer }) => peer)))].sort((a, b) => summary.names[a].localeCompare(summary.names[b]));
   const longest = Math.max(...rounds.map(({ seconds }) => seconds ?? 0), 0.001);
   const bars = rounds.map(({ round, seconds }) => {
-    const bar = element("i", { title: `step ${round + 1}: ${seconds === null ? "time not known" : duration(seconds)}` });
+    const bar = element("i", { title: `round ${round}: ${seconds === null ? "time not known" : duration(seconds)}` });
     bar.style.height = `${100 * (seconds ?? 0) / longest}%`;
     return bar;
   });
@@ -149,10 +149,10 @@ function showRounds(id, rounds) {
 // An update is late if it arrived more than half a round after the first.
 function workCell({ round, seconds, work }, peer) {
   const done = work.find((entry) => entry.peer === peer);
-  if (!done) return element("i", { title: `step ${round + 1}: no work` });
+  if (!done) return element("i", { title: `round ${round}: no work` });
   const isLate = done.outcome === "accepted" && seconds !== null && done.late_s > seconds / 2;
   const when = done.late_s === null ? "" : `, ${duration(done.late_s)} after the first update`;
-  return element("i", { className: isLate ? "late" : done.outcome, title: `step ${round + 1}: ${done.outcome}${when}` });
+  return element("i", { className: isLate ? "late" : done.outcome, title: `round ${round}: ${done.outcome}${when}` });
 }
 
 function showNotices(notices) {

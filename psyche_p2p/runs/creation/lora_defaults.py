@@ -46,7 +46,7 @@ def choose_method(
 ) -> Method:
     """Choose between LoRA and all weights for a dataset.
 
-    LoRA is the default because the host handles every trained parameter in every step. With all
+    LoRA is the default because the host handles every trained parameter in every round. With all
     weights, that takes longer than a GPU's passes.
 
     Args:

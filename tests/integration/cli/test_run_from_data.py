@@ -205,15 +205,15 @@ def test_options_decide_the_plan_and_one_trainer_begins(tmp_path: Path, model: P
     assert (config.optimizer.adam_beta1, config.checkpoint.every_rounds) == (0.5, 3)
     assert (config.members.init_min_members, config.model.lora.alpha) == (1, 5)
     assert config.model.lora.quantization is Quantization.NF4
-    assert re.search(r"2 epochs in \d+ steps of 2 samples \(about \d rows\)", result.stdout)
+    assert re.search(r"2 epochs in \d+ rounds of 2 samples \(about \d rows\)", result.stdout)
     assert f"psyche-peer start {tmp_path / 'run'}\n" in result.stdout
 
 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("--tokens 10", r"too small for one step of 4 samples of \d+ tokens; pass --tokens \d+"),
-        ("--minutes 0.01", r"too small for one step .* including start-up; pass --minutes \d+"),
+        ("--tokens 10", r"too small for one round of 4 samples of \d+ tokens; pass --tokens \d+"),
+        ("--minutes 0.01", r"too small for one round .* including start-up; pass --minutes \d+"),
         ("--minutes 5 --epochs 1", "a run has one budget"),
         ("--set schedule.learning_rat=1", r"did you mean schedule\.learning_rate"),
         ("--set data.sequence_length=long", "must be a whole number"),

@@ -247,7 +247,7 @@ def test_unused_column_changes_neither_memory_nor_budget(tmp_path: Path, model: 
     assert wide.summary.memory_bytes == pytest.approx(plain.summary.memory_bytes, rel=0.05)
     assert wide.config.run.total_tokens == plain.config.run.total_tokens
     assert "60 prompts, 6 of them held out" in wide.summary.lines[0]
-    assert "2 epochs in 27 steps of 4 prompts" in wide.summary.lines[1]
+    assert "2 epochs in 27 rounds of 4 prompts" in wide.summary.lines[1]
     pass_tokens = 54 * wide.config.data.sequence_length
     assert count_epoch_tokens(wide.config, 1) == pytest.approx(pass_tokens, abs=1)
     samples = load_samples(wide.config, tmp_path / "wide" / "tokens")

@@ -44,9 +44,9 @@ from tests.support.readme import (
 from tests.support.real_peers import TIMEOUT_S
 from tests.support.remote.network import Computer, needs_ssh, open_network
 
-_ONE_TRAINS = r"(trained step=\d+ .*machines=1)"
-_TWO_TRAIN = r"(trained step=\d+ .*machines=2)"
-_THREE_TRAIN = r"(trained step=\d+ .*machines=3)"
+_ONE_TRAINS = r"(trained rounds=\d+ .*machines=1)"
+_TWO_TRAIN = r"(trained rounds=\d+ .*machines=2)"
+_THREE_TRAIN = r"(trained rounds=\d+ .*machines=3)"
 _INSPECT_BLOB = "psyche-peer inspect blob"
 """What `tools/inspect-blob` runs in a clone."""
 _USERS_PACKAGES = ("transformers==4.57.6", "trl==0.24.0", "peft==0.17.1")
@@ -200,7 +200,7 @@ def test_network_with_tiers_waits_for_its_full_model_and_finishes(
         _, full_peer = join("full", "start .* --tier 0")
         narrow, narrow_peer = join("narrow", "start .* --tier 1")
         witness, witness_peer = join("witness", "witness")
-        wait_for_line(witness, witness_peer, r"(trained step=[3-9]\d )")
+        wait_for_line(witness, witness_peer, r"(trained rounds=[3-9]\d )")
         with computers["narrow"].sleeping():
             wait_for_line(first, founder, _TWO_TRAIN, first.count_output())
         wait_for_line(first, founder, _THREE_TRAIN, first.count_output())

@@ -70,7 +70,7 @@ def test_resumed_run_on_a_mac_ends_with_the_final_model() -> None:
 
 def test_localnet_on_a_mac() -> None:
     command = (sys.executable, "-m", "lab.localnet", "--headless", "--config", "nano")
-    run_on("mac", *command, "--tiers", "0,1", "--exit-after-steps", "6")
+    run_on("mac", *command, "--tiers", "0,1", "--exit-after-rounds", "6")
 
 
 def test_run_beside_a_gtx_1080_finishes_on_the_cpu_and_names_the_cause() -> None:

@@ -62,7 +62,7 @@ def test_panel_shows_progress_speed_losses_and_names() -> None:
         "30.7k of 154k tokens",
         "1.54k tokens/s in total",
         "time left      about 80 s",
-        "3.982 at step 16, 4.105 before training",
+        "3.982 at round 16, 4.105 before training",
         "anna",
     ):
         assert expected in text
@@ -71,7 +71,7 @@ def test_panel_shows_progress_speed_losses_and_names() -> None:
 
 def test_panel_of_a_grpo_run_shows_a_rising_reward_and_prompts() -> None:
     text = draw(80, run=grpo_events)
-    for expected in ("240 of 1.2k prompts", "12 prompts/s in total", "0.480 at step 20 ▁▁▂"):
+    for expected in ("240 of 1.2k prompts", "12 prompts/s in total", "0.480 at round 19 ▁▁▂"):
         assert expected in text
     assert not any(word in text for word in ("loss", "tokens/s", "0.062"))
 
@@ -82,7 +82,7 @@ def test_line_break_in_a_rollout_is_spelled_out() -> None:
 
 
 def test_first_measurement_of_a_late_joiner_is_not_called_before_training() -> None:
-    assert "3.982 at step 16  " in draw(80, Evaluated(16, 0, 3.982, 24576))
+    assert "3.982 at round 16  " in draw(80, Evaluated(16, 0, 3.982, 24576))
 
 
 def test_earlier_run_of_the_home_is_not_shown_while_connecting() -> None:
@@ -112,7 +112,7 @@ def test_pipe_gets_a_status_line_while_the_peer_is_blocked(
         with PeerView(events):
             record = records.get(timeout=HANG_S)
     fields = vars(record)["fields"]
-    assert (record.getMessage(), fields["MB"], fields["step"]) == ("downloading", "12/541", 20)
+    assert (record.getMessage(), fields["MB"], fields["rounds"]) == ("downloading", "12/541", 20)
 
 
 def test_terminal_gets_the_panel_which_gives_way_to_a_question(

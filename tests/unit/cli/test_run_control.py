@@ -141,7 +141,7 @@ def test_report_lists_member_status_voting_rights_tier_and_points() -> None:
     assert all(row["has_voting_rights"] for row in report["members"])
     assert all(row["points"] > row["vested_points"] == 0 for row in report["members"])
     facts, members = run_sheets(report, is_verbose=True)
-    assert {("rounds settled", "3"), ("progress", "step 3, 9.22k of 61.4k tokens")} <= set(
+    assert {("rounds settled", "3"), ("progress", "round 3, 9.22k of 61.4k tokens")} <= set(
         facts.rows
     )
     assert members.rows[0][1:6] == ("", "active", "yes", "0", "trainer+witness")
@@ -151,8 +151,8 @@ def test_report_lists_member_status_voting_rights_tier_and_points() -> None:
     losses = [{"tier": None, "rounds": 3, "loss": 2.5}, {"tier": 0, "rounds": 2, "loss": 2.75}]
     with_losses, _ = run_sheets(report | {"losses": losses})
     assert set(with_losses.rows) - set(facts.rows) == {
-        ("training loss", "2.500 at step 4, as reported"),
-        ("held-out loss", "2.750 at step 2, as reported"),
+        ("training loss", "2.500 at round 3, as reported"),
+        ("held-out loss", "2.750 at round 2, as reported"),
     }
 
 
@@ -173,8 +173,8 @@ def test_report_shows_audits_accusations_and_rewinds() -> None:
     assert audits == {proven.peer: "pass", convict.peer: "fail", accused.peer: "not audited"}
     assert set(run_sheets(report, is_verbose=True)[0].rows) >= {
         ("accused", f"{short_id(accused.peer)}, of round 2, by 1 so far"),
-        ("rolled back", "from step 1 to step 0"),
-        ("to be rolled back", "to step 0 or before"),
+        ("rolled back", "from round 1 to round 0"),
+        ("to be rolled back", "to round 0 or before"),
         ("rewind points", "0"),
     }
 

@@ -46,7 +46,7 @@ def test_round_log_line_shows_progress(caplog: pytest.LogCaptureFixture) -> None
     missed = (PeerId("12D3KooWLatePeer"),)
     log_event(RoundClosed(19, 22, 3, 4, (ME, OTHER, THIRD), missed, 30720), history)
     assert vars(caplog.records[-1])["fields"] == {
-        "step": 20,
+        "rounds": 20,
         "machines": 3,
         "missed": "LatePeer",
         "loss": 4.81,
@@ -65,7 +65,7 @@ def test_log_lines_of_a_grpo_run_show_rewards_and_prompts(caplog: pytest.LogCapt
     log_event(Evaluated(20, 0, 0.25, 30720), history)
     closed, evaluated = (vars(record)["fields"] for record in caplog.records)
     assert (closed["reward"], closed["prompts"], closed["prompts_per_s"]) == (0.48, "240/1200", 12)
-    assert evaluated == {"heldout_reward": 0.75, "step": 20, "before_training": 0.125}
+    assert evaluated == {"heldout_reward": 0.75, "rounds": 20, "before_training": 0.125}
 
 
 def test_budget_of_a_grpo_run_is_in_prompts() -> None:
@@ -86,7 +86,7 @@ def test_progress_counts_the_epochs_that_a_budget_asked_for() -> None:
     history.run = replace(run_event(config), total_tokens=count_epoch_tokens(config, 2))
     history.rounds_closed = 10
     history.tokens = count_epoch_tokens(config, 0.45)
-    assert format_progress(history) == "step 10, epoch 0.45 of 2"
+    assert format_progress(history) == "round 10, epoch 0.45 of 2"
     assert describe_progress(history)["epoch"] == 0.45
 
 

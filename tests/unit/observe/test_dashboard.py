@@ -90,9 +90,9 @@ def write(path: Path, *events: Event) -> None:
 def test_status_includes_old_and_new_events(page: Dashboard, events: Path) -> None:
     status, headers, body = request(page, "/status.json")
     assert (status, headers["Content-Type"]) == (200, "application/json")
-    assert json.loads(body)["progress"].startswith("step 20,")
+    assert json.loads(body)["progress"].startswith("round 20,")
     write(events, *round_events(20))
-    assert json.loads(request(page, "/status.json")[2])["progress"].startswith("step 21,")
+    assert json.loads(request(page, "/status.json")[2])["progress"].startswith("round 21,")
 
 
 def test_only_the_page_itself_requests_a_sample_and_only_rarely(events: Path) -> None:
@@ -307,9 +307,9 @@ def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events:
         chromium.ask("Page.navigate", url=report.as_uri())
         chromium.wait_for("document.querySelector('#chart svg')")
         assert texts("#figures dd")[:3] == [
-            "0.010at step 20, 100.000 before training",
-            "4.810at step 20",
-            "3.500at step 20, 3.000 before training",
+            "0.010at round 20, 100.000 before training",
+            "4.810at round 19",
+            "3.500at round 20, 3.000 before training",
         ]
         assert texts("pre") == [f"def {breakout}", "def main():"]
         assert texts("#rounds bdi") == ["<b>", "anna", "SecondP2"]
@@ -354,8 +354,8 @@ def test_report_shows_a_rollback_and_a_failed_audit_within_a_phones_width(
         chromium.ask("Page.navigate", url=report.as_uri())
         chromium.wait_for("document.querySelector('#chart svg')")
         text = chromium.evaluate("document.body.innerText")
-        assert "20 steps attested, 60 updates accepted" in text
-        assert "The run was rolled back: from step 20 to step 16" in text
+        assert "20 rounds attested, 60 updates accepted" in text
+        assert "The run was rolled back: from round 20 to round 16" in text
         assert chromium.evaluate("document.querySelectorAll('#rounds i.undone').length") == 4 * 3
         assert "run ban" in chromium.evaluate("document.querySelector('#figures .bad').innerText")
         assert chromium.evaluate("document.documentElement.scrollWidth") == phone["width"]

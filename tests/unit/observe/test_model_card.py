@@ -49,7 +49,7 @@ def test_model_card_is_the_same_however_much_later_a_peer_writes_it() -> None:
     readme = describe(early, 3)
     assert readme == describe(states, 3) != describe(states, 4)
     tokens = next(state.trained_tokens for state in states if state.closed_count == 3)
-    assert f"after 3 steps and {tokens:,} tokens" in readme
+    assert f"after 3 rounds and {tokens:,} tokens" in readme
     assert readme.count("% |") == 4
 
 

@@ -81,7 +81,7 @@ def summarize_at(*histories: PeerHistory, now_ms: int = 0) -> Summary:
 def test_summary_has_curve_members_and_time_left() -> None:
     summary = summarize_at(after(40))
     assert (summary.name, summary.phase, summary.done) == ("a-run", "training", 0.4)
-    assert summary.progress == "step 40, 61.4k of 154k tokens"
+    assert summary.progress == "round 40, 61.4k of 154k tokens"
     assert Fact("time left", "about 60 s") in summary.figures
     label, curve = summary.training
     assert (label, curve[0]) == ("training loss", Plotted(ROUND_MS, 3 * BATCH * LENGTH, 5.0))
@@ -97,7 +97,7 @@ def test_panel_shows_the_backlog_until_this_peer_is_a_member_again() -> None:
     history_of(CatchingUp(60, "resting"), history=history)
     assert "more bandwidth" in describe_wait(history)
     history_of(replace(without_me, peers=(ME,)), history=history)
-    assert describe_wait(history) == "finishing the step"
+    assert describe_wait(history) == "finishing the round"
 
 
 def test_stopped_peer_claims_no_phase_and_no_time_left() -> None:
@@ -213,10 +213,10 @@ def test_false_loss_report_does_not_distort_the_curve(lie: float) -> None:
 
 def test_grpo_has_one_rising_reward_and_counts_prompts() -> None:
     summary = summarize_at(history_of(*(recorded.event for recorded in grpo_events(20))))
-    assert summary.progress == "step 20, 240 of 1.2k prompts"
+    assert summary.progress == "round 20, 240 of 1.2k prompts"
     assert [figure for figure in summary.figures if "reward" in figure.label] == [
-        Fact("held-out reward", "0.750", "at step 20, 0.125 before training", "good"),
-        Fact("training reward", "0.480", "at step 20"),
+        Fact("held-out reward", "0.750", "at round 20, 0.125 before training", "good"),
+        Fact("training reward", "0.480", "at round 19"),
     ]
     _, curve = summary.training
     assert [point.work for point in curve] == [*range(12, 241, 12)]
@@ -310,7 +310,7 @@ def test_notices_shared_by_several_peers_appear_once() -> None:
     ahead = history_of(dropped, Evaluated(40, 0, 2.5), history=after(40))
     behind = history_of(*resume(peer=OTHER), dropped, Restarted("trainer", "exit 9"))
     summary = summarize_at(behind, ahead)
-    assert summary.progress.startswith("step 40")
+    assert summary.progress.startswith("round 40")
     assert [point.value for point in summary.heldout[0][1]] == [2.5]
     assert [notice.what for notice in summary.notices] == ["restarted its trainer", "dropped"]
     assert [peer["peer"].peer for peer in summary.peers] == [OTHER, ME]

@@ -24,8 +24,8 @@ def test_repeated_events_count_once() -> None:
         *round_events(0),
     ]
     summary = summarize([fold(*checks, *resume(), GENESIS, *checks)], 0)
-    assert summary.checks[0].value.startswith("2 updates validated, 1 rejected, 1 step attested;")
-    assert "1 step attested, 3 updates accepted" in [fact.value for fact in summary.verified]
+    assert summary.checks[0].value.startswith("2 updates validated, 1 rejected, 1 round attested;")
+    assert "1 round attested, 3 updates accepted" in [fact.value for fact in summary.verified]
 
 
 def test_counts_of_a_rotated_event_log_say_what_they_cover(tmp_path: Path) -> None:
@@ -36,14 +36,14 @@ def test_counts_of_a_rotated_event_log_say_what_they_cover(tmp_path: Path) -> No
             log.write(event)
     summary = summarize([fold_events(follow_events(path))], 0)
     kept = len(summary.rounds)
-    work = f"40 steps attested, {3 * kept} updates accepted in the {kept} seen here"
+    work = f"40 rounds attested, {3 * kept} updates accepted in the {kept} seen here"
     assert work in [fact.value for fact in summary.verified]
-    assert "since step" in summary.checks[0].value
+    assert "since round" in summary.checks[0].value
 
 
 def test_repeated_summary_does_not_bring_an_old_root_back() -> None:
     summary = summarize([fold(events.RootAgreed(9, ("f9" * 32,)), GENESIS)], 0)
-    assert summary.verified[1].value == f"{'f9' * 8}, agreed after 9 steps"
+    assert summary.verified[1].value == f"{'f9' * 8}, agreed after 9 rounds"
 
 
 def test_initial_loss_is_shown_once_after_a_rollback_to_the_start() -> None:

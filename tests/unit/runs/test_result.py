@@ -73,8 +73,8 @@ def test_stopped_run_leaves_its_last_and_best_model(
     out = tmp_path / "out"
     conclude(trained, tmp_path / "events", out)
     printed = " ".join(capsys.readouterr().out.split())
-    assert printed.startswith("Stopped after 8 steps and 9,000 tokens.")
-    assert "5.000 (step 0) -> 4.000 (step 8) Warning the held-out loss has risen" in printed
+    assert printed.startswith("Stopped after 8 rounds and 9,000 tokens.")
+    assert "5.000 (round 0) -> 4.000 (round 8) Warning the held-out loss has risen" in printed
     assert f"Report {out}/report.html Model {out}/model Best model {out}/best" in printed
     assert f"psyche-peer run amend {out} --tokens" in printed
     for name, source in (("model", "round-8"), ("best", "round-4")):
@@ -101,7 +101,7 @@ def test_older_model_replaces_no_newer_one(
     conclude(export_then_go_back(trained, out), tmp_path / "events", out)
     assert is_same_model(out / "model", trained.newest)
     assert (out / "best").exists()
-    assert "the model of step 8, which is newer" in capsys.readouterr().out
+    assert "the model of round 8, which is newer" in capsys.readouterr().out
 
 
 def list_crash_states(trained: TrainedModel, out: Path) -> list[Path]:
@@ -190,7 +190,7 @@ def test_late_joiner_is_told_that_its_first_loss_is_not_the_runs(
     for rounds, loss in ((4, 3.644), (8, 3.582)):
         history.on_event(0, Evaluated(rounds, 0, loss, 1000 * rounds), ME)
     conclude(replace(trained, history=history), tmp_path / "events", tmp_path / "out")
-    assert "3.644 (step 4) -> 3.582 (step 8), since this peer joined" in capsys.readouterr().out
+    assert "3.644 (round 4) -> 3.582 (round 8), since this peer joined" in capsys.readouterr().out
 
 
 def test_result_of_a_grpo_run_shows_its_reward_and_prompts(
@@ -202,8 +202,8 @@ def test_result_of_a_grpo_run_shows_its_reward_and_prompts(
     result = replace(trained, history=history, tokens=history.tokens)
     conclude(result, tmp_path / "events", tmp_path / "out")
     assert capsys.readouterr().out.splitlines()[:2] == [
-        "Stopped after 8 steps and 96 prompts.",
-        "  Held-out reward  0.125 (step 0) -> 0.750 (step 8)",
+        "Stopped after 8 rounds and 96 prompts.",
+        "  Held-out reward  0.125 (round 0) -> 0.750 (round 8)",
     ]
 
 

@@ -127,7 +127,7 @@ _PROMPT = "The people of the "
     help="The base model of a LoRA run: its directory or Hugging Face name.",
 )
 @click.option(
-    "--exit-after-steps",
+    "--exit-after-rounds",
     type=click.IntRange(1),
     help="The token budget, in rounds of the configured batch size. If updates are missed, the "
     f"run takes more rounds.  [default: {DEFAULT_STEPS} local steps, unless --exit-after-s is "
@@ -157,7 +157,7 @@ def localnet(
     distill: bool,
     synergy_phase_a_rounds: int | None,
     synergy_ramp_rounds: int | None,
-    exit_after_steps: int | None,
+    exit_after_rounds: int | None,
     wan: str | None,
     headless: bool,
     json_path: Path | None,
@@ -194,9 +194,9 @@ def localnet(
     synergy = _synergy(phase_a_rounds=synergy_phase_a_rounds, ramp_rounds=synergy_ramp_rounds)
     changes = (*synergy, *changes)  # --set comes last, so it can switch one of the two off again
     require_tiers(plan.tiers, base)
-    if exit_after_steps is None and plan.exit_after_s is None:
-        exit_after_steps = -(-DEFAULT_STEPS // base.optimizer.steps_per_round)
-    config = make_run_config(base, plan, exit_after_steps, changes)
+    if exit_after_rounds is None and plan.exit_after_s is None:
+        exit_after_rounds = -(-DEFAULT_STEPS // base.optimizer.steps_per_round)
+    config = make_run_config(base, plan, exit_after_rounds, changes)
     require_helpers(plan, config)
     require_convictable(plan, config)
     with emulated_links(wan, plan.peers, plan.seed) as links, work_folder(keep) as work:
@@ -209,7 +209,7 @@ def localnet(
         with Dashboard([peer.events_path for peer in network.honest]) as dashboard:
             click.echo(f"dashboard: {dashboard.address}")
             supervisor = Supervisor(network, display)
-            outcome = supervisor.run(config.run.total_tokens if exit_after_steps else 1)
+            outcome = supervisor.run(config.run.total_tokens if exit_after_rounds else 1)
         work.is_kept = keep is not None or bool(outcome.problems)
         model = None if outcome.problems else _find_model(network.honest)
         if model is not None and keep is None:

@@ -74,7 +74,7 @@ def options(words: list[str]) -> dict[str, str]:
 
 @pytest.mark.nightly
 def test_healthy_network_succeeds(tmp_path: Path) -> None:
-    result, outcome = localnet(tmp_path, "--exit-after-steps", "20")
+    result, outcome = localnet(tmp_path, "--exit-after-rounds", "20")
     assert result.returncode == 0, result.stdout + result.stderr
     assert list(outcome) == [
         "ok", "interrupted", "problems", "rounds", "tokens", "roots_equal", "param_root",
@@ -101,7 +101,7 @@ def test_healthy_network_succeeds(tmp_path: Path) -> None:
 def test_the_largest_model_is_kept_where_the_last_one_was(tmp_path: Path) -> None:
     place = tmp_path / "localnet-model"
     (place / "of another network").mkdir(parents=True)
-    result, _ = localnet(tmp_path, "--tiers", "1,0,1", "--exit-after-steps", "12")
+    result, _ = localnet(tmp_path, "--tiers", "1,0,1", "--exit-after-rounds", "12")
     assert [path.read_text() for path in place.iterdir()] == ["by peer1 in 12 rounds"]
     assert f"psyche-peer generate {place} " in result.stdout
 
@@ -112,7 +112,7 @@ def test_usage_names_the_launcher() -> None:
 
 
 def test_cheater_that_is_never_caught_fails_the_run(tmp_path: Path) -> None:
-    result, _ = localnet(tmp_path, "--cheater", "negated", "--exit-after-steps", "3")
+    result, _ = localnet(tmp_path, "--cheater", "negated", "--exit-after-rounds", "3")
     assert result.returncode == 11
     assert "FAILED          peer 0 did not see the cheater ejected" in result.stdout
 
@@ -120,7 +120,7 @@ def test_cheater_that_is_never_caught_fails_the_run(tmp_path: Path) -> None:
 def test_peer_command_lines(tmp_path: Path) -> None:
     work = tmp_path / "work"
     arguments = ["--tiers", "0,2", "--witnesses", "1", "--authority", "--seed", "7"]
-    arguments += ["--exit-after-steps", "3", "--set", "optimizer.bits=2"]
+    arguments += ["--exit-after-rounds", "3", "--set", "optimizer.bits=2"]
     arguments += ["--helper-fractions", "0,0.5"]
     until_all_started = {"0": {"hold_at": 0, "until_launches": 3}}
     result, outcome = localnet(
@@ -161,7 +161,7 @@ def test_failures_are_reported_and_logs_are_kept(
     tmp_path: Path, misfortune: dict[str, int], expected: str
 ) -> None:
     result, outcome = localnet(
-        tmp_path, "--exit-after-steps", "9", misfortunes={"1": misfortune}
+        tmp_path, "--exit-after-rounds", "9", misfortunes={"1": misfortune}
     )  # fmt: skip
     assert result.returncode == 11
     assert outcome["ok"] is False
@@ -189,7 +189,7 @@ def test_failures_are_reported_and_logs_are_kept(
 def test_stalled_network_times_out(
     tmp_path: Path, number: str, patience_s: int, misfortune: dict[str, Any], expected: str
 ) -> None:
-    arguments = ["--exit-after-steps", "9", "--give-up-after-s", str(patience_s)]
+    arguments = ["--exit-after-rounds", "9", "--give-up-after-s", str(patience_s)]
     result, outcome = localnet(tmp_path, *arguments, misfortunes={number: misfortune})
     assert result.returncode == 11
     assert outcome["problems"][0].startswith(f"no progress for {patience_s} s: ")
@@ -201,7 +201,7 @@ def test_stalled_network_times_out(
 def test_a_killed_peer_is_started_again_with_its_home(tmp_path: Path, seed: int) -> None:
     victim = random.Random(seed).choice(range(3))
     held = {str(number): {"hold_at": 18, "until_launches": 4} for number in range(3)}
-    arguments = [*THREE_PEERS, "--exit-after-steps", "20", "--kill-every", "0.2"]
+    arguments = [*THREE_PEERS, "--exit-after-rounds", "20", "--kill-every", "0.2"]
     arguments += ["--seed", str(seed)]
     result, outcome = localnet(tmp_path, *arguments, "--keep", f"{tmp_path}/w", misfortunes=held)
     assert result.returncode == 0, result.stdout + result.stderr
@@ -218,7 +218,7 @@ def test_a_killed_peer_is_started_again_with_its_home(tmp_path: Path, seed: int)
 @pytest.mark.parametrize("fate", ["restart_hangs", "restart_finds_no_peer"])
 def test_run_that_ends_while_a_killed_peer_restarts_succeeds(tmp_path: Path, fate: str) -> None:
     held = {str(number): {"hold_at": 8, "until_launches": 4, fate: True} for number in range(3)}
-    arguments = [*THREE_PEERS, "--exit-after-steps", "10", "--kill-every", "0.2"]
+    arguments = [*THREE_PEERS, "--exit-after-rounds", "10", "--kill-every", "0.2"]
     result, outcome = localnet(tmp_path, *arguments, misfortunes=held)
     assert result.returncode == 0, result.stdout + result.stderr
     (kill,) = outcome["events"]["kills"]
@@ -267,7 +267,7 @@ def test_dashboard_shows_all_peers_and_an_interrupt_leaves_none_behind(
     with endless_network(tmp_path, ENDLESS) as (process, descriptors, page):
         with urlopen(f"{page}status.json", timeout=WAIT_S) as answer:
             shown = json.load(answer)
-        assert shown["progress"].startswith("step 3,")
+        assert shown["progress"].startswith("round 3,")
         assert [peer["state"][0] for peer in shown["peers"]] == ["running"] * 3
         assert len({peer["peer"][0] for peer in shown["peers"]}) == 3
         process.send_signal(number)
@@ -302,7 +302,7 @@ def test_peers_do_not_outlive_a_killed_supervisor(tmp_path: Path) -> None:
 @pytest.mark.skipif(bool(REASON), reason=REASON)
 def test_behind_slow_links_peers_listen_where_others_see_them(tmp_path: Path) -> None:
     work = tmp_path / "work"
-    arguments = ["--wan", "5ms,0,100mbit", "--exit-after-steps", "3", "--keep", str(work)]
+    arguments = ["--wan", "5ms,0,100mbit", "--exit-after-rounds", "3", "--keep", str(work)]
     result, _ = localnet(tmp_path, *arguments)
     assert result.returncode == 0, result.stdout + result.stderr
     hosts = [options(launches(work / f"peer{n}")[0]["argv"])["--listen"] for n in range(3)]

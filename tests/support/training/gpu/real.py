@@ -74,7 +74,7 @@ def _overfill(stage: Stage) -> None:
 def _run_localnet(stage: Stage) -> None:
     """Two real peers share the GPU."""
     command = [sys.executable, "-m", "lab.localnet", "--headless", "--device", stage.kind]
-    command += ["--config", "nano", "--tiers", "0,1", "--exit-after-steps", "6"]
+    command += ["--config", "nano", "--tiers", "0,1", "--exit-after-rounds", "6"]
     command += ["--keep", str(stage.folder), "--give-up-after-s", "600"]  # both compile first
     result = subprocess.run(command, text=True, capture_output=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr

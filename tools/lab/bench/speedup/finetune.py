@@ -276,7 +276,7 @@ def measure_children_s() -> float:
     "--from", "model", metavar="MODEL", default=MODEL, show_default=True, help="The base model."
 )
 @click.option(
-    "--rounds", type=click.IntRange(1), help=f"The number of steps.  [default: {_ROUNDS}]"
+    "--rounds", type=click.IntRange(1), help=f"The number of rounds.  [default: {_ROUNDS}]"
 )
 @click.option(
     "--only",
