@@ -107,7 +107,7 @@ def take_steps(way: Way) -> dict[str, Any]:
             own_n = mean.compute(stripe, Tier(way.tier))
             means.append((stripe, stripe.unpack(summed, way.tier) if way.shards > 1 else own_n))
             sent = hash_bytes(b"".join((sent, data, *(u.stripes[stripe.index] for u in updates))))
-        replica.step(means, Step(0.01 / (index + 1), 2, (9, 2, 4), 600 + 37 * index))
+        replica.step(means, Step(0.01 / (index + 1), 2, (9, 2, 4), 600 + 37 * index % 300))
     return {"roots": [root.hex() for root in replica.compute_roots()[0]], "sent": sent.hex()}
 
 

@@ -101,13 +101,13 @@ class Fleet:
         return self.baseline_rate if rule is CONSTANT else self.learning_rate
 
 
-TWO = Fleet("2", (64,) * 2, 0.018, 0.018)
-EIGHT = Fleet("8", (32,) * 8, 0.018, 0.018)
+TWO = Fleet("2", (64,) * 2, 0.012, 0.012)
+EIGHT = Fleet("8", (32,) * 8, 0.012, 0.012)
 SIXTEEN = Fleet("16", (24,) * 16, 0.018, 0.018)
 THIRTY_TWO = Fleet("32", (20,) * 32, 0.018, 0.018)
 UNEQUAL = replace(EIGHT, name="unequal", batches=(80, 64, 40, 32, 16, 12, 8, 4))
 HALVED = replace(EIGHT, name="halved", later_batches=(64,) * 4)
-PRETRAINED = Fleet("pretrained", EIGHT.batches, 0.008, 0.008, is_pretrained=True)
+PRETRAINED = Fleet("pretrained", EIGHT.batches, 0.004, 0.004, is_pretrained=True)
 SINGLE_RECIPES = {
     8192: Recipe(0.012, 16),
     16_384: Recipe(0.012, 32),
