@@ -35,10 +35,12 @@ nav:
       - how-to/local-sgd.md
       - how-to/several-machines.md
       - how-to/join.md
+      - how-to/second-gpu.md
       - how-to/cluster.md
       - how-to/invite.md
       - how-to/community.md
       - how-to/nat.md
+      - how-to/ssh-tunnel.md
       - how-to/rent.md
       - how-to/data.md
       - how-to/monitor.md

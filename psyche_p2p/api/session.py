@@ -87,7 +87,7 @@ def with_invitation(options: PeerOptions, code: str | None) -> PeerOptions:
     )
 
 
-def import_peer() -> type[Peer]:
+def _import_peer() -> type[Peer]:
     """Import the peer and its network, which takes a second."""
     # gRPC's C core logs every failed handshake, which includes each rejected non-member; our
     # own failures are raised. It reads this variable once, on import.
@@ -129,7 +129,7 @@ class Session:
             listener(event)
 
     async def _run_peer(self, stop: asyncio.Event, prompt: Prompt | None) -> TrainedModel | None:
-        peer = import_peer()(self.options, SystemHost(), self._emit, prompt, self._keep)
+        peer = _import_peer()(self.options, SystemHost(), self._emit, prompt, self._keep)
 
         async def forward_requests() -> None:
             while True:

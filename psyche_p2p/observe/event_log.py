@@ -137,13 +137,6 @@ class EventTail:
                 self._descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
             yield from self._read_open_file()
 
-    def skip_to_end(self) -> None:
-        """Pass over the events that the file has so far, without decoding them."""
-        self.close()
-        with suppress(FileNotFoundError):
-            self._descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
-            os.lseek(self._descriptor, 0, os.SEEK_END)
-
     def close(self) -> None:
         """Close the file; the next read starts at its beginning."""
         if self._descriptor >= 0:

@@ -22,7 +22,6 @@ from pathlib import Path
 
 import psutil
 
-from psyche_p2p.common import events
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import ConfigError, DiskFull, PsycheError, Unavailable
 from psyche_p2p.common.files import storage_error, write_atomically
@@ -30,8 +29,6 @@ from psyche_p2p.common.text import show_bytes
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.libp2p.ports import is_libp2p_at
-from psyche_p2p.node.storage.home import EVENTS
-from psyche_p2p.observe.event_log import EventTail
 from psyche_p2p.remote import messages
 from psyche_p2p.remote.folder import GuestFolder
 from psyche_p2p.remote.messages import FREE_THE_DISK, Job, Message, Status
@@ -49,7 +46,7 @@ _STAGES = {
     "trains": Status("is ready", "trains"),
     "finished": Status("has finished training", "finished"),
 }
-"""What a script reports through `report_stage`, in place of a node's events."""
+"""What a script reports through `report_stage`."""
 
 
 class _HostGone(Exception):
@@ -117,35 +114,6 @@ class _Link:
                     data = data[os.write(sys.stdout.fileno(), data) :]
 
 
-class Progress:
-    """Turns a guest's events into the few lines that the host shows."""
-
-    def __init__(self) -> None:
-        self._is_training = False
-        self._is_relayed = False
-
-    def on_event(self, event: events.Event) -> Status | None:
-        match event:
-            case events.RunFound():
-                self._is_training = False
-            case events.Trained() if not self._is_training:
-                self._is_training = True
-                return Status("training", "trains")
-            case events.Idle() if event.remedy or not self._is_training:
-                self._is_training = False
-                remedy = f"; it needs {event.remedy}" if event.remedy else ""
-                return Status(f"is not training: {event.detail}{remedy}")
-            case events.PathsChanged() if event.relayed and not self._is_relayed:
-                self._is_relayed = True
-                return Status(
-                    "cannot connect to another machine directly, so this machine relays their "
-                    "traffic"
-                )
-            case events.Finished():
-                return Status("has the final weights", "finished")
-        return None
-
-
 class _Agent:
     def __init__(self, link: _Link, job: Job) -> None:
         self._link = link
@@ -208,41 +176,33 @@ class _Agent:
 
     def _run_guest(self) -> int:
         folder = self._folder
-        job = self._job
-        code_file = f"{CODE_FILE_PREFIX}{folder.code}"
-        command = [*module_command("psyche_p2p.cli"), job.command, f"--home={folder.home}"]
-        command.append(f"--join={code_file}" if job.command == "launch" else code_file)
-        with closing(EventTail(folder.home / EVENTS)) as tail:
-            tail.skip_to_end()
-            guest = subprocess.Popen(
-                with_parent_death_signal([*command, *job.arguments]),
-                cwd=folder.work,
-                env=self._environment | {"PWD": str(folder.work)},
-                stdin=subprocess.DEVNULL,
-                stdout=sys.stderr,
-            )
-            try:
-                return self._watch(guest, tail)
-            finally:
-                guest.send_signal(signal.SIGINT)
-                with suppress(subprocess.TimeoutExpired):
-                    guest.wait(messages.LEAVE_S)
-                guest.kill()
-                guest.wait()
-                self._clean_up()
+        command = [*module_command("psyche_p2p.cli"), "launch", f"--home={folder.home}"]
+        command.append(f"--join={CODE_FILE_PREFIX}{folder.code}")
+        guest = subprocess.Popen(
+            with_parent_death_signal([*command, *self._job.arguments]),
+            cwd=folder.work,
+            env=self._environment | {"PWD": str(folder.work)},
+            stdin=subprocess.DEVNULL,
+            stdout=sys.stderr,
+        )
+        try:
+            return self._watch(guest)
+        finally:
+            guest.send_signal(signal.SIGINT)
+            with suppress(subprocess.TimeoutExpired):
+                guest.wait(messages.LEAVE_S)
+            guest.kill()
+            guest.wait()
+            self._clean_up()
 
-    def _watch(self, guest: subprocess.Popen[bytes], tail: EventTail) -> int:
-        progress = Progress()
+    def _watch(self, guest: subprocess.Popen[bytes]) -> int:
         code = None
         told = None
         while code is None:
             if isinstance(message := self._link.poll(), messages.Invitation):
                 self._accept(message)
             self._require_room(0)
-            code = guest.poll()  # before the events, so that the last ones are read
-            for recorded in tail.follow():
-                if (status := progress.on_event(recorded.event)) is not None:
-                    self._link.send(status)
+            code = guest.poll()  # before the stage, so that the last one is read
             if (stage := self._read_stage(code)) is not None and stage != told:
                 self._link.send(stage)
                 told = stage
@@ -274,7 +234,7 @@ class _Agent:
 async def choose_route(invitation: messages.Invitation) -> str:
     """Return the first direct address at which the host answers, or else the tunnel.
 
-    The node gets only that one: it would dial all at once, and the tunnel might win.
+    The guest gets only that one: it would dial all at once, and the tunnel might win.
     """
     direct = [address for address in invitation.codes if address != invitation.tunnel]
     if invitation.tunnel is None:

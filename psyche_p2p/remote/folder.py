@@ -2,7 +2,7 @@
 
 ~/.cache/psyche-p2p/on/NAME/
     work/      the working directory: a copy of the host's, or links to it on the same PC
-    home-N/    the peer's home, by protocol version, since a home of another one is refused
+    home/      the launcher's state directory
     copied     the files in work/ that came from the host, and their versions
     code       the invite code, while a guest runs
     stage      how far a running script has come
@@ -19,7 +19,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from psyche_p2p.common.files import write_atomically
-from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.remote.messages import Listing
 from psyche_p2p.remote.selection import find_stamp
 from psyche_p2p.remote.snapshot import compute_digest, locate_cache
@@ -31,7 +30,7 @@ class GuestFolder:
     def __init__(self, name: str) -> None:
         self.root = locate_cache() / "on" / name
         self.work = self.root / "work"
-        self.home = self.root / f"home-{PROTOCOL_VERSION}"
+        self.home = self.root / "home"
         self._record = self.root / "copied"
         self.code = self.root / "code"
         self.stage = self.root / "stage"

@@ -6,7 +6,7 @@ import inspect
 import json
 import shlex
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
@@ -49,7 +49,7 @@ _ACTIVATION = """named={named}
 if [ -d "$named" ]; then PATH=$named/bin:$PATH; else PATH=${{named%/*}}:$PATH; fi"""
 
 
-def format_finder(machine: Remote, script: Interpreter | None) -> str:
+def format_finder(machine: Remote, script: Interpreter) -> str:
     """Return the shell script that finds the installation, and runs `probe.py` with it.
 
     Args:
@@ -62,14 +62,11 @@ def format_finder(machine: Remote, script: Interpreter | None) -> str:
     named = _quote_path(machine.python or "")
     if machine.python is not None:
         activation = _ACTIVATION.format(named=named)
-        places = named if script is None else f"{named} {places}"
-    script_places = ""
-    if script is not None:
-        guess = '"$python"' if script.prefix == sys.prefix else _quote_counterpart(script.prefix)
-        script_places = f"{named} {guess}"
+        places = f"{named} {places}"
+    guess = '"$python"' if script.prefix == sys.prefix else _quote_counterpart(script.prefix)
     return _FINDER.format(
         places=places,
-        script_places=script_places,
+        script_places=f"{named} {guess}",
         activation=activation,
         probe=shlex.quote(inspect.getsource(probe)),
         protocol=PROTOCOL_VERSION,
@@ -96,14 +93,7 @@ def compare_installations(
     Raises:
         ConfigError: No guest can run there. The remedy is a command to type on this machine.
     """
-    is_script = bool(_select_script(here))
     if "executable" not in there:
-        if machine.python is not None and not is_script:
-            remedy = "correct that path, or leave it out"
-            raise ConfigError(
-                f"{machine.python} on that machine is not a Python environment with psyche-p2p",
-                remedy,
-            )
         install = "python3 -m venv psyche && psyche/bin/pip install"
         command = _advise_installing(machine, here, install)
         remedy = (
@@ -120,15 +110,13 @@ def compare_installations(
             "this machine"
         )
         raise VersionError(cause, f"replace it with: {command}")
-    if not is_script:
-        return _compare_libraries(machine, here, there, required=probe.OWN_LIBRARIES)
     if "executable" not in _select_script(there):
         remedy = "correct that path, or leave it out"
         raise ConfigError(f"{machine.python} is not Python 3.10 or later there", remedy)
     ours, theirs = (
         _select_script(each) | {"psyche-p2p": each.get("psyche-p2p", "")} for each in (here, there)
     )
-    return _compare_libraries(machine, ours, theirs, required=("torch",))
+    return _compare_libraries(machine, ours, theirs)
 
 
 def _select_script(installation: Mapping[str, str]) -> dict[str, str]:
@@ -140,16 +128,16 @@ def _select_script(installation: Mapping[str, str]) -> dict[str, str]:
 
 
 def _compare_libraries(
-    machine: Remote, here: Mapping[str, str], there: Mapping[str, str], required: Sequence[str]
+    machine: Remote, here: Mapping[str, str], there: Mapping[str, str]
 ) -> list[str]:
-    libraries = (*probe.OWN_LIBRARIES, "peft", "trl")
+    libraries = ("torch", "transformers", "peft", "trl")
     pip = _format_pip(there)
     warnings = []
     if missing := [name for name in libraries if name in here and name not in there]:
         pins = " ".join(f"{name}=={here[name]}" for name in missing)
         command = f"ssh {machine.login} {shlex.quote(f'{pip} install {pins}')}"
         cause = f"it lacks {', '.join(missing)}"
-        if any(name in required for name in missing):
+        if "torch" in missing:
             raise ConfigError(cause, f"install that with: {command}")
         warnings.append(f"{cause}; if the script needs that: {command}")
     differences = [

@@ -5,7 +5,7 @@
                <-        Wanted
     (rsync)
     Copied     ->                     the guest starts, and loads
-    Invitation ->                     as soon as the host has a run
+    Invitation ->
                <-        Status ...
                <-        Exited       or Failed, at any time
 
@@ -46,9 +46,8 @@ class Listing:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A guest to run: `psyche-peer COMMAND`, to which the agent adds a home and a code."""
+    """A guest to run: `psyche-peer launch`, to which the agent adds a home and a code."""
 
-    command: Literal["launch", "join"]
     arguments: list[str]
     variables: dict[str, str]
     folder: str

@@ -1,9 +1,9 @@
 """Report an installation's versions and, if it speaks the host's protocol, become its agent.
 
-    python -c SOURCE PROTOCOL [NAMED GUESS...]
+    python -c SOURCE PROTOCOL NAMED GUESS
 
 The host sends this file's text, so that it also runs with an older release of the package.
-Under `launch`, the further arguments lead to the script's Python. NAMED may be empty.
+NAMED and GUESS lead to the script's Python. NAMED may be empty.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 GREETING = "psyche-p2p-installation "
 """Sets the report apart from whatever a shell's start-up files print."""
 AGENT = "psyche_p2p.remote.agent"
-OWN_LIBRARIES = ("torch", "transformers")
 SCRIPT = "script's "
 """Begins the keys that describe the script's Python, which may be another than this one."""
 
@@ -35,15 +34,13 @@ def read_installation(script: Interpreter | None = None) -> dict[str, str]:
     """Return this interpreter's path and versions, without importing any library."""
     found = {
         "executable": sys.executable,
-        "Python": f"{sys.version_info.major}.{sys.version_info.minor}",
         "psyche-p2p": __version__,
         "uid": str(os.geteuid()),
     }
     if find_spec("psyche_p2p.remote") is not None:
         found["protocol"] = str(PROTOCOL_VERSION)
-    for name in ("pip", *OWN_LIBRARIES):
-        with suppress(metadata.PackageNotFoundError):
-            found[name] = metadata.version(name).partition("+")[0]  # without a build, like +cu130
+    with suppress(metadata.PackageNotFoundError):
+        found["pip"] = metadata.version("pip")
     if script is not None:
         described = {"executable": script.executable, **script.versions}
         found |= {SCRIPT + key: value for key, value in described.items()}
@@ -67,7 +64,7 @@ def _choose_script_python(named: str, *guesses: str) -> Interpreter | None:
 def _main(protocol: str, *places: str) -> None:
     installation = read_installation()
     is_compatible = installation.get("protocol") == protocol
-    if is_compatible and places:
+    if is_compatible:
         installation = read_installation(_choose_script_python(*places))
     print(f"\n{GREETING}{json.dumps(installation)}", flush=True)  # noqa: T201
     if is_compatible:

@@ -82,7 +82,6 @@ class Session:
         self._snapshot = snapshot
         self._ssh_options: list[str] = []
         self._tunnel_port = random.choice(_TUNNEL_PORTS) if isinstance(machine, Remote) else None
-        self._tunnel_end = host.address
         self._wanted = asyncio.Queue[messages.Wanted]()
         self._is_silent = False
         self._installation: dict[str, str] = {}
@@ -118,8 +117,8 @@ class Session:
         if not isinstance(self._machine, Remote):
             return list(module_command(probe.AGENT))
         assert self._tunnel_port is not None
-        node = self._tunnel_end
-        forward = f"127.0.0.1:{self._tunnel_port}:[{node.host}]:{node.port}"
+        launcher = self._host.address
+        forward = f"127.0.0.1:{self._tunnel_port}:[{launcher.host}]:{launcher.port}"
         ssh = _find_program("ssh", "openssh-client")
         arguments = self._machine.list_ssh_arguments()
         multiplexing = await read_multiplexing(ssh, arguments)
@@ -195,10 +194,7 @@ class Session:
     async def _start_guest(self, agent: Process) -> None:
         await self._provide_files(agent)
         self._say("loading")
-        invitation = await self._host.invite(self._machine.name, self._tunnel_port)
-        if self._host.address != self._tunnel_end:
-            raise Unavailable("this machine's port changed while the other machine was loading")
-        _send(agent, invitation)
+        _send(agent, self._host.invite(self._machine.name, self._tunnel_port))
 
     async def _provide_files(self, agent: Process) -> None:
         job = self._job

@@ -11,16 +11,13 @@ from pathlib import Path
 import pytest
 import torch
 
-from psyche_p2p.config import load_run_config
-from tests.support.remote.network import needs_ssh, open_network, wait_until
 from tests.support.remote.scenes import (
     GONE_S,
     end_toy,
     play_sft,
-    play_start,
-    write_run,
     write_toy,
 )
+from tests.support.ssh import needs_ssh, open_network, wait_until
 
 pytestmark = [needs_ssh, pytest.mark.filterwarnings("ignore")]  # transformers' and peft's
 _WORDS = ["two words", 'it\'s "so"', "$HOME `id` $(id)", "", "--", "*", "a\nb", "--x=ü;"]
@@ -31,14 +28,6 @@ def test_three_machines_that_share_only_ssh_end_with_equal_weights(tmp_path: Pat
     with open_network(tmp_path, has_only_ssh=True) as network:
         output = play_sft(network)
     assert output.count("its traffic goes through ssh") == 2
-
-
-@pytest.mark.nightly
-def test_built_in_run_goes_on_without_its_guests(tmp_path: Path) -> None:
-    with open_network(tmp_path, has_only_ssh=True) as network:
-        write_run(network.project)
-        play_start(network)
-    assert load_run_config(network.project / "my-run" / "run.toml").committee.owner_decides
 
 
 def test_guest_trains_beside_broken_ones_survives_a_reboot_and_ends_with_its_host(

@@ -12,12 +12,12 @@ import pytest
 from psyche_p2p.remote.snapshot import MAX_FILE_BYTES
 from tests.support.launcher import write_echo
 from tests.support.remote.files import HUB_TOKEN, SECRETS, write_dated, write_texts
-from tests.support.remote.network import Network, needs_ssh, open_network, wait_until
 from tests.support.remote.probes import (
     end_reporter,
     launch_reporter,
     wait_for_reports,
 )
+from tests.support.ssh import Network, needs_ssh, open_network, wait_until
 
 pytestmark = needs_ssh
 _PADDING = " " * MAX_FILE_BYTES

@@ -35,7 +35,7 @@ from tests.support.readme import (
 from tests.support.real_peers import SMALL_MODEL, TIMEOUT_S, expect_progress, wait_until
 from tests.unit.data.test_encoders import CHAT, PLAIN, write_chat_model, write_chats
 
-_ENDLESS = "--epochs 10000 --sequence-length 96 --batch-size 16"
+ENDLESS = "--epochs 10000 --sequence-length 96 --batch-size 16"
 """A tiny model would finish the README's two epochs before the second machine has started."""
 _TOGETHER = "--machines 2 --set members.min_members=2"
 """A machine on its own would train hundreds of rounds while the other starts."""
@@ -83,7 +83,7 @@ def test_two_machines_on_a_lan_fine_tune_through_a_ctrl_c(tmp_path: Path) -> Non
         owner, guest = enter(closing(Terminal())), enter(closing(Terminal()))
         first, second = (make_machine(lan, tmp_path / name) for name in ("first", "second"))
         write_model_and_data(first.home)
-        first.do(f"{read_command('run create --from')} {_ENDLESS} {_TOGETHER}")
+        first.do(f"{read_command('run create --from')} {ENDLESS} {_TOGETHER}")
         founder = enter(first.doing(read_command("start my-run"), owner.device))
         wait_for_line(first, founder, INVITED)
         joiner = enter(second.doing(read_command("join"), guest.device))
@@ -192,9 +192,9 @@ def write_model_and_data(home: Path, chat_count: int = 80) -> None:
     write_chats(home / "my-data" / "chats.jsonl", chats)
 
 
-def watch(number: int, machine: Machine) -> Peer:
+def watch(number: int, machine: Machine, home_name: str = ".psyche-p2p") -> Peer:
     """Follow the events and the output of a machine's peer."""
-    home = machine.home / ".psyche-p2p"
+    home = machine.home / home_name
     peer = Peer(number, Tally(load_key(home / "peer.key").peer_id, 0, "trainer"), home)
     peer.log_path = machine.output
     return peer

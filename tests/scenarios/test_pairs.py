@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import re
-from dataclasses import replace
 from itertools import combinations
 from unittest.mock import patch
 
@@ -17,7 +16,6 @@ from lab.virtual.scenes import (
     ADAMW,
     ROUND_TOKENS,
     continue_on,
-    lasting,
     order,
     start_run,
     tiny_run,
@@ -33,7 +31,7 @@ from psyche_p2p.wire.messages import Amendment, OwnerAction
 from tests.support.cli import shell
 from tests.support.paths import ROOT
 
-MECHANISMS = "owner-decides resume continue pause late witness read amend on full-model"
+MECHANISMS = "owner-decides resume continue pause late witness read amend full-model"
 """`full-model` is the wait of narrower peers for the last peer with the full model."""
 
 # Each row's test has every two of the row's mechanisms in one run. It may be in any tier.
@@ -42,15 +40,9 @@ WORKS = (
         "owner-decides resume continue pause late witness read amend",
         "built_in_run_combines_all",
     ),
-    ("on owner-decides resume", "built_in_run_goes_on_without_its_guests"),
     (
-        "on amend pause continue",
-        "guest_of_on_trains_lora_with_a_reward_through_an_amendment_and_a_successor",
-    ),
-    ("on late witness read", "built_in_run_combines_all"),  # the host's side, without ssh
-    (
-        "full-model owner-decides resume continue pause late witness read amend on",
-        "wait_for_the_full_model_combines_with_all",  # also without ssh
+        "full-model owner-decides resume continue pause late witness read amend",
+        "wait_for_the_full_model_combines_with_all",
     ),
 )
 SCRIPT_MECHANISMS = "on late resume local-sgd"
@@ -128,7 +120,7 @@ def _empty_lan(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("owner_decides", [False, True])
 def test_built_in_run_combines_all(world: World, owner_decides: bool, capsys: Capture) -> None:
-    host = world.add(has_guests=True)
+    host = world.add()
     world.start_run(with_changes(tiny_run(*ADAMW), {"committee.owner_decides": owner_decides}))
     world.until_round(0)
     pause(world, host)
@@ -151,7 +143,6 @@ def test_built_in_run_combines_all(world: World, owner_decides: bool, capsys: Ca
     assert "has no result yet" in capsys.readouterr().err
     world.until_training(host, friend)
     pause(world, host)
-    host.options = replace(host.options, has_guests=True)
     restart_in_a_pause(world, host)
     tokens = host.seen(events.PhaseEntered)[-1].tokens + 2 * ROUND_TOKENS
     order(world, OwnerAction.AMEND, amendment=Amendment(total_tokens=tokens))
@@ -159,7 +150,7 @@ def test_built_in_run_combines_all(world: World, owner_decides: bool, capsys: Ca
     expect_equal_ends(world, host, friend)
     ended_s = world.now_s
     assert world.until_exit(host).tokens == tokens
-    assert world.now_s - ended_s < 10, "a witness never gets the weights that guests wait for"
+    assert world.now_s - ended_s < 10, "no peer waits for a witness to get the final weights"
     assert witness.seen(events.Finished)
     expect_readable(friend, capsys, "FINISHED")
     assert run_command("eval", host.options.result_dir, "--home", host.options.home) == 0
@@ -170,7 +161,7 @@ def test_built_in_run_combines_all(world: World, owner_decides: bool, capsys: Ca
 def test_wait_for_the_full_model_combines_with_all(
     world: World, owner_decides: bool, capsys: Capture
 ) -> None:
-    host = world.add(1, has_guests=True)
+    host = world.add(1)
     full = world.add(0)
     world.start_run(with_changes(tiny_run(*ADAMW), {"committee.owner_decides": owner_decides}))
     world.until_training(host, full)
@@ -215,13 +206,3 @@ def test_initial_model_does_not_pass_for_a_result(world: World, capsys: Capture)
     (world.folder / CHECKPOINT_FOLDER).mkdir()
     run_command("generate", world.folder, "--prompt", "a")
     assert "has no result yet, so this is its initial model" in capsys.readouterr().err
-
-
-def test_guest_of_on_gets_the_final_weights_and_writes_no_checkpoint(world: World) -> None:
-    host = world.add(has_guests=True)
-    guest = world.add(skips_checkpoints=True)
-    world.start_run(tiny_run(lasting(4)))
-    expect_equal_ends(world, host, guest)
-    assert world.until_exit(guest) is None
-    assert not list(guest.options.home.glob("runs/*/checkpoints/*"))
-    assert world.until_exit(host).is_finished

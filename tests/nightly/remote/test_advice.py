@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from lab.scripts.machines import PATIENCE_S
 
-from tests.support.remote.network import Network, needs_ssh, open_network
+from tests.support.ssh import Network, needs_ssh, open_network
 
 pytestmark = needs_ssh
 _LAUNCH = "psyche-peer launch --on pc2"

@@ -11,16 +11,14 @@ from lab.scripts.machines import PATIENCE_S, Script
 
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.launcher.codes import parse_code
-from psyche_p2p.node.joining.invite_code import parse_invite_code
 from tests.support.launcher import write_echo
-from tests.support.remote.network import needs_ssh, open_network
 from tests.support.remote.probes import (
     end_reporter,
     launch_reporter,
     write_false_agent,
     write_program,
 )
-from tests.support.remote.scenes import write_run
+from tests.support.ssh import needs_ssh, open_network
 
 pytestmark = needs_ssh
 _FEIGN_FAILURES = """
@@ -101,22 +99,3 @@ def test_launch_gives_one_code_that_ends_with_the_command(tmp_path: Path) -> Non
             ended.process.wait(PATIENCE_S)
         network.type("psyche-peer launch --resume echo.py").read("loads")
         assert join("first").process.wait(PATIENCE_S) == ExitCode.CONFIG
-
-
-def test_start_invites_a_machine_once_and_an_honest_one_returns(tmp_path: Path) -> None:
-    with open_network(tmp_path) as network:
-        write_run(network.project)
-        honest = network.add("pc2")
-        rented = network.add("rented")
-        write_false_agent(rented, _FEIGN_FAILURES)
-        script = network.type("psyche-peer start my-run --on pc2 --on rented:~/agent")
-        script.read("rented: failed: feigned")
-        codes = (rented.home / "codes").read_text().split()
-        assert len(codes) == 5
-        (voucher,) = {parse_invite_code(code).voucher for code in codes}
-        assert voucher is not None
-        assert voucher.uses == 1
-        script.read("pc2: training")
-        honest.cut_power()
-        network.start_sshd(honest)
-        script.read("(?s)pc2: training.*pc2: training")

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.remote.network import Computer, Network, needs_ssh, open_network, wait_until
 from tests.support.remote.probes import (
     end_reporter,
     launch_reporter,
@@ -19,6 +18,7 @@ from tests.support.remote.probes import (
     write_program,
 )
 from tests.support.remote.scenes import GONE_S
+from tests.support.ssh import Computer, Network, needs_ssh, open_network, wait_until
 
 pytestmark = needs_ssh
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -13,18 +12,15 @@ from pathlib import Path
 import pytest
 from lab.scripts.machines import PATIENCE_S
 
-from psyche_p2p.common.events import Finished
-from psyche_p2p.config import load_run_config
+from psyche_p2p.common.errors import ExitCode
 from tests.support.launcher import make_environment, write_echo
-from tests.support.remote.network import needs_ssh, open_network, wait_until
 from tests.support.remote.scenes import (
     GONE_S,
     end_toy,
     play_sft,
-    play_start,
-    write_run,
     write_toy,
 )
+from tests.support.ssh import needs_ssh, open_network, wait_until
 
 pytestmark = [needs_ssh, pytest.mark.filterwarnings("ignore")]  # transformers' and peft's
 _CUT = "; ".join(
@@ -179,20 +175,9 @@ def test_script_has_an_environment_of_its_own_on_each_machine(tmp_path: Path) ->
             assert f"the script runs in {places[version]}/bin/python" in log.read_text()
 
 
-def test_guests_leave_first_where_they_vote(tmp_path: Path) -> None:
+def test_host_does_not_wait_for_a_guest_that_has_failed(tmp_path: Path) -> None:
     with open_network(tmp_path) as network:
-        write_run(network.project, "members.init_min_members=3", "members.open=true")
-        play_start(network)
-    assert not load_run_config(network.project / "my-run" / "run.toml").committee.owner_decides
-
-
-def test_built_in_run_ends_with_equal_weights(tmp_path: Path) -> None:
-    with open_network(tmp_path, has_only_ssh=True) as network:
-        write_run(network.project, "members.init_min_members=3", "run.total_tokens=100000")
-        guest = network.add("pc2")
-        script = network.type("psyche-peer start my-run --on pc2 --on cpu")
-        script.finish()
-        assert set(re.findall(r"(\w+): has the final weights", script.output)) == {"pc2", "cpu"}
-        (end,) = (event.param_round for event in guest.read_events() if isinstance(event, Finished))
-        assert guest.read_roots()[end] == network.host.read_roots()[end]
-        assert guest.list_commands() == []
+        write_toy(network.project)
+        script = network.type("psyche-peer launch --machines 2 --on nowhere toy.py 0.01")
+        assert script.process.wait(PATIENCE_S) == ExitCode.CONFIG, script.output
+    script.read("nowhere: failed(?s:.*)waits for 2 machines, and 1 of 2 failed")

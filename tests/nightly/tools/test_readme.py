@@ -42,7 +42,7 @@ from tests.support.readme import (
     wait_for_line,
 )
 from tests.support.real_peers import TIMEOUT_S
-from tests.support.remote.network import Computer, needs_ssh, open_network
+from tests.support.ssh import Computer, needs_ssh, open_network
 
 _ONE_TRAINS = r"(trained rounds=\d+ .*machines=1)"
 _TWO_TRAIN = r"(trained rounds=\d+ .*machines=2)"

@@ -11,7 +11,7 @@ from lab.scripts.machines import Script
 
 from psyche_p2p.launcher.interpreter import find_interpreter
 from psyche_p2p.remote.probe import GREETING, read_installation
-from tests.support.remote.network import Computer, Network, wait_until
+from tests.support.ssh import Computer, Network, wait_until
 
 _REPORTER = """
 import os, sys, time

@@ -4,18 +4,13 @@ from __future__ import annotations
 
 import shlex
 import shutil
-import signal
 from importlib.util import find_spec
 from pathlib import Path
 
 from lab.scripts.machines import Script
 
-from psyche_p2p.common.events import RoundClosed
-from psyche_p2p.config import load_run_config, toml_lines
-from psyche_p2p.config.load import parse_changes, with_changes
-from tests.support.real_peers import SMALL_MODEL
-from tests.support.remote.network import Computer, Network, wait_until
 from tests.support.scripts import SFT, Recipes
+from tests.support.ssh import Computer, Network
 
 GONE_S = 90.0
 """The promised time until nothing runs on a machine that has lost its host."""
@@ -68,21 +63,6 @@ def end_toy(network: Network, script: Script, *guests: Computer) -> None:
         assert guest.list_commands() == []
 
 
-def list_rounds(computer: Computer) -> list[RoundClosed]:
-    return [event for event in computer.read_events() if isinstance(event, RoundClosed)]
-
-
-def wait_for_trainers(network: Network, script: Script, count: int) -> None:
-    """Wait for a further round that accepts the updates of so many machines."""
-    before = len(list_rounds(network.host))
-
-    def is_reached() -> bool:
-        assert script.process.poll() is None, script.output[-3000:]
-        return any(closed.accepted == count for closed in list_rounds(network.host)[before:])
-
-    wait_until(is_reached)
-
-
 def play_sft(network: Network, *devices: str) -> str:
     """Train TRL's script with a local model and data on three machines, and return the output."""
     guests = [network.add("pc2"), network.add("pc3", is_on_path=False)]
@@ -102,30 +82,3 @@ def play_sft(network: Network, *devices: str) -> str:
         assert (guest.work / weights).read_bytes() == (network.project / weights).read_bytes()
         assert guest.list_commands() == []
     return script.output
-
-
-def write_run(project: Path, *changes: str) -> None:
-    """Write the directory `my-run` of a small built-in run without an end."""
-    lone = ("members.init_min_members=1", "members.min_members=1", "run.total_tokens=1000000000")
-    # In shorter rounds, a machine that was measured under load might get no sample.
-    changed = parse_changes((*SMALL_MODEL, *lone, "rounds.global_batch_size=192", *changes))
-    config = with_changes(load_run_config(Path("nano")), changed)
-    (project / "my-run").mkdir()
-    (project / "my-run" / "run.toml").write_text("\n".join(toml_lines(config, is_brief=True)))
-
-
-def play_start(network: Network) -> None:
-    """Train `my-run` on three machines and, after Ctrl-C, on the host alone."""
-    guests = [network.add("pc2"), network.add("pc3")]
-    script = network.type("psyche-peer start my-run --on pc2 --on pc3")
-    wait_for_trainers(network, script, 3)
-    shared = list_rounds(network.host)[-1].round + 1
-    for computer in (network.host, *guests):
-        wait_until(lambda: shared in computer.read_roots())  # noqa: B023 (called at once)
-        assert computer.read_roots()[shared] == network.host.read_roots()[shared]
-    script.process.send_signal(signal.SIGINT)
-    script.finish()
-    assert [guest.list_commands() for guest in guests] == [[], []]
-    alone = network.type("psyche-peer start my-run")
-    for _ in range(3):  # the first may be rounds that were open at the Ctrl-C
-        wait_for_trainers(network, alone, 1)

@@ -49,6 +49,14 @@ def refused(*arguments: str | Path) -> tuple[ExitCode, str]:
     return ExitCode(result.returncode), line
 
 
+@pytest.mark.parametrize("option", ["--on", "--env"])
+def test_start_refuses_an_option_of_launch_and_writes_nothing(option: str, tmp_path: Path) -> None:
+    result = peer("start", tmp_path, "--home", tmp_path / "home", option, "pc2")
+    assert result.returncode == ExitCode.USAGE
+    assert "No such option" in result.stderr
+    assert not list(tmp_path.iterdir())
+
+
 def test_exit_skips_the_final_garbage_collection() -> None:
     code = (
         "import gc, os, weakref; from psyche_p2p.cli.main import main; gc.set_threshold(0);"

@@ -10,14 +10,11 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.common.errors import ConfigError, DiskFull, ExitCode, Unavailable
-from psyche_p2p.config import load_run_config
 from psyche_p2p.launcher.interpreter import Interpreter
-from psyche_p2p.node.founding import let_owner_decide
-from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.remote.agent import choose_route
 from psyche_p2p.remote.fleet import Retries, find_last_words
 from psyche_p2p.remote.installation import compare_installations, format_apt
-from psyche_p2p.remote.jobs import choose_hosts_card, plan_peer, plan_script, read_variables
+from psyche_p2p.remote.jobs import choose_hosts_card, plan_script, read_variables
 from psyche_p2p.remote.machines import (
     CopyProgress,
     Device,
@@ -27,18 +24,11 @@ from psyche_p2p.remote.machines import (
 )
 from psyche_p2p.remote.messages import Invitation, decode_message, encode_message
 from tests.support.cli.shell import run
-from tests.support.paths import ROOT
 
 PYTHON = Interpreter("/env/py", "/env", {})
 PC2 = Remote("pc2")
-HERE = {
-    "executable": "/py",
-    "protocol": "11",
-    "Python": "3.11",
-    "torch": "2.9",
-    "trl": "1.0",
-    "pip": "26",
-}
+OURS = {"executable": "/py", "protocol": "11", "pip": "26"}
+SCRIPTS = {"executable": "/env/py", "Python": "3.11", "torch": "2.9", "trl": "1.0", "pip": "26"}
 
 
 def test_machines_are_parsed() -> None:
@@ -79,45 +69,24 @@ def test_each_script_sees_one_card(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         choose_hosts_card([Device("cuda:0")])
 
 
-def test_built_in_run_copies_only_its_reward(tmp_path: Path) -> None:
-    for name in ("reward.py", "other.py"):
-        (tmp_path / name).touch()
-    job = plan_peer([PC2], PeerOptions(reward=tmp_path / "reward.py"), {}).jobs[PC2]
-    assert list(job.listing.files) == ["reward.py"]
-    assert "--reward=reward.py" in job.arguments
-
-
-@pytest.mark.parametrize("more", ["", "\n[committee] # ours\nowner_decides = false"])
-def test_template_gets_a_deciding_owner(tmp_path: Path, more: str) -> None:
-    path = tmp_path / "run.toml"
-    path.write_text("# mine\n" + (ROOT / "configs" / "nano.toml").read_text() + more)
-    let_owner_decide(path)
-    assert load_run_config(path).committee.owner_decides
-    assert path.read_text().startswith("# mine")
-
-
 def test_installations_are_compared() -> None:
+    def describe(**changes: str) -> dict[str, str]:
+        versions = (SCRIPTS | changes).items()
+        return OURS | {f"script's {name}": value for name, value in versions if value}
+
     def compare(**changes: str) -> list[str]:
-        there = {name: value for name, value in (HERE | changes).items() if value}
-        return compare_installations(PC2, HERE, there)
+        return compare_installations(PC2, describe(), describe(**changes))
 
     assert compare() == []
     assert compare(torch="2.8")[0].startswith("torch is 2.8 there and 2.9 here;")
-    assert compare(trl="")[0].endswith("ssh pc2 '/py -m pip install trl==1.0'")
+    assert compare(trl="")[0].endswith("ssh pc2 '/env/py -m pip install trl==1.0'")
+    assert "'/env/py -m ensurepip && /env/py -m pip install" in compare(trl="", pip="")[0]
     with pytest.raises(ConfigError, match=r"pip install torch==2\.9"):
         compare(torch="")
     with pytest.raises(ConfigError, match=r"different protocol.*pip wheel.*ssh pc2.*/py -m pip"):
-        compare(protocol="10")
-    assert "'/py -m ensurepip && /py -m pip install" in compare(trl="", pip="")[0]
-
-
-def test_under_launch_only_the_scripts_libraries_are_compared() -> None:
-    script = {"script's executable": "/env/py", "script's torch": "2.4", "script's pip": "26"}
-    assert compare_installations(PC2, HERE | script, HERE | script | {"torch": "2.8"}) == []
-    (warning,) = compare_installations(PC2, HERE | script | {"script's trl": "0.9"}, HERE | script)
-    assert warning.endswith("'/env/py -m pip install trl==0.9'")
+        compare_installations(PC2, describe(), describe() | {"protocol": "10"})
     with pytest.raises(ConfigError, match="/typo is not Python"):
-        compare_installations(Remote("pc2", python="/typo"), HERE | script, HERE)
+        compare_installations(Remote("pc2", python="/typo"), describe(), OURS)
 
 
 def test_root_installs_without_sudo() -> None:

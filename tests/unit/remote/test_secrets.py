@@ -10,9 +10,7 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.common.errors import ConfigError
-from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.remote.credentials import find_credential
-from psyche_p2p.remote.jobs import plan_peer
 from tests.support.cli.shell import run
 from tests.support.paths import ROOT
 from tests.support.remote.files import (
@@ -153,12 +151,3 @@ def test_dry_run_lists_everything_and_starts_nothing(
         "withhold  out (outputs)",
     ]
     assert list(root.parent.iterdir()) == [root]
-
-
-def test_reward_file_is_searched_too(root: Path) -> None:
-    options = PeerOptions(reward=root / "train.py")
-    write_texts(root, {"train.py": HUB_TOKEN})
-    assert plan_peer([], options, {}).selection.with_tokens == ["train.py"]
-    write_texts(root, {"train.py": PRIVATE_KEY})
-    with pytest.raises(ConfigError, match="private key"):
-        plan_peer([], options, {})

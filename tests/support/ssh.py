@@ -24,9 +24,6 @@ from huggingface_hub.constants import HF_HUB_CACHE
 from lab.scripts.machines import PATIENCE_S, Script
 from lab.wan import cable
 
-from psyche_p2p.common.events import Applied, Event
-from psyche_p2p.observe.event_log import read_events
-
 _MISSING = [name for name in ("ssh", "sshd", "rsync", "nft") if shutil.which(name) is None]
 _REASON = cable.why_unavailable() or (f"missing: {', '.join(_MISSING)}" if _MISSING else "")
 needs_ssh = pytest.mark.skipif(bool(_REASON), reason=_REASON)
@@ -104,15 +101,6 @@ class Computer:
         """The working directory of its only guest."""
         (folder,) = self.home.glob(".cache/psyche-p2p/on/*/work")
         return folder
-
-    def read_events(self) -> list[Event]:
-        """Return the events of its own peer if it has one, or else of its guest."""
-        own = self.home.glob(".psyche-p2p/events.jsonl")
-        paths = (*own, *self.home.glob(".cache/psyche-p2p/on/*/home-*/events.jsonl"))
-        return [recorded.event for path in paths[:1] for recorded in read_events(path)]
-
-    def read_roots(self) -> dict[int, tuple[str, ...]]:
-        return {e.param_round: e.roots for e in self.read_events() if isinstance(e, Applied)}
 
 
 class Network:
