@@ -31,9 +31,6 @@ nav:
       - how-to/choose.md
       - how-to/create.md
       - how-to/large.md
-      - how-to/own-trainer.md
-      - how-to/local-sgd.md
-      - how-to/several-machines.md
       - how-to/join.md
       - how-to/second-gpu.md
       - how-to/cluster.md
@@ -82,11 +79,16 @@ nav:
       - benchmarks/fine-tuning.md
       - benchmarks/recipe.md
       - benchmarks/overhead.md
-      - benchmarks/launch.md
       - benchmarks/tiers.md
       - benchmarks/fault-tolerance.md
       - benchmarks/memory.md
       - benchmarks/running.md
+  - Your own script:
+      - launch/own-trainer.md
+      - launch/several-machines.md
+      - launch/local-sgd.md
+      - launch/benchmarks.md
+      - launch/code-tour.md
   - Internals:
       - internals/code-tour.md
       - internals/extending.md

@@ -4,9 +4,9 @@ from psyche_p2p.api.peers import Result as Result
 from psyche_p2p.api.peers import join as join
 from psyche_p2p.api.peers import train as train
 from psyche_p2p.api.run import Run as Run
+from psyche_p2p.launch.script.loop import distribute as distribute
+from psyche_p2p.launch.script.trainer import attach as attach
 from psyche_p2p.node.options import PeerOptions as PeerOptions
-from psyche_p2p.script.loop import distribute as distribute
-from psyche_p2p.script.trainer import attach as attach
 
 __version__: str
 __all__: list[str]  # noqa: PYI035 - it is computed

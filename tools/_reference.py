@@ -48,7 +48,7 @@ _BUILDING_BLOCKS = {*("order", "submit", "ask", "load_key", "find_folder", "find
 _API_OPENING = """\
 The `psyche_p2p` package lets you create, train and administer runs from a script or a notebook, \
 as `psyche-peer` does from a shell. To distribute [your own training script]\
-(../how-to/own-trainer.md), see `attach` and `distribute`. There, the *host* runs the training \
+(../launch/own-trainer.md), see `attach` and `distribute`. There, the *host* runs the training \
 loop, *workers* compute gradients for it, and *divergence checks* compare their gradients with \
 the host's. Exceptions are defined in \
 `psyche_p2p.common.errors`. The examples below assume `import psyche_p2p`, and `examples/` in the \

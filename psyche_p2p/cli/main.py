@@ -23,7 +23,7 @@ _COMMANDS = {
         "Add this machine to a run, over the LAN or with an invite code.",
     ),
     "launch": LazyCommand(
-        "psyche_p2p.cli.launch:launch", "Run your own training script on several machines."
+        "psyche_p2p.cli.launch.command:launch", "Run your own training script on several machines."
     ),
     "generate": LazyCommand(
         "psyche_p2p.cli.model.inference:generate_text",

@@ -12,9 +12,9 @@ import pytest
 import torch
 from lab.scripts.machines import PATIENCE_S, Machines, open_machines
 
+from tests.support.launch.scripts import read_weights
 from tests.support.model.chat_model import as_chats, make_pairs, write_chat_model, write_rows
 from tests.support.paths import ROOT
-from tests.support.scripts import read_weights
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # TRL's and Jupyter's
 EXAMPLES = ROOT / "examples"
@@ -100,7 +100,7 @@ def test_real_kernel_hosts_a_trainer_through_an_interrupt(
 
     start = """
 import psyche_p2p, signal, transformers
-from tests.support.sleepy_trainer import make_trainer
+from tests.support.launch.sleepy_trainer import make_trainer
 class Interrupt(transformers.TrainerCallback):
     def on_step_begin(self, args, state, control, **_):
         if state.global_step == 2:
@@ -119,7 +119,7 @@ trainer.train()
 
     def join(cell: Any, **_: Any) -> None:
         for code in re.findall(r"psyche:launch\w+:\w+", str(cell.outputs)):
-            words = ("--join", code, "-m", "tests.support.sleepy_trainer")
+            words = ("--join", code, "-m", "tests.support.launch.sleepy_trainer")
             workers.append(machines.launch("pc2", *words))
 
     client = NotebookClient(notebook, timeout=PATIENCE_S, allow_errors=True, on_cell_executed=join)

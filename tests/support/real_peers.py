@@ -30,6 +30,23 @@ TIMEOUT_S = 420.0
 """Guards against a hang only."""
 SLOW_MACHINE = TrainerOptions(sample_s=0.1)
 """It sleeps for most of a round, and leaves the CPU to a peer that is starting."""
+PEER_SCRIPT = """
+import json, os, sys
+from dataclasses import asdict
+import psyche_p2p
+from psyche_p2p.node.options import parse_listen
+
+def show(event):
+    if event.NAME in ("metrics", "evaluated", "audit_result"):
+        # in one write, or the peer's log could land within the line
+        os.write(1, f"{event.NAME} {json.dumps(asdict(event))}\\n".encode())
+
+listen = parse_listen("127.0.0.1")
+options = psyche_p2p.PeerOptions(home="home", listen=listen, assume_yes=True, threads=1)
+take_part = psyche_p2p.join if sys.argv[1].startswith("psyche:") else psyche_p2p.train
+assert take_part(sys.argv[1], options, on_event=show).is_finished
+"""
+"""Founds the run in its argument, or joins by that invite code, and prints some events."""
 _POLL_S = 0.1
 _TAIL_CHARACTERS = 3000
 

@@ -67,9 +67,9 @@ def test_index_links_to_every_page() -> None:
 @pytest.mark.parametrize(
     ("term", "page"),
     [
-        ("Local SGD", "how-to/local-sgd.md"),
+        ("Local SGD", "launch/local-sgd.md"),
         ("DiLoCo", "concepts/optimizer.md"),
-        ("DDP", "how-to/own-trainer.md"),
+        ("DDP", "launch/own-trainer.md"),
         ("MatFormer", "concepts/tiers.md"),
         ("fault tolerance", "how-to/continue.md"),
         ("bandwidth", "how-to/choose.md"),

@@ -10,7 +10,7 @@ from lab.scripts.machines import open_machines
 
 import psyche_p2p
 from tests.support.model.chat_model import write_rows
-from tests.support.scripts import PEER_SCRIPT
+from tests.support.real_peers import PEER_SCRIPT
 
 
 def test_three_peers_teach_smollm2_a_preference_and_pass_their_audits(tmp_path: Path) -> None:

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import subprocess
 
-import pytest
-from lab.wan.cable import why_unavailable
-
 from psyche_p2p.common.child import module_command
 
 
@@ -19,11 +16,3 @@ def run_pace(*flags: str) -> str:
 
 def test_quick_size_measures_a_run() -> None:
     assert "| 1B, 0.4 s | loopback | **" in run_pace("--quick")
-
-
-def test_script_uses_its_worker_and_outlives_the_faults() -> None:
-    if reason := why_unavailable():
-        pytest.skip(reason)
-    output = run_pace("--script", "1.3s", "--script", "faults")
-    assert "1.3s: the host's claim" in output  # there is none without a worker
-    assert output.count("worker: longest step") == 3

@@ -16,7 +16,7 @@ from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.nn.precision import Precision
 from tests.scenarios.test_grpo import play
 from tests.support.model.chat_model import write_rows
-from tests.support.scripts import PEER_SCRIPT
+from tests.support.real_peers import PEER_SCRIPT
 from tests.support.training.grpo import (
     FORGERIES,
     create_grpo_run,

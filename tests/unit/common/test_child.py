@@ -38,8 +38,8 @@ def test_package_starts_no_interpreter_that_searches_the_working_directory() -> 
     sources = (ROOT / "psyche_p2p").rglob("*.py")
     found = [path for path in sources if re.search(r'(?<!sh", )"-[cm]"', path.read_text())]
     assert {str(path.relative_to(ROOT / "psyche_p2p")) for path in found} == {
-        "cli/launch.py",
-        "script/launch.py",
-        "launcher/interpreter.py",  # removes the directory from the path before any import
-        "remote/agent.py",  # starts it in /
+        "cli/launch/command.py",
+        "launch/script/launch.py",
+        "launch/launcher/interpreter.py",  # removes the directory from the path before any import
+        "launch/remote/agent.py",  # starts it in /
     }

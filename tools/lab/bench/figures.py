@@ -19,10 +19,7 @@ from psyche_p2p.common.files import write_atomically
 REGRESSION_MARGIN = 0.05
 """The fraction by which a figure that misses its aim may be worse than its documented result."""
 Result = dict[str, float]
-shared_options = with_options(
-    click.option(
-        "--quick", is_flag=True, help="Run a smaller size, which takes at most five minutes."
-    ),
+result_options = with_options(
     click.option(
         "--keep",
         type=PATH,
@@ -30,6 +27,12 @@ shared_options = with_options(
     ),
     click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON."),
     check_option,
+)
+shared_options = with_options(
+    click.option(
+        "--quick", is_flag=True, help="Run a smaller size, which takes at most five minutes."
+    ),
+    result_options,
 )
 seed_option = click.option(
     "--seed", type=click.IntRange(0), default=0, show_default=True, help="The random seed."

@@ -5,7 +5,7 @@ This command measures nothing. To replace the results, first run any of these:
 \b
   tools/bench competitors --json > docs/results/competitors.jsonl
   tools/bench utilization --json > docs/results/utilization.jsonl
-  tools/bench pace --script all --json > docs/results/launch.jsonl
+  tools/bench launch ddp --json > docs/results/launch.jsonl
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ LAUNCH_CASES = {
     "underused-gpu": "0.4 s, an underused GPU",
     "110m": "0.1 s, 110M trained parameters",
 }
-"""The labels of the cases of `pace --script`."""
+"""The labels of the cases of `launch ddp`."""
 
 
 class Results:
@@ -129,7 +129,7 @@ def _plot_launch(results: Results) -> BarChart:
     )
     figures = ("steady speedup", "speedup of DDP")
     groups = {
-        label: [results.get_value(f"pace.{case}: {figure}") for figure in figures]
+        label: [results.get_value(f"launch.ddp.{case}: {figure}") for figure in figures]
         for case, label in LAUNCH_CASES.items()
     }
     chart.add_groups(("launch", "DDP"), groups)

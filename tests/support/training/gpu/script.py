@@ -18,9 +18,9 @@ from unittest.mock import patch
 import torch
 from torch import Tensor
 
-from psyche_p2p.script.host.planner import Plan, Planner
-from psyche_p2p.script.session import HostOptions
-from tests.support.script_rig import DialingSession, ListeningSession, flatten
+from psyche_p2p.launch.script.host.planner import Plan, Planner
+from psyche_p2p.launch.script.session import HostOptions
+from tests.support.launch.script_rig import DialingSession, ListeningSession, flatten
 from tests.support.training.gpu.scenes import Stage
 
 _TEXTS = [[(row + place) % 8 for place in range(64)] for row in range(8)]
@@ -92,7 +92,7 @@ def _open_trainer(kind: str, folder: Path, case: _Case, role: str, steps: int) -
 
 def serve(kind: str, folder: str, cases: str, steps: str) -> None:
     """Be the worker of each case in turn."""
-    from psyche_p2p.script.trainer import train_in
+    from psyche_p2p.launch.script.trainer import train_in
 
     class Session(DialingSession):
         def connect(self) -> socket.socket:
@@ -123,8 +123,8 @@ def _train(
 
     A host's simulated GPU has only `room_bytes` beyond the model.
     """
-    from psyche_p2p.script.trainer import train_in
-    from tests.support.local_sgd import fixed_rounds
+    from psyche_p2p.launch.script.trainer import train_in
+    from tests.support.launch.local_sgd import fixed_rounds
 
     with _open_trainer(stage.kind, stage.folder, case, "host", steps) as trainer:
         assert trainer.model.device.type == stage.kind

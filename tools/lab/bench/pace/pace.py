@@ -4,18 +4,10 @@ A delay with an RTX 4090's estimated time replaces the forward and backward pass
 gets half of this computer's cores, so nothing else should run. Connections other than loopback need
 root.
 
-By default, two real peers train a run from `run create`. The adapters are as large as LoRA of rank
+Two real peers train a run from `run create`. The adapters are as large as LoRA of rank
 8 on Llama 1B and 8B, and a workload's name ends with the seconds of compute in a single machine's
 step. The second peer joins at the highest bandwidth once the first peer trains, and the bandwidth
 then changes during the run. Each case takes about a minute, and all take ten.
-
---script measures a Trainer under `psyche-peer launch` instead, with 5.6M trained parameters at 1
-Gbit/s unless the case's name says otherwise. The steady speedup excludes the first quarter of the
-steps. Each case takes about a minute, and all take ten.
-
---local-sgd measures a Trainer under `launch --local-sgd` instead. A case is named after its trained
-parameters and its step time in seconds, and 5.6m-0.1 runs at 20 Mbit/s. The small cases take under
-three minutes each, and the large one takes ten.
 """
 
 from __future__ import annotations
@@ -30,7 +22,6 @@ import click
 
 from lab.bench.figures import print_figures, remember, seed_option
 from lab.bench.network import bench_folder
-from lab.bench.pace import launched, local_sgd
 from lab.bench.pace.narrow_run import NarrowRun, create_run
 from lab.bench.pace.peers import launch_run, open_pair
 from lab.bench.pace.report import Cell, format_line, format_tables
@@ -42,6 +33,7 @@ from lab.bench.pace.workloads import (
     Workload,
     list_cores,
     pin_this_process,
+    require_two_cores,
     split_cores,
 )
 from lab.bench.report import check_option
@@ -117,36 +109,7 @@ def _confined(machine: Machine) -> Iterator[None]:
         pin_this_process(cores)
 
 
-def _measure_local_sgd(
-    rows: Sequence[str], keep: Path | None, *, as_json: bool, check: bool
-) -> ExitCode:
-    with ExitStack() as stack:
-        folder = stack.enter_context(bench_folder(keep)).absolute()
-        needs_cable = any(local_sgd.ROWS[name].link != "loopback" for name in rows)
-        plugs = stack.enter_context(lay_cable()) if needs_cable else (Plug(), Plug())
-        machines = split_cores(plugs)
-        figures = (each for name in rows for each in local_sgd.list_figures(name, machines, folder))
-        return print_figures("pace", figures, as_json, check)
-
-
-def _measure_scripts(
-    rows: Sequence[str], keep: Path | None, *, as_json: bool, check: bool
-) -> ExitCode:
-    with bench_folder(keep) as folder, lay_cable() as plugs, ExitStack() as stack:
-        comparison = launched.Comparison(split_cores(plugs), folder.absolute(), stack)
-        names = launched.ROWS if "all" in rows else rows
-        figures = (each for name in names for each in comparison.list_figures(name))
-        return print_figures("pace", figures, as_json, check)
-
-
 @click.command(help=__doc__, epilog="Example: tools/bench pace --workload 1b-1.3 --link loopback")
-@click.option(
-    "--script",
-    "scripts",
-    multiple=True,
-    type=click.Choice(["all", *launched.ROWS]),
-    help="A case of launch to measure. Repeatable.",
-)
 @click.option(
     "--workload",
     "names",
@@ -160,13 +123,6 @@ def _measure_scripts(
     multiple=True,
     type=click.Choice(list(LINKS)),
     help="A bandwidth in Mbit/s. Repeatable.  [default: all for 1b-1.3, else loopback and 1000]",
-)
-@click.option(
-    "--local-sgd",
-    "rows",
-    multiple=True,
-    type=click.Choice(list(local_sgd.ROWS)),
-    help="A case of Local SGD to measure. Repeatable.",
 )
 @click.option(
     "--rounds",
@@ -184,22 +140,15 @@ def _measure_scripts(
 @click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON.")
 @check_option
 def bench(
-    scripts: tuple[str, ...],
     names: tuple[str, ...],
     links: tuple[str, ...],
-    rows: tuple[str, ...],
     rounds: int | None,
     keep: Path | None,
     seed: int,
     **flags: bool,
 ) -> ExitCode:
-    if len(list_cores()) < 2:
-        raise LocalError("pinning two peers takes Linux and two cores", "use another machine")
+    require_two_cores()
     stop_on_signals()
-    if scripts:
-        return _measure_scripts(scripts, keep, as_json=flags["as_json"], check=flags["check"])
-    if rows:
-        return _measure_local_sgd(rows, keep, as_json=flags["as_json"], check=flags["check"])
     if flags["quick"]:
         names = names or (_QUICK_WORKLOAD,)
         links = links or ("loopback",)

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from lab.wan.cable import Plug
+from psyche_p2p.common.errors import LocalError
 
 BATCH = 16
 """The samples of a round, on all machines together."""
@@ -106,6 +107,11 @@ def pin_this_process(cores: Sequence[int]) -> None:
     """Give this process, and those that it starts from now on, only these cores."""
     if hasattr(os, "sched_setaffinity"):
         os.sched_setaffinity(0, cores)
+
+
+def require_two_cores() -> None:
+    if len(list_cores()) < 2:
+        raise LocalError("pinning two machines takes Linux and two cores", "use another computer")
 
 
 def split_cores(plugs: tuple[Plug, Plug]) -> tuple[Machine, Machine]:

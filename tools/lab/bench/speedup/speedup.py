@@ -12,8 +12,6 @@ PARTS = {
         "The README's command on 200 chats against SFTTrainer: answers, loss, time.",
     ),
     "finetune": ("finetune", "LoRA on two real peers against peft on one core."),
-    "script": ("script", "TRL's unchanged sft.py under launch, against a single machine."),
-    "local": ("local", "The quality cost of Local SGD on two machines."),
     "grpo": ("grpo", "GRPO on two real peers against TRL on one core."),
     "pretrain": ("pretrain", "2 to 8 peers against one machine, DDP and DiLoCo."),
     "peers": ("peers", "The gain of 8 and 32 peers from the outer momentum and the decay."),

@@ -1,0 +1,1 @@
+"""The command `psyche-peer launch`, the only importer of `psyche_p2p.launch`."""
