@@ -1,7 +1,7 @@
 """A user's machines with real OpenSSH and rsync, on a switch that leads nowhere else.
 
 Each has a network namespace, and an /etc/passwd that gives it a home directory of its own. So ssh
-finds its configuration and keys where it always does. No guest can see the host's files.
+finds its configuration and keys where it always does. No other machine can see the host's files.
 """
 
 from __future__ import annotations
@@ -98,13 +98,13 @@ class Computer:
 
     @property
     def work(self) -> Path:
-        """The working directory of its only guest."""
+        """The working directory of its only worker of `launch --on`."""
         (folder,) = self.home.glob(".cache/psyche-p2p/on/*/work")
         return folder
 
 
 class Network:
-    """The host, with an empty directory `project`, and the guests that are added."""
+    """The host, with an empty directory `project`, and the machines that are added."""
 
     def __init__(self, root: Path, stack: ExitStack, programs: Path, *, has_only_ssh: bool) -> None:
         self._root = root

@@ -56,7 +56,7 @@ _SECRET = re.compile(r"(token|key|secret|password)(=|$)|^hf_\w{20}", re.IGNORECA
 )
 @click.option(
     "--on",
-    "guests",
+    "workers",
     multiple=True,
     metavar="MACHINE",
     help="Also train on another machine or device. For a remote machine, give "
@@ -200,9 +200,9 @@ def launch(script: str | None, arguments: tuple[str, ...], **args: Any) -> int:
         raise click.UsageError("Missing argument 'SCRIPT'.")
     if not (args["is_module"] or args["channel"] or Path(script).exists()):
         raise ConfigError(f"there is no script {script!r}", "for a module, write: -m NAME")
-    if args["guests"] and args["code"] is not None:
+    if args["workers"] and args["code"] is not None:
         raise ConfigError("--on is for the host", f"leave out --join and ${JOIN_VARIABLE}")
-    if args["variables"] and not args["guests"]:
+    if args["variables"] and not args["workers"]:
         raise click.UsageError("--env is for the machines of --on")
     if args["dry_run"]:
         from psyche_p2p.cli.launch.remote import show_files  # late, for a quick start
@@ -232,7 +232,7 @@ def _run_worker(words: Sequence[str], options: HostOptions, args: Mapping[str, A
 def _run_host(words: Sequence[str], options: HostOptions, args: Mapping[str, Any]) -> int:
     listen = parse_listen(args["listen"])
     announced = PeerOptions(listen=listen, announce=args["announce"]).announced
-    uses_upnp = not args["guests"] if args["upnp"] is None else args["upnp"]
+    uses_upnp = not args["workers"] if args["upnp"] is None else args["upnp"]
     reachability = Reachability(listen.multiaddrs, announced, uses_upnp and not listen.is_loopback)
     variables = {
         HOST_OPTIONS_VARIABLE: json.dumps(asdict(options)),
@@ -241,7 +241,7 @@ def _run_host(words: Sequence[str], options: HostOptions, args: Mapping[str, Any
     script = _make_script(words, variables, args)
     with lock_state(args["home"], words) as file:
         host = Host(script, options, file, partial(_advise_joining, words, args))
-        if not args["guests"]:
+        if not args["workers"]:
             return asyncio.run(host.run(reachability))
         if not isinstance(script, ChildScript):
             raise ConfigError("--on needs a script to copy", "use it with: psyche-peer launch")

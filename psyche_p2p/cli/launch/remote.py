@@ -28,7 +28,7 @@ def host_script(
     host: Host, script: ChildScript, reachability: Reachability, args: Mapping[str, Any]
 ) -> int:
     """Run the host's script beside the workers of `--on`, given the options of `launch`."""
-    machines = parse_machines(args["guests"])
+    machines = parse_machines(args["workers"])
     variables = read_variables(args["variables"])
     script.variables |= choose_hosts_card(machines)
     shared = [f"--seed={args['seed']}"]

@@ -1,8 +1,8 @@
-"""The program that runs one guest, and ends it as soon as the host is gone.
+"""The program that runs one worker, and ends it as soon as the host is gone.
 
 Without a terminal, sshd sends no signal when a connection ends, and it notices a cut link only
-after hours. So the agent listens for the host's heartbeats (`messages.py`). The guest's output goes
-to the agent's standard error, and so to the host.
+after hours. So the agent listens for the host's heartbeats (`messages.py`). The worker's output
+goes to the agent's standard error, and so to the host.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from psyche_p2p.common.errors import ConfigError, DiskFull, PsycheError, Unavail
 from psyche_p2p.common.files import storage_error, write_atomically
 from psyche_p2p.common.text import show_bytes
 from psyche_p2p.launch.remote import messages
-from psyche_p2p.launch.remote.folder import GuestFolder
+from psyche_p2p.launch.remote.folder import WorkerFolder
 from psyche_p2p.launch.remote.messages import FREE_THE_DISK, Job, Message, Status
 from psyche_p2p.launch.script.environment import (
     CODE_FILE_PREFIX,
@@ -38,8 +38,8 @@ from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.libp2p.ports import is_libp2p_at
 
-_MARK_VARIABLE = "PSYCHE_GUEST_OF"
-"""All of a guest's processes inherit it, also those that leave its session or outlive it."""
+_MARK_VARIABLE = "PSYCHE_WORKER_OF"
+"""All of a worker's processes inherit it, also those that leave its session or outlive it."""
 _POLL_S = 0.1
 _FLUSH_S = 2.0
 _DIRECT_DIAL_S = 1.5
@@ -122,7 +122,7 @@ class _Agent:
     def __init__(self, link: _Link, job: Job) -> None:
         self._link = link
         self._job = job
-        self._folder = GuestFolder(job.folder)
+        self._folder = WorkerFolder(job.folder)
         self._environment = {"PYTHONUNBUFFERED": "1", **os.environ, **job.variables}
         self._environment[_MARK_VARIABLE] = str(self._folder.root)
         self._environment[STAGE_FILE_VARIABLE] = str(self._folder.stage)
@@ -130,12 +130,12 @@ class _Agent:
             self._environment[OWN_FOLDER_VARIABLE] = str(self._folder.work)
 
     def run(self) -> int:
-        """Run the guest, and return its exit code. None of its processes outlasts this call."""
+        """Run the worker, and return its exit code. None of its processes outlasts this call."""
         try:
             self._check_machine()
             self._take_folder()
             self._get_files()
-            return self._run_guest()
+            return self._run_worker()
         except OSError as error:
             raise storage_error("cannot use", self._folder.root, error) from error
 
@@ -178,11 +178,11 @@ class _Agent:
         if free_bytes < needed_bytes:
             raise DiskFull(f"its disk has no room for {show_bytes(needed_bytes)}", FREE_THE_DISK)
 
-    def _run_guest(self) -> int:
+    def _run_worker(self) -> int:
         folder = self._folder
         command = [*module_command("psyche_p2p.cli"), "launch", f"--home={folder.home}"]
         command.append(f"--join={CODE_FILE_PREFIX}{folder.code}")
-        guest = subprocess.Popen(
+        worker = subprocess.Popen(
             with_parent_death_signal([*command, *self._job.arguments]),
             cwd=folder.work,
             env=self._environment | {"PWD": str(folder.work)},
@@ -190,23 +190,23 @@ class _Agent:
             stdout=sys.stderr,
         )
         try:
-            return self._watch(guest)
+            return self._watch(worker)
         finally:
-            guest.send_signal(signal.SIGINT)
+            worker.send_signal(signal.SIGINT)
             with suppress(subprocess.TimeoutExpired):
-                guest.wait(messages.LEAVE_S)
-            guest.kill()
-            guest.wait()
+                worker.wait(messages.LEAVE_S)
+            worker.kill()
+            worker.wait()
             self._clean_up()
 
-    def _watch(self, guest: subprocess.Popen[bytes]) -> int:
+    def _watch(self, worker: subprocess.Popen[bytes]) -> int:
         code = None
         told = None
         while code is None:
             if isinstance(message := self._link.poll(), messages.Invitation):
                 self._accept(message)
             self._require_room(0)
-            code = guest.poll()  # before the stage, so that the last one is read
+            code = worker.poll()  # before the stage, so that the last one is read
             if (stage := self._read_stage(code)) is not None and stage != told:
                 self._link.send(stage)
                 told = stage
@@ -238,7 +238,7 @@ class _Agent:
 async def choose_route(invitation: messages.Invitation) -> str:
     """Return the first direct address at which the host answers, or else the tunnel.
 
-    The guest gets only that one: it would dial all at once, and the tunnel might win.
+    The worker gets only that one: it would dial all at once, and the tunnel might win.
     """
     direct = [address for address in invitation.codes if address != invitation.tunnel]
     if invitation.tunnel is None:

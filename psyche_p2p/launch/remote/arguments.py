@@ -1,4 +1,4 @@
-"""The paths in a script's arguments, and what becomes of them in a guest's own directory."""
+"""The paths in a script's arguments, and what becomes of them in a worker's own directory."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ _NO_PATH_OPTIONS = ("--report_to", "--report-to", "--run_name", "--run-name")
 
 @dataclass(frozen=True, slots=True)
 class Arguments:
-    """A script's name and arguments, as a guest gets them."""
+    """A script's name and arguments, as a worker gets them."""
 
     words: list[str] = field(default_factory=list)
     inputs: list[Path] = field(default_factory=list)
     """The existing paths in the working directory that they name, relative to it."""
     outputs: list[Path] = field(default_factory=list)
     outside: list[str] = field(default_factory=list)
-    """The existing paths elsewhere, which a guest must have by itself."""
+    """The existing paths elsewhere, which a worker must have by itself."""
 
 
 def read_arguments(words: Sequence[str], root: Path) -> Arguments:
     """Find the paths in a script's arguments. `root` is the working directory, resolved.
 
     A word changes only if it is a path that would mean something else in another directory, or an
-    output that lies outside, where a guest on this PC or on a shared disk would overwrite it.
+    output that lies outside, where a worker on this PC or on a shared disk would overwrite it.
     """
     found = Arguments()
     for previous, word in zip(["", *words], words, strict=False):

@@ -1,4 +1,4 @@
-"""All guests of one command: a line for each change, another try after a failure, and the end."""
+"""All workers of one command: a line for each change, another try after a failure, and the end."""
 
 from __future__ import annotations
 
@@ -33,16 +33,16 @@ _FIRST_PAUSE_S = 2.0
 _LONGEST_PAUSE_S = 30.0
 _MOST_CRASHES = 3
 _HEALTHY_S = 600.0
-"""A guest that has run for so long is forgiven its earlier crashes."""
+"""A worker that has run for so long is forgiven its earlier crashes."""
 _LAST_NEWS_S = 3.0
 _SAVING_S = 60.0
-"""The time after the host's end in which a guest's script may go on saving or evaluating."""
+"""The time after the host's end in which a worker's script may go on saving or evaluating."""
 _POLL_S = 0.1
 _SHOWN_LINES = 10
 _REMEMBERED_LINES = 100
 _TRACEBACK = "Traceback (most recent call last):"
 _PASSING_CODES = (ExitCode.OK, ExitCode.NETWORK, ExitCode.INTERRUPTED)
-"""With these, a guest ends early when it loses its network, or its machine shuts down."""
+"""With these, a worker ends early when it loses its network, or its machine shuts down."""
 
 
 @dataclass(slots=True)
@@ -74,7 +74,7 @@ class Retries:
 
 
 def find_last_words(output: Sequence[str]) -> list[str]:
-    """Return the lines of a failed guest that say why: our error, a traceback, or else the last."""
+    """Return the lines of a failed worker that say why: our error, a traceback, or the last."""
     lines = list(output)
     last = lines[-_SHOWN_LINES:]
     if errors := [line for line in last if line.startswith("error: ")]:
@@ -83,7 +83,7 @@ def find_last_words(output: Sequence[str]) -> list[str]:
     return last if first is None else lines[first:]
 
 
-class _Guest:
+class _Worker:
     """Keeps one machine in the run."""
 
     def __init__(self, machine: Machine, plan: Plan, host: HostView) -> None:
@@ -120,7 +120,7 @@ class _Guest:
             await asyncio.sleep(pause_s)
 
     async def _try(self, snapshot: Snapshot) -> float | None:
-        """Run the guest once, and return the pause before another try, if there is to be one."""
+        """Run the worker once, and return the pause before another try, if there is to be one."""
         session = Session(
             self._machine, self._plan, self._host, self._say_if_new, self._log, snapshot
         )
@@ -156,22 +156,22 @@ class _Guest:
 
 
 class Fleet:
-    """The guests of a host, inside `with`.
+    """The workers of a host, inside `with`.
 
     It has a thread of its own, so that heartbeats go on whatever the host computes.
-    Leaving the block raises ConfigError if the host was stopped for want of a failed guest.
+    Leaving the block raises ConfigError if the host was stopped for want of a failed worker.
     """
 
     def __init__(self, plan: Plan, host: HostView) -> None:
         self._host = host
-        self._guests = [_Guest(machine, plan, host) for machine in plan.jobs]
+        self._workers = [_Worker(machine, plan, host) for machine in plan.jobs]
         self._named_machines = 1 + len(plan.jobs)
         has_local_worker = any(isinstance(machine, Device) for machine in plan.jobs)
         self._snapshot = Snapshot(plan.selection, has_local_worker=has_local_worker)
         self._is_ending = False
         self._failure: ConfigError | None = None
         # A second Ctrl-C need not wait for it: agents stop when this process ends.
-        self._thread = threading.Thread(target=self._run, name="guests", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="workers", daemon=True)
 
     def __enter__(self) -> Self:
         try:
@@ -179,7 +179,7 @@ class Fleet:
                 say(f"not copied: {name}, to which a secret has just been written")
         except StorageError as error:
             say(f"cannot start the workers of --on: {error}")
-            self._guests = []
+            self._workers = []
         self._thread.start()
         return self
 
@@ -196,16 +196,16 @@ class Fleet:
         asyncio.run(self._supervise())
 
     async def _supervise(self) -> None:
-        tasks = [asyncio.create_task(guest.keep(self._snapshot)) for guest in self._guests]
+        tasks = [asyncio.create_task(worker.keep(self._snapshot)) for worker in self._workers]
         for task in tasks:
             task.add_done_callback(report_bug)
         while not self._is_ending:
             await asyncio.sleep(_POLL_S)
             self._stop_if_too_few(remaining=sum(not task.done() for task in tasks))
-        await asyncio.gather(*map(self._end, self._guests, tasks))
+        await asyncio.gather(*map(self._end, self._workers, tasks))
 
     def _stop_if_too_few(self, remaining: int) -> None:
-        """Stop a host whose first step waits for a guest that is not tried again."""
+        """Stop a host whose first step waits for a worker that is not tried again."""
         awaited = self._host.awaited_machines
         if awaited is None or self._failure is not None or self._is_ending:
             return
@@ -219,18 +219,18 @@ class Fleet:
             )
             self._host.interrupt()
 
-    async def _end(self, guest: _Guest, task: asyncio.Task[None]) -> None:
-        session = guest.session
+    async def _end(self, worker: _Worker, task: asyncio.Task[None]) -> None:
+        session = worker.session
         if session is not None and self._host.is_finished:
             if session.has_trained or session.has_finished:
                 await asyncio.wait([task], timeout=_LAST_NEWS_S)
             if session.has_finished and not task.done():
-                guest.say(
+                worker.say(
                     f"waiting up to {_SAVING_S:.0f} s for it to exit; press Ctrl-C to stop it now"
                 )
                 await asyncio.wait([task], timeout=_SAVING_S)
-        is_running = guest.session is not None and guest.session.has_connected
+        is_running = worker.session is not None and worker.session.has_connected
         task.cancel()
         await asyncio.wait([task])
         if is_running:
-            guest.say("is stopped")
+            worker.say("is stopped")

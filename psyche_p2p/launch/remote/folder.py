@@ -1,10 +1,10 @@
-"""A guest's folder, the only place where an agent writes or deletes.
+"""A worker's folder, the only place where an agent writes or deletes.
 
 ~/.cache/psyche-p2p/on/NAME/
     work/      the working directory: a copy of the host's, or links to it on the same PC
     home/      the launcher's state directory
     copied     the files in work/ that came from the host, and their versions
-    code       the invite code, while a guest runs
+    code       the invite code, while a worker runs
     stage      how far a running script has come
     lock
 """
@@ -24,8 +24,8 @@ from psyche_p2p.launch.remote.selection import find_stamp
 from psyche_p2p.launch.remote.snapshot import compute_digest, locate_cache
 
 
-class GuestFolder:
-    """The files of one host's guest on this machine."""
+class WorkerFolder:
+    """The files of one host's worker on this machine."""
 
     def __init__(self, name: str) -> None:
         self.root = locate_cache() / "on" / name

@@ -91,7 +91,7 @@ def compare_installations(
     """Return the warnings about another machine's installation.
 
     Raises:
-        ConfigError: No guest can run there. The remedy is a command to type on this machine.
+        ConfigError: No worker can run there. The remedy is a command to type on this machine.
     """
     if "executable" not in there:
         install = "python3 -m venv psyche && psyche/bin/pip install"

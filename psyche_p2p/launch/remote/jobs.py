@@ -1,4 +1,4 @@
-"""What the guests of `launch --on` run, and on which device."""
+"""What the workers of `launch --on` run, and on which device."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def plan_script(
     home: Path,
     python: Interpreter,
 ) -> Plan:
-    """Plan the guests of `launch OPTIONS WORDS`, of which the first word is the script."""
+    """Plan the workers of `launch OPTIONS WORDS`, of which the first word is the script."""
     root = Path.cwd()
     arguments = read_arguments(words, root)
     selection = select_files(root, arguments, home)
@@ -75,7 +75,7 @@ def plan_script(
 
 
 def choose_hosts_card(machines: Sequence[Machine]) -> dict[str, str]:
-    """Return the variables with which the host's script sees only the first card without a guest.
+    """Return the variables with which the host's script sees only the first card without a worker.
 
     A Trainer that saw two would train on both, with twice the batch.
     """
@@ -104,7 +104,7 @@ def _name_machine(machine: Machine) -> str:
 
 
 def _name_folder(root: Path, home: Path, machine: Machine) -> str:
-    """Name a folder that no other host uses, and no other guest with the same network disk."""
+    """Name a folder that no other host uses, and no other worker with the same network disk."""
     key = ascii((socket.gethostname(), str(root), str(home.resolve()), machine.name))
     digest = hashlib.sha256(key.encode()).hexdigest()[:12]
     return f"{re.sub(r'[^A-Za-z0-9]+', '-', root.name)[:32]}-{digest}"

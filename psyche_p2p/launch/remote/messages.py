@@ -4,12 +4,12 @@
     Job        ->
                <-        Wanted
     (rsync)
-    Copied     ->                     the guest starts, and loads
+    Copied     ->                     the worker starts, and loads
     Invitation ->
                <-        Status ...
                <-        Exited       or Failed, at any time
 
-An empty line is a heartbeat, which the agent echoes. The end of its input stops the guest.
+An empty line is a heartbeat, which the agent echoes. The end of its input stops the worker.
 A change here needs a new PROTOCOL_VERSION, which both sides compare first.
 """
 
@@ -27,13 +27,13 @@ HEARTBEAT_S = 2.0
 SILENCE_S = 40.0
 """After so long without a byte, either side takes the other for gone."""
 LEAVE_S = 15.0
-"""The time that a guest has to leave in order, before it is killed."""
+"""The time that a worker has to leave in order, before it is killed."""
 FREE_THE_DISK = "free some space there, or set XDG_CACHE_HOME there to a larger disk"
 
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """What a guest's working directory is to hold. All paths are relative to it."""
+    """What a worker's working directory is to hold. All paths are relative to it."""
 
     files: dict[str, tuple[int, int]] = field(default_factory=dict)
     """Each file's size, and its modification time in nanoseconds."""
@@ -41,12 +41,12 @@ class Listing:
     """The hash of each file that is in the host's snapshot."""
     folders: list[str] = field(default_factory=list)
     withheld: list[str] = field(default_factory=list)
-    """What the host has and does not copy, other than outputs. A guest may have its own."""
+    """What the host has and does not copy, other than outputs. A worker may have its own."""
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A guest to run: `psyche-peer launch`, to which the agent adds a home and a code."""
+    """A worker to run: `psyche-peer launch`, to which the agent adds a home and a code."""
 
     arguments: list[str]
     variables: dict[str, str]
@@ -90,7 +90,7 @@ class Invitation:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A line for the user. A guest that `trains` or has `finished` is waited for at the end."""
+    """A line for the user. A worker that `trains` or has `finished` is waited for at the end."""
 
     text: str
     stage: Literal["trains", "finished"] | None = None
@@ -98,7 +98,7 @@ class Status:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The agent cannot run the guest."""
+    """The agent cannot run the worker."""
 
     cause: str
     remedy: str
@@ -107,7 +107,7 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class Exited:
-    """The guest's process has ended; a negative code is a signal."""
+    """The worker's process has ended; a negative code is a signal."""
 
     code: int
 

@@ -1,4 +1,4 @@
-"""One connection to one agent: check the installation, copy, start the guest, and watch it."""
+"""One connection to one agent: check the installation, copy, start the worker, and watch it."""
 
 from __future__ import annotations
 
@@ -52,11 +52,11 @@ _INSTALLATION = TypeAdapter(dict[str, str])
 
 
 class Session:
-    """One try to run a machine's guest.
+    """One try to run a machine's worker.
 
     Args:
         say: Shows a line about this machine.
-        log: Receives all that the guest and ssh print.
+        log: Receives all that the worker and ssh print.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class Session:
         """What the machine has reported of itself."""
 
     async def run(self) -> int:
-        """Return the guest's exit code. If this is cancelled, the guest leaves first.
+        """Return the worker's exit code. If this is cancelled, the worker leaves first.
 
         Raises:
             Unavailable: Another try may succeed.
@@ -108,7 +108,7 @@ class Session:
                 raise ConfigError("its response cannot be parsed", remedy) from error
             finally:
                 agent.stdin.close()
-                # The tunnel must stay open while the guest announces that it leaves.
+                # The tunnel must stay open while the worker announces that it leaves.
                 if self.has_connected and not self._is_silent:
                     await asyncio.wait([reading], timeout=messages.LEAVE_S + _EXIT_S)
                 await cancel_all([reading])
@@ -159,7 +159,7 @@ class Session:
     async def _converse(self, agent: Process) -> int:
         listening = asyncio.create_task(self._listen(agent))
         tasks: list[asyncio.Task[Any]] = [listening, asyncio.create_task(_beat(agent))]
-        tasks.append(asyncio.create_task(self._start_guest(agent)))
+        tasks.append(asyncio.create_task(self._start_worker(agent)))
         try:
             for task in asyncio.as_completed(tasks):
                 await task
@@ -191,7 +191,7 @@ class Session:
                 return ExitCode.BUG
         raise Unavailable("the connection is lost")
 
-    async def _start_guest(self, agent: Process) -> None:
+    async def _start_worker(self, agent: Process) -> None:
         await self._provide_files(agent)
         self._say("loading")
         _send(agent, self._host.invite(self._machine.name, self._tunnel_port))
@@ -274,7 +274,7 @@ async def _open_process(
         stdout=PIPE,
         stderr=PIPE,
         limit=limit,
-        start_new_session=True,  # Ctrl-C must not close a tunnel before its guest has left
+        start_new_session=True,  # Ctrl-C must not close a tunnel before its worker has left
     )
     try:
         yield process

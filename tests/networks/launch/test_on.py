@@ -30,14 +30,14 @@ def test_three_machines_that_share_only_ssh_end_with_equal_weights(tmp_path: Pat
     assert output.count("its traffic goes through ssh") == 2
 
 
-def test_guest_trains_beside_broken_ones_survives_a_reboot_and_ends_with_its_host(
+def test_worker_trains_beside_broken_ones_survives_a_reboot_and_ends_with_its_host(
     tmp_path: Path,
 ) -> None:
     with open_network(tmp_path) as network:
         write_toy(network.project)
         for name in (".env", "owner.key", "#odd $name"):
             (network.project / name).write_text("text")
-        guest = network.add("pc2", ["AllowTcpForwarding no"])  # a LAN needs none
+        worker = network.add("pc2", ["AllowTcpForwarding no"])  # a LAN needs none
         network.add("locked", ["AuthorizedKeysFile none"])
         network.add("bare", mounts=f"mount --bind /dev/null {shutil.which('rsync')}")
         network.add("full", mounts="mkdir .cache; mount -t tmpfs -o size=64k none .cache")
@@ -63,29 +63,29 @@ def test_guest_trains_beside_broken_ones_survives_a_reboot_and_ends_with_its_hos
         script.read('broken: +File "toy.py", line 7(?s:.*)broken: ZeroDivisionError: only on this')
         assert "through ssh" not in script.output
 
-        seen = json.loads((guest.work / "seen.log").read_text())
+        seen = json.loads((worker.work / "seen.log").read_text())
         assert seen["arguments"] == _WORDS
         assert seen["variables"]["OTHER"] == "named-secret"
         assert "HF_TOKEN" not in seen["variables"]
-        assert {p.name for p in guest.work.iterdir()} == {
+        assert {p.name for p in worker.work.iterdir()} == {
             "toy.py",
             "data",
             "#odd $name",
             "seen.log",
         }
-        for computer in (network.host, guest):
+        for computer in (network.host, worker):
             commands = "\n".join(computer.list_commands())
             assert not re.search(r"psyche:launch|named-secret", commands)
 
         (network.project / "toy.py").write_text("raise SystemExit('the next experiment')")
-        guest.cut_power()
+        worker.cut_power()
         script.read("pc2: failed, and will be retried.*Connection refused")
-        network.start_sshd(guest)
+        network.start_sshd(worker)
         script.wait_for_worker("pc2", times=2)
         assert script.output.count("pc2: copying") == 1
 
         script.process.kill()
-        wait_until(lambda: not guest.list_commands() + network.host.list_commands(), GONE_S)
+        wait_until(lambda: not worker.list_commands() + network.host.list_commands(), GONE_S)
 
 
 def test_second_device_writes_none_of_the_hosts_files(tmp_path: Path) -> None:

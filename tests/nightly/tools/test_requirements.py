@@ -109,10 +109,12 @@ def test_two_trainers_learn_one_adapter_at_the_floors(
     launch = (*module_command("psyche_p2p.cli")[1:], "launch", "--python", str(oldest_python))
     with open_machines(tmp_path) as machines:
         host = machines.run("host", *launch, "--machines", 2, script, model)
-        guest = machines.run("guest", *launch, "--join", host.code, script, model)
-        for machine in (host, guest):
+        worker = machines.run("worker", *launch, "--join", host.code, script, model)
+        for machine in (host, worker):
             machine.finish()
-    assert guest.read(r"transformers: (\S+)").startswith(read_floors()["transformers"])
-    assert float(guest.read(r"after: (\S+)")) < float(guest.read(r"before: (\S+)")) - 0.5
-    adapters = [tmp_path / name / "out" / "adapter_model.safetensors" for name in ("host", "guest")]
+    assert worker.read(r"transformers: (\S+)").startswith(read_floors()["transformers"])
+    assert float(worker.read(r"after: (\S+)")) < float(worker.read(r"before: (\S+)")) - 0.5
+    adapters = [
+        tmp_path / name / "out" / "adapter_model.safetensors" for name in ("host", "worker")
+    ]
     assert adapters[0].read_bytes() == adapters[1].read_bytes()

@@ -84,15 +84,15 @@ def _prompt(script: str) -> dict[str, str]:
 
 
 def join_late(machines: Machines, folder: Path, words: list[object]) -> tuple[Script, Script]:
-    """Start a host alone, and a guest that enters after a few steps, however slowly it loads."""
+    """Start a host alone, and a worker that enters after a few steps, however slowly it loads."""
     (folder / "host").mkdir(exist_ok=True)
     (hold := folder / "host" / "hold").touch()
     host = machines.launch("host", *words)
-    guest = machines.launch("guest", "--join", host.code, *words)
+    worker = machines.launch("worker", "--join", host.code, *words)
     host.wait_for_steps(2)
-    host.read("guest has joined")
+    host.read("worker has joined")
     hold.unlink()
-    return host, guest
+    return host, worker
 
 
 def cut_power(script: Script) -> None:

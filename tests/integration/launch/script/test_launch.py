@@ -53,7 +53,7 @@ def test_worker_publishes_nothing(machines: Machines, tmp_path: Path) -> None:
     )
     nowhere = (parse_multiaddr("/ip4/127.0.0.1/tcp/1"),)
     code = Code(Identity.generate(Random(0)).peer_id, bytes(16), nowhere)
-    worker = machines.launch("guest", "--join", format_code(code), path)
+    worker = machines.launch("worker", "--join", format_code(code), path)
     worker.read("the host does not answer at 127.0.0.1 port 1; waiting for it")
     worker.finish()
     worker.read("only the host pushes to the hub")

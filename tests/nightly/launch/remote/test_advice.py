@@ -18,7 +18,7 @@ log = pathlib.Path.home() / "log"
 while log.exists() and not re.search("pc2: (loading|failed)", log.read_text()):
     time.sleep(0.1)
 """
-"""A script that ends as soon as its guest has the files, or has failed."""
+"""A script that ends as soon as its worker has the files, or has failed."""
 
 
 @pytest.fixture
@@ -46,22 +46,22 @@ def test_locked_key(network: Network) -> None:
 
 
 def test_full_disk(network: Network) -> None:
-    guest = network.add("pc2", mounts="mkdir .cache; mount -t tmpfs -o size=64k none .cache")
+    worker = network.add("pc2", mounts="mkdir .cache; mount -t tmpfs -o size=64k none .cache")
     assert "set XDG_CACHE_HOME there" in enter(network, f"{_LAUNCH} idle.py")
-    with (guest.home / ".profile").open("a") as profile:
+    with (worker.home / ".profile").open("a") as profile:
         profile.write("export XDG_CACHE_HOME=~/large")
     assert "pc2: loading" in enter(network, f"{_LAUNCH} idle.py")
 
 
 def test_files_that_do_not_travel(network: Network) -> None:
-    guest = network.add("pc2")
+    worker = network.add("pc2")
     enter(network, "mkdir ../data; echo row > ../data/rows; touch .settings")
     said = enter(network, f"{_LAUNCH} idle.py ../data")
     assert "with ln -s, and pass the link's path" in said
     assert "a line !PATH in .psycheignore" in said
     enter(network, f"ln -s ../data; echo '!.settings' > .psycheignore; {_LAUNCH} idle.py data")
-    assert (guest.work / "data" / "rows").read_text() == "row\n"
-    assert (guest.work / ".settings").exists()
+    assert (worker.work / "data" / "rows").read_text() == "row\n"
+    assert (worker.work / ".settings").exists()
 
 
 @pytest.mark.parametrize(

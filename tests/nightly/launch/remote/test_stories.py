@@ -48,7 +48,7 @@ def test_three_machines_of_a_lan_need_no_tunnel(tmp_path: Path) -> None:
 def test_sweep_needs_no_key_and_copies_once(tmp_path: Path) -> None:
     with open_network(tmp_path) as network:
         write_toy(network.project)
-        guest = network.add("pc2")
+        worker = network.add("pc2")
         script = network.type(
             "for rate in 0.01 0.02 0.03; do echo rate $rate; "
             "psyche-peer launch --on pc2 toy.py $rate || exit; rm ~/is-enough; done"
@@ -56,13 +56,13 @@ def test_sweep_needs_no_key_and_copies_once(tmp_path: Path) -> None:
         for rate in (0.01, 0.02, 0.03):
             script.read(f"(?s)rate {rate}.*pc2 computes its first gradients")
             delay_s = time.time() - float(script.read(rf"(?s)rate {rate}.*?a batch at ([\d.]+)"))
-            print(f"the guest trains {delay_s:.1f} s after the host")  # noqa: T201
+            print(f"the worker trains {delay_s:.1f} s after the host")  # noqa: T201
             assert delay_s < 20
             (network.host.home / "is-enough").touch()
         script.finish()
         assert script.output.count("pc2: copying") == 1
         assert script.output.count("pc2: has finished training") == 3
-        assert guest.list_commands() == []
+        assert worker.list_commands() == []
 
 
 def test_slow_copy_shows_progress_and_ctrl_c_at_a_terminal_ends_a_sweep(tmp_path: Path) -> None:
@@ -72,8 +72,8 @@ def test_slow_copy_shows_progress_and_ctrl_c_at_a_terminal_ends_a_sweep(tmp_path
         (network.project / "large").write_bytes(bytes(100_000_000))
         (tmp_path / "shared").mkdir()
         (outside := tmp_path / "shared" / "rows").touch()
-        guest = network.add("pc2", is_on_path=False)
-        (guest.home / "psyche").rename(guest.home / "my env")
+        worker = network.add("pc2", is_on_path=False)
+        (worker.home / "psyche").rename(worker.home / "my env")
         network.add("pc3", mounts=f"mount -t tmpfs none {outside.parent}")
         damaged = network.add("pc4").home
         (damaged / "psutil.py").write_text("raise ImportError('a damaged installation')")
@@ -91,7 +91,7 @@ def test_slow_copy_shows_progress_and_ctrl_c_at_a_terminal_ends_a_sweep(tmp_path
         os.write(keyboard, b"\x03")
         assert script.process.wait(GONE_S) == -signal.SIGINT
         assert script.output.count("KeyboardInterrupt") == 1
-        wait_until(lambda: not guest.list_commands() + network.host.list_commands(), GONE_S)
+        wait_until(lambda: not worker.list_commands() + network.host.list_commands(), GONE_S)
     os.close(keyboard)
     os.close(terminal)
 
@@ -108,22 +108,22 @@ def test_tunnel_whose_port_is_taken_gets_another(tmp_path: Path) -> None:
         script.wait_for_worker("pc2")
 
 
-def test_guest_behind_a_cut_link_ends_and_returns(tmp_path: Path) -> None:
+def test_worker_behind_a_cut_link_ends_and_returns(tmp_path: Path) -> None:
     with open_network(tmp_path, has_only_ssh=True) as network:
         write_toy(network.project)
-        guest = network.add("pc2")
+        worker = network.add("pc2")
         strict = network.add("strict", ["AllowTcpForwarding no"])
         script = network.type("psyche-peer launch --on pc2 --on strict toy.py 0.01")
         script.read("strict: failed: .*forbids forwarding; set AllowTcpForwarding")
         assert strict.list_commands() == []
         script.wait_for_worker("pc2")
-        guest.do(f"nft 'add table inet cut; {_CUT}'")
-        gone_s = wait_until(lambda: not guest.list_commands(), GONE_S)
+        worker.do(f"nft 'add table inet cut; {_CUT}'")
+        gone_s = wait_until(lambda: not worker.list_commands(), GONE_S)
         print(f"nothing runs there after {gone_s:.0f} s")  # noqa: T201
         script.read("(?s)pc2 has left.*a batch at")
-        guest.do("nft delete table inet cut")
+        worker.do("nft delete table inet cut")
         script.wait_for_worker("pc2", times=2)
-        end_toy(network, script, guest)
+        end_toy(network, script, worker)
 
 
 def test_crashed_worker_is_restarted_and_an_excluded_one_is_not(tmp_path: Path) -> None:
@@ -132,27 +132,27 @@ def test_crashed_worker_is_restarted_and_an_excluded_one_is_not(tmp_path: Path) 
         toy = network.project / "toy.py"
         wrong = "(-1 if Path.home().name == 'pc3' else 1) * "
         toy.write_text(toy.read_text().replace("return ", f"return {wrong}"))
-        guest = network.add("pc2")
+        worker = network.add("pc2")
         network.add("pc3")
         script = network.type("psyche-peer launch --on pc2 --on pc3 toy.py 0.01")
         script.read("pc3: failed: it ended with exit code 3")
         script.wait_for_worker("pc2")
-        code = (guest.work.parent / "code").read_text()
-        for process in guest.list_processes():
+        code = (worker.work.parent / "code").read_text()
+        for process in worker.list_processes():
             if "script/launch.py" in " ".join(process.info["cmdline"]):
                 process.kill()
         script.wait_for_worker("pc2", times=2)
-        assert (guest.work.parent / "code").read_text() == code
+        assert (worker.work.parent / "code").read_text() == code
         assert script.output.count("pc3: loading") == 1
 
         script.process.send_signal(signal.SIGINT)
         assert script.process.wait(PATIENCE_S) == -signal.SIGINT
-        assert guest.list_commands() == []
+        assert worker.list_commands() == []
         script = network.type("psyche-peer launch --resume --on pc2 toy.py 0.01")
         script.wait_for_worker("pc2")
         stale = network.type(f"psyche-peer launch --join {code} toy.py 0.01", folder=tmp_path)
         stale.read("the host does not know this code")
-        end_toy(network, script, guest)
+        end_toy(network, script, worker)
 
 
 def test_script_has_an_environment_of_its_own_on_each_machine(tmp_path: Path) -> None:
@@ -175,7 +175,7 @@ def test_script_has_an_environment_of_its_own_on_each_machine(tmp_path: Path) ->
             assert f"the script runs in {places[version]}/bin/python" in log.read_text()
 
 
-def test_host_does_not_wait_for_a_guest_that_has_failed(tmp_path: Path) -> None:
+def test_host_does_not_wait_for_a_worker_that_has_failed(tmp_path: Path) -> None:
     with open_network(tmp_path) as network:
         write_toy(network.project)
         script = network.type("psyche-peer launch --machines 2 --on nowhere toy.py 0.01")

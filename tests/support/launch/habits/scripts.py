@@ -48,7 +48,7 @@ TRAIN_ROWS = 97  # an epoch's last batch has a single row
 
 
 def is_worker() -> bool:
-    return Path.cwd().name in ("worker", "guest")
+    return Path.cwd().name == "worker"
 
 
 def _make_tokenizer() -> Any:

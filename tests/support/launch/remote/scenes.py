@@ -53,19 +53,19 @@ def write_toy(project: Path) -> None:
     (project / "data" / "rows.json").write_text(str([row / 16_000 for row in range(16_000)]))
 
 
-def end_toy(network: Network, script: Script, *guests: Computer) -> None:
+def end_toy(network: Network, script: Script, *workers: Computer) -> None:
     """Have the host stop early, and check that only it has a result, and that all are gone."""
     (network.host.home / "is-enough").touch()
     script.finish()
     assert len(list(network.project.glob("result-*.log"))) == 1
-    for guest in guests:
-        assert not list(guest.work.glob("result-*"))
-        assert guest.list_commands() == []
+    for worker in workers:
+        assert not list(worker.work.glob("result-*"))
+        assert worker.list_commands() == []
 
 
 def play_sft(network: Network, *devices: str) -> str:
     """Train TRL's script with a local model and data on three machines, and return the output."""
-    guests = [network.add("pc2"), network.add("pc3", is_on_path=False)]
+    workers = [network.add("pc2"), network.add("pc3", is_on_path=False)]
     trl = find_spec("trl")
     assert trl is not None
     shutil.copy(Path(trl.origin or "").with_name("scripts") / "sft.py", network.project)
@@ -73,12 +73,12 @@ def play_sft(network: Network, *devices: str) -> str:
     names = ("pc2", "root@pc3", *devices)
     machines = " ".join(f"--on {name}" for name in names)
     count = 1 + len(names)
-    # A tiny model's run would be over before a guest has joined.
+    # A tiny model's run would be over before a worker has joined.
     script = network.type(f"psyche-peer launch {machines} --machines {count} sft.py {arguments}")
     script.finish()
     assert script.output.count("has finished training") == len(names)
     weights = "out/adapter_model.safetensors"
-    for guest in guests:
-        assert (guest.work / weights).read_bytes() == (network.project / weights).read_bytes()
-        assert guest.list_commands() == []
+    for worker in workers:
+        assert (worker.work / weights).read_bytes() == (network.project / weights).read_bytes()
+        assert worker.list_commands() == []
     return script.output

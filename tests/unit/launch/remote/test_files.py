@@ -1,4 +1,4 @@
-"""Which files travel, what becomes of paths in arguments, and what a guest's folder keeps."""
+"""Which files travel, what becomes of paths in arguments, and what a worker's folder keeps."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.launch.remote.arguments import read_arguments
-from psyche_p2p.launch.remote.folder import GuestFolder
+from psyche_p2p.launch.remote.folder import WorkerFolder
 from psyche_p2p.launch.remote.messages import Listing
 from psyche_p2p.launch.script.environment import OWN_FOLDER_VARIABLE
 from psyche_p2p.launch.script.second_device import OWN_OUTPUT, redirect_checkpoints
@@ -82,7 +82,7 @@ def test_only_paths_that_would_mean_something_else_change(root: Path) -> None:
 
 def test_folder_wants_what_has_changed_and_deletes_only_its_own(root: Path) -> None:
     write(root, "data/rows .cache/hosts out/model ../precious/rows ../precious/more")
-    folder = GuestFolder("name")
+    folder = WorkerFolder("name")
     write(folder.work, "removed.py out/checkpoint-5/model .cache/own")
     shutil.copy2(root / "train.py", folder.work)
     folder.confirm_copy(Listing({"train.py": select(root).listing.files["train.py"]}))
@@ -96,7 +96,7 @@ def test_folder_wants_what_has_changed_and_deletes_only_its_own(root: Path) -> N
 
 def test_second_device_reads_all_but_outputs(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(root, ".cache/rows out/model")
-    folder = GuestFolder("name")
+    folder = WorkerFolder("name")
     assert folder.try_lock()
     assert not folder.try_lock()
     for _ in range(2):

@@ -11,7 +11,7 @@ import pytest
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.launch.remote import snapshot as snapshots
-from psyche_p2p.launch.remote.folder import GuestFolder
+from psyche_p2p.launch.remote.folder import WorkerFolder
 from psyche_p2p.launch.remote.messages import Listing
 from psyche_p2p.launch.remote.snapshot import MAX_FILE_BYTES, Snapshot
 from tests.support.launch.remote.files import PRIVATE_KEY, select, write, write_dated, write_texts
@@ -20,8 +20,8 @@ _LARGE = "x" * (MAX_FILE_BYTES + 1)
 
 
 @pytest.fixture
-def folder(root: Path) -> GuestFolder:
-    folder = GuestFolder(root.name)
+def folder(root: Path) -> WorkerFolder:
+    folder = WorkerFolder(root.name)
     folder.root.mkdir(parents=True)
     return folder
 
@@ -37,7 +37,7 @@ def launch(root: Path, *, has_local_worker: bool = False) -> Iterator[tuple[Snap
         snapshot.remove()
 
 
-def copy(root: Path, folder: GuestFolder, *, is_interrupted: bool = False) -> list[str]:
+def copy(root: Path, folder: WorkerFolder, *, is_interrupted: bool = False) -> list[str]:
     """Launch, and copy the wanted files without their times. Return their names."""
     with launch(root) as (snapshot, listing):
         names = [list(listing.files)[index] for index in folder.prepare_copy(listing)]
@@ -82,7 +82,7 @@ def test_only_a_large_file_is_lost_by_a_change(root: Path) -> None:
 
 
 def test_small_files_are_compared_by_content_and_large_ones_by_time(
-    root: Path, folder: GuestFolder
+    root: Path, folder: WorkerFolder
 ) -> None:
     write_dated(root / "config", "1")
     write_dated(root / "rows", _LARGE)
@@ -101,7 +101,7 @@ def test_small_files_are_compared_by_content_and_large_ones_by_time(
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
 def test_ignored_file_is_deleted_only_if_it_came_from_the_host(
-    root: Path, folder: GuestFolder, is_interrupted: bool
+    root: Path, folder: WorkerFolder, is_interrupted: bool
 ) -> None:
     write(root, "notes private/deep/notes linked/rows .env ../elsewhere/rows")
     copy(root, folder, is_interrupted=is_interrupted)
@@ -115,13 +115,13 @@ def test_ignored_file_is_deleted_only_if_it_came_from_the_host(
     assert (folder.work / "linked" / "rows").exists()
 
 
-def test_resumed_copy_needs_no_room_for_what_has_arrived(folder: GuestFolder) -> None:
+def test_resumed_copy_needs_no_room_for_what_has_arrived(folder: WorkerFolder) -> None:
     write_texts(folder.work, {"a": "x" * 100, "b": "x" * 100, "c": "x" * 40})
     listing = Listing(dict.fromkeys("abcd", (100, 0)))
     assert folder.count_needed_bytes(listing, [0, 1, 2, 3]) == 60 + 100 + 100
 
 
-def test_local_worker_sees_withheld_files_as_they_were(root: Path, folder: GuestFolder) -> None:
+def test_local_worker_sees_withheld_files_as_they_were(root: Path, folder: WorkerFolder) -> None:
     texts = {"train.py": "old", ".env": "old", "deploy": PRIVATE_KEY}
     write_texts(root, texts | {"rows": _LARGE})
     with launch(root, has_local_worker=True) as (snapshot, listing):
