@@ -44,7 +44,7 @@ MAX_CONFIRMATIONS = 64
 
 def list_signers(start: State) -> frozenset[PeerId]:
     """Return the peers that may confirm the end of the epoch that begins in this state."""
-    voters = frozenset(start.rules.authorities or (voter.peer for voter in start.voters))
+    voters = frozenset(voter.peer for voter in start.voters)
     return select_deciding(start, voters)
 
 

@@ -44,8 +44,7 @@ class OwnParameters:
     def vouched_at(self, param_round: RoundIndex, count: int) -> Roots | None:
         """Return the first `count` local roots after `param_round` rounds, or None if unknown.
 
-        `count` is the number that the log expects of this peer: 0 for an authority that is no
-        member.
+        `count` is the number that the log expects of this peer: 0 if it entered as a witness.
         """
         roots = self.roots_at(param_round) if count else ()
         return None if roots is None else roots[:count]

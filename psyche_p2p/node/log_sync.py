@@ -65,8 +65,7 @@ def has_taken_part(peer: PeerId, state: State) -> bool:
     Call it before the peer's present process asks to join. The log drops an account only after
     everything that its peer could have signed is long decided.
     """
-    is_authority = peer in state.rules.authorities and state.height > 0
-    return is_authority or state.find_account(peer) is not None
+    return state.find_account(peer) is not None
 
 
 async def sync_log(services: RunServices) -> SyncedLog:

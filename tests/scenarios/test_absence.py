@@ -10,7 +10,6 @@ import pytest
 from lab.virtual.absences import (
     MOST_LOST_S,
     ROUND_S,
-    SCENES,
     add_machines,
     gather,
     measure_lost_s,
@@ -111,15 +110,6 @@ def test_nap_of_a_quorum_is_no_slow_round(world: World, pauses_uptime: bool) -> 
 def test_deciding_owner_needs_no_quorum(world: World, scene: str, friends: int) -> None:
     """`tools/bench home absences` plays all scenes and sizes."""
     assert play_absence(world, "owner decides", scene, [1] * friends) <= MOST_LOST_S
-
-
-@pytest.mark.nightly
-def test_single_authority_decides_as_an_owner_does(world: World) -> None:
-    planned = add_machines(world, "built-in", 1, 1)
-    run = with_changes(planned, {"committee.authorities": [world.machines[0].id]})
-    gather(world, run)
-    SCENES["two off"](world)
-    assert measure_lost_s(world, run) <= MOST_LOST_S
 
 
 @pytest.mark.ci_cases("built-in-ctrl-c", "owner decides-lid")

@@ -167,12 +167,3 @@ def test_sole_voter_that_lost_its_log_does_not_fork_from_a_stale_copy(world: Wor
     world.wait(30)
     assert list_geneses(founder) == list_geneses(witness)
     assert max(closed.round for closed in witness.seen(RoundClosed)) <= 6
-
-
-def test_sole_authority_founds_a_centralized_run_and_needs_no_other_voter(world: World) -> None:
-    server, client = world.add(), world.add()
-    world.start_run(tiny_run(f'committee.authorities=["{server.id}"]'))
-    world.until_round(0)
-    assert set(world.rounds[0].trainers) == {server.id, client.id}
-    client.kill()
-    world.until_training(server)

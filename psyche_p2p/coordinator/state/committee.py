@@ -52,7 +52,7 @@ def find_decider(state: State) -> PeerId | None:
     """
     if state.rules.fixed_decider is not None:
         return state.rules.fixed_decider
-    if state.rules.authorities or len(state.voters) != 2:
+    if len(state.voters) != 2:
         return None
 
     def preference(voter: Member) -> tuple[bool, bool, int, bool, PeerId]:
@@ -100,8 +100,6 @@ def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tu
     are the largest models. So some member knows every tier's root, while those with the witness
     role still form a quorum. The machine that decides every block takes one of those seats.
     """
-    if rules.authorities:
-        return rules.authorities
     size = rules.witness_nodes or MAX_COMMITTEE
     ranked = sorted(
         members,
@@ -124,7 +122,5 @@ def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tu
 
 
 def get_present(state: State, peers: Iterable[PeerId]) -> frozenset[PeerId]:
-    """Return the committee members whose signatures still count: authorities or voters."""
-    if state.rules.authorities:
-        return frozenset(peers)
+    """Return the committee members whose signatures still count: those that are voters."""
     return frozenset(peers).intersection(member.peer for member in state.voters)

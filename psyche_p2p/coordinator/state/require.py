@@ -64,9 +64,7 @@ def require_dispensable(state: State, peer: PeerId) -> None:
 
 
 def is_indispensable(state: State, peer: PeerId) -> bool:
-    """Return True for a fixed decider, and the last active voter unless authorities vote."""
+    """Return True for a fixed decider, and for the last active voter."""
     if peer == state.rules.fixed_decider:
         return True
-    if state.rules.authorities:
-        return False
     return all(member.peer == peer for member in state.active_voters)

@@ -55,7 +55,7 @@ async def make_genesis(config: RunConfig, ready: Ready, founder: Identity, join:
         schema_hash=join.schema_hash,
         param_roots=await _first_roots(config, ready),
         data_manifest=ready.data_manifest,
-        members=() if config.committee.authorities else (Admit(founder.peer_id, join, signature),),
+        members=(Admit(founder.peer_id, join, signature),),
     )
 
 

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 
 from psyche_p2p.common.ids import BlobHash, PeerId, View
 from psyche_p2p.coordinator import (
-    committee_at,
     compute_quorum,
     max_faulty,
     proposer_at,
@@ -24,7 +23,7 @@ from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.wire import Role
 from psyche_p2p.wire.commands import OpenEpoch
 from tests.support.coordinator.chi_squared import chi_squared_bound, chi_squared_statistic
-from tests.support.coordinator.world import World, identity, make_config, make_join, quorum_at
+from tests.support.coordinator.world import World, identity, make_config, make_join
 
 RULES = rules_of(make_config(members={"min_members": 5, "init_min_members": 5}))
 FIVE = replace(RULES, witness_nodes=5)
@@ -120,20 +119,6 @@ def test_seats_and_proposals_are_shared_evenly_over_many_seeds() -> None:
     peers = [member.peer for member in members]
     assert chi_squared_statistic(seats, peers) < chi_squared_bound(11)
     assert chi_squared_statistic(proposals, peers) < chi_squared_bound(11)
-
-
-def test_authorities_are_the_committee_always() -> None:
-    authorities = [identity(50).peer_id, identity(51).peer_id]
-    config = make_config(committee={"authorities": authorities})
-    state = World.start(config, 4).state
-    assert sorted(committee_at(state)) == sorted(authorities)
-    assert quorum_at(state) == 2
-
-
-def test_a_run_with_one_authority_needs_no_founders() -> None:
-    config = make_config(committee={"authorities": [identity(50).peer_id]})
-    world = World.start(config, {})
-    assert proposer_at(world.state, View(3)) == identity(50).peer_id
 
 
 def test_skipped_proposers_come_last_until_they_respond() -> None:

@@ -91,15 +91,21 @@ def test_decider_ends_an_epoch_alone_after_a_while_unless_its_root_is_disputed()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_authority", [False, True])
-def test_epoch_begins_without_a_voter_that_died_before_it(has_authority: bool) -> None:
-    authorities = [identity(1).peer_id] if has_authority else []
+@pytest.mark.parametrize("owner_decides", [False, True])
+def test_epoch_begins_without_a_voter_that_died_before_it(owner_decides: bool) -> None:
     sections: dict[str, Any] = {"run": {"total_rounds": 1000}, "rounds": {"epoch_s": 70.0}}
-    world = World.start(make_config(committee={"authorities": authorities}, **sections), 2)
+    world = World.start(
+        make_config(
+            committee={"owner_decides": owner_decides},
+            members={"allowlist": [FOUNDER, identity(2).peer_id]},
+            **sections,
+        ),
+        2,
+    )
     world.run_until(Phase.TRAIN)
     world.wait(70)
     world.run_until(Phase.WARMUP)
-    alive = authorities[0] if has_authority else list_pair(world)[0]
+    alive = list_pair(world)[0]
     world.dead = {voter.peer for voter in world.state.voters} - {alive}
     world.wait(world.state.rules.warmup_ms / 1000)
     world.run_until(Phase.TRAIN, limit=20)

@@ -9,7 +9,6 @@ import pytest
 from psyche_p2p.coordinator.epochs import VOTE_WAIT_ROUNDS
 from psyche_p2p.wire import Phase, Role
 from tests.support.coordinator.invited import (
-    MEMBER,
     close_rounds,
     join_with,
     make_admit,
@@ -41,15 +40,9 @@ def test_invitee_votes_after_its_first_round(roles: tuple[Role, ...]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", ["stranger", "authorities"])
-def test_no_epoch_ends_for_other_joiners(case: str) -> None:
-    authorities = [MEMBER.peer_id] if case == "authorities" else []
-    world = start_invited(members={"open": True}, committee={"authorities": authorities})
-    tickets = {
-        "stranger": None,
-        "authorities": make_code(world.run_id).ticket(GUEST),
-    }
-    world.decide(make_admit(world, GUEST, tickets[case]))
+def test_no_epoch_ends_for_an_uninvited_peer() -> None:
+    world = start_invited(members={"open": True})
+    world.decide(make_admit(world, GUEST, None))
     close_rounds(world, 6)
     assert is_active(world)
     assert world.state.epoch == 0

@@ -426,20 +426,6 @@ def test_parameters_need_a_quorum_even_if_the_closing_committee_is_gone() -> Non
     assert world.state.param_roots == param_roots(1)
 
 
-def test_a_run_of_an_authority_alone_begins_when_trainers_come() -> None:
-    """One of them must be trusted: no voter could audit the others."""
-    members = {"open": True, "allowlist": [identity(3).peer_id]}
-    config = make_config(committee={"authorities": [identity(50).peer_id]}, members=members)
-    world = World.start(config, {})
-    for index in (1, 2, 3):
-        world.wait(10)
-        assert not world.step()
-        world.decide(admit(identity(index), make_join(), world.run_id))
-    world.run_until(Phase.TRAIN, rounds=3)
-    assert committee_at(world.state) == (identity(50).peer_id,)
-    assert [voter.peer for voter in world.state.voters] == [identity(3).peer_id]
-
-
 @pytest.mark.slow
 def test_the_owner_pauses_and_resumes() -> None:
     world = World.start(make_config(run={"owner": OWNER.peer_id}), 4)

@@ -18,7 +18,6 @@ from psyche_p2p.coordinator import (
     membership,
 )
 from psyche_p2p.coordinator.membership import eject
-from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Capabilities, Phase, Role, Withdraw
 from psyche_p2p.wire.commands import Release
@@ -250,10 +249,11 @@ def test_unknown_keys_do_not_evict_founders(monkeypatch: pytest.MonkeyPatch) -> 
 
 def crowded(monkeypatch: pytest.MonkeyPatch, *waiting: Identity) -> World:
     """Room for two, and only the first is a trainer. It has passed probation, but has no points."""
-    committee = {"authorities": [identity(50).peer_id]}
-    world = World.start(make_config(committee=committee, members={"init_min_members": 2}), {})
+    world = World.start(make_config(members={"init_min_members": 2, "min_members": 2}), 1)
     passed = Account(waiting[0].peer_id, 0, 0, 0, False, is_proven=True)
-    world.state = replace(world.state, accounts=Ledger.of([passed]))
+    world.state = membership.with_accounts(world.state, [passed])
+    # In a later epoch, for which the only voter has not applied.
+    world.state = replace(world.state, epoch=EpochIndex(1), applicants=())
     monkeypatch.setattr(membership, "MAX_APPLICANTS", 2)
     for nonce, key in enumerate(waiting):
         role = Role.WITNESS if nonce else Role.TRAINER

@@ -59,9 +59,8 @@ def test_ready_statement_of_an_earlier_stay_lets_no_peer_in() -> None:
     [
         ({}, True),
         ({"witness_nodes": 2}, False),
-        ({"authorities": sorted(identity(index).peer_id for index in (1, 3))}, False),
     ],
-    ids=["default", "no free seat", "authorities"],
+    ids=["default", "no free seat"],
 )
 def test_returning_voter_gets_a_seat_in_the_open_round(
     committee: dict[str, Any], is_seated: bool

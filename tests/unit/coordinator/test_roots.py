@@ -330,14 +330,6 @@ def test_an_epoch_ends_soon_after_its_roots_are_disputed() -> None:
     assert LONGEST.kept_rounds // 2 <= unsettled <= LONGEST.kept_rounds // 2 + 2
 
 
-def test_members_of_an_authoritys_run_settle_its_roots() -> None:
-    """The authority holds no model, so the members' final attestations count."""
-    config = make_config(committee={"authorities": [identity(50).peer_id]}, run={"total_rounds": 3})
-    world = World.start(config, {1: join_of(0), 2: join_of(1)})
-    world.run_until(Phase.FINISHED)
-    assert world.state.param_roots == param_roots(3)
-
-
 @pytest.mark.slow
 def test_tier_without_holders_becomes_unheld_at_the_epochs_end() -> None:
     world = training(0, 1, 1, rounds=2)

@@ -23,7 +23,6 @@ from psyche_p2p.wire.records import OpenRound
 from tests.support.coordinator.closing import head
 from tests.support.coordinator.world import (
     World,
-    admit,
     identity,
     make_commitment,
     make_config,
@@ -35,8 +34,6 @@ from tests.support.member.follower import Follower, in_training, of_kind, publis
 CONFIG = make_config(run={"total_rounds": 4})
 ME = identity(1).peer_id
 OTHERS = param_roots(99)
-AUTHORITY = identity(9)
-LED = make_config(run={"total_rounds": 4}, committee={"authorities": [AUTHORITY.peer_id]})
 
 
 def member_of(roles: Sequence[Role] = (Role.TRAINER, Role.WITNESS)) -> Follower:
@@ -128,32 +125,3 @@ def test_divergence_at_an_epochs_end_resyncs_before_evaluation(
         type(effect) for effect in effects if isinstance(effect, (ReplaceParameters, Evaluate))
     ]
     assert kinds == ([Evaluate] if is_right else [ReplaceParameters, Evaluate])
-
-
-def authority() -> Follower:
-    """The only authority of a run, which trains, but is no member of its first epoch."""
-    return Follower(in_training(LED, {1: 0, 2: 0, 3: 0, 4: 0}), LED, AUTHORITY.peer_id)
-
-
-def test_an_authority_vouches_for_no_roots_before_it_is_a_member() -> None:
-    """The log expects no roots from it, and would discard an attestation that has any."""
-    member = authority()
-    member.start(is_loaded=False)
-    first, second = member.world.state.open_rounds
-    effects = [*hold_all(member, first), *hold_all(member, second)]
-    assert [attestation.param_roots for attestation in published(Attestation, effects)] == [(), ()]
-    join = make_join(nonce=member.world.clock_ms)
-    member.follow(admit(AUTHORITY, join, member.world.run_id))
-    member.have(0, param_roots(0))
-    (again,) = published(Attestation, member.follow())
-    assert (again.round, again.param_roots) == (second.round, param_roots(0))
-    pooled = member.member.mempool.statements().attestations
-    assert again in [signed.message for signed in pooled]
-
-
-def test_non_member_authority_has_no_roots_in_its_final_attestation() -> None:
-    member = authority()
-    member.start(is_loaded=False)
-    member.have(4, param_roots(4))
-    (final,) = published(Attestation, member.follow_until(Phase.COOLDOWN))
-    assert (final.param_round, final.param_roots) == (4, ())

@@ -123,7 +123,6 @@ def test_one_key_announces_a_homes_runs_with_rising_numbers(home: Home) -> None:
     ("sections", "options", "cause"),
     [
         ({}, {"tier": None}, "a witness cannot be a run's first peer"),
-        ({"committee": {"authorities": [OTHER, ME]}}, {}, "only the first of committee"),
         ({"resume": {"param_root": "1" * 64}}, {}, "give it with --checkpoint"),
     ],
 )

@@ -49,12 +49,12 @@ def flood(inbox: Any, count: int) -> None:
 
 def test_only_listed_peers_count_as_members_before_genesis_of_closed_run() -> None:
     """All other peers share one rate limit, and may only ask to join."""
-    invited, server, outsider = (identity(number).peer_id for number in (1, 2, 3))
+    invited, outsider = (identity(number).peer_id for number in (1, 2))
     assert Inbox(make_config(), make_dispatcher()).is_member(outsider)
     members = {"allowlist": [invited], "open": False}
-    config = make_config(members=members, committee={"authorities": [server]})
+    config = make_config(members=members)
     inbox = Inbox(config, make_dispatcher())
-    assert [inbox.is_member(peer) for peer in (invited, server, outsider)] == [True, True, False]
+    assert [inbox.is_member(peer) for peer in (invited, outsider)] == [True, False]
 
 
 def test_gossip_waits_in_bounded_queues() -> None:

@@ -103,7 +103,7 @@ _PROMPT = "The people of the "
     "--authority",
     "has_authority",
     is_flag=True,
-    help="Make the first peer the whole consensus committee (centralized mode).",
+    help="Let the first peer decide every block, as --owner-decides does (centralized mode).",
 )
 @click.option(
     "--synergy-phase-a-rounds",

@@ -129,8 +129,8 @@ def test_peer_command_lines(tmp_path: Path) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
     config = load_run_config(work / "run.toml")
     first = identity_of(7, 0).peer_id
-    assert config.committee.authorities == (first,)
-    assert config.members.init_min_members == 3
+    assert config.committee.owner_decides
+    assert config.members.init_min_members == 2
     assert set(config.members.allowlist) == {peer["id"] for peer in outcome["peers"]}
     assert config.run.total_tokens == 3 * config.round_tokens
     assert config.optimizer.bits == 2

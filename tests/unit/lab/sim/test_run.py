@@ -1,4 +1,4 @@
-"""Consensus over the real state machine: authorities, membership changes, light clients."""
+"""Consensus over the real state machine: a deciding owner, membership changes, light clients."""
 
 from __future__ import annotations
 
@@ -78,15 +78,16 @@ def test_a_light_peer_names_the_block_that_was_tampered_with() -> None:
     assert caught.value.height == 5
 
 
-def test_one_authority_decides_alone_for_all_members() -> None:
+def test_owner_decides_alone_for_all_members() -> None:
     """The centralized mode is the same code with a committee of one."""
-    authority = identity(50)
-    config = make_config(committee={"authorities": [authority.peer_id]})
-    people = Coordinated.start(config, 3)
-    app = RunApplication(
-        people.state, authority.peer_id, authority.sign, people.statements, START_MS
+    founder = identity(1)
+    config = make_config(
+        committee={"owner_decides": True},
+        members={"allowlist": [identity(n).peer_id for n in (1, 2, 3)]},
     )
-    signer = IdentitySigner(authority, people.run_id)
+    people = Coordinated.start(config, 3)
+    app = RunApplication(people.state, founder.peer_id, founder.sign, people.statements, START_MS)
+    signer = IdentitySigner(founder, people.run_id)
     checker = SignatureChecker(people.run_id)
     core = ConsensusCore(app, signer, checker, Timeouts(), WalState(is_complete=True))
     now_ms = 0
@@ -98,7 +99,7 @@ def test_one_authority_decides_alone_for_all_members() -> None:
             people.state = app.state
         assert now_ms < 600_000
     decided = [effect.decided for effect in core.take_effects() if isinstance(effect, Decided)]
-    assert {entry.block.proposer for entry in decided} == {authority.peer_id}
+    assert {entry.block.proposer for entry in decided} == {founder.peer_id}
     assert all(len(entry.certificate.signatures) == 1 for entry in decided)
     assert len(app.state.active_members) == 3
 
@@ -112,18 +113,6 @@ def test_proposer_with_invalid_due_commands_only_skips_its_turn(
     too_early = (OpenEpoch(people.state.epoch),)
     monkeypatch.setattr(run_application, "due_commands", lambda *_: too_early)
     assert app.build_block(View(0), 0) is None
-
-
-def test_several_authorities_need_a_quorum_of_themselves() -> None:
-    authorities = [identity(index).peer_id for index in range(50, 54)]
-    config = make_config(committee={"authorities": authorities})
-    state = Coordinated.start(config, 9).state
-    app = RunApplication(state, authorities[0], identity(50).sign, Statements, 0)
-    assert set(app.committee().members) == set(authorities)
-    assert app.committee().quorum == 3
-    assert app.proposer(View(2)) in authorities
-    assert app.is_member(identity(3).peer_id)
-    assert not app.is_member(identity(60).peer_id)
 
 
 def test_a_block_of_another_time_is_untimely() -> None:
