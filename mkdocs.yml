@@ -59,6 +59,7 @@ nav:
       - concepts/optimizer.md
       - concepts/tiers.md
       - concepts/consensus.md
+      - concepts/rights.md
       - concepts/audits.md
       - concepts/threat-model.md
       - concepts/related-work.md

@@ -31,7 +31,7 @@ class CallLimits:
     total_calls: int = 256
     """The most concurrent calls of all callers, each of which costs up to 4 MiB of memory.
 
-    *Guests*, which are callers that any new identity can become, get at most half of them.
+    *Strangers*, which are callers that any new identity can become, get at most half of them.
     """
     bytes_per_s: float = float("inf")
     """Upload bandwidth per caller."""
@@ -118,27 +118,27 @@ class CallLimiter:
             limits.total_bytes_per_s, _burst_bytes(limits.total_bytes_per_s, limits)
         )
         self._running: Counter[str] = Counter()
-        self._guests = 0
-        """The number of guests' running calls. Identities are free, so guests get a quota."""
+        self._strangers = 0
+        """The number of strangers' running calls. Identities are free, so strangers get a quota."""
 
     @contextmanager
-    def enter(self, caller: str, now: float, *, is_guest: bool = False) -> Iterator[None]:
+    def enter(self, caller: str, now: float, *, is_stranger: bool = False) -> Iterator[None]:
         """Hold a slot for one call; raise Unavailable if a limit is exceeded."""
         if not self._calls.of(caller).try_take(1, now):
             raise Unavailable("too many calls per second", "ask less often")
         if self._running[caller] >= self.limits.concurrent_calls:
             raise Unavailable("too many calls at once", "wait for the others to end")
         is_full = self._running.total() >= self.limits.total_calls
-        if is_full or (is_guest and self._guests >= self.limits.total_calls // 2):
+        if is_full or (is_stranger and self._strangers >= self.limits.total_calls // 2):
             raise Unavailable("this peer is busy", "ask another, or later")
         self._running[caller] += 1
-        if is_guest:
-            self._guests += 1
+        if is_stranger:
+            self._strangers += 1
         try:
             yield
         finally:
-            if is_guest:
-                self._guests -= 1
+            if is_stranger:
+                self._strangers -= 1
             self._running[caller] -= 1
             if not self._running[caller]:
                 del self._running[caller]

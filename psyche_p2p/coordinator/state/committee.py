@@ -56,9 +56,8 @@ def find_decider(state: State) -> PeerId | None:
         return None
 
     def preference(voter: Member) -> tuple[bool, bool, int, bool, PeerId]:
-        account = state.find_account(voter.peer)
         is_gone = voter not in state.root_signers
-        is_founder = account is not None and account.is_founder
+        is_founder = voter.peer == state.rules.founder
         is_trainer = Role.TRAINER in voter.join.roles
         return is_gone, not is_trainer, voter.join.tier, not is_founder, voter.peer
 

@@ -65,7 +65,7 @@ class MemberTrust:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._snapshot = _Snapshot({}, b"")
-        self.guests: frozenset[PeerId] = frozenset()
+        self.strangers: frozenset[PeerId] = frozenset()
         """The trusted peers that have neither voting rights nor accepted work.
 
         Any new identity can get this far, so together they get only half of the slots for calls.
@@ -134,7 +134,7 @@ class Caller:
     key: str
     peer: PeerId | None
     fingerprint: bytes
-    is_guest: bool = False
+    is_stranger: bool = False
 
 
 class Gate(Protocol):
@@ -162,7 +162,7 @@ class MemberGate:
         peer = self._trust.find_member(fingerprint)
         if peer is None:
             raise NotTrusted("this certificate is not a member's")
-        return Caller(peer, peer, fingerprint, is_guest=peer in self._trust.guests)
+        return Caller(peer, peer, fingerprint, is_stranger=peer in self._trust.strangers)
 
     def reauthorize(self, caller: Caller) -> None:
         if self._trust.find_member(caller.fingerprint) is None:

@@ -69,7 +69,7 @@ class StreamHost:
         """The run's established members, each with limits of its own.
 
         These are participants that have voting rights or accepted work. All other callers are
-        *guests*, which share limits by address.
+        *strangers*, which share limits by address.
         """
         self.connections: dict[PeerId, Multiaddr] = {}
         """The remote address of each connected peer, as of the last `refresh`."""
@@ -157,10 +157,12 @@ class StreamHost:
     def admitting(self, limiter: CallLimiter, source: str, peer: PeerId | None) -> Iterator[None]:
         """Hold one of the limiter's slots for a stream; raise Unavailable if none is free."""
         now = asyncio.get_running_loop().time()
-        is_guest = peer not in self.members
+        is_stranger = peer not in self.members
         with ExitStack() as slot:
             try:
-                slot.enter_context(limiter.enter(self.key_of(source, peer), now, is_guest=is_guest))
+                slot.enter_context(
+                    limiter.enter(self.key_of(source, peer), now, is_stranger=is_stranger)
+                )
             except Unavailable as error:
                 if self._warnings.try_take(1, now):
                     _log.warning("refusing streams over a limit", source=source, cause=error.cause)

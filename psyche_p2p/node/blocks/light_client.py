@@ -128,12 +128,12 @@ async def visit(
 ) -> AsyncIterator[LightClient]:
     """Open a light client for a run's name or id; raise Unavailable if it is not found."""
     async with AsyncExitStack() as stack:
-        guest = Identity.generate(host.entropy)
+        identity = Identity.generate(host.entropy)
         trust = MemberTrust(host.clock)
-        network = await host.visit_network(stack, bootstrap, guest)
+        network = await host.visit_network(stack, bootstrap, identity)
         run_id = await find_run(network.discovery, wanted)
         bulk = await stack.enter_async_context(network.rpc.make_client())
-        directory = PeerDirectory(run_id, guest.peer_id, network.discovery, trust, host.entropy)
+        directory = PeerDirectory(run_id, identity.peer_id, network.discovery, trust, host.entropy)
         run_config = await fetch_config(bulk, directory, run_id)
         yield LightClient(run_id, run_config, network, bulk, directory)
 

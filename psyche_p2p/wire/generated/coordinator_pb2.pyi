@@ -41,7 +41,7 @@ class Trust(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     TRUST_UNSPECIFIED: _ClassVar[Trust]
     TRUST_TRUSTED: _ClassVar[Trust]
-    TRUST_UNPROVEN: _ClassVar[Trust]
+    TRUST_PROVEN: _ClassVar[Trust]
     TRUST_PROBATION: _ClassVar[Trust]
 
 class SizeReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
@@ -77,7 +77,7 @@ MEMBER_STATUS_DROPPED: MemberStatus
 MEMBER_STATUS_EJECTED: MemberStatus
 TRUST_UNSPECIFIED: Trust
 TRUST_TRUSTED: Trust
-TRUST_UNPROVEN: Trust
+TRUST_PROVEN: Trust
 TRUST_PROBATION: Trust
 SIZE_REASON_UNSPECIFIED: SizeReason
 SIZE_REASON_CONFIGURED: SizeReason
@@ -372,7 +372,7 @@ class Allowance(_message.Message):
     def __init__(self, round: _Optional[int] = ..., grace_ms: _Optional[int] = ..., renewal_ms: _Optional[int] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "is_invited", "pardon_height", "pardon_round", "is_proven", "is_founder", "passed_by", "passed_rounds", "first_round", "lowest_tier", "vesting", "name", "ended_epochs", "next_vote_round", "helped_rounds")
+    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "is_invited", "pardon_height", "pardon_round", "is_proven", "passed_by", "passed_rounds", "first_round", "lowest_tier", "vesting", "name", "ended_epochs", "next_vote_round", "helped_rounds")
     PEER_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     POINTS_FIELD_NUMBER: _ClassVar[int]
@@ -384,7 +384,6 @@ class Account(_message.Message):
     PARDON_HEIGHT_FIELD_NUMBER: _ClassVar[int]
     PARDON_ROUND_FIELD_NUMBER: _ClassVar[int]
     IS_PROVEN_FIELD_NUMBER: _ClassVar[int]
-    IS_FOUNDER_FIELD_NUMBER: _ClassVar[int]
     PASSED_BY_FIELD_NUMBER: _ClassVar[int]
     PASSED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -405,7 +404,6 @@ class Account(_message.Message):
     pardon_height: int
     pardon_round: int
     is_proven: bool
-    is_founder: bool
     passed_by: _containers.RepeatedScalarFieldContainer[bytes]
     passed_rounds: _containers.RepeatedScalarFieldContainer[int]
     first_round: int
@@ -415,7 +413,7 @@ class Account(_message.Message):
     ended_epochs: int
     next_vote_round: int
     helped_rounds: int
-    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., is_proven: _Optional[bool] = ..., is_founder: _Optional[bool] = ..., passed_by: _Optional[_Iterable[bytes]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ..., ended_epochs: _Optional[int] = ..., next_vote_round: _Optional[int] = ..., helped_rounds: _Optional[int] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., is_proven: _Optional[bool] = ..., passed_by: _Optional[_Iterable[bytes]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ..., ended_epochs: _Optional[int] = ..., next_vote_round: _Optional[int] = ..., helped_rounds: _Optional[int] = ...) -> None: ...
 
 class InvitationRecord(_message.Message):
     __slots__ = ("id", "expires_ms", "admitted", "is_revoked")
@@ -480,14 +478,14 @@ class OpenRound(_message.Message):
     def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ..., planned_ms: _Optional[int] = ..., samples: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ...) -> None: ...
 
 class ClosedRound(_message.Message):
-    __slots__ = ("round", "learning_rate_bits", "local_steps", "bits", "accepted", "copies", "unproven", "probation", "groups", "sums", "momentum_permille")
+    __slots__ = ("round", "learning_rate_bits", "local_steps", "bits", "accepted", "copies", "untrusted", "probation", "groups", "sums", "momentum_permille")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     BITS_FIELD_NUMBER: _ClassVar[int]
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
-    UNPROVEN_FIELD_NUMBER: _ClassVar[int]
+    UNTRUSTED_FIELD_NUMBER: _ClassVar[int]
     PROBATION_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     SUMS_FIELD_NUMBER: _ClassVar[int]
@@ -498,12 +496,12 @@ class ClosedRound(_message.Message):
     bits: float
     accepted: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
     copies: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
-    unproven: _containers.RepeatedScalarFieldContainer[bytes]
+    untrusted: _containers.RepeatedScalarFieldContainer[bytes]
     probation: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
     groups: _containers.RepeatedCompositeFieldContainer[Group]
     sums: _containers.RepeatedCompositeFieldContainer[_round_pb2.ShardSum]
     momentum_permille: int
-    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ..., momentum_permille: _Optional[int] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., untrusted: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ..., momentum_permille: _Optional[int] = ...) -> None: ...
 
 class RoundTiming(_message.Message):
     __slots__ = ("round_ms", "planned_ms", "transfer_ms", "alone_ms", "reported_ms")

@@ -109,7 +109,7 @@ def test_every_sample_of_the_budget_is_accepted_exactly_once(
 def test_misses_of_untrusted_trainers_cost_no_tokens_and_repeat_none(
     total: int, depth: int, seed: int
 ) -> None:
-    samples = list_samples(play_randomly(total, depth, seed, [Trust.UNPROVEN] * 2).accepted)
+    samples = list_samples(play_randomly(total, depth, seed, [Trust.PROVEN] * 2).accepted)
     assert len(samples) == len(set(samples)) == total
 
 
@@ -132,7 +132,7 @@ def test_idle_keys_neither_shrink_trusted_batches_nor_grow_the_state() -> None:
     """Growing claims of speed keep their own slots from taking the fragments back."""
     dealer = Dealer(10**6)
     for size in (1, 2, 3, 5, 7, 10, 14, 19, 26, 35) * 3:
-        slots = dealer.open([*trusted(64, 64, 64), (size, Trust.UNPROVEN)])
+        slots = dealer.open([*trusted(64, 64, 64), (size, Trust.PROVEN)])
         assert [slot.batch.size for slot in slots[:3]] == [64] * 3
         dealer.close(range(3))
         assert len(dealer.state.returned_batches) <= 3
@@ -147,13 +147,13 @@ def test_long_queue_is_drained_even_by_large_slots() -> None:
     assert len(dealer.state.returned_batches) == 3
 
 
-def test_unproven_slot_shrinks_with_the_trusted_ones() -> None:
+def test_untrusted_slot_shrinks_with_the_trusted_ones() -> None:
     dealer = Dealer(1000)
     dealer.open(trusted(16, 1, 16))
     dealer.close([1])
-    slots = dealer.open([*trusted(20, 20), (19, Trust.UNPROVEN)])
+    slots = dealer.open([*trusted(20, 20), (19, Trust.PROVEN)])
     assert [slot.batch.size for slot in slots] == [16, 16, 15]
-    assert len(Dealer(2).open([*trusted(20, 20), (19, Trust.UNPROVEN)])) == 2
+    assert len(Dealer(2).open([*trusted(20, 20), (19, Trust.PROVEN)])) == 2
 
 
 def test_work_on_probation_uses_up_no_samples() -> None:

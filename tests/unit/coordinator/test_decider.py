@@ -11,7 +11,7 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import ParamRoot, PeerId, Tier
 from psyche_p2p.coordinator import State, committee_at
 from psyche_p2p.coordinator.final_roots import final_attestation, make_close_epoch
-from psyche_p2p.coordinator.membership import ban, eject, with_accounts, with_members
+from psyche_p2p.coordinator.membership import ban, eject, with_members
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.state.committee import find_decider, select_committee
 from psyche_p2p.wire import Phase
@@ -42,10 +42,10 @@ def test_only_a_pair_has_a_decider(voters: int, seats: int) -> None:
 def test_larger_model_comes_before_the_founder_and_the_founder_before_the_key() -> None:
     world = in_training(2)
     first, second = list_pair(world)
-    account, member = world.state.find_account(first), world.state.find_member(second)
-    assert account is not None
+    member = world.state.find_member(second)
     assert member is not None
-    state = with_accounts(world.state, [replace(account, is_founder=False)])
+    assert first == FOUNDER
+    state = replace(world.state, rules=replace(world.state.rules, founder=second))
     assert find_decider(state) == second
     assert find_decider(change(state, second, join=replace(member.join, tier=Tier(1)))) == first
 

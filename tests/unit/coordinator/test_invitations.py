@@ -35,7 +35,7 @@ from tests.unit.coordinator.test_owner import order
 GUEST, SECOND, STRANGER = identity(10), identity(11), identity(12)
 
 
-def test_owners_invitation_makes_a_full_member_that_votes_from_the_next_epoch() -> None:
+def test_invited_peer_votes_from_the_next_epoch() -> None:
     world = start_invited()
     join_with(world, GUEST, make_code(world.run_id))
     close_rounds(world, 4)

@@ -351,6 +351,7 @@ def test_equivocation_before_membership_ejects_once_a_member() -> None:
     slot = head(world).slots[0]
     known = tuple(member for member in world.state.members if member.peer != slot.trainer)
     before = replace(world.state, open_rounds=(), next_round=RoundIndex(0), members=known)
+    before = replace(before, accounts=before.accounts.updated({slot.trainer: None}))
     pool = Mempool(before)
     for salt in (b"", b"x", b"y"):
         commitment = make_commitment(world.state, head(world), slot, salt)

@@ -59,8 +59,8 @@ def test_a_banned_member_loses_its_place_and_its_pending_points() -> None:
 
 def test_banned_peer_is_no_full_member_though_the_configuration_names_it() -> None:
     world = start(allowlist=[identity(number).peer_id for number in range(1, 5)])
-    assert world.state.roster.is_full_member(MEMBER.peer_id)
-    assert not order(world, OwnerAction.BAN, MEMBER.peer_id).roster.is_full_member(MEMBER.peer_id)
+    assert world.state.is_invited(MEMBER.peer_id)
+    assert not order(world, OwnerAction.BAN, MEMBER.peer_id).roster.is_invited(MEMBER.peer_id)
 
 
 def test_nonce_of_the_last_order_is_spent() -> None:
@@ -89,7 +89,7 @@ def test_invitation_overrides_allowlist_and_denylist() -> None:
         order(world, OwnerAction.INVITE, GUEST.peer_id)
         state = join(world, START_MS + 1)
         assert GUEST.peer_id in {applicant.peer for applicant in state.applicants}
-        with pytest.raises(Rejected, match="may join already"):
+        with pytest.raises(Rejected, match="is invited already"):
             order(world, OwnerAction.INVITE, GUEST.peer_id)
 
 

@@ -80,8 +80,8 @@ def test_passes_by_more_than_f_voters_end_probation() -> None:
     record(world, [identity(1).peer_id], verdict)
     assert all(len(closed.accepted) == 4 for closed in train(world, 3))
     assert points_of(world, blob.trainer) == 0
-    assert record(world, [identity(2).peer_id], verdict).trust_of(blob.trainer) is Trust.UNPROVEN
-    assert train(world, 3)[-1].unproven == (blob.trainer,)
+    assert record(world, [identity(2).peer_id], verdict).trust_of(blob.trainer) is Trust.PROVEN
+    assert train(world, 3)[-1].untrusted == (blob.trainer,)
     assert points_of(world, blob.trainer) > 0
 
 

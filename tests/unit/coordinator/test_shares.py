@@ -202,7 +202,7 @@ def test_uninvited_trainers_together_get_below_a_third_beyond_their_passes() -> 
 
 @pytest.mark.slow
 def test_each_pass_of_a_proven_trainer_adds_a_quarter_to_its_share() -> None:
-    """On top of it come unproven samples, as long as they fit."""
+    """On top of it come extra samples, as long as they fit."""
     world, seen = with_uninvited(UNINVITED), []
     for _ in range(3):
         skip_rounds(world, 16)
@@ -245,7 +245,7 @@ def test_one_disturbed_round_costs_an_honest_uninvited_trainer_nothing() -> None
     assert samples_of(world, UNINVITED) == 5
 
 
-def test_witnesses_cannot_cut_a_granted_share() -> None:
+def test_witnesses_cannot_cut_an_invited_trainers_share() -> None:
     world = start([1000] * 4, 24)
     world.overdue = dict.fromkeys(world.speeds, identity(1).peer_id)
     world.speeds[identity(1).peer_id] = FAST

@@ -75,14 +75,14 @@ def test_concurrent_calls_are_limited_per_caller_and_in_total() -> None:
         pass
 
 
-def test_guests_get_at_most_half_of_the_slots() -> None:
+def test_strangers_get_at_most_half_of_the_slots() -> None:
     limiter = CallLimiter(CallLimits(total_calls=4))
-    with limiter.enter("a", 0.0, is_guest=True), limiter.enter("b", 0.0, is_guest=True):
-        with pytest.raises(Unavailable, match="busy"), limiter.enter("c", 0.0, is_guest=True):
+    with limiter.enter("a", 0.0, is_stranger=True), limiter.enter("b", 0.0, is_stranger=True):
+        with pytest.raises(Unavailable, match="busy"), limiter.enter("c", 0.0, is_stranger=True):
             pass
         with limiter.enter("c", 0.0), limiter.enter("d", 0.0):
             pass
-    with limiter.enter("c", 0.0, is_guest=True):
+    with limiter.enter("c", 0.0, is_stranger=True):
         pass
 
 

@@ -141,7 +141,7 @@ async def test_one_typed_code_admits_one_machine(
         )
     assert name == "laptop"
     roster = Roster(RULES).redeem(GUEST.peer_id, ticket, CLOCK.time_ms())
-    assert roster.is_full_member(GUEST.peer_id)
+    assert roster.is_invited(GUEST.peer_id)
     assert Roster(RULES).find_denial(STRANGER.peer_id, ticket, CLOCK.time_ms())
 
 

@@ -31,7 +31,7 @@ def slot(peer: PeerId, samples: int, tier: int = 0, trust: Trust = Trust.TRUSTED
     return Slot(BatchInterval(0, samples), peer, Tier(tier), None, trust)
 
 
-SLOTS = (slot(OTHER, 3), slot(ME, 1), slot(STRANGER, 1, trust=Trust.UNPROVEN))
+SLOTS = (slot(OTHER, 3), slot(ME, 1), slot(STRANGER, 1, trust=Trust.PROVEN))
 
 
 class Harness(RoundHistory):

@@ -1,4 +1,4 @@
-"""The peer directory: guests, limits on non-members, and notifications of moved peers."""
+"""The peer directory: strangers, limits on non-members, and notifications of moved peers."""
 
 from __future__ import annotations
 
@@ -32,21 +32,21 @@ def directory_of(world: World, me: PeerId) -> tuple[PeerDirectory, list[PeerId]]
     return directory, moved
 
 
-def test_uninvited_peer_is_a_guest_until_it_has_passed_probation() -> None:
+def test_uninvited_peer_is_a_stranger_until_it_has_passed_probation() -> None:
     """Keys are free: 16 Sybils would use up all of a member's concurrent calls."""
     world = World.start(make_config(), 4)
     directory, _ = directory_of(world, identity(1).peer_id)
     directory.follow(world.state)
-    assert directory._trust.guests == frozenset(), "founders have votes"
+    assert directory._trust.strangers == frozenset(), "founders have votes"
     world.decide(admit(NEWCOMER, make_join(), world.run_id))
     directory.follow(world.state)
-    assert directory._trust.guests == {NEWCOMER.peer_id}
+    assert directory._trust.strangers == {NEWCOMER.peer_id}
     world.run_until(Phase.TRAIN, rounds=1)
     directory.follow(world.state)
-    assert directory._trust.guests == {NEWCOMER.peer_id}, "unaudited work earns nothing"
+    assert directory._trust.strangers == {NEWCOMER.peer_id}, "unaudited work earns nothing"
     world.run_until(Phase.TRAIN, rounds=8)
     directory.follow(world.state)
-    assert directory._trust.guests == frozenset()
+    assert directory._trust.strangers == frozenset()
 
 
 def test_ejected_member_is_no_longer_served() -> None:

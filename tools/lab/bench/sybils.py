@@ -129,7 +129,7 @@ def train(log: Log, seed: int, sabotage: Sabotage) -> Outcome:
         clipped = {name: tensor * scale for name, tensor in update.items()}
         parts = quantize_update(clipped, stripes, UNIVERSAL, _BITS, bound)
         encoded = {index: part.encode() for index, part in enumerate(parts)}
-        return PeerUpdate(UNIVERSAL, encoded, is_trusted=peer not in closed.unproven)
+        return PeerUpdate(UNIVERSAL, encoded, is_trusted=peer not in closed.untrusted)
 
     aggregated = 0
     for index, closed in enumerate(log.rounds):
