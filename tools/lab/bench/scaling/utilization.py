@@ -1,18 +1,22 @@
-"""Simulate pre-training by 3, 8 and 32 GPUs on home connections, with default settings.
+"""Simulate pre-training by 3 to 32 GPUs on home connections, with default settings.
 
 Utilization is the fraction of a GPU's time that goes into the forward and backward passes of
 accepted updates, in steady state. The planner and the protocol are the real code. Compute is a
 delay with the times of a simulated RTX 4090, the connections of 20 Mbit/s up and 100 down are
-ideal, and no machine fails. As a cross-check, virtual peers with the complete node code repeat the
-case of 100M parameters and 8 peers.
+ideal, and no machine fails. Further cases have mixed uplinks of 5 to 50 Mbit/s, a witness with a
+gigabit uplink, or committee.group_size = 2. As a cross-check, virtual peers with the complete node
+code repeat the case of 100M parameters and 16 peers, which send coarse updates.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import product
+from enum import Enum
+from itertools import cycle, islice
 from pathlib import Path
+from statistics import median_low
 
 import click
 
@@ -26,6 +30,7 @@ from lab.sim.world import World, make_config
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.config.optimizers import COARSE_BITS
 from psyche_p2p.coordinator import State, rules_of
 from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
 from psyche_p2p.data.samples import NoSamples
@@ -38,7 +43,9 @@ from psyche_p2p.runs.creation.request import Choices
 
 UPLINK_MBIT = 20
 DOWNLINK_MBIT = 100
-PEERS = (3, 8, 32)
+PEERS = (3, 8, 16, 32)
+_MIXED_MBIT = (20, 5, 50, 10, 20, 40, 20, 30)
+_WITNESS_MBIT = 1000
 _LATENCY_MS = 30
 _SETTLING_ROUNDS = 10
 _STEADY_ROUNDS = 4
@@ -46,7 +53,6 @@ _SETTLED_SHARE = 0.8
 """A run has found its round size once its rounds have this share of their final samples."""
 _MAX_SETTLING_PERCENT = 5
 _MAX_PREDICTION_ERROR = 0.15
-_CONFIRMED_CELL = ("100M", 8)
 _CONFIRMED_POINTS = 10
 # The host's nanoseconds per parameter, measured on one core. More threads get no credit here.
 _CLIP_NS = 1.6
@@ -68,8 +74,6 @@ class Job:
     step_s: float
     copying_s: float
     """Loading a round's weights, and quantizing its update."""
-    least_percent: dict[int, int]
-    """The required utilization, by the number of peers."""
 
 
 _LLAMA_1B = {
@@ -82,9 +86,57 @@ _LLAMA_1B = {
     "data.token_bytes": 4,
 }
 JOBS = {
-    "100M": Job({}, None, 77_000, 0.026, 0.066, {3: 80, 8: 75, 32: 45}),
-    "1.2B": Job(_LLAMA_1B, 25 * 10**9, 7435, 0.43, 0.84, {3: 80, 8: 75, 32: 38}),
+    "100M": Job({}, None, 77_000, 0.026, 0.066),
+    "1.2B": Job(_LLAMA_1B, 25 * 10**9, 7435, 0.43, 0.84),
 }
+
+
+class Variant(Enum):
+    """How a cell differs from equal connections and default settings."""
+
+    MIXED = "mixed uplinks"
+    WITNESS = "gigabit witness"
+    PAIRS = "groups of two"
+
+
+@dataclass(frozen=True, slots=True)
+class Cell:
+    """One simulated run."""
+
+    model: str
+    peers: int
+    """The number of trainers."""
+    variant: Variant | None = None
+
+    def __str__(self) -> str:
+        name = f"{self.model}, {self.peers} peers"
+        return name if self.variant is None else f"{name}, {self.variant.value}"
+
+    def list_uplinks_mbit(self) -> list[int]:
+        """Return the trainers' uplinks, and then the witness's if there is one."""
+        pattern = _MIXED_MBIT if self.variant is Variant.MIXED else (UPLINK_MBIT,)
+        uplinks = list(islice(cycle(pattern), self.peers))
+        return [*uplinks, _WITNESS_MBIT] if self.variant is Variant.WITNESS else uplinks
+
+
+CELLS = {
+    Cell("100M", 3): 80,
+    Cell("100M", 8): 75,
+    Cell("100M", 16): 70,
+    Cell("100M", 32): 51,
+    Cell("1.2B", 3): 80,
+    Cell("1.2B", 8): 75,
+    Cell("1.2B", 16): 65,
+    Cell("1.2B", 32): 48,
+    Cell("100M", 8, Variant.MIXED): 75,
+    Cell("100M", 16, Variant.MIXED): 72,
+    Cell("100M", 32, Variant.MIXED): 57,
+    Cell("100M", 3, Variant.WITNESS): 78,
+    Cell("100M", 16, Variant.PAIRS): None,
+    Cell("100M", 32, Variant.PAIRS): None,
+}
+"""The benchmark's cells, with the required utilization in percent for default settings."""
+_CONFIRMED_CELL = Cell("100M", 16)
 
 
 def make_planner(job: Job, peers: int, link_mbit: float = UPLINK_MBIT) -> Planner:
@@ -140,18 +192,23 @@ class _World(World):
         return is_measured or super()._is_done()
 
 
-def _simulate(job: Job, config: RunConfig, peers: int, seed: int) -> list[State]:
+def _simulate(cell: Cell, config: RunConfig, seed: int) -> list[State]:
     """Return the states of a planned run's first rounds."""
+    job = JOBS[cell.model]
+    uplinks_mbit = cell.list_uplinks_mbit()
+    peers = len(uplinks_mbit)
     parameters = count_parameters(config.model)
     group_size = rules_of(config).group_size
-    decoded = 1 if peers >= 2 * group_size else peers
+    reducers = sum(2 * mbit >= median_low(uplinks_mbit) for mbit in uplinks_mbit)
+    decoded = 1 if reducers >= 2 * group_size else cell.peers
     apply_ns = (_OUTER_STEP_NS + decoded * _DECODE_NS) * parameters
     schedule = Schedule(
         seed=seed,
         peers=peers,
         rounds=1,
         links=LinkModel(_LATENCY_MS, jitter_ms=1, bandwidth_bytes_per_ms=125 * DOWNLINK_MBIT),
-        uplinks=(125 * UPLINK_MBIT,) * peers,
+        uplinks=tuple(125 * mbit for mbit in uplinks_mbit),
+        tiers=tuple(0 if index < cell.peers else None for index in range(peers)),
         speeds=(job.tokens_per_s,) * peers,
         steps_ms=(round(1000 * job.step_s),) * peers,
         optimizer=config.optimizer.name,
@@ -192,12 +249,15 @@ def _measure_settling_s(states: Sequence[State]) -> float:
     return (settled.time_ms - states[0].time_ms) / 1000
 
 
-def list_figures(name: str, peers: int, seed: int = 0) -> list[Figure]:
+def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     """Plan and simulate one cell. The first figure is its utilization."""
-    job = JOBS[name]
+    job = JOBS[cell.model]
+    peers = cell.peers
     planner = make_planner(job, peers)
+    if cell.variant is Variant.PAIRS:
+        planner = replace(planner, config=with_changes(planner.config, {"committee.group_size": 2}))
     config = planner.plan_preset()
-    states = _simulate(job, config, peers, seed)
+    states = _simulate(cell, config, seed)
     first = next(state for state in states if state.closed_count >= _SETTLING_ROUNDS)
     last = states[-1]
     utilization = measure_utilization(first, last, peers * job.tokens_per_s)
@@ -208,27 +268,30 @@ def list_figures(name: str, peers: int, seed: int = 0) -> list[Figure]:
     error = _MAX_PREDICTION_ERROR * percent
     settling = 100 * _measure_settling_s(states) / run_s
     figures = (
-        Figure("utilization", percent, "%", least=job.least_percent[peers]),
+        Figure("utilization", percent, "%", least=CELLS[cell] or -math.inf),
         Figure("predicted", predicted, "%", least=percent - error, most=percent + error),
         Figure("rounds", round(rounds)),
+        Figure("bits", last.closed_rounds[-1].bits),
         Figure("round time", run_s / rounds, "s"),
         Figure("local steps", last.closed_rounds[-1].local_steps, most=MAX_AUDITED_STEPS),
         Figure("time to settle", settling, "%", most=_MAX_SETTLING_PERCENT),
         Figure("estimated speedup", utilization * estimate_speedup_on_free_links(peers, rounds)),
     )
-    return [replace(each, name=f"{name}, {peers} peers: {each.name}") for each in figures]
+    return [replace(each, name=f"{cell}: {each.name}") for each in figures]
 
 
 def _confirm(percent: float, seed: int) -> Iterator[Figure]:
     """Compare the simulator's utilization in one cell with that of whole virtual nodes."""
-    name, peers = _CONFIRMED_CELL
+    name = _CONFIRMED_CELL.model
+    peers = _CONFIRMED_CELL.peers
     planner = make_planner(JOBS[name], peers)
     result = measure_whole_nodes(planner.plan_preset(), planner.measured, peers, seed)
     label = f"{name}, {peers} whole nodes"
     least = percent - _CONFIRMED_POINTS
     most = percent + _CONFIRMED_POINTS
     yield Figure(f"{label}: utilization", 100 * result["utilization"], "%", least, most)
-    yield Figure(f"{label}: upload", result["bits"], "bits per parameter and round")
+    yield Figure(f"{label}: bits", result["bits"], most=COARSE_BITS)
+    yield Figure(f"{label}: upload", result["upload"], "bits per parameter and round")
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench utilization --check")
@@ -253,10 +316,12 @@ def bench(
     models: tuple[str, ...], counts: tuple[int, ...], seed: int, as_json: bool, check: bool
 ) -> ExitCode:
     def list_all() -> Iterator[Figure]:
-        for name, peers in product(models or JOBS, counts or PEERS):
-            figures = list_figures(name, peers, seed)
+        for cell in CELLS:
+            if cell.model not in (models or JOBS) or cell.peers not in (counts or PEERS):
+                continue
+            figures = list_figures(cell, seed)
             yield from figures
-            if (name, peers) == _CONFIRMED_CELL:
+            if cell == _CONFIRMED_CELL:
                 yield from _confirm(figures[0].value, seed)
 
     return print_figures("utilization", list_all(), as_json, check)

@@ -6,6 +6,7 @@ from lab.bench.figures import Result
 from lab.virtual.scaled import scale_up
 from lab.virtual.scenes import tiny_run
 from lab.virtual.world import open_world
+from psyche_p2p.common import events
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import rules_of
@@ -14,7 +15,8 @@ from psyche_p2p.runs.creation.measure import Measurement
 
 _ENTROPY_RATIO = 1.27
 """A real model's updates take so many times the bytes per parameter of the tiny model's."""
-_SETTLING_ROUNDS = 4
+_SETTLING_ROUNDS = 7
+"""The planner takes three rounds to choose coarse updates, and three more to grow the rounds."""
 _STEADY_ROUNDS = 4
 """These include one evaluation of the preset."""
 
@@ -36,7 +38,7 @@ def _shrink(config: RunConfig, peers: int) -> RunConfig:
 
 
 def measure_whole_nodes(config: RunConfig, measured: Measurement, peers: int, seed: int) -> Result:
-    """Return the utilization of a planned run, and a peer's upload in bits per parameter."""
+    """Return a planned run's utilization and bit width, and a peer's upload in bits per parameter."""
     tiny = _shrink(config, peers)
     parameters = count_parameters(config.model)
     tokens_per_s = tiny.round_tokens / (config.rounds.global_batch_size * measured.sample_s)
@@ -56,8 +58,10 @@ def measure_whole_nodes(config: RunConfig, measured: Measurement, peers: int, se
 
         first = read_counters(_SETTLING_ROUNDS)
         last = read_counters(_SETTLING_ROUNDS + _STEADY_ROUNDS)
+        resized = machines[0].seen(events.RoundResized)[-1]
     seconds, tokens, sent_bytes = (end - start for start, end in zip(first, last, strict=True))
     return {
         "utilization": tokens / seconds / (peers * tokens_per_s),
-        "bits": 8 * sent_bytes / (_STEADY_ROUNDS * peers * parameters),
+        "bits": resized.bits,
+        "upload": 8 * sent_bytes / (_STEADY_ROUNDS * peers * parameters),
     }
