@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from statistics import median_low
 
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator.state.committee import rank
 from psyche_p2p.coordinator.state.replicated import State
-from psyche_p2p.wire.records import Group
+from psyche_p2p.wire.records import Group, Member
 
 MAX_STRIKES = 2
 """The number of failures as a reducer after which a voter has no seat until the epoch ends."""
 _USUAL_UPLINK_MBPS = 20
-"""The uplink, in Mbit/s, assumed for a voter that states none."""
+"""The uplink, in Mbit/s, assumed for a member that states none."""
 
 
 def draw_groups(state: State, seed: bytes) -> tuple[Group, ...]:
@@ -45,14 +46,19 @@ def list_weak(state: State) -> frozenset[PeerId]:
 
     A fast uplink earns no further seats, because any peer can claim one.
     """
-    stated = (voter.join.capabilities.uplink_mbps for voter in state.active_voters)
-    median = median_low([uplink or _USUAL_UPLINK_MBPS for uplink in stated] or [0])
+    median = find_median_uplink(state.active_voters)
     return frozenset(
         member.peer
         for member in state.active_members
         # An uplink of 0 means that none was stated, and such a member is never weak.
         if 0 < 2 * member.join.capabilities.uplink_mbps < median
     )
+
+
+def find_median_uplink(members: Iterable[Member]) -> int:
+    """Return the lower median of these members' uplinks, in Mbit/s; 0 if there are no members."""
+    stated = (member.join.capabilities.uplink_mbps for member in members)
+    return median_low([uplink or _USUAL_UPLINK_MBPS for uplink in stated] or [0])
 
 
 def list_seats(groups: tuple[Group, ...]) -> list[PeerId]:

@@ -14,6 +14,7 @@ from psyche_p2p.common.files import storage_error
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.common.text import round_off
 from psyche_p2p.config import RunConfig
+from psyche_p2p.config.optimizers import estimate_encoded_bits
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.rewinds import MAX_POINTS
 from psyche_p2p.model.spec.memory import FLOAT_BYTES, count_state_bytes
@@ -37,8 +38,6 @@ _AUDITED_UPDATES = 0.5
 _SPARE_BYTES = 16 << 20
 _DISK_POLL_S = 2.0
 _COARSEST_SUM_BITS = 2
-_SCALE_BITS = 0.15
-"""An update's overhead in bits per parameter: block scales, and zstd's excess over the entropy."""
 
 
 def estimate_update_bytes(config: RunConfig, bits: float = 0) -> int:
@@ -47,7 +46,7 @@ def estimate_update_bytes(config: RunConfig, bits: float = 0) -> int:
     With 0, it takes the finest quantization that the run may use.
     """
     bits = bits or config.optimizer.bits or config.optimizer.max_bits
-    return round(count_parameters(config.model) * (bits + _SCALE_BITS) / 8)
+    return round(estimate_encoded_bits(count_parameters(config.model), bits) / 8)
 
 
 def estimate_round_bytes(config: RunConfig, members: int, bits: float = 0) -> int:

@@ -25,43 +25,43 @@ _sym_db = _symbol_database.Default()
 from psyche_p2p.wire.generated import common_pb2 as psyche_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1apsyche/v1/membership.proto\x12\tpsyche.v1\x1a\x16psyche/v1/common.proto\"\x8b\x01\n\x0c\x43\x61pabilities\x12\x14\n\x0ctokens_per_s\x18\x01 \x01(\x04\x12\x14\n\x0cmemory_bytes\x18\x02 \x01(\x04\x12\x0e\n\x06\x64\x65vice\x18\x03 \x01(\t\x12\x0f\n\x07step_ms\x18\x04 \x01(\r\x12\x13\n\x0buplink_mbps\x18\n \x01(\r\x12\x13\n\x0b\x65nvironment\x18\x0b \x01(\tJ\x04\x08\x0c\x10\r\"\\\n\nInvitation\x12\x0e\n\x06run_id\x18\x01 \x01(\x0c\x12\x0f\n\x07inviter\x18\x02 \x01(\x0c\x12\x0b\n\x03key\x18\x03 \x01(\x0c\x12\x12\n\nexpires_ms\x18\x04 \x01(\x04\x12\x0c\n\x04uses\x18\x05 \x01(\r\"P\n\x10SignedInvitation\x12)\n\ninvitation\x18\x01 \x01(\x0b\x32\x15.psyche.v1.Invitation\x12\x11\n\tsignature\x18\x02 \x01(\x0c\"D\n\x06Ticket\x12+\n\x06signed\x18\x01 \x01(\x0b\x32\x1b.psyche.v1.SignedInvitation\x12\r\n\x05proof\x18\x02 \x01(\x0c\"9\n\nRevocation\x12+\n\x06signed\x18\x01 \x01(\x0b\x32\x1b.psyche.v1.SignedInvitation\"\xb1\x02\n\x04Join\x12\x1e\n\x05roles\x18\x01 \x03(\x0e\x32\x0f.psyche.v1.Role\x12\x0c\n\x04tier\x18\x02 \x01(\r\x12-\n\x0c\x63\x61pabilities\x18\x03 \x01(\x0b\x32\x17.psyche.v1.Capabilities\x12\x11\n\taddresses\x18\x04 \x03(\t\x12\x17\n\x0ftls_fingerprint\x18\x05 \x01(\x0c\x12\x13\n\x0bschema_hash\x18\x06 \x01(\x0c\x12\r\n\x05nonce\x18\x07 \x01(\x04\x12\x0c\n\x04name\x18\x08 \x01(\t\x12\x18\n\x10protocol_version\x18\t \x01(\r\x12&\n\x06ticket\x18\n \x01(\x0b\x32\x11.psyche.v1.TicketH\x00\x88\x01\x01\x12!\n\x06helper\x18\x0b \x01(\x0b\x32\x11.psyche.v1.HelperB\t\n\x07_ticket\"8\n\x08Withdraw\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\r\n\x05nonce\x18\x03 \x01(\x04\"X\n\nWarmupDone\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x13\n\x0bparam_round\x18\x02 \x01(\x04\x12\x12\n\nparam_root\x18\x03 \x01(\x0c\x12\x12\n\njoin_nonce\x18\x04 \x01(\x04\"B\n\x07Recount\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x13\n\x0bparam_round\x18\x02 \x01(\x04\x12\x13\n\x0bparam_roots\x18\x03 \x03(\x0c\"\x83\x01\n\tAmendment\x12\x12\n\x05\x65poch\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x19\n\x0ctotal_tokens\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x1a\n\rlearning_rate\x18\x03 \x01(\x01H\x02\x88\x01\x01\x42\x08\n\x06_epochB\x0f\n\r_total_tokensB\x10\n\x0e_learning_rate\"J\n\x06Payout\x12\x13\n\x0bsince_epoch\x18\x01 \x01(\x04\x12\x13\n\x0buntil_epoch\x18\x02 \x01(\x04\x12\x16\n\x0estatement_hash\x18\x03 \x01(\x0c\"\xec\x01\n\nOwnerOrder\x12&\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32\x16.psyche.v1.OwnerAction\x12\r\n\x05nonce\x18\x02 \x01(\x04\x12\x11\n\x04peer\x18\x03 \x01(\x0cH\x00\x88\x01\x01\x12,\n\tamendment\x18\n \x01(\x0b\x32\x14.psyche.v1.AmendmentH\x01\x88\x01\x01\x12&\n\x06payout\x18\x0b \x01(\x0b\x32\x11.psyche.v1.PayoutH\x02\x88\x01\x01\x12\x12\n\x05round\x18\x0c \x01(\x04H\x03\x88\x01\x01\x42\x07\n\x05_peerB\x0c\n\n_amendmentB\t\n\x07_payoutB\x08\n\x06_round*@\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x10\n\x0cROLE_TRAINER\x10\x01\x12\x10\n\x0cROLE_WITNESS\x10\x02*\xc5\x01\n\x06\x44\x65nial\x12\x16\n\x12\x44\x45NIAL_UNSPECIFIED\x10\x00\x12\x16\n\x12\x44\x45NIAL_NOT_INVITED\x10\x01\x12\x12\n\x0e\x44\x45NIAL_BLOCKED\x10\x02\x12\x12\n\x0e\x44\x45NIAL_EJECTED\x10\x03\x12\x14\n\x10\x44\x45NIAL_OTHER_RUN\x10\x04\x12\x11\n\rDENIAL_FORGED\x10\x05\x12\x12\n\x0e\x44\x45NIAL_EXPIRED\x10\x06\x12\x12\n\x0e\x44\x45NIAL_REVOKED\x10\x07\x12\x12\n\x0e\x44\x45NIAL_USED_UP\x10\x08*\x80\x02\n\x0bOwnerAction\x12\x1c\n\x18OWNER_ACTION_UNSPECIFIED\x10\x00\x12\x16\n\x12OWNER_ACTION_PAUSE\x10\x01\x12\x17\n\x13OWNER_ACTION_RESUME\x10\x02\x12\x14\n\x10OWNER_ACTION_BAN\x10\x03\x12\x17\n\x13OWNER_ACTION_INVITE\x10\x04\x12\x17\n\x13OWNER_ACTION_REWIND\x10\x05\x12\x16\n\x12OWNER_ACTION_AMEND\x10\x19\x12\x1a\n\x16OWNER_ACTION_MARK_PAID\x10\x1a\x12 \n\x1cOWNER_ACTION_DROP_FULL_MODEL\x10\x1c\"\x04\x08\x1b\x10\x1b*\x9a\x01\n\x05Phase\x12\x15\n\x11PHASE_UNSPECIFIED\x10\x00\x12\x1d\n\x19PHASE_WAITING_FOR_MEMBERS\x10\x01\x12\x10\n\x0cPHASE_WARMUP\x10\x02\x12\x0f\n\x0bPHASE_TRAIN\x10\x03\x12\x12\n\x0ePHASE_COOLDOWN\x10\x04\x12\x10\n\x0cPHASE_PAUSED\x10\x05\x12\x12\n\x0ePHASE_FINISHED\x10\x06\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1apsyche/v1/membership.proto\x12\tpsyche.v1\x1a\x16psyche/v1/common.proto\"\xa6\x01\n\x0c\x43\x61pabilities\x12\x14\n\x0ctokens_per_s\x18\x01 \x01(\x04\x12\x14\n\x0cmemory_bytes\x18\x02 \x01(\x04\x12\x0e\n\x06\x64\x65vice\x18\x03 \x01(\t\x12\x0f\n\x07step_ms\x18\x04 \x01(\r\x12\x13\n\x0buplink_mbps\x18\n \x01(\r\x12\x13\n\x0b\x65nvironment\x18\x0b \x01(\t\x12\x19\n\x11update_parameters\x18\r \x01(\x04J\x04\x08\x0c\x10\r\"\\\n\nInvitation\x12\x0e\n\x06run_id\x18\x01 \x01(\x0c\x12\x0f\n\x07inviter\x18\x02 \x01(\x0c\x12\x0b\n\x03key\x18\x03 \x01(\x0c\x12\x12\n\nexpires_ms\x18\x04 \x01(\x04\x12\x0c\n\x04uses\x18\x05 \x01(\r\"P\n\x10SignedInvitation\x12)\n\ninvitation\x18\x01 \x01(\x0b\x32\x15.psyche.v1.Invitation\x12\x11\n\tsignature\x18\x02 \x01(\x0c\"D\n\x06Ticket\x12+\n\x06signed\x18\x01 \x01(\x0b\x32\x1b.psyche.v1.SignedInvitation\x12\r\n\x05proof\x18\x02 \x01(\x0c\"9\n\nRevocation\x12+\n\x06signed\x18\x01 \x01(\x0b\x32\x1b.psyche.v1.SignedInvitation\"\xb1\x02\n\x04Join\x12\x1e\n\x05roles\x18\x01 \x03(\x0e\x32\x0f.psyche.v1.Role\x12\x0c\n\x04tier\x18\x02 \x01(\r\x12-\n\x0c\x63\x61pabilities\x18\x03 \x01(\x0b\x32\x17.psyche.v1.Capabilities\x12\x11\n\taddresses\x18\x04 \x03(\t\x12\x17\n\x0ftls_fingerprint\x18\x05 \x01(\x0c\x12\x13\n\x0bschema_hash\x18\x06 \x01(\x0c\x12\r\n\x05nonce\x18\x07 \x01(\x04\x12\x0c\n\x04name\x18\x08 \x01(\t\x12\x18\n\x10protocol_version\x18\t \x01(\r\x12&\n\x06ticket\x18\n \x01(\x0b\x32\x11.psyche.v1.TicketH\x00\x88\x01\x01\x12!\n\x06helper\x18\x0b \x01(\x0b\x32\x11.psyche.v1.HelperB\t\n\x07_ticket\"8\n\x08Withdraw\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\r\n\x05nonce\x18\x03 \x01(\x04\"X\n\nWarmupDone\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x13\n\x0bparam_round\x18\x02 \x01(\x04\x12\x12\n\nparam_root\x18\x03 \x01(\x0c\x12\x12\n\njoin_nonce\x18\x04 \x01(\x04\"B\n\x07Recount\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x13\n\x0bparam_round\x18\x02 \x01(\x04\x12\x13\n\x0bparam_roots\x18\x03 \x03(\x0c\"\x83\x01\n\tAmendment\x12\x12\n\x05\x65poch\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x19\n\x0ctotal_tokens\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x1a\n\rlearning_rate\x18\x03 \x01(\x01H\x02\x88\x01\x01\x42\x08\n\x06_epochB\x0f\n\r_total_tokensB\x10\n\x0e_learning_rate\"J\n\x06Payout\x12\x13\n\x0bsince_epoch\x18\x01 \x01(\x04\x12\x13\n\x0buntil_epoch\x18\x02 \x01(\x04\x12\x16\n\x0estatement_hash\x18\x03 \x01(\x0c\"\xec\x01\n\nOwnerOrder\x12&\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32\x16.psyche.v1.OwnerAction\x12\r\n\x05nonce\x18\x02 \x01(\x04\x12\x11\n\x04peer\x18\x03 \x01(\x0cH\x00\x88\x01\x01\x12,\n\tamendment\x18\n \x01(\x0b\x32\x14.psyche.v1.AmendmentH\x01\x88\x01\x01\x12&\n\x06payout\x18\x0b \x01(\x0b\x32\x11.psyche.v1.PayoutH\x02\x88\x01\x01\x12\x12\n\x05round\x18\x0c \x01(\x04H\x03\x88\x01\x01\x42\x07\n\x05_peerB\x0c\n\n_amendmentB\t\n\x07_payoutB\x08\n\x06_round*@\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x10\n\x0cROLE_TRAINER\x10\x01\x12\x10\n\x0cROLE_WITNESS\x10\x02*\xc5\x01\n\x06\x44\x65nial\x12\x16\n\x12\x44\x45NIAL_UNSPECIFIED\x10\x00\x12\x16\n\x12\x44\x45NIAL_NOT_INVITED\x10\x01\x12\x12\n\x0e\x44\x45NIAL_BLOCKED\x10\x02\x12\x12\n\x0e\x44\x45NIAL_EJECTED\x10\x03\x12\x14\n\x10\x44\x45NIAL_OTHER_RUN\x10\x04\x12\x11\n\rDENIAL_FORGED\x10\x05\x12\x12\n\x0e\x44\x45NIAL_EXPIRED\x10\x06\x12\x12\n\x0e\x44\x45NIAL_REVOKED\x10\x07\x12\x12\n\x0e\x44\x45NIAL_USED_UP\x10\x08*\x80\x02\n\x0bOwnerAction\x12\x1c\n\x18OWNER_ACTION_UNSPECIFIED\x10\x00\x12\x16\n\x12OWNER_ACTION_PAUSE\x10\x01\x12\x17\n\x13OWNER_ACTION_RESUME\x10\x02\x12\x14\n\x10OWNER_ACTION_BAN\x10\x03\x12\x17\n\x13OWNER_ACTION_INVITE\x10\x04\x12\x17\n\x13OWNER_ACTION_REWIND\x10\x05\x12\x16\n\x12OWNER_ACTION_AMEND\x10\x19\x12\x1a\n\x16OWNER_ACTION_MARK_PAID\x10\x1a\x12 \n\x1cOWNER_ACTION_DROP_FULL_MODEL\x10\x1c\"\x04\x08\x1b\x10\x1b*\x9a\x01\n\x05Phase\x12\x15\n\x11PHASE_UNSPECIFIED\x10\x00\x12\x1d\n\x19PHASE_WAITING_FOR_MEMBERS\x10\x01\x12\x10\n\x0cPHASE_WARMUP\x10\x02\x12\x0f\n\x0bPHASE_TRAIN\x10\x03\x12\x12\n\x0ePHASE_COOLDOWN\x10\x04\x12\x10\n\x0cPHASE_PAUSED\x10\x05\x12\x12\n\x0ePHASE_FINISHED\x10\x06\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'psyche.v1.membership_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ROLE']._serialized_start=1485
-  _globals['_ROLE']._serialized_end=1549
-  _globals['_DENIAL']._serialized_start=1552
-  _globals['_DENIAL']._serialized_end=1749
-  _globals['_OWNERACTION']._serialized_start=1752
-  _globals['_OWNERACTION']._serialized_end=2008
-  _globals['_PHASE']._serialized_start=2011
-  _globals['_PHASE']._serialized_end=2165
+  _globals['_ROLE']._serialized_start=1512
+  _globals['_ROLE']._serialized_end=1576
+  _globals['_DENIAL']._serialized_start=1579
+  _globals['_DENIAL']._serialized_end=1776
+  _globals['_OWNERACTION']._serialized_start=1779
+  _globals['_OWNERACTION']._serialized_end=2035
+  _globals['_PHASE']._serialized_start=2038
+  _globals['_PHASE']._serialized_end=2192
   _globals['_CAPABILITIES']._serialized_start=66
-  _globals['_CAPABILITIES']._serialized_end=205
-  _globals['_INVITATION']._serialized_start=207
-  _globals['_INVITATION']._serialized_end=299
-  _globals['_SIGNEDINVITATION']._serialized_start=301
-  _globals['_SIGNEDINVITATION']._serialized_end=381
-  _globals['_TICKET']._serialized_start=383
-  _globals['_TICKET']._serialized_end=451
-  _globals['_REVOCATION']._serialized_start=453
-  _globals['_REVOCATION']._serialized_end=510
-  _globals['_JOIN']._serialized_start=513
-  _globals['_JOIN']._serialized_end=818
-  _globals['_WITHDRAW']._serialized_start=820
-  _globals['_WITHDRAW']._serialized_end=876
-  _globals['_WARMUPDONE']._serialized_start=878
-  _globals['_WARMUPDONE']._serialized_end=966
-  _globals['_RECOUNT']._serialized_start=968
-  _globals['_RECOUNT']._serialized_end=1034
-  _globals['_AMENDMENT']._serialized_start=1037
-  _globals['_AMENDMENT']._serialized_end=1168
-  _globals['_PAYOUT']._serialized_start=1170
-  _globals['_PAYOUT']._serialized_end=1244
-  _globals['_OWNERORDER']._serialized_start=1247
-  _globals['_OWNERORDER']._serialized_end=1483
+  _globals['_CAPABILITIES']._serialized_end=232
+  _globals['_INVITATION']._serialized_start=234
+  _globals['_INVITATION']._serialized_end=326
+  _globals['_SIGNEDINVITATION']._serialized_start=328
+  _globals['_SIGNEDINVITATION']._serialized_end=408
+  _globals['_TICKET']._serialized_start=410
+  _globals['_TICKET']._serialized_end=478
+  _globals['_REVOCATION']._serialized_start=480
+  _globals['_REVOCATION']._serialized_end=537
+  _globals['_JOIN']._serialized_start=540
+  _globals['_JOIN']._serialized_end=845
+  _globals['_WITHDRAW']._serialized_start=847
+  _globals['_WITHDRAW']._serialized_end=903
+  _globals['_WARMUPDONE']._serialized_start=905
+  _globals['_WARMUPDONE']._serialized_end=993
+  _globals['_RECOUNT']._serialized_start=995
+  _globals['_RECOUNT']._serialized_end=1061
+  _globals['_AMENDMENT']._serialized_start=1064
+  _globals['_AMENDMENT']._serialized_end=1195
+  _globals['_PAYOUT']._serialized_start=1197
+  _globals['_PAYOUT']._serialized_end=1271
+  _globals['_OWNERORDER']._serialized_start=1274
+  _globals['_OWNERORDER']._serialized_end=1510
 # @@protoc_insertion_point(module_scope)

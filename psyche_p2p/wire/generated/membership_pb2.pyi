@@ -77,20 +77,22 @@ PHASE_PAUSED: Phase
 PHASE_FINISHED: Phase
 
 class Capabilities(_message.Message):
-    __slots__ = ("tokens_per_s", "memory_bytes", "device", "step_ms", "uplink_mbps", "environment")
+    __slots__ = ("tokens_per_s", "memory_bytes", "device", "step_ms", "uplink_mbps", "environment", "update_parameters")
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     STEP_MS_FIELD_NUMBER: _ClassVar[int]
     UPLINK_MBPS_FIELD_NUMBER: _ClassVar[int]
     ENVIRONMENT_FIELD_NUMBER: _ClassVar[int]
+    UPDATE_PARAMETERS_FIELD_NUMBER: _ClassVar[int]
     tokens_per_s: int
     memory_bytes: int
     device: str
     step_ms: int
     uplink_mbps: int
     environment: str
-    def __init__(self, tokens_per_s: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., device: _Optional[str] = ..., step_ms: _Optional[int] = ..., uplink_mbps: _Optional[int] = ..., environment: _Optional[str] = ...) -> None: ...
+    update_parameters: int
+    def __init__(self, tokens_per_s: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., device: _Optional[str] = ..., step_ms: _Optional[int] = ..., uplink_mbps: _Optional[int] = ..., environment: _Optional[str] = ..., update_parameters: _Optional[int] = ...) -> None: ...
 
 class Invitation(_message.Message):
     __slots__ = ("run_id", "inviter", "key", "expires_ms", "uses")

@@ -179,7 +179,12 @@ class Schedule:
         """Build a peer's join request, with the speed and the uplink that it states."""
         join = make_join(nonce, self.tier_of(peer), self.claimed_speed_of(peer), ticket)
         uplink_mbps = self.uplinks[peer] // 125 if self.uplinks else 0
-        stated = replace(join.capabilities, uplink_mbps=uplink_mbps, step_ms=self.step_ms_of(peer))
+        stated = replace(
+            join.capabilities,
+            uplink_mbps=uplink_mbps,
+            step_ms=self.step_ms_of(peer),
+            update_parameters=self.parameters,
+        )
         return replace(join, capabilities=stated)
 
     def step_ms_of(self, peer: int) -> int:
