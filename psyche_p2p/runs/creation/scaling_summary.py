@@ -14,6 +14,8 @@ from psyche_p2p.runs.creation.speedup import Prediction
 
 HELPFUL = 1.15
 """The smallest speedup that counts as a gain. Less is within the error of the prediction."""
+_LEAST_GROUP_GAIN = 1.05
+"""The gain in utilization from which groups of two are worth mentioning, despite their risk."""
 _MACHINE_COUNTS = (2, 3, 4, 6, 8, 12, 16, 24, 32)
 """The sample efficiency of more machines has not been measured."""
 _BANDWIDTHS_MBIT = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2500, 10_000)
@@ -34,6 +36,7 @@ def describe_scaling(config: RunConfig, planner: Planner, predicted: Prediction)
         f"{len(predicted.speeds)} machines compute {predicted.utilization:.0%} of the time"
     )
     yield "rounds", f"about {predicted.rounds:,}, each of {size}; {utilization}"
+    yield from _offer_smaller_groups(config, planner, predicted)
     yield from _describe_batch_growth(config, predicted)
     if rules.audit_permille and rules.has_ejections:
         undone = min(rules.intervals.count_undone_rounds(), predicted.rounds)
@@ -55,6 +58,19 @@ def _describe_useful_machines(config: RunConfig, planner: Planner, predicted: Pr
         limit = f"more than about {enough} machines like this add little"
         reached = f"{enough} reach a speedup of {speedups[enough]:.1f}"
         yield "", f"{limit} at {predicted.link_mbit:g} Mbit/s; {reached}"
+
+
+def _offer_smaller_groups(config: RunConfig, planner: Planner, predicted: Prediction) -> Lines:
+    """Say what groups of two reducers would gain, unless strangers may join or the size is set."""
+    if config.members.open or config.committee.group_size:
+        return
+    committee = config.committee.model_copy(update={"group_size": 2})
+    paired = planner.predict(config.model_copy(update={"committee": committee}))
+    if paired.utilization < _LEAST_GROUP_GAIN * predicted.utilization:
+        return
+    gain = f"--set committee.group_size=2 raises that to {paired.utilization:.0%}"
+    yield "", f"if all members trust each other, {gain},"
+    yield "", "but two of them could then forge a part of each round's update"
 
 
 def _describe_batch_growth(config: RunConfig, predicted: Prediction) -> Lines:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lab.bench.scaling.utilization import JOBS, list_figures, make_planner
+from lab.bench.scaling.utilization import JOBS, Cell, Variant, list_figures, make_planner
 
 from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import shipped_names, with_changes
@@ -117,7 +117,38 @@ def test_link_that_cannot_carry_the_model_gets_a_warning_with_one_that_can(
     assert advised.predict(advised.plan_preset()).speedup > 1
 
 
+@pytest.mark.parametrize(
+    ("peers", "changes", "bits"),
+    [(13, {}, 2), (14, {}, 1.2), (32, {"optimizer.bits": 2}, 2), (32, {"optimizer.bits": 4}, 4)],
+)
+def test_plan_expects_coarse_updates_of_many_peers_unless_the_bits_are_given(
+    peers: int, changes: dict[str, Any], bits: float
+) -> None:
+    assert f"({bits}-bit updates)" in describe(given(make_planner(JOBS["100M"], peers), changes))
+
+
+def test_plan_offers_groups_of_two_only_where_they_help_invited_members() -> None:
+    planner = make_planner(JOBS["100M"], 32)
+    ((key, size, percent),) = re.findall(
+        r"--set (\S+)=(2) raises that to (\d+%)", describe(planner)
+    )
+    advised = describe(given(planner, {key: int(size)}))
+    assert f"compute {percent} of the time" in advised
+    assert key not in advised
+    assert key not in describe(given(planner, {"members.open": True}))
+    assert key not in describe(make_planner(JOBS["100M"], 3))
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("model", "peers"), [("100M", 8), ("1.2B", 3)])
-def test_simulated_gpus_are_as_busy_as_planned(model: str, peers: int) -> None:
-    assert [figure for figure in list_figures(model, peers) if not figure.is_met] == []
+@pytest.mark.parametrize(
+    "cell",
+    [
+        Cell("100M", 8),
+        Cell("1.2B", 3),
+        Cell("100M", 8, Variant.MIXED),
+        Cell("100M", 3, Variant.WITNESS),
+    ],
+    ids=str,
+)
+def test_simulated_gpus_are_as_busy_as_planned(cell: Cell) -> None:
+    assert [figure for figure in list_figures(cell) if not figure.is_met] == []
