@@ -322,3 +322,17 @@ def test_a_witness_that_joins_later_hears_of_a_difference(world: World) -> None:
     witness = world.join(world.add(None))
     (report,) = world.until(lambda: witness.seen(events.DifferenceReported))
     assert report.bannable == (friend.id,)
+
+
+@pytest.mark.ci_cases("zeros")
+@pytest.mark.parametrize(
+    "attack",
+    [Attack.NEGATED, Attack.OTHER_TEXT, Attack.MASKED_BATCH],
+    ids=["negated", "other samples", "zeros"],
+)
+def test_coarse_updates_hide_no_cheater(world: World, attack: Attack) -> None:
+    founder, second, cheater = start_with_attacker(world, (0, 0, 0), OFTEN, "optimizer.bits=1.2")
+    world.until(lambda: founder.seen(events.Audited, verdict="pass"))
+    cheater.attack(attack)
+    expect_ejection(world, cheater)
+    assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}

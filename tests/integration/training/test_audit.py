@@ -13,6 +13,7 @@ from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_confi
 
 from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import Quantization
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.nn import precision as precisions
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.runs.creation.lora_defaults import with_quantization
@@ -119,3 +120,17 @@ def test_suspended_lora_replay_and_the_peers_own_work_do_not_disturb_each_other(
     config = make_pretrained_run(tmp_path, "qwen3", lora=4)
     places: dict[str, Any] = {"data_dir": tmp_path / "tokens", "base": str(tmp_path / "known")}
     check_interleaving(AuditedRun(tmp_path, config, (FP32, FP32), samples=4, **places))
+
+
+def test_coarse_bf16_work_of_32_local_steps_passes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(precisions, "FLOAT32_PARAMETERS", 0)
+    config = with_changes(make_config("muloco"), {"optimizer.local_steps": 32})
+    run = AuditedRun(tmp_path, config, (BF16,), bits=1.2, samples=32, shard_count=2)
+    for _ in range(2):
+        run.play()
+        result = run.audit()
+        assert result.outcome == "pass"
+        assert result.distance > 0, "the replay's precision must differ"
+    assert run.audit(0, run.train_on_other_samples(0, 32), tolerance=0.5).outcome == "fail"

@@ -34,7 +34,7 @@ class Run:
     bit_ms: int
     fixed_ms: int
     false_ms: int | None = None
-    """The turnaround and the transfer that the first member reports, if it is Byzantine."""
+    """The turnaround and the transfer that the first f members report, if they are Byzantine."""
     latency_ms: int = 0
     """The part of the fixed time that witnesses measure as transfer."""
 
@@ -51,8 +51,9 @@ class Run:
             world.turnarounds_ms = dict.fromkeys(members, turnaround_ms)
             world.transfers_ms = dict.fromkeys(members, self.latency_ms + transfer_ms)
             if self.false_ms is not None:
-                world.turnarounds_ms[members[0]] = self.false_ms
-                world.transfers_ms[members[0]] = self.false_ms
+                lies = dict.fromkeys(members[: opened.fault_bound], self.false_ms)
+                world.turnarounds_ms.update(lies)
+                world.transfers_ms.update(lies)
             world.wait(turnaround_ms / (depth + 1) / 1000)
             assert world.step()
             newest = world.state.open_rounds[-1]
@@ -364,3 +365,57 @@ def test_new_epoch_keeps_the_round_size() -> None:
     run.world.run_until(Phase.COOLDOWN)
     run.world.run_until(Phase.TRAIN)
     assert {opened.bits for opened in run.world.state.open_rounds} == {2}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("peers", "bit_ms", "optimizer", "expected"),
+    [
+        (14, 700, {}, [4, 2, 1.2]),
+        (14, 700, {"max_bits": 2}, [2, 1.2]),
+        (13, 700, {}, [4, 2]),
+        (14, 0, {"max_bits": 2}, [2]),
+        (14, 700, {"bits": 2}, [2]),
+        (14, 700, {"name": "adamw"}, [4, 2]),
+    ],
+)
+def test_updates_get_coarse_only_if_many_trainers_with_local_steps_wait_for_their_links(
+    peers: int, bit_ms: int, optimizer: dict[str, Any], expected: list[float]
+) -> None:
+    sizes = start("muloco", bit_ms=bit_ms, peers=peers, optimizer=optimizer).play(9)
+    assert [bits for bits, _ in groupby(bits for bits, _ in sizes)] == expected
+
+
+@pytest.mark.parametrize(
+    ("batches", "bits"), [([146] * 10 + [147] * 4, 1.2), ([100] * 8 + [5] * 24, 2), ([], 2)]
+)
+def test_trainers_count_for_coarse_updates_by_their_weight(batches: list[int], bits: float) -> None:
+    assert rules_of(make_config(optimizer={"name": "muloco"})).choose_lasting_bits(batches) == bits
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("bit_ms", "slowed"), [(0, 0), (700, 4)])
+def test_coarse_updates_end_on_a_faster_link_or_with_fewer_effective_trainers(
+    bit_ms: int, slowed: int
+) -> None:
+    fixed = {"max_batch_growth": 1}
+    run = start("muloco", bit_ms=700, peers=14, optimizer={"max_bits": 2}, rounds=fixed)
+    assert run.play(6)[-1] == (1.2, 1)
+    run.bit_ms = bit_ms
+    run.world.speeds = {member.peer: 200 for member in run.world.state.members[:slowed]}
+    assert run.list_changes(8) == [(1.2, 1), (2, 1)]
+
+
+@pytest.mark.slow
+def test_f_byzantine_witnesses_cannot_make_updates_coarse() -> None:
+    run = start("muloco", peers=16, optimizer={"max_bits": 2})
+    run.false_ms = FOREVER_MS
+    assert run.list_changes(4) == [(2, 1)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("peers", "bits"), [(8, 2), (14, 1.2)])
+def test_missed_deadline_makes_only_many_trainers_updates_coarse(peers: int, bits: float) -> None:
+    world = start("muloco", peers=peers).world
+    miss_deadline(world)
+    assert world.state.sizing.bits == bits

@@ -379,14 +379,20 @@ def test_turnaround_runs_from_the_opening_until_all_but_f_updates_are_held() -> 
     assert [attestation.turnaround_ms for attestation in published(Attestation, effects)] == [600]
 
 
-def test_transfer_is_the_longest_download_but_for_f() -> None:
+@pytest.mark.parametrize(("last_ms", "counted_ms"), [(200, 200), (300, 300), (1900, 300)])
+def test_f_slow_downloads_count_for_no_more_than_the_others(last_ms: int, counted_ms: int) -> None:
+    """The last update arrives with the second, queues behind it, or is served slowly on purpose."""
     bench = Bench()
     bench.member.start()
     bench.member.handle(UpdateTrained(bench.ours))
     effects = []
-    for signed, fetch_s in zip(bench.theirs, (0.2, 9.0, 0.1), strict=True):
-        effects += bench.member.handle(BlobHeld(signed, fetch_s))
-    assert [attestation.transfer_ms for attestation in published(Attestation, effects)] == [200]
+    now_ms = 0
+    for signed, fetch_ms in zip(bench.theirs, (100, 200, last_ms), strict=True):
+        effects += bench.member.wait(fetch_ms - now_ms)
+        effects += bench.member.handle(BlobHeld(signed, fetch_ms / 1000))
+        now_ms = fetch_ms
+    (attestation,) = published(Attestation, effects)
+    assert (attestation.transfer_ms, attestation.turnaround_ms) == (counted_ms, counted_ms)
 
 
 def test_nothing_is_attested_before_the_parameters_are_known() -> None:

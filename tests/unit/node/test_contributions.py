@@ -418,7 +418,7 @@ BAD_UPDATES: dict[str, tuple[Callable[[Harness], SealedBlob], str]] = {
     ),
     "impossible bit width": (
         forged(lambda data, _: b"\x09" + data[1:]),
-        "not a bit width of 1 to 8",
+        "not a known bit width",
     ),
     "cut short": (forged(lambda data, _: data[:-1]), "zstd: "),
     "trailing bytes": (forged(lambda data, _: data + b"\0"), "zstd: "),

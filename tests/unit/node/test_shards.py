@@ -302,7 +302,7 @@ def a_round_late(piece: SealedBlob) -> SealedBlob:
         (lambda pieces: [pieces[0], pieces[0]], "not that of the piece of shard 1"),
         (lambda pieces: [pieces[0], cut_short(pieces[1])], "the table lists"),
         (lambda pieces: [pieces[0], flip_bit(pieces[1])], "not what the table's hash says"),
-        (lambda pieces: [pieces[0], with_stripes(pieces[1], bytes(40))], "not a bit width"),
+        (lambda pieces: [pieces[0], with_stripes(pieces[1], b"\xff" * 40)], "known bit width"),
         (lambda pieces: [pieces[0], with_stripes(pieces[1], bytes(1 << 15))], "are possible"),
     ],
 )
@@ -329,6 +329,7 @@ def test_invalid_piece_is_refused_and_not_pinned(
         ({"norm": 1.2}, float, "at most 1.125 is allowed"),
         ({"norm": 1.2}, lambda true: true / 100, "the piece's norm is not what its index says"),
         ({"bits": 2}, float, "has 2 bits, the round has 4"),
+        ({"bits": 1.2}, float, "has 1.2 bits, the round has 4"),
     ],
 )
 def test_false_or_excessive_norm_and_other_bits_are_refused(

@@ -121,6 +121,20 @@ def test_distance_is_the_error_before_rounding_whatever_the_bits(bits: int, erro
     assert distance == pytest.approx(error, rel=0.1)
 
 
+def test_coarse_zeros_on_a_huge_grid_exceed_even_an_invited_trainers_tolerance() -> None:
+    """Most honest integers are zero too, so rounding explains more of this forgery than usual."""
+    model = make_config("muloco").model
+    generator = torch.Generator().manual_seed(0)
+    shapes = parameter_shapes(model)
+    exact = {name: torch.randn(shape, generator=generator) for name, shape in shapes.items()}
+    stripes = list_stripes(model)
+    zeros = [
+        Quantized(part.bits, np.full_like(part.codes_b, 255), np.zeros_like(part.integers_bk))
+        for part in quantize_update(exact, stripes, UNIVERSAL, 1.2, math.inf)
+    ]
+    assert measure_distance(zip(stripes, zeros, strict=True), exact, UNIVERSAL) > 0.6
+
+
 @each_optimizer
 @pytest.mark.parametrize("bits", [1, 4])
 def test_zeros_on_a_huge_grid_and_a_false_token_count_fail(
