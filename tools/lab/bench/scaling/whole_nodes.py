@@ -38,7 +38,7 @@ def _shrink(config: RunConfig, peers: int) -> RunConfig:
 
 
 def measure_whole_nodes(config: RunConfig, measured: Measurement, peers: int, seed: int) -> Result:
-    """Return a planned run's utilization and bit width, and a peer's upload in bits per parameter."""
+    """Return a planned run's utilization and bit width, and a peer's upload per parameter."""
     tiny = _shrink(config, peers)
     parameters = count_parameters(config.model)
     tokens_per_s = tiny.round_tokens / (config.rounds.global_batch_size * measured.sample_s)
