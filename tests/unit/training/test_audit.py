@@ -107,9 +107,9 @@ def test_honest_work_passes_and_other_samples_fail(tmp_path: Path, name: str, bi
         assert run.audit(1, run.train_on_other_samples(1, count)).outcome == "fail", count
 
 
-@pytest.mark.parametrize("bits", [1, 2, 4])
+@pytest.mark.parametrize("bits", [1, 1.2, 2, 4])
 @pytest.mark.parametrize("error", [0.05, 0.3])
-def test_distance_is_the_error_before_rounding_whatever_the_bits(bits: int, error: float) -> None:
+def test_distance_is_the_error_before_rounding_whatever_the_bits(bits: float, error: float) -> None:
     model, generator = make_config("adamw").model, torch.Generator().manual_seed(0)
     exact, noisy = {}, {}
     for name, shape in parameter_shapes(model).items():
