@@ -52,6 +52,21 @@ Called in a thread, because it reads and hashes the whole model.
 """
 
 
+def select_kept(
+    newest_first: Sequence[ParameterOffer], count: int, agreed: Container[int]
+) -> tuple[ParameterOffer, ...]:
+    """Return the `count` newest snapshots, but always the newest of a round in `agreed`.
+
+    While a tier's holders disagree, no new snapshot can be verified. A recount and a restart then
+    have only that one to begin with.
+    """
+    kept = tuple(newest_first[:count])
+    verifiable = next((offer for offer in newest_first if offer.param_round in agreed), None)
+    if verifiable is None or verifiable in kept:
+        return kept
+    return (*kept[:-1], verifiable)
+
+
 class ParameterOffers:
     """The snapshots that this peer offers to joining peers, and the tiers in demand (pure).
 
@@ -67,16 +82,17 @@ class ParameterOffers:
         self._asked_at: dict[Tier, float] = {}
         self._made: deque[BlobHash] = deque(maxlen=_REMEMBERED)
 
-    def offer(self, new: ParameterOffer) -> tuple[ParameterOffer, ...]:
-        """Offer a stored blob, and return the displaced offers whose blobs may be evicted."""
+    def offer(self, new: ParameterOffer, agreed: Container[int] = ()) -> tuple[ParameterOffer, ...]:
+        """Offer a stored blob, and return the displaced offers whose blobs may be evicted.
+
+        `agreed` are the rounds for which the log has a root.
+        """
         self._made.append(new.blob_hash)
         others = [offer for offer in self._offers.get(new.tier, ()) if offer != new]
         newest_first = sorted([new, *others], key=lambda offer: offer.param_round, reverse=True)
-        self._offers[new.tier] = tuple(newest_first[:KEPT_PER_TIER])
+        self._offers[new.tier] = select_kept(newest_first, KEPT_PER_TIER, agreed)
         # A blob must stay if another offer still names it.
-        return tuple(
-            offer for offer in newest_first[KEPT_PER_TIER:] if not self.is_public(offer.blob_hash)
-        )
+        return tuple(offer for offer in newest_first if not self.is_public(offer.blob_hash))
 
     def withdraw(self, blob_hash: BlobHash) -> None:
         """Stop offering a blob that is corrupted or belongs to an abandoned branch."""

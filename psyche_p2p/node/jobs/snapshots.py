@@ -35,7 +35,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
     describe_tokenizer_files,
     split_tokenizer_files,
 )
-from psyche_p2p.net.download.parameters import ParameterOffers
+from psyche_p2p.net.download.parameters import ParameterOffers, select_kept
 from psyche_p2p.node.jobs.contributions import Contributions
 from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS, POINTS_SHARE
 from psyche_p2p.optim.replica import STATE_PREFIX, compute_optimizer_roots
@@ -71,11 +71,13 @@ class Snapshots:
         store: BlobStore,
         tier: Tier,
         offers: ParameterOffers,
+        history: RoundHistory,
     ) -> None:
         self._path = path
         self._store = store
         self.tier = tier
         self._offers = offers
+        self._history = history
         self._own = [
             offer
             for offer in read_offers(path)
@@ -83,7 +85,7 @@ class Snapshots:
         ]
         """The snapshots of this peer's tier, newest first."""
         for offer in self._own:
-            offers.offer(offer)
+            offers.offer(offer, history.agreed_roots)
 
     @property
     def own(self) -> tuple[ParameterOffer, ...]:
@@ -92,7 +94,8 @@ class Snapshots:
     @property
     def oldest_round(self) -> RoundIndex | None:
         """The round of the oldest snapshot kept for restarts. Older rewind points do not count."""
-        return self._own[:KEPT_SNAPSHOTS][-1].param_round if self._own else None
+        kept = select_kept(self._own, KEPT_SNAPSHOTS, self._history.agreed_roots)
+        return kept[-1].param_round if kept else None
 
     def wanted_tiers(self) -> frozenset[Tier]:
         """Return the tiers that peers have requested recently."""
@@ -111,16 +114,18 @@ class Snapshots:
     def add(self, offer: ParameterOffer, points: Container[RoundIndex]) -> None:
         """Offer a new snapshot, and unpin the ones that it replaces.
 
-        Of this peer's own tier, the `KEPT_SNAPSHOTS` newest stay, and so do the snapshots at the
+        Of this peer's own tier, those of `select_kept` stay, and so do the snapshots at the
         rounds in `points`, as far as there is room.
         """
         self._store.pin(offer.blob_hash, offer.param_round)
-        replaced = list(self._offers.offer(offer))
+        agreed = self._history.agreed_roots
+        replaced = list(self._offers.offer(offer, agreed))
         if offer.tier == self.tier:
             # Highest round first. If two are of the same round, the one being added comes first.
             known = sorted({offer, *self._own}, key=lambda own: (-own.param_round, own != offer))
             lasting = self._choose_lasting(known, points)
-            self._own = [old for old in known if old in lasting or old in known[:KEPT_SNAPSHOTS]]
+            kept = select_kept(known, KEPT_SNAPSHOTS, agreed)
+            self._own = [old for old in known if old in lasting or old in kept]
             replaced += [old for old in known if old not in self._own]
             _write(self._path, self._own)
             for old in known:
@@ -138,8 +143,9 @@ class Snapshots:
 
         A full store then evicts those for the new one, instead of the updates of auditable rounds.
         """
+        staying = select_kept(self._own, KEPT_SNAPSHOTS - 1, self._history.agreed_roots)
         for old in self._own[KEPT_SNAPSHOTS - 1 :]:
-            if old.param_round not in points:
+            if old.param_round not in points and old not in staying:
                 self._store.unpin(old.blob_hash, ALWAYS)
                 self._store.unpin(old.blob_hash, old.param_round)
 
@@ -327,7 +333,7 @@ class SnapshotPolicy:
         """Return whether a new snapshot may replace a tier's last; delete a last that is useless.
 
         It may once the log has agreed on the root of either. Until then it would displace the
-        snapshot before the last, from which a recount starts if the tier's holders disagree.
+        last just before that can be verified.
         """
         last = self._snapshots.find_last(tier)
         history = self._history

@@ -67,3 +67,11 @@ def test_tier_requests_expire() -> None:
     assert offers.wanted_tiers() == {2}
     clock.advance_ms(6_000)
     assert offers.wanted_tiers() == frozenset()
+
+
+def test_newest_snapshot_with_an_agreed_root_outlasts_a_dispute() -> None:
+    offers = ParameterOffers(ManualClock())
+    for number in range(1, 6):
+        offers.offer(offer(0, number), agreed={1, 2})
+    assert offers.current() == (offer(0, 5), offer(0, 2))
+    assert offers.offer(offer(0, 6), agreed={1, 2, 6}) == (offer(0, 2),)

@@ -29,6 +29,7 @@ from psyche_p2p.common.ids import (
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.coordinator.rewinds import MAX_POINTS
 from psyche_p2p.coordinator.state.intervals import LONGEST
+from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import (
@@ -237,7 +238,9 @@ def test_rewind_points_get_half_of_the_store_and_the_initial_one_comes_first(
 ) -> None:
     """Regardless of how many snapshots joining peers request. The log thins out round 32."""
     store = BlobStore.open(tmp_path / "store", store_bytes)
-    snapshots = Snapshots(tmp_path / "snapshots", store, TIER, ParameterOffers(ManualClock()))
+    snapshots = Snapshots(
+        tmp_path / "snapshots", store, TIER, ParameterOffers(ManualClock()), RoundHistory()
+    )
     blobs = {RoundIndex(index): BlobHash(bytes([index]) * 32) for index in range(0, 112, 4)}
     for index, blob in blobs.items():
         points = [p for p in blobs if p % 32 == 0 and (p != 32 or index < 100)]
@@ -304,7 +307,7 @@ def test_small_store_does_not_stall_the_run(tmp_path: Path, update_bytes: int) -
     """A refused update would be missing from its round, and a refused snapshot frees nothing."""
     store = BlobStore.open(tmp_path / "store", 1_000_000)
     offers = ParameterOffers(ManualClock())
-    snapshots = Snapshots(tmp_path / "snapshots", store, TIER, offers)
+    snapshots = Snapshots(tmp_path / "snapshots", store, TIER, offers, RoundHistory())
     for index in range(3 * LONGEST.short_rounds):
         if index % LONGEST.short_rounds == 0:
             blob = store.add(make_large(300_000, index))

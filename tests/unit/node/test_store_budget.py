@@ -13,6 +13,7 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.rewinds import find_first_auditable, find_point, note_points
+from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.net.download.parameters import ParameterOffers
@@ -60,7 +61,9 @@ def download(store: BlobStore, size_bytes: float, seed: int) -> BlobHash:
 def test_a_full_store_keeps_every_point_and_auditable_round(tmp_path: Path, peers: int) -> None:
     """Seven and eleven peers store the most. An epoch ends with a snapshot every third round."""
     store = BlobStore.open(tmp_path / "store", choose_store_bytes(LLAMA_1B) // _SCALE)
-    snapshots = Snapshots(tmp_path / "snapshots", store, Tier(0), ParameterOffers(ManualClock()))
+    snapshots = Snapshots(
+        tmp_path / "snapshots", store, Tier(0), ParameterOffers(ManualClock()), RoundHistory()
+    )
     state = replace(World.start(make_config(), 1).state, rules=rules_of(LLAMA_1B))
     # With shards: the peer's own update, the sums, its pieces of the others', and audited work.
     updates = peers if peers < 8 else 2 + (peers - 1) / (peers // 4) + 0.1
