@@ -149,6 +149,7 @@ def apply_rewind(state: State, command: Rewind, verify: Verify) -> State:
         closed_rounds=(empty_round,),
         param_round=after,
         param_roots=point.param_roots,
+        certified_roots=0,  # a point does not record who signed its roots
         trained_samples=point.trained_samples,
         data_index=point.data_index,
         returned_batches=point.returned_batches,

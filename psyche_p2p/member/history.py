@@ -8,10 +8,8 @@ from typing import Any
 
 from psyche_p2p.common.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.coordinator import UNHELD, State
-from psyche_p2p.coordinator.state.committee import get_present
 from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.coordinator.state.ledger import Ledger
-from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.wire.records import ClosedRound, RewindPoint, RewindRound, Slot
 
@@ -32,7 +30,7 @@ class AgreedRoots:
     tokens: int
     """The tokens of the budget that these parameters have been trained on."""
     certified: int
-    """The number of roots, smallest model first, that more than f voters signed."""
+    """The number of roots, smallest model first, that an honest voter must have signed."""
     accounts: Ledger
     """The points that peers had earned by that block."""
 
@@ -51,7 +49,6 @@ class RoundHistory:
         self.intervals = LONGEST
         self.known_round = RoundIndex(0)
         """The first round that this history has seen: it may begin at an anchor."""
-        self._previous: State | None = None
         self.closed_count = RoundIndex(0)
         """The number of closed rounds."""
         self.start_round = RoundIndex(0)
@@ -70,7 +67,7 @@ class RoundHistory:
         self.closed_count = state.closed_count
         self.rewind_points = state.rewind_points
         self.rewinds = state.rewinds
-        if self._previous is None:
+        if not self._progress:  # the first state
             self.start_round = state.rules.first_round
             self.intervals = state.rules.intervals
             self.known_round = state.closed_count
@@ -89,11 +86,10 @@ class RoundHistory:
                 roots=state.param_roots,
                 first_sample=first_sample,
                 tokens=tokens,
-                certified=_count_certified(self._previous or state),
+                certified=state.certified_roots,
                 accounts=state.accounts,
             )
             _keep_last(self._agreed)
-        self._previous = state
 
     def agreement(self, param_round: RoundIndex) -> AgreedRoots | None:
         """Return the agreed roots after this many rounds, or None if the log has none."""
@@ -211,20 +207,6 @@ class RoundHistory:
         _keep_last(self._growths)
         _keep_last(self._progress)
         _keep_last(self._epochs)
-
-
-def _count_certified(before: State) -> int:
-    """Count the tiers whose root needs more than f signatures in the block after this state.
-
-    A quorum of a tier's holders on the committee settles its root, and they may be very few.
-    """
-    head = before.head_round
-    committee = get_present(before, before.closing_committee if head is None else head.committee)
-    signers = committee.intersection(member.peer for member in before.root_signers)
-    return sum(
-        bool(holders) and compute_quorum(len(holders)) > max_faulty(len(committee))
-        for holders in before.holders_among(signers)
-    )
 
 
 def _keep_last(table: dict[RoundIndex, Any], most: int = _KEPT_ROOTS) -> None:

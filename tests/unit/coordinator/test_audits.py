@@ -135,6 +135,26 @@ def test_only_an_owners_founder_convicts_alone_and_only_without_other_judges(
     assert account_of(world, accused).is_banned == is_convicted
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("holders", "signers", "is_convicted"),
+    [
+        (4, (FOUNDER, JUDGE), True),
+        (4, (JUDGE, FOUNDER), True),
+        (4, (FOUNDER,), False),
+        (4, (JUDGE, PEERS[3]), False),
+        (5, (FOUNDER, JUDGE), False),
+    ],
+)
+def test_owners_peer_breaks_only_a_tie_that_colluders_can_cause(
+    holders: int, signers: tuple[PeerId, ...], is_convicted: bool
+) -> None:
+    """Of seven voters, the cheater and one judge may collude. But so may two accusers."""
+    world = start((0,) * holders + (1,) * (7 - holders), run=OWNED)
+    record(world, signers, failure())
+    assert account_of(world, CHEAT).is_banned == is_convicted
+
+
 def test_the_last_voter_is_convicted_only_once_it_can_be_ejected() -> None:
     """A conviction ends all audits of a trainer, so it must not outlast one."""
     world = grow(2, OWNED)

@@ -274,6 +274,51 @@ def test_one_byzantine_holder_does_not_block_closing_the_epoch() -> None:
     assert world.state.param_roots == param_roots(2)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("root", [FALSE_ROOT, UNHELD], ids=["forged", "erased"])
+def test_f_holders_settle_no_root_by_leaving_out_an_invited_one(root: ParamRoot) -> None:
+    def collude(world: World) -> Statements:
+        false = (*param_roots(world.state.closed_count)[:2], root)
+        world.dead.add(peer(1))
+        return with_roots(world, {peer(2): false, peer(3): false})
+
+    world = training(0, 0, 0, 1, 1, 1, 1, rounds=1)
+    world.wait(100)
+    assert settle(world, collude(world)).param_root != root
+    world = cooling(0, 0, 0, 1, 1, 1, 1)
+    attestations = sorted(collude(world).attestations, key=lambda signed: signed.sender)
+    assert make_close_epoch(world.state, attestations, ()) is None
+    signatures = tuple(PeerSignature(signed.sender, signed.signature) for signed in attestations)
+    with pytest.raises(Rejected, match="tier 0 may all be faulty"):
+        world.decide(CloseEpoch(world.state.epoch, (*param_roots(2)[:2], root), signatures))
+
+
+@pytest.mark.slow
+def test_silent_voter_does_not_let_f_others_recount_alone() -> None:
+    world = cooling(0, 0, 0, 1, 1, 1, 1)
+    world.state = replace(world.state, closing_committee=tuple(map(peer, range(1, 7))))
+    statement = recount_statement(world.state, param_roots(2))
+    recounts = [world.sign(peer(index), statement) for index in (4, 5, 6)]
+    assert make_close_epoch(world.state, (), recounts[:2]) is None
+    command = make_close_epoch(world.state, (), recounts)
+    assert command is not None
+    assert world.decide(command).certified_roots == ROOTS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("tiers", "certified"),
+    [((0,), 3), ((0, 1), 3), ((0, 1, 1), 2), ((0, 0, 1, 1), 3), ((0, 1, 2, 2, 2, 2, 2), 1)],
+)
+def test_root_is_certified_by_a_decider_or_by_two_and_more_than_f_voters(
+    tiers: tuple[int, ...], certified: int
+) -> None:
+    world = cooling(*tiers)
+    assert world.state.certified_roots == certified
+    world.run_until(Phase.FINISHED)
+    assert world.state.certified_roots == certified
+
+
 def test_holders_outside_the_closing_committee_attest_tiers_that_it_lacks() -> None:
     world = cooling(0, 0, 1, None, None)
     world.state = replace(world.state, closing_committee=(peer(3), peer(4), peer(5)))

@@ -91,6 +91,9 @@ class ByzantineDriver(Driver):
         if self.attack is Attack.FALSE_ACCUSER and isinstance(message, AuditEnded):
             found = message.verdict and replace(message.verdict, is_failed=True)
             message = replace(message, verdict=found)
+        if self.attack is Attack.FALSE_PASS and isinstance(message, AuditEnded):
+            found = message.verdict and replace(message.verdict, is_failed=False)
+            message = replace(message, verdict=found)
         if self.attack is Attack.FALSE_PARAMETERS and isinstance(message, ParametersChanged):
             false = {index: with_false_root(roots) for index, roots in message.roots.items()}
             message = replace(message, roots=false)

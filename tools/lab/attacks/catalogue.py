@@ -146,6 +146,7 @@ ON_REAL_PEERS = (
     Attack.FALSE_SIZE,
     Attack.SILENT_ONCE_WARM,
     Attack.FALSE_ACCUSER,
+    Attack.FALSE_PASS,
     *_span(Attack.JOIN_FLOOD, Attack.FALSE_TARGETS),
     Attack.EQUIVOCATING_TRAINER,
     Attack.BAD_TEACHER,

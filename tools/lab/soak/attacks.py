@@ -16,6 +16,7 @@ _LEFT_OUT = {
     Attack.BAD_TEACHER,  # the soak has no teachers
     Attack.FALSE_TARGETS,
     Attack.FALSE_ACCUSER,  # nor audits
+    Attack.FALSE_PASS,
     Attack.HUGE_SCALES,  # to the protocol, these are like BEYOND_BOUND
     Attack.WRONG_BITS,
     Attack.WRONG_LENGTH,

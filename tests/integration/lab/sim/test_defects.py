@@ -30,7 +30,7 @@ from psyche_p2p.coordinator import (
     transition,
 )
 from psyche_p2p.coordinator.mempool import Mempool
-from psyche_p2p.coordinator.state import payouts
+from psyche_p2p.coordinator.state import payouts, roots
 from psyche_p2p.coordinator.state import replicated as state
 from psyche_p2p.coordinator.state.signed import require_signed
 from psyche_p2p.wire import Attestation
@@ -207,7 +207,7 @@ DEFECTS = (
     ),
     Defect(
         "a root settled without a quorum of its tier",
-        ((state, "compute_quorum", lambda _size: 1),),
+        ((roots, "is_settling", lambda _state, signers, _holders: len(signers) == 1),),
         _simulate_attacker(Attack.FALSE_PARAMETERS),
     ),
     Defect(
