@@ -53,6 +53,11 @@ def describe_failed_audit(audit: Audited) -> str:
     return f"a replay of round {audit.round} gave a relative error of {audit.distance:.2f}"
 
 
+def warn_of_failed_audit(audit: Audited) -> str:
+    """Say what a failed audit means for a result, if no conviction has followed it."""
+    return f"{describe_failed_audit(audit)}, and its updates may still be in the run's weights"
+
+
 def advise_ban(peer: PeerId, failed_round: int) -> str:
     """Return the owner's command that ejects a cheater and undoes its work."""
     return f"psyche-peer run ban {peer} --failed-round {failed_round}"

@@ -6,11 +6,13 @@ import pytest
 from lab.attacks.catalogue import Attack
 from lab.virtual.machine import Machine
 from lab.virtual.promises import require_final_model
-from lab.virtual.scenes import lasting, start_run, start_with_attacker, tiny_run
+from lab.virtual.scenes import lasting, start_run, start_with_attacker, tiny_run, until_rewound
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import Rejected
+from psyche_p2p.node.storage.home import OWNER_KEY
+from tests.support.cli.terminal import Terminal
 
 _CLOSE_POINTS = (
     "committee.audit_fraction=0.2",
@@ -67,3 +69,32 @@ def test_one_colluder_among_three_judges_cannot_veto_a_conviction(world: World) 
     world.start_run(tiny_run(_OFTEN, lasting(3)))
     with pytest.raises(Rejected, match="ejected"):
         world.until_exit(cheater)
+
+
+def test_holder_that_cannot_convict_an_uninvited_cheater_stays_and_tells_the_owner(
+    world: World,
+) -> None:
+    founder, holder, _ = start_run(world, (0, 0, 1), _OFTEN, "members.open=true")
+    world.until_round(0)
+    cheater = world.add()
+    cheater.turn_byzantine()
+    cheater.start(bootstrap=(holder.address,))
+    world.until_training(cheater)
+    owner = Terminal(world, founder)
+    owner.stop()
+    cheater.attack(Attack.NEGATED)
+    world.until(lambda: holder.seen(events.Accused, peer=cheater.id))
+    world.until_training(holder)
+
+    holder.interrupt()
+    assert f"Failed an audit  {cheater}: a replay of round" in Terminal(world, holder).finish()
+    (card,) = holder.options.home.glob("runs/*/model/README.md")
+    assert f"**Warning:** {cheater} failed an audit" in card.read_text()
+
+    holder.start()
+    founder.start()
+    ban = owner.read("run ban")
+    assert founder.has_logged("is accused of cheating")
+    cheater.kill()
+    owner.enter(f"{ban} {owner.home} --key {world.folder / OWNER_KEY}")
+    until_rewound(world, founder, holder)
