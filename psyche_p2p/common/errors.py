@@ -10,6 +10,7 @@
     |   |-- ModelError         a checkpoint, schema or tensor that does not fit
     |   |   `-- TrainingSpoiled
     |   |       |-- LossDiverged   a loss that is not finite, or far too high
+    |   |       |-- RootContradicted  the log has a root that may be forged
     |   |       `-- AuditFailed    a cheater that too few peers can convict
     |   |-- DataError          training data that is missing or not what the manifest says
     |   |-- DivergenceError    this machine keeps computing other parameters than the run
@@ -124,6 +125,12 @@ class LossDiverged(TrainingSpoiled):
 
 class AuditFailed(TrainingSpoiled):
     """A trainer failed its audit, and too few peers can confirm that to eject it."""
+
+    exit_code = ExitCode.INVALID
+
+
+class RootContradicted(TrainingSpoiled):
+    """Too few peers signed a root that contradicts ours, and our recount does not confirm it."""
 
     exit_code = ExitCode.INVALID
 

@@ -22,7 +22,7 @@ class DivergenceStreak:
     machine computes, and a slow download is no evidence of health.
 
     A divergence counts only if an honest voter signed both the snapshot's root and the root that
-    contradicts ours. Otherwise the sole holder of a tier could stop honest peers with false roots.
+    contradicts ours. Otherwise the fault need not be this machine's.
     """
 
     def __init__(self, history: RoundHistory) -> None:

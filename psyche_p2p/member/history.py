@@ -108,6 +108,21 @@ class RoundHistory:
         agreed = self._agreed.get(param_round)
         return agreed is not None and place < agreed.certified
 
+    def is_certified_after(self, param_round: int, place: int) -> bool:
+        """Return True if an honest voter signed root number `place` in each later agreement."""
+        return all(self.is_certified(index, place) for index in self._agreed if index > param_round)
+
+    def find_doubtful(self, ours: Mapping[RoundIndex, Roots]) -> RoundIndex | None:
+        """Return the round of our first mismatch, if the log's root there may be the false one."""
+        difference = self.find_difference(ours)
+        if difference is None:
+            return None
+        param_round, root, _ = difference
+        place = ours[param_round].index(root)
+        if self.is_certified(param_round, place) or self.is_undone(param_round):
+            return None
+        return param_round
+
     @property
     def agreed_through(self) -> RoundIndex:
         """The latest round count for which the log has agreed roots."""
