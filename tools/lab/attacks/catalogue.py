@@ -67,6 +67,8 @@ class Attack(Enum):
     """Accuses every peer that it audits, and signs every accusation."""
     FALSE_PASS = "false-pass"
     """Passes all work that it audits, and signs no accusation."""
+    FALSE_FULL_MODEL = "false-full-model"
+    """Attests to a false root of tier 0 alone, which narrower peers cannot contradict."""
     WITHHELD_PIECES = "withheld-pieces"
     """Serves pieces of its update to no peer, to one reducer, or to all but their reducers."""
     FALSE_RECEIPT = "false-receipt"

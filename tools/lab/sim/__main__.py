@@ -22,6 +22,7 @@ from lab.sim.schedule import (
     DISTILLATION_ATTACKS,
     SHARD_ATTACKS,
     Schedule,
+    collusion_schedule,
     conviction_schedule,
     random_schedule,
     return_schedule,
@@ -41,6 +42,7 @@ _LONG_LIMIT_MS = 4 * 3_600_000
 PROGRESS_S = 2.0
 _KINDS = {
     "convictions": conviction_schedule,
+    "collusions": collusion_schedule,
     "shards": sharded_schedule,
     "returns": return_schedule,
 }
@@ -101,6 +103,12 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
     "kind",
     flag_value="convictions",
     help="With --random: runs of 4 to 9 peers that test ejections and rollbacks.",
+)
+@click.option(
+    "--collusions",
+    "kind",
+    flag_value="collusions",
+    help="With --random: runs of 4 to 10 peers in which holders and judges of tier 0 collude.",
 )
 @click.option(
     "--shards",

@@ -71,9 +71,11 @@ class ByzantinePeer(SimPeer):
     ) -> None:
         if unknown := [attack.value for attack in attacks if attack not in SIMULATED]:
             raise ValueError(f"the simulator cannot carry out the attacks {unknown}")
-        super().__init__(
-            world, index, FalseKeys(keys) if Attack.FALSE_PARAMETERS in attacks else keys, disk
-        )
+        if Attack.FALSE_PARAMETERS in attacks:
+            keys = FalseKeys(keys, first_false=0)
+        elif Attack.FALSE_FULL_MODEL in attacks:
+            keys = FalseKeys(keys, first_false=duties.MAX_TIER)
+        super().__init__(world, index, keys, disk)
         self._attacks = frozenset(attacks)
         self._data: ByzantineDataPlane = ByzantineDataPlane(
             self, keys.peer, world.shards, self._attacks
@@ -359,6 +361,8 @@ class FalseKeys:
     """
 
     true: Keys
+    first_false: int
+    """The index of the first root that is false."""
 
     @property
     def peer(self) -> PeerId:
@@ -369,13 +373,14 @@ class FalseKeys:
 
     def seal(self, message: Any) -> Envelope:
         if isinstance(message, Attestation):
-            false = duties.false_roots(message.param_roots)
+            false = duties.false_roots(message.param_roots, self.first_false)
             most_ms = (1 << 32) - 1
             message = replace(
                 message, param_roots=false, turnaround_ms=most_ms, transfer_ms=most_ms
             )
         if isinstance(message, Recount):
-            message = replace(message, param_roots=duties.false_roots(message.param_roots))
+            false = duties.false_roots(message.param_roots, self.first_false)
+            message = replace(message, param_roots=false)
         return self.true.seal(message)
 
 

@@ -51,9 +51,9 @@ def count_roots(tier: int | None) -> int:
     return 0 if tier is None else MAX_TIER - tier + 1
 
 
-def false_roots(roots: tuple[ParamRoot, ...]) -> tuple[ParamRoot, ...]:
-    """Return wrong roots for every tier, equal for all attackers so that they collude."""
-    return tuple(ParamRoot(hash_bytes(root)) for root in roots)
+def false_roots(roots: tuple[ParamRoot, ...], first: int) -> tuple[ParamRoot, ...]:
+    """Falsify the roots from index `first` on, alike for all attackers so that they collude."""
+    return roots[:first] + tuple(ParamRoot(hash_bytes(root)) for root in roots[first:])
 
 
 def make_join(

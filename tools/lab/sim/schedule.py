@@ -309,6 +309,38 @@ def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
     )
 
 
+def collusion_schedule(seed: int, rounds: int = 4) -> Schedule:
+    """Draw a schedule in which f attackers are at least half of the full model's holders.
+
+    They sign one false root, or judge as one while the first of them cheats, or do both. One honest
+    holder has no fault, since the attackers would decide the root without it.
+    """
+    rng = random.Random(f"collusions {seed}")
+    count = rng.choice((4, 7, 7, 7, 10))
+    drawn = random_schedule(seed, count, max_faulty(count), rounds)
+    attackers = sorted(drawn.byzantine_indices)
+    honest = [index for index in range(count) if index not in attackers]
+    holders = attackers + honest[: rng.randint(1, len(attackers))]
+    judging = rng.choice((Attack.FALSE_PASS, Attack.FALSE_ACCUSER))
+    shared = rng.choice(
+        [(Attack.FALSE_FULL_MODEL,), (judging,), (Attack.FALSE_FULL_MODEL, judging)]
+    )
+    attacks = dict.fromkeys(attackers, shared)
+    if judging in shared:
+        attacks[attackers[0]] = (*shared, Attack.FALSE_WORK)
+    return replace(
+        drawn,
+        links=replace(drawn.links, loss=min(drawn.links.loss, 0.02)),
+        byzantine=tuple(attacks.items()),
+        faults=tuple(fault for fault in drawn.faults[:1] if honest[0] not in fault.peers),
+        tiers=tuple(0 if index in holders else rng.choice((1, 2, None)) for index in range(count)),
+        checks_determinism=False,
+        has_real_signatures=False,
+        abstainers=(),
+        audit_fraction=0.5,
+    )
+
+
 def sharded_schedule(seed: int, rounds: int = 4) -> Schedule:
     """Draw a schedule with groups of four, whose attackers aim at sharded aggregation.
 
@@ -509,6 +541,7 @@ def _random_links(rng: random.Random) -> LinkModel:
 def _random_attacks(rng: random.Random, apart: random.Random) -> tuple[Attack, ...]:
     younger = (
         Attack.FALSE_PARAMETERS,
+        Attack.FALSE_FULL_MODEL,
         *DISTILLATION_ATTACKS,
         *PRESENCE_ATTACKS,
         *STATEMENT_ATTACKS,

@@ -10,6 +10,7 @@ from lab.sim.schedule import (
     Fault,
     FaultKind,
     Schedule,
+    collusion_schedule,
     conviction_schedule,
     random_schedule,
     return_schedule,
@@ -65,6 +66,14 @@ def test_runs_keep_the_invariants_and_finish_through_rewinds(rounds: int, count:
         again = f"tools/sim --random --convictions --rounds {rounds} --seed {world.schedule.seed}"
         assert (result.violations, result.is_finished) == ((), True), again
     assert any(world.peers[0].state.rewinds for world in worlds)
+
+
+@pytest.mark.slow
+def test_runs_keep_the_invariants_and_finish_when_holders_and_judges_collude() -> None:
+    for seed in range(max(4, COUNT // 10)):
+        result = World(collusion_schedule(seed)).run(5 * LIMIT_MS)
+        again = f"tools/sim --random --collusions --seed {seed}"
+        assert (result.violations, result.is_finished) == ((), True), again
 
 
 @pytest.mark.slow
