@@ -201,6 +201,17 @@ def test_false_targets_convict_the_teacher_and_not_its_student(world: World) -> 
     world.expect_one_root()
 
 
+def test_last_audit_of_a_teacher_covers_its_targets_beside_its_honest_update(world: World) -> None:
+    """It lies in the last 20 rounds, in which no routine audit ends."""
+    changes = lasting(32), "distillation.enabled=true", "committee.audit_fraction=0.001"
+    founder, _, teacher = start_with_attacker(world, (0, 1, 0), *changes)
+    world.until_round(11)
+    teacher.attack(Attack.FALSE_TARGETS)
+    (audit,) = world.until(lambda: founder.seen(events.Audited, peer=teacher.id))
+    assert (audit.work, audit.verdict) == ("targets", "fail")
+    expect_ejection(world, teacher)
+
+
 def test_a_trainer_that_no_member_can_audit_finishes_and_is_named(world: World) -> None:
     founder, *_ = start_run(world, (0, 1, 1), lasting(4))
     result = world.until_exit(founder)

@@ -45,12 +45,17 @@ class Harness:
     """An auditor, and fakes of its member, its inputs and its trainer."""
 
     def __init__(
-        self, closed: int = 6, tiers: tuple[int, ...] = (0, 0, 0, 0), share: float = 0.05
+        self,
+        closed: int = 6,
+        tiers: tuple[int, ...] = (0, 0, 0, 0),
+        share: float = 0.05,
+        **sections: Any,
     ) -> None:
         self.config = make_config(
             run={"total_rounds": 1000},
             rounds={"equal_batches": False, "epoch_s": 10_000.0},
             committee={"audit_fraction": share},
+            **sections,
         )
         speeds = {index: 4000 if index == 2 else 1000 for index in range(1, len(tiers) + 1)}
         joins = {i: make_join(tier=tiers[i - 1], tokens_per_s=s) for i, s in speeds.items()}
@@ -351,3 +356,34 @@ async def test_failure_that_too_few_can_confirm_ends_the_auditor() -> None:
     harness.auditor.add(AuditAtOnce(SECOND, work_of(SECOND)))
     found = await asyncio.wait_for(harness.auditor.run(), ROUND_S)
     assert found == replace(work_of(SECOND), is_failed=True)
+
+
+# Teachers
+
+
+@pytest.mark.parametrize("teachers", [[], [SECOND]], ids=["tier 0", "named"])
+async def test_alarm_about_a_student_audits_its_teacher_unless_that_is_named(
+    teachers: list[PeerId], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness = Harness(
+        tiers=(0, 0, 1, 0),
+        distillation={"enabled": True, "targets_wait_s": 5.0, "teachers": teachers},
+    )
+    monkeypatch.setattr(harness, "store", None, raising=False)
+    monkeypatch.setattr("psyche_p2p.node.jobs.auditor.measure_cosines", lambda *_: {THIRD: 0.0})
+    harness.auditor.suspicion.on_loss_jump()
+    async with harness.running():
+        await harness.auditor.watch(harness.state.closed_rounds[-1])
+        await asyncio.sleep(ROUND_S)
+    expected = ["update"] if teachers else ["update", "targets"]
+    assert [audit.work for audit in harness.audits] == expected
+
+
+async def test_teacher_passes_its_last_audit_with_both_its_targets_and_its_update() -> None:
+    harness = Harness(tiers=(0, 0, 1, 1), distillation={"enabled": True, "targets_wait_s": 5.0})
+    harness.last_audit = AuditAtOnce(SECOND, last_rounds=tuple(map(RoundIndex, range(6))))
+    async with harness.running():
+        harness.auditor.add(harness.last_audit)
+        await asyncio.sleep(ROUND_S)
+    assert [audit.work for audit in harness.audits] == ["targets", "update"]
+    assert harness.verdicts == [work_of(SECOND, harness.audits[-1].round)]
