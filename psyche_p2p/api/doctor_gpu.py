@@ -7,7 +7,6 @@ and audit each other. The base model has random weights, so nothing is downloade
 from __future__ import annotations
 
 import gc
-import math
 import platform
 import time
 from collections.abc import Callable, Iterator
@@ -22,24 +21,19 @@ from psyche_p2p import __version__
 from psyche_p2p.api.doctor import Finding
 from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.common.ids import BatchInterval, EpochIndex, RoundIndex
-from psyche_p2p.config import LoRAConfig, RunConfig, canonical_bytes, load_run_config
-from psyche_p2p.config.fields import MAX_BLOB_BYTES
+from psyche_p2p.config import LoRAConfig, RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.hub import hub_offline
 from psyche_p2p.model.nn.precision import Precision
-from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.devices.health import describe_error, require_sound_device
 from psyche_p2p.training.devices.memory import available_bytes, return_freed_memory
 from psyche_p2p.training.devices.select import describe_driver, find_device_problem, find_gpu
-from psyche_p2p.training.dispatcher import execute_command
 from psyche_p2p.training.gradients import wait_for_device
-from psyche_p2p.training.ipc.messages import Apply, Reexecute, Setup, Snapshot, Train, Warned, Work
-from psyche_p2p.training.state import open_training_state, settle_setup
-from psyche_p2p.training.trainer import Trainer
+from psyche_p2p.training.in_process import InProcessTrainer
+from psyche_p2p.training.ipc.messages import Train, Warned, Work
 from psyche_p2p.wire import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound
 
@@ -66,28 +60,10 @@ _LEAST_SPEED = 0.8  # the lowest acceptable speed, as a fraction of eager peft's
 _REPORT = "please report this output; meanwhile try --no-compile, or --device cpu"
 
 
-class _Peer:
-    """A trainer in this process."""
-
-    def __init__(self, config: RunConfig, folder: Path, device: torch.device, base: str) -> None:
-        text = canonical_bytes(config).decode()
-        peer = Identity.generate().peer_id
-        setup = Setup(
-            text, str(folder / "store"), MAX_BLOB_BYTES, peer, 0, device=str(device), base=base
-        )
-        self.events: list[object] = []
-        self.state = open_training_state(settle_setup(setup))
-        self.trainer = Trainer(self.state, self.events.append)
-        self._audits = AuditExecutor(self.state)
-
-    def ask(self, command: object) -> Any:
-        return execute_command(self.trainer, self._audits, command)
-
-    def train(self, first: int, steps: int, samples: int = 1) -> AttestedBlob:
-        batch = BatchInterval(first, first + steps * samples)
-        command = Train(EpochIndex(0), RoundIndex(0), batch, _RATE_BITS, local_steps=steps)
-        made = self.ask(command).commitment
-        return AttestedBlob(batch, self.state.peer, made.blob_hash, made.payload_hash)
+def _train(peer: InProcessTrainer, first: int, steps: int, samples: int = 1) -> AttestedBlob:
+    batch = BatchInterval(first, first + steps * samples)
+    command = Train(EpochIndex(0), RoundIndex(0), batch, _RATE_BITS, local_steps=steps)
+    return AttestedBlob.of(peer.train(command), peer.key.peer_id)
 
 
 def examine_gpu() -> Iterator[Finding]:
@@ -131,7 +107,7 @@ def _examine_lora(folder: Path, device: torch.device) -> Iterator[Finding]:
             "data": config.data.model_copy(update={"sequence_length": _LENGTH}),
         }
     )
-    gpu = _Peer(config, folder, device, str(stored.folder))
+    gpu = InProcessTrainer(config, folder / "store", device=str(device), base=str(stored.folder))
     began_s = time.monotonic()
     gpu.trainer.warm_up()
     compiling_s = time.monotonic() - began_s
@@ -144,7 +120,7 @@ def _examine_lora(folder: Path, device: torch.device) -> Iterator[Finding]:
     yield from _list_warnings(gpu)
     if device.type == "cuda":
         torch.cuda.reset_peak_memory_stats(device)
-    step_s = _time_step(lambda: gpu.train(0, 1, size), device)
+    step_s = _time_step(lambda: _train(gpu, 0, 1, size), device)
     yield _compare_memory(device, gpu.state.estimate_memory(size))
     tokens_bt = gpu.state.read_batch(BatchInterval(0, size)).tokens_bt[:, :-1]
     peft_s = _time_step(_make_peft_step(base, tokens_bt, precision), device)
@@ -157,7 +133,7 @@ def _examine_pretraining(folder: Path, device: torch.device) -> Iterator[Finding
     # Free the models of the LoRA check first.
     gc.collect()
     return_freed_memory(device)
-    gpu = _Peer(_change_nano(_PRETRAINED), folder, device, "")
+    gpu = InProcessTrainer(_change_nano(_PRETRAINED), folder / "store", device=str(device))
     gpu.trainer.gradients.compiles = False  # a second model's graphs would take another minute
     yield _compare_devices("pre-training", gpu, folder, _LOCAL_STEPS)
     yield from _list_warnings(gpu)
@@ -167,23 +143,25 @@ def _change_nano(changes: dict[str, Any]) -> RunConfig:
     return with_changes(load_run_config(Path("nano")), changes)
 
 
-def _list_warnings(peer: _Peer) -> Iterator[Finding]:
+def _list_warnings(peer: InProcessTrainer) -> Iterator[Finding]:
     for event in peer.events:
         if isinstance(event, Warned):
             yield Finding("warning", event.text, "please report this output")
 
 
-def _compare_devices(subject: str, gpu: _Peer, folder: Path, steps: int) -> Finding:
+def _compare_devices(subject: str, gpu: InProcessTrainer, folder: Path, steps: int) -> Finding:
     """Play a round with a peer on the CPU, and let each audit the other."""
-    cpu = _Peer(gpu.state.config, folder, torch.device("cpu"), gpu.state.options.base)
-    initial = cpu.ask(Snapshot(0, 0)).offer.blob_hash
-    updates = gpu.train(0, steps), cpu.train(steps, steps)
+    cpu = InProcessTrainer(
+        gpu.state.config, folder / "store", device="cpu", base=gpu.state.options.base
+    )
+    initial = cpu.snapshot()
+    updates = _train(gpu, 0, steps), _train(cpu, steps, steps)
     closed = ClosedRound(RoundIndex(0), _RATE_BITS, steps, _UPDATE_BITS, updates)
     audits = [
-        auditor.ask(Reexecute(Work(EpochIndex(0), closed, update, initial), math.inf, 1))
+        auditor.audit(Work(EpochIndex(0), closed, update, initial))
         for auditor, update in zip((cpu, gpu), updates, strict=True)
     ]
-    is_equal = gpu.ask(Apply(closed)).roots == cpu.ask(Apply(closed)).roots
+    is_equal = gpu.apply(closed) == cpu.apply(closed)
     by_cpu, by_gpu = (f"{audit.outcome} at {audit.distance:.3f}" for audit in audits)
     roots = "equal" if is_equal else "different"
     detail = f"audit by the CPU: {by_cpu}, of the CPU: {by_gpu}; {roots} roots"

@@ -33,7 +33,7 @@ from psyche_p2p.coordinator.state.replicated import (
     state_root,
 )
 from psyche_p2p.coordinator.state.rules import Rules, rules_of
-from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits
+from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits, learning_rate_to_bits
 from psyche_p2p.coordinator.state.signed import Sign, Signed, Verify
 from psyche_p2p.coordinator.tally import order_blobs
 from psyche_p2p.coordinator.transition import apply
@@ -79,4 +79,5 @@ __all__ = [
     "list_closers",
     "UNHELD",
     "learning_rate_from_bits",
+    "learning_rate_to_bits",
 ]

@@ -42,6 +42,7 @@ from psyche_p2p.wire.messages import (
     WarmupDone,
     Withdraw,
 )
+from psyche_p2p.wire.records import ClosedRound, OpenRound, Slot
 
 __all__ = [
     "encode",
@@ -54,6 +55,9 @@ __all__ = [
     "open_envelope",
     "FrameDecoder",
     "encode_frame",
+    "Slot",
+    "OpenRound",
+    "ClosedRound",
     "Commitment",
     "SignedCommitment",
     "Attestation",

@@ -20,7 +20,6 @@ from random import Random
 from typing import Protocol
 
 from psyche_p2p.blobs import (
-    MAX_BLOB_BYTES,
     BlobError,
     BlobStore,
     Expectation,
@@ -29,7 +28,6 @@ from psyche_p2p.blobs import (
     SealedBlob,
     check_blob,
     expect_run_targets,
-    list_tensors,
     read_layout,
     validate_blob,
 )
@@ -40,10 +38,8 @@ from psyche_p2p.common.events import Event, Received
 from psyche_p2p.common.ids import (
     BlobHash,
     BlockHash,
-    EpochIndex,
     PeerId,
     RoundIndex,
-    SchemaHash,
     Tier,
     short_id,
 )
@@ -60,11 +56,12 @@ from psyche_p2p.member.effects import (
     ForgetRounds,
 )
 from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input
-from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.tasks import end_tasks
+from psyche_p2p.training.ipc.formats import expect_update
 from psyche_p2p.training.ipc.rounds import bound_payload_bytes, check_update, list_shards
-from psyche_p2p.wire import BlobHeader, BlobKind, Commitment, TensorEntry
+from psyche_p2p.wire import BlobHeader, Commitment
 from psyche_p2p.wire.messages import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound, OpenRound, Slot
 
@@ -100,7 +97,6 @@ class Contributions:
     def __init__(
         self,
         config: RunConfig,
-        schema_hash: SchemaHash,
         store: BlobStore,
         swarm: Fetcher,
         directory: Members,
@@ -109,7 +105,7 @@ class Contributions:
     ) -> None:
         self.config = config
         self._run_id = run_id(config)
-        self._schema_hash = schema_hash
+        self._schema_hash = schema_hash(model_schema(config.model))
         self.store = store
         self._swarm = swarm
         self._directory = directory
@@ -124,7 +120,6 @@ class Contributions:
         """The blobs that were fetched, made or hashed since the last `distrust_disk`."""
         self._reported: set[tuple[BlobHash, RoundIndex]] = set()
         """The sharded updates that have had their `Received` event."""
-        self._entries: dict[Tier, tuple[TensorEntry, ...]] = {}
         self._checks: dict[asyncio.Task[None], tuple[RoundIndex, BlobHash | None]] = {}
         """The running tasks, each with its round and the blob that it fetches, if any."""
         self._prefetches: dict[RoundIndex, asyncio.Task[None]] = {}
@@ -227,7 +222,9 @@ class Contributions:
         index = request.opened.round
         commitment = request.commitment
         size_bytes = None if commitment is None else commitment.size_bytes
-        expected = self._expect_update(request, request.epoch, blob.payload_hash, size_bytes)
+        expected = expect_update(
+            self.config, request.epoch, request.opened, request.slot, blob.payload_hash, size_bytes
+        )
         if commitment is not None:
             require_size(commitment.size_bytes, self._bound_bytes(request, expected))
 
@@ -440,8 +437,13 @@ class Contributions:
     def _expect(self, request: FetchUpdate | FetchTargets) -> Expectation:
         commitment: Commitment = request.signed.message
         if isinstance(request, FetchUpdate):
-            return self._expect_update(
-                request, commitment.epoch, commitment.payload_hash, commitment.size_bytes
+            return expect_update(
+                self.config,
+                commitment.epoch,
+                request.opened,
+                request.slot,
+                commitment.payload_hash,
+                commitment.size_bytes,
             )
         return self._expect_targets(commitment, request.signed.sender)
 
@@ -461,38 +463,6 @@ class Contributions:
             max_bytes=commitment.size_bytes,
             payload_hash=commitment.payload_hash,
         )
-
-    def _expect_update(
-        self,
-        request: FetchUpdate | FetchPiece,
-        epoch: EpochIndex,
-        payload_hash: BlobHash,
-        size_bytes: int | None,
-    ) -> Expectation:
-        opened = request.opened
-        slot = request.slot
-        return Expectation(
-            max_bytes=MAX_BLOB_BYTES if size_bytes is None else size_bytes,
-            kind=BlobKind.UPDATE,
-            run_id=self._run_id,
-            epoch=epoch,
-            round=opened.round,
-            batch=slot.batch,
-            producer=slot.trainer,
-            tier=slot.tier,
-            helper=slot.helper,
-            schema_hash=self._schema_hash,
-            codec=None,
-            tensors=self._tensors(slot.tier),
-            tokens=None,
-            payload_hash=payload_hash,
-            shard_count=len(opened.groups),
-        )
-
-    def _tensors(self, tier: Tier) -> tuple[TensorEntry, ...]:
-        if tier not in self._entries:
-            self._entries[tier] = list_tensors(parameter_shapes(self.config.model, tier))
-        return self._entries[tier]
 
     def _bound_bytes(
         self, request: FetchUpdate | FetchTargets | FetchPiece, expected: Expectation

@@ -315,7 +315,7 @@ def _time_round(trainer: Trainer, state: TrainingState, index: int) -> _RoundTim
         )
         start = trainer.pipeline.begin(following)
         train_s += _time(lambda: trainer.pipeline.find_weights(start))[1]
-    update = AttestedBlob(own.batch, state.peer, own.blob_hash, own.payload_hash)
+    update = AttestedBlob.of(own, state.peer)
     closed = ClosedRound(own.round, rate, command.local_steps, command.bits, (update,))
     _, apply_s = _time(lambda: trainer.apply(Apply(closed)))
     # The means are decoded as they are read, and a deque of length 0 reads and drops them.

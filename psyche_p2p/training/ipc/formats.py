@@ -1,11 +1,13 @@
-"""The expected format of weight blobs. Imports no torch, so that the node can validate them."""
+"""What updates and snapshots must look like. Imports no torch, so that the node can check them."""
 
 from __future__ import annotations
+
+from functools import lru_cache
 
 from psyche_p2p.blobs import MAX_BLOB_BYTES, Expectation, list_tensors
 from psyche_p2p.blobs.layout import estimate_header_bytes
 from psyche_p2p.common.errors import ModelError
-from psyche_p2p.common.ids import EpochIndex, RoundIndex, Tier
+from psyche_p2p.common.ids import BlobHash, EpochIndex, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.config import ModelConfig, RunConfig, run_id
 from psyche_p2p.config.families import FAMILIES, resolve_pretrained
 from psyche_p2p.model.spec.schema import (
@@ -16,7 +18,7 @@ from psyche_p2p.model.spec.schema import (
 )
 from psyche_p2p.model.spec.tokenizer_files import tokenizer_file_entries
 from psyche_p2p.optim.replica import STATE_PREFIX, STEP_COUNT, make_optimizer
-from psyche_p2p.wire import BlobHeader, BlobKind, TensorEntry, max_encoded_bytes
+from psyche_p2p.wire import BlobHeader, BlobKind, OpenRound, Slot, TensorEntry, max_encoded_bytes
 
 ANY_EPOCH = EpochIndex(0)
 """The epoch in weight blobs: weights are identified by their round count alone."""
@@ -48,6 +50,43 @@ def require_possible_size(model: ModelConfig) -> None:
             f"this model has {len(tensors)} tensors, more than a blob's header can list",
             "choose one with fewer layers or experts",
         )
+
+
+def expect_update(
+    config: RunConfig,
+    epoch: EpochIndex,
+    opened: OpenRound,
+    slot: Slot,
+    payload_hash: BlobHash,
+    size_bytes: int | None = None,
+) -> Expectation:
+    """Describe a valid update for a slot, given the hash and size that its trainer has signed."""
+    run, schema, tensors = _describe_tier(config, slot.tier)
+    return Expectation(
+        max_bytes=MAX_BLOB_BYTES if size_bytes is None else size_bytes,
+        kind=BlobKind.UPDATE,
+        run_id=run,
+        epoch=epoch,
+        round=opened.round,
+        batch=slot.batch,
+        producer=slot.trainer,
+        tier=slot.tier,
+        helper=slot.helper,
+        schema_hash=schema,
+        codec=None,
+        tensors=tensors,
+        tokens=None,
+        payload_hash=payload_hash,
+        shard_count=len(opened.groups),
+    )
+
+
+@lru_cache(maxsize=16)  # a witness needs these for every update
+def _describe_tier(
+    config: RunConfig, tier: Tier
+) -> tuple[RunId, SchemaHash, tuple[TensorEntry, ...]]:
+    tensors = list_tensors(parameter_shapes(config.model, tier))
+    return run_id(config), schema_hash(model_schema(config.model)), tensors
 
 
 def expect_parameters(

@@ -32,6 +32,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.member.effects import FetchTargets, FetchUpdate, ForgetRounds
 from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input
+from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.node.jobs.contributions import Contributions
 from psyche_p2p.training.ipc.rounds import compute_norm_bound
 from psyche_p2p.wire import Commitment, SignedCommitment
@@ -39,7 +40,7 @@ from psyche_p2p.wire.records import OpenRound, Slot
 from tests.support.blobs.builders import make_stripes, seal_stripes
 from tests.support.blobs.store import count_pinned_bytes, list_pinning_rounds
 from tests.support.coordinator.closing import head
-from tests.support.coordinator.world import SCHEMA, make_config
+from tests.support.coordinator.world import make_config
 from tests.support.member.follower import in_training
 
 TOP_K = 5
@@ -112,7 +113,7 @@ class Harness:
     def open(self, dispatch: Callable[[Input | Event], None]) -> Contributions:
         no_directory: Any = None
         contributions = Contributions(
-            self.config, SCHEMA, self.store, self.swarm, no_directory, Random(0), dispatch
+            self.config, self.store, self.swarm, no_directory, Random(0), dispatch
         )
         contributions.genesis = self.world.state.genesis
         return contributions
@@ -123,7 +124,7 @@ class Harness:
             epoch=self.world.state.epoch,
             round=self.opened.round,
             tier=Tier(0),
-            schema_hash=SCHEMA,
+            schema_hash=schema_hash(model_schema(self.config.model)),
             batch=self.slot.batch,
             producer=self.teacher,
             param_round=self.opened.round,

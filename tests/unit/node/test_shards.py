@@ -104,9 +104,7 @@ class Node:
                     answers.put_nowait(message)
 
             members: Any = SimpleNamespace(members=lambda: {peer: peer for peer in PEERS})
-            contributions = Contributions(
-                CONFIG, SCHEMA, self.store, self, members, Random(0), dispatch
-            )
+            contributions = Contributions(CONFIG, self.store, self, members, Random(0), dispatch)
             worker = ShardWorker(CONFIG, self.store, contributions, self, members, dispatch)
             worker.perform(effect)
             await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
