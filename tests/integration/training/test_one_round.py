@@ -1,0 +1,36 @@
+"""examples/one_round.py runs as a reader would start it, and shows what it says."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.paths import ROOT
+
+EXAMPLE = ROOT / "examples" / "one_round.py"
+
+
+def test_roots_are_equal_and_only_the_cheater_fails_its_audit(tmp_path: Path) -> None:
+    printed = subprocess.check_output([sys.executable, EXAMPLE], cwd=tmp_path, text=True)
+    commitments, tally, table, audits = printed.split("\n\n")
+
+    sizes = re.findall(r"([\d,]+) bytes", commitments)
+    full, half, quarter, _ = (int(size.replace(",", "")) for size in sizes)
+    assert full > half > quarter
+    assert tally == "4 updates are accepted, each attested by at least 3 witnesses"
+
+    _, alice, bob, carol, mallory = (row.split()[1:] for row in table.splitlines())
+    assert len(set(alice)) == 3
+    assert bob == mallory == alice[:2]
+    assert carol == alice[:1]
+
+    outcomes = dict(re.findall(r"audits (\w+): (\w+)", audits))
+    assert outcomes == {"bob": "pass", "carol": "pass", "mallory": "fail"}
+
+
+def test_modules_that_it_names_exist() -> None:
+    named = re.findall(r"\((\w+/[\w/.]*)\)", EXAMPLE.read_text())
+    assert len(named) > 6
+    assert [name for name in named if not (ROOT / "psyche_p2p" / name).exists()] == []
