@@ -107,6 +107,7 @@ class LossPasses(Passes):
     """The passes of a loss function. A batch holds its positional and its named arguments."""
 
     advice = "use a larger batch, with a loss that is a mean over its rows"
+    split_condition = "the same first dimension in all tensors, and a mean over it"
 
     def __init__(self, model: nn.Module, loss_fn: Callable[..., Tensor]) -> None:
         super().__init__(Mirror({"model": model, "loss_fn": loss_fn}, "__main__"))

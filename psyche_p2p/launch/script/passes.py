@@ -37,6 +37,8 @@ class Passes(ABC):
     has_rollouts = False
     advice = ""
     """What the user can do if workers save no time."""
+    split_condition = ""
+    """What a script needs for its batches to be split by rows, in words for the user."""
 
     def __init__(self, mirror: Mirror) -> None:
         self.mirror = mirror

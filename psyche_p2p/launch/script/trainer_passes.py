@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from transformers import Trainer
+from transformers import PreTrainedModel, Trainer
 
 from psyche_p2p.launch.script.checks import list_dropout
 from psyche_p2p.launch.script.exchange.messages import Outcome, Part
@@ -52,6 +52,18 @@ def _find_author(trainer: Any, method: str) -> Any:
     return next(kind for kind in type(trainer).__mro__ if method in vars(kind))
 
 
+def _is_stock(function: Any) -> bool:
+    """Return True if a function, and every function that it wraps, is a framework's own."""
+    while function is not None:
+        called = function.func if isinstance(function, partial) else function
+        # `functools.wraps` copies `__module__`, so only the globals show who wrote a wrapper.
+        scope = getattr(called, "__globals__", {})
+        if not is_library(scope.get("__name__", type(called).__module__)):
+            return False
+        function = getattr(function, "__wrapped__", None)
+    return True
+
+
 class TrainerPasses(Passes):
     """Calls the trainer's own `training_step`.
 
@@ -60,6 +72,7 @@ class TrainerPasses(Passes):
     """
 
     advice = "raise gradient_accumulation_steps, or try --local-sgd"
+    split_condition = "an unmodified model and a per-row loss of transformers or TRL"
 
     def __init__(self, trainer: Any) -> None:
         roots = {"trainer": trainer, "training_step": trainer.training_step}
@@ -201,7 +214,23 @@ class TrainerPasses(Passes):
             or getattr(getattr(self.model, "config", None), "output_router_logits", False)
             or any("BatchNorm" in type(module).__name__ for module in self.model.modules())
         )
-        return not couples_rows and trainer.args.n_gpu <= 1
+        return not couples_rows and trainer.args.n_gpu <= 1 and self._has_stock_model()
+
+    def _has_stock_model(self) -> bool:
+        """Return False if code other than a framework's can decide the model's loss.
+
+        No test could replace this rule. A class-weighted loss looks like a plain mean in every
+        batch that lacks the rare class, and a contrastive term may begin at any step.
+        """
+        base = self._get_base_model()
+        is_stock_class = isinstance(base, PreTrainedModel) and is_library(type(base).__module__)
+        if not is_stock_class or hasattr(base, "_loss_function"):  # set by `loss_function = ...`
+            return False
+        return all(
+            _is_stock(function)
+            for model in (self._get_eager_model(), base)
+            for function in (model.forward, *model._forward_hooks.values())
+        )
 
     def _count_labels(self, inputs: Mapping[str, Any]) -> list[int] | None:
         """Return each row's number of labels, unless the loss is a mean over rows."""
@@ -217,8 +246,12 @@ class TrainerPasses(Passes):
         counts: list[int] = is_label.reshape(len(is_label), -1).sum(1).tolist()
         return counts
 
+    def _get_eager_model(self) -> Any:
+        """Return the model without the wrapper of `torch.compile`."""
+        return getattr(self.model, "_orig_mod", self.model)
+
     def _get_base_model(self) -> Any:
-        model: Any = self.model
+        model = self._get_eager_model()
         return model.get_base_model() if hasattr(model, "get_base_model") else model
 
     def _is_causal(self) -> bool:
@@ -226,11 +259,10 @@ class TrainerPasses(Passes):
         return is_named_so or getattr(self.trainer, "_loss_shifts_labels", False)
 
     def is_known_to_split(self, batch: Any) -> bool:
-        """Spare the commonest case a test: a stock language model on padded rows."""
+        """Spare the commonest case a test: a causal language model on padded rows."""
         inputs = batch[0]
         is_padded = isinstance(inputs, Mapping) and {"labels", "attention_mask"} <= set(inputs)
-        is_stock = is_library(type(self._get_base_model()).__module__) and not self.has_own_step
-        return is_padded and is_stock and self._is_causal()
+        return is_padded and self._is_causal() and not self.has_own_step
 
     # Precision
 

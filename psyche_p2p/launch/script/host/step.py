@@ -325,7 +325,10 @@ class Distributor:
                 )
             cause = f"this machine needs {single} for a step's {what}, {cause}"
             if planner is self._training and not self._can_divide_steps():
-                cause = "a step is a single batch that cannot be split by rows"
+                cause = (
+                    "a step is a single batch that cannot be split by rows, which needs "
+                    f"{self._passes.split_condition}"
+                )
             self._pool.warn_once(
                 (what, worker.name),
                 f"{worker.name} computes no {what} for now, since that would not save time: "

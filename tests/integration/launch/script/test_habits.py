@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import re
-from functools import partial
+from collections.abc import Callable
+from functools import partial, wraps
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
+from accelerate.hooks import ModelHook, add_hook_to_module
+from accelerate.utils import convert_outputs_to_fp32
 from lab.scripts.machines import open_machines
 
 from psyche_p2p.launch.script.trainer_passes import TrainerPasses
-from tests.support.launch.habits import trainers
+from tests.support.launch.habits import scripts, trainers
 from tests.support.launch.habits.play import AWAITING, STEPS, Result, read_rollouts, train
 from tests.support.launch.habits.table import CASES, WITH_ROLLOUTS, Case
 from tests.support.launch.script_rig import Machine, open_rig
@@ -25,7 +29,7 @@ _OF_A_BUSY_MACHINE = "the workers are paused|would not save time: this machine n
 @pytest.mark.ci_cases(
     *("tagging-rows", "sft_packed-rows", "dpo-rows", "grpo_one_group-rows", "unfreeze-micro"),
     *("ema_in_closure-late", "growing_global-micro", "twice-micro", "batch_norm-micro"),
-    *("contrastive-rows", "other_alpha-micro", "new_hook-micro"),
+    *("contrastive-rows", "other_alpha-micro", "new_hook-micro", "hardest_tokens-rows"),
 )
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 def test_habit_has_its_outcome(case: Case, tmp_path: Path) -> None:
@@ -115,6 +119,57 @@ def test_part_of_a_packed_batch_has_the_boundaries_that_its_collator_would_give(
     for key in ("cu_seq_lens_q", "cu_seq_lens_k"):
         expected[key] = expected[key].unique()  # the collator appends empty sequences
     torch.testing.assert_close(rows.take(2, 5), [expected])
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("habit", [trainers.plain, scripts.completions])
+def test_stock_model_gives_the_worker_a_third_of_the_rows(
+    habit: Callable[[], Any], tmp_path: Path
+) -> None:
+    script = partial(train, habit, micro_batches=1, slowdown=4)
+    with open_rig(tmp_path) as rig:
+        host = rig.host(script, machines=2)
+        rig.worker(script)
+        host.finish()
+    assert host.get_share() >= 1 / 3, host.output
+
+
+def _wrap_forward(trainer: Any) -> None:
+    forward = trainer.model.forward
+    trainer.model.forward = wraps(forward)(lambda **inputs: forward(**inputs))
+
+
+def _add_hook(trainer: Any) -> None:
+    trainer.model.register_forward_hook(lambda _model, _inputs, output: output)
+
+
+def _compile(trainer: Any) -> None:
+    trainer.model = torch.compile(trainer.model, backend="eager")
+
+
+def _dispatch(trainer: Any) -> None:
+    """Wrap `forward` as `device_map` does."""
+    add_hook_to_module(trainer.model, ModelHook())
+
+
+def _autocast(trainer: Any) -> None:
+    """Wrap `forward` as `bf16=True` does, without changing accelerate's global state."""
+    trainer.model.forward = convert_outputs_to_fp32(torch.autocast("cpu")(trainer.model.forward))
+
+
+@pytest.mark.filterwarnings("ignore")  # torch's
+@pytest.mark.parametrize("wrap", [_compile, _dispatch, _autocast])
+@pytest.mark.parametrize("change", [None, _wrap_forward, _add_hook])
+def test_only_the_frameworks_may_wrap_a_model_that_is_split(
+    change: Callable[[Any], None] | None, wrap: Callable[[Any], None], tmp_path: Path
+) -> None:
+    trainer = trainers.causal(output_dir=str(tmp_path))
+    if change is not None:
+        change(trainer)
+    wrap(trainer)
+    batch = trainer.data_collator(list(trainer.train_dataset)[:4])
+    is_split = TrainerPasses(trainer).split([batch]) is not None
+    assert is_split == (change is None)
 
 
 def _write_script(folder: Path, habit: str) -> Path:

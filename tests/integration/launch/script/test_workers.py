@@ -355,7 +355,8 @@ def test_every_machine_draws_its_own_masks(rig: Rig) -> None:
     for machine in machines:
         machine.finish()
         masks += (machine.folder / "masks").read_text().splitlines()
-    assert len(set(masks)) == len(masks) >= 4 * _STEPS
+    micro_batches = 2 * 25 + 2 * 4  # two epochs of seven steps, and two more steps
+    assert len(set(masks)) == len(masks) >= micro_batches
 
 
 def _train_with_a_token(model: _Model) -> None:

@@ -5,15 +5,23 @@ from __future__ import annotations
 import copy
 import os
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 import transformers as hf
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, mse_loss
 
-from tests.support.launch.habits.scripts import Rows, at_step, lora_head, make_trainer
+from tests.support.launch.habits.scripts import (
+    Rows,
+    at_step,
+    lora_head,
+    make_bert,
+    make_rows,
+    make_trainer,
+)
 from tests.support.launch.habits.trainers import causal, random_frozen
 
 _CHANGE_STEP = 4
@@ -90,6 +98,46 @@ def numpy_labels() -> Any:
         return {**pad(rows), "labels": np.array([row["labels"] for row in rows])}
 
     trainer.data_collator = collate
+    return trainer
+
+
+# Losses inside a model that are no mean over rows, although most batches suggest so
+
+
+class _OwnClassifier(nn.Module):
+    def __init__(self, compute: Callable[[Tensor, Tensor], Tensor]) -> None:
+        super().__init__()
+        self.body = make_bert()
+        self._compute = compute
+
+    def forward(self, input_ids: Tensor, attention_mask: Tensor, labels: Tensor) -> Any:
+        return {"loss": self._compute(self.body(input_ids, attention_mask).logits, labels)}
+
+
+def rare_class() -> Any:
+    weights = torch.tensor([1.0, 20.0, 1.0])
+    rows = [row | {"labels": int(number % 25 == 0)} for number, row in enumerate(make_rows())]
+    return make_trainer(_OwnClassifier(partial(cross_entropy, weight=weights)), rows)
+
+
+def late_contrastive() -> Any:
+    def compute(logits: Tensor, labels: Tensor) -> Tensor:
+        loss = cross_entropy(logits, labels)
+        if trainer.state.global_step > _CHANGE_STEP:
+            return loss + cross_entropy(logits @ logits.T, torch.arange(len(logits)))
+        return loss
+
+    trainer = make_trainer(_OwnClassifier(compute))
+    return trainer
+
+
+def hardest_tokens() -> Any:
+    def compute(logits: Tensor, labels: Tensor, **_: Any) -> Tensor:
+        losses = cross_entropy(logits[:, :-1].mT, labels[:, 1:], reduction="none").flatten()
+        return losses.topk(1 + len(losses) // 4).values.mean()
+
+    trainer = causal()
+    trainer.model.loss_function = compute
     return trainer
 
 

@@ -43,6 +43,7 @@ _ALSO_LATE = (
     *(losses.closure, losses.alternating, losses.growing_global, losses.on_log),
     *(losses.ema_in_closure, losses.lora_scale, losses.frozen_row, trainers.dpo_moving_reference),
 )
+_OWN_MODEL_LOSSES = (losses.rare_class, losses.late_contrastive, losses.hardest_tokens)
 _MATCHING = (
     *_ALSO_BY_ROWS,
     *_ALSO_LATE,
@@ -53,6 +54,7 @@ _MATCHING = (
     *(scripts.class_weights, losses.weighted, losses.focal, losses.contrastive, losses.neftune),
     *(losses.global_step, losses.reads_rate, losses.attribute, losses.array, losses.ema),
     *(losses.smoothing, trainers.kto, trainers.orpo, trainers.cpo),
+    *_OWN_MODEL_LOSSES,
     # Models
     *(scripts.lora_head, scripts.unfreeze, scripts.prune, trainers.checkpointing, trainers.moe),
     *(trainers.random_frozen, trainers.model_init),
@@ -64,6 +66,7 @@ _MATCHING = (
     *(trainers.resume, losses.generates, losses.calls_evaluate),
 )
 _COUPLING_ROWS = (
+    *_OWN_MODEL_LOSSES,
     *(losses.weighted, losses.contrastive, scripts.batch_norm, trainers.moe),
     *(trainers.kto, trainers.orpo, trainers.cpo),
 )

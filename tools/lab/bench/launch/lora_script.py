@@ -14,6 +14,7 @@ import peft
 import torch
 import transformers
 from torch import Tensor, nn
+from transformers.modeling_outputs import BaseModelOutputWithPast
 
 from lab.bench.pace.loops import PacedModel
 from lab.bench.pace.workloads import ADAPTERS, BATCH, Adapter
@@ -22,30 +23,32 @@ _VOCABULARY = 64
 _TOKENS = 512
 
 
-class _Model(nn.Module):
-    def __init__(self, adapter: Adapter, pass_s: float, row_s: float) -> None:
-        super().__init__()
-        self.paced = PacedModel(adapter)
-        self.base = _make_narrow_llama(self.paced)
-        self._pass_s = pass_s
-        self._row_s = row_s
+def _make_model(adapter: Adapter, pass_s: float, row_s: float) -> nn.Module:
+    """Return a stock regression model with a simulated backbone.
 
-    def forward(self, input_ids: Tensor, attention_mask: Tensor) -> dict[str, Tensor]:
-        scales = (input_ids * attention_mask / _VOCABULARY).mean(0)
-        return {"loss": self.paced(self._pass_s + self._row_s * len(input_ids), scales)}
+    `launch` splits the batches only of a stock model. The backbone's layers are never called, and
+    give the mirror a real model's modules to watch.
+    """
+    paced = PacedModel(adapter)
 
+    def simulate(input_ids: Tensor, **_: object) -> object:
+        scales = (input_ids / _VOCABULARY).mean(0)
+        hidden = paced(pass_s + row_s * len(input_ids), scales)
+        return BaseModelOutputWithPast(hidden.expand(*input_ids.shape, config.hidden_size))
 
-def _make_narrow_llama(paced: PacedModel) -> nn.Module:
-    """Return a model that is never called, and gives the mirror a real one's modules to watch."""
     config = transformers.LlamaConfig(
         vocab_size=_VOCABULARY,
         hidden_size=16,
         intermediate_size=16,
         num_attention_heads=1,
         num_hidden_layers=len(paced.layers),
+        num_labels=1,
+        pad_token_id=0,
     )
-    lora = peft.LoraConfig(target_modules="all-linear")
-    model: nn.Module = peft.get_peft_model(transformers.LlamaForCausalLM(config), lora)
+    llama = transformers.LlamaForSequenceClassification(config)
+    llama.model.forward = simulate
+    lora = peft.LoraConfig(target_modules=".*_proj")
+    model: nn.Module = peft.get_peft_model(llama, lora)
     names = ("lora_A.default", "lora_B.default")
     factors = (module for name, module in model.named_modules() if name.endswith(names))
     for factor, weight in zip(factors, paced.parameters(), strict=True):
@@ -54,9 +57,12 @@ def _make_narrow_llama(paced: PacedModel) -> nn.Module:
 
 
 def main(adapter: str, steps: str, pass_s: str, row_s: str) -> None:
-    model = _Model(ADAPTERS[adapter], float(pass_s), float(row_s))
+    model = _make_model(ADAPTERS[adapter], float(pass_s), float(row_s))
     ids_bt = torch.randint(_VOCABULARY, (BATCH * int(steps), _TOKENS))
-    rows = [{"input_ids": ids_t, "attention_mask": torch.ones_like(ids_t)} for ids_t in ids_bt]
+    rows = [
+        {"input_ids": ids_t, "attention_mask": torch.ones_like(ids_t), "labels": 1.0}
+        for ids_t in ids_bt
+    ]
     args = transformers.TrainingArguments(
         "out",
         num_train_epochs=1,
