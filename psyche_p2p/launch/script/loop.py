@@ -46,7 +46,8 @@ def distribute(model: nn.Module, loss_fn: Callable[P, Tensor]) -> Callable[P, Te
     Args:
         model: The model that is trained.
         loss_fn: Runs the forward pass on its arguments, and returns the mean loss of their rows.
-            The rows are the first dimension of every tensor among the arguments.
+            The rows are the first dimension of every tensor among the arguments. A mean with
+            class weights does not qualify, since it divides by the sum of its rows' weights.
 
     Returns:
         A function with the same arguments and result. Under `torch.no_grad()` it uses no worker.
@@ -106,6 +107,7 @@ def distribute_in(
 class LossPasses(Passes):
     """The passes of a loss function. A batch holds its positional and its named arguments."""
 
+    splits_unknown_loss = True
     advice = "use a larger batch, with a loss that is a mean over its rows"
     split_condition = "the same first dimension in all tensors, and a mean over it"
 

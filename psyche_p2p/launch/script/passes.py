@@ -35,6 +35,8 @@ class Passes(ABC):
     """What differs between a Trainer and a loss function of `distribute`."""
 
     has_rollouts = False
+    splits_unknown_loss = False
+    """True if `split` knows nothing of the loss, and relies on the user and on repeated tests."""
     advice = ""
     """What the user can do if workers save no time."""
     split_condition = ""

@@ -16,6 +16,7 @@ from psyche_p2p.launch.script.host.connection import Connection
 from psyche_p2p.launch.script.host.pool import SAME_SCRIPT, Pool
 from psyche_p2p.launch.script.passes import Passes
 from psyche_p2p.launch.script.rows import Units
+from psyche_p2p.launch.script.session import say
 
 _TOLERANCE = 0.1
 """In bf16, two GPUs differ by about 0.03 on SmolLM2. Label smoothing of 0.1 makes it 0.24."""
@@ -23,6 +24,8 @@ _FP32_TOLERANCE = 0.005
 _TIME_SHARE = 0.02
 _FIRST_INTERVAL_STEPS = 8
 _SPLIT_TEST_ROWS = 8
+_MAX_UNTESTED_SPLITS = 200
+"""A test costs two single-machine steps, which is 2% of so many steps on two machines."""
 _CHECKED_ROWS_SHARE = 1 / 16
 
 
@@ -52,6 +55,8 @@ class Checker:
         self._next_step = 0
         self._interval_steps = _FIRST_INTERVAL_STEPS
         self._dice = random.SystemRandom()  # the global generator is the script's
+        self._splits = 0
+        self._next_tested_split = 1
         self.can_split: bool | None = None
         """Whether the loss is a mean over rows; None until that was tested."""
 
@@ -148,18 +153,33 @@ class Checker:
             )
 
     def test_splitting(self, batch: Any) -> bool:
-        """Return True if splitting by rows keeps the gradient. The first call finds that out."""
+        """Return True if this step may be split by rows, after testing that if a test is due."""
         passes = self._passes
         if self._pool.options.allow_divergence or passes.is_known_to_split(batch):
             return True
-        if self.can_split is None:
-            with self._pool.report.overhead():
-                self.can_split = self._compare_split(Units([batch], [passes.split(batch)]))
-        return bool(self.can_split)
+        self._splits += 1
+        # Other rows, or a later step, can show a coupling of rows that earlier tests have missed.
+        is_repeated = passes.splits_unknown_loss and self._splits >= self._next_tested_split
+        if self.can_split is not None and not is_repeated:
+            return self.can_split
+        with self._pool.report.overhead():
+            can_split = self._compare_split(Units([batch], [passes.split(batch)]))
+        if can_split is None:  # the next batch may be more telling
+            return False
+        if can_split and self.can_split is None and passes.splits_unknown_loss:
+            say(
+                "batches are split by rows from now on, which is correct only if the loss is a "
+                "plain mean over independent rows. A mean with class weights, for example, is "
+                "not. This is tested repeatedly, but a test can miss it"
+            )
+        self.can_split = can_split
+        self._next_tested_split = min(4 * self._splits, self._splits + _MAX_UNTESTED_SPLITS)
+        return can_split
 
     def _compare_split(self, units: Units) -> bool | None:
         passes = self._passes
-        count = min(len(units), _SPLIT_TEST_ROWS)
+        # A few rows would often lack the rare class that makes a loss a weighted mean.
+        count = len(units) if passes.splits_unknown_loss else min(len(units), _SPLIT_TEST_ROWS)
         if count < 2:
             return None
         dtypes = set()
@@ -193,9 +213,10 @@ class Checker:
         tolerance = _TOLERANCE if dtypes & {torch.float16, torch.bfloat16} else _FP32_TOLERANCE
         if distance <= tolerance + 2 * (self._noise or 0):
             return True
+        earlier = "; the steps that were split so far may be affected" if self.can_split else ""
         self._pool.warn_once(
             "split",
             f"the loss is not a mean over independent rows: splitting a batch {outcome}, so "
-            "batches are not split",
+            f"batches are not split{earlier}",
         )
         return False

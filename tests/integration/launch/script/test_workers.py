@@ -157,6 +157,32 @@ def test_loss_that_is_no_mean_is_not_split(rig: Rig, loop: Callable[[_Model], No
     assert host.get_share() == 0
 
 
+def _with_late_rare_class(model: _Model) -> None:
+    weights = torch.tensor([1.0, *[20.0] * 7])
+
+    def compute_loss(x: Tensor, classes: Tensor) -> Tensor:
+        model(x)  # only for its simulated compute
+        return nn.functional.cross_entropy(model.body(x), classes, weights)
+
+    loss_fn = psyche_p2p.distribute(model, compute_loss)
+    for _ in range(2 * _STEPS):
+        log = Path("log").read_text()
+        if "batches are not split" in log:
+            break
+        classes = torch.zeros(32, dtype=torch.long)
+        classes[-1] = int("split by rows from now on" in log)
+        loss_fn(torch.randn(32, 8), classes).backward()  # type: ignore[no-untyped-call]
+
+
+def test_split_states_its_condition_and_is_tested_again(rig: Rig) -> None:
+    script = partial(_measure_move, _with_late_rare_class)
+    host = rig.host(script, machines=2)
+    rig.worker(script)
+    host.finish()
+    assert host.output.count("class weights") == 1
+    host.read("batches are not split; the steps that were split so far may be affected")
+
+
 def _reading_the_environment(model: _Model) -> None:
     def scale(_module: object, _x: object, output: Any) -> Any:
         if get_machine() == "host" and "first gradients" in Path("log").read_text():
