@@ -50,6 +50,8 @@ class Checker:
         self._checked_step: dict[Connection, int] = {}
         self._first_unchecked: dict[str, int] = {}
         """By a worker's name, which outlives a connection: its first step since its last check."""
+        self._suspects: set[str] = set()
+        """The names of the workers whose last check was a first mismatch."""
         self._noise: float | None = None
         self._due_step = 0
         self._next_step = 0
@@ -61,7 +63,7 @@ class Checker:
         """Whether the loss is a mean over rows; None until that was tested."""
 
     def is_trusted(self, worker: Connection) -> bool:
-        return worker in self._tolerances
+        return worker in self._tolerances and worker.name not in self._suspects
 
     def is_due(self, worker: Connection, step: int) -> bool:
         if not self.is_trusted(worker):
@@ -119,29 +121,45 @@ class Checker:
         return own
 
     def judge(self, worker: Connection, check: Check, sketch: Tensor, step: int) -> None:
-        """Trust a worker, exclude it, or stop using all workers."""
+        """Trust a worker, check it again, exclude it, or stop using all workers."""
         own = check.own
         if own is None or not own.is_conclusive:
             return
         fits = (sketch.shape, sketch.dtype) == (own.sketch.shape, own.sketch.dtype)
         distance = own.compute_distance(sketch) if fits else float("inf")
-        first = self._first_unchecked.pop(worker.name, None)
-        if distance > self._tolerances.get(worker, _TOLERANCE + 3 * (self._noise or 0)):
-            difference = f"gradient differs from the host's by {distance:.0%}"
-            if first is not None or self.is_trusted(worker):
-                first = min(first or step, *self._first_unchecked.values(), step)
-                self._pool.on_divergence(
-                    f"{worker.name}'s {difference} in step {check.step}, perhaps because of state "
-                    f"that is not synchronized with the workers; steps {first} to "
-                    f"{max(first, step - 1)} may be affected"
-                )
-            elif not self._pool.on_mismatch(worker, f"its {difference}; {SAME_SCRIPT}"):
+        tolerance = self._tolerances.get(worker, _TOLERANCE + 3 * (self._noise or 0))
+        if distance > tolerance:
+            self._on_mismatch(worker, distance, check, step)
+            if not self._pool.options.allow_divergence:
                 return
+        self._suspects.discard(worker.name)
+        self._first_unchecked.pop(worker.name, None)
         # Rounding differs from batch to batch, so a worker in another precision needs a margin.
         # Equal devices draw equal noise, so their checks stay sharp even for a random loss.
         noise = (self._noise or 0) if distance > _FP32_TOLERANCE else 0
         self._tolerances.setdefault(worker, max(_TOLERANCE, 3 * distance, 3 * noise))
         self._checked_step[worker] = check.step
+
+    def _on_mismatch(self, worker: Connection, distance: float, check: Check, step: int) -> None:
+        """Act only on the second mismatch in a row: in bf16, rounding alone can cause one."""
+        difference = f"gradient differs from the host's by {distance:.0%} in step {check.step}"
+        has_passed_before = worker in self._tolerances or worker.name in self._first_unchecked
+        first = min([step, *self._first_unchecked.values()])
+        doubt = f"steps {first} to {max(first, step - 1)} may be affected"
+        if worker.name not in self._suspects and not self._pool.options.allow_divergence:
+            self._suspects.add(worker.name)
+            line = f"{worker.name}'s {difference}, so it must pass a check on another batch first"
+            # The training may end before that check, so the doubt cannot wait for it.
+            if has_passed_before:
+                line = f"warning: {line}; unless rounding is the cause, {doubt}"
+            say(line)
+        elif has_passed_before:
+            self._pool.on_divergence(
+                f"{worker.name}'s {difference}, perhaps because of state that is not synchronized "
+                f"with the workers; {doubt}"
+            )
+        else:
+            self._pool.on_mismatch(worker, f"its {difference}; {SAME_SCRIPT}")
 
     def require_mirrored(self, missing: Collection[str] = ()) -> None:
         """Stop using workers if the script has changed something that they cannot follow."""

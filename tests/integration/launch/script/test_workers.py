@@ -191,7 +191,7 @@ def _reading_the_environment(model: _Model) -> None:
 
     model.register_forward_hook(scale)
     loss_fn = psyche_p2p.distribute(model, lambda x: model(x)["loss"])
-    while "differs" not in Path("log").read_text():
+    while "not synchronized" not in Path("log").read_text():
         loss_fn(torch.randn(16, 8)).backward()  # type: ignore[no-untyped-call]
 
 
@@ -201,7 +201,7 @@ def test_later_mismatch_names_the_steps_in_doubt(rig: Rig, is_allowed: bool) -> 
     host = rig.host(script, allow_divergence=is_allowed)
     worker = rig.worker(script)
     first = host.read(r"first gradients in step (\d+)")[1]
-    host.read(rf"differs from the host's by 50%.* steps {first} to \d+ may be affected")
+    host.read(rf"by 50%.* not synchronized.* steps {first} to \d+ may be affected")
     assert worker.wait() == (0 if is_allowed else 1)
 
 

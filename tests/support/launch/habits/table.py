@@ -111,7 +111,7 @@ CASES = (
         losses.environment,
         worker="dismissed",
         matches="nothing",
-        warning=r"steps \d+ to \d+ may be affected",
+        warning="on another batch\nwithout workers.*steps [0-9]+ to [0-9]+ may be affected",
     ),
 )
 """`hub` and `child` need a launcher, and have their own tests."""

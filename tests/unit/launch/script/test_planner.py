@@ -18,6 +18,7 @@ from psyche_p2p.launch.script.host.checker import Checker
 from psyche_p2p.launch.script.host.planner import Planner
 from psyche_p2p.launch.script.host.report import Report
 from psyche_p2p.launch.script.loop import LossPasses
+from psyche_p2p.launch.script.session import HostOptions
 
 Clock = Callable[[int, float], float]
 """The time for a share of the work, in a step."""
@@ -111,6 +112,30 @@ def test_checks_thin_out_to_two_percent_at_random_steps(monkeypatch: pytest.Monk
     assert checked[1] <= 13
     assert len(checked) / 15_000 == pytest.approx(0.02, rel=0.15)
     assert len({later - earlier for earlier, later in pairwise(checked)}) > 20
+
+
+@pytest.mark.parametrize(
+    ("factors", "is_excluded", "is_stopped"),
+    [((2, 1, 2, 1), False, False), ((2, 2), True, False), ((1, 2, 2), False, True)],
+)
+def test_only_two_mismatches_in_a_row_end_a_workers_help(
+    factors: tuple[int, ...], is_excluded: bool, is_stopped: bool
+) -> None:
+    model = nn.Linear(1, 1)
+    passes = LossPasses(model, lambda: model(torch.ones(1)).sum())
+    passes.mirror.start()
+    pool = Mock(report=Report(), options=HostOptions())
+    checker = Checker(pool, passes)
+    worker = Mock()
+    for step, factor in enumerate(factors, start=1):
+        check = checker.choose(step, {"arguments": (), "named": {}})
+        checker.measure(check, step_s=1.0, transfer_s=0.0)
+        assert check.own is not None
+        checker.judge(worker, check, factor * check.own.sketch, step)
+        assert checker.is_trusted(worker) == (factor == 1), "a doubtful gradient is never added"
+        assert checker.is_due(worker, step + 1) == (factor != 1)
+    assert pool.on_mismatch.called == is_excluded
+    assert pool.on_divergence.called == is_stopped
 
 
 def test_one_fast_step_after_a_cold_first_step_costs_no_step_without_workers() -> None:
