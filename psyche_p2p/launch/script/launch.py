@@ -126,7 +126,8 @@ def _run(arguments: Sequence[str]) -> None:
         runpy.run_module(target, run_name="__main__", alter_sys=True)
     else:
         sys.path.insert(0, str(Path(target).resolve().parent))
-        runpy.run_path(target, run_name="__main__")
+        # Under `python`, `__file__` is absolute. runpy also puts this path into `sys.argv[0]`.
+        runpy.run_path(str(Path(target).absolute()), run_name="__main__")
 
 
 def _skip_launcher(traceback: TracebackType | None) -> TracebackType | None:

@@ -60,7 +60,9 @@ def test_worker_trains_beside_broken_ones_survives_a_reboot_and_ends_with_its_ho
         for name, remedy in remedies.items():
             script.read(f"psyche: {name}: failed.*{remedy}")
             assert script.output.count(f"psyche: {name}: failed") == 1
-        script.read('broken: +File "toy.py", line 7(?s:.*)broken: ZeroDivisionError: only on this')
+        script.read(
+            'broken: +File ".*/toy.py", line 7(?s:.*)broken: ZeroDivisionError: only on this'
+        )
         assert "through ssh" not in script.output
 
         seen = json.loads((worker.work / "seen.log").read_text())

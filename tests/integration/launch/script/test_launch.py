@@ -46,6 +46,15 @@ def test_script_gets_its_arguments_path_and_exit_code(machines: Machines, tmp_pa
     assert lines == ["__main__ ['--join', 'x', '-m', '--help'] beside the script", "set()"]
 
 
+def test_script_with_a_relative_path_has_an_absolute_file(
+    machines: Machines, tmp_path: Path
+) -> None:
+    (tmp_path / "train.py").write_text("print('file:', __file__)")
+    script = machines.launch("host", "../train.py")
+    script.finish()
+    assert script.read("file: (.*)") == str(script.folder / ".." / "train.py")
+
+
 def test_worker_publishes_nothing(machines: Machines, tmp_path: Path) -> None:
     """The hub is offline, so any push would fail. The script ends before it needs a host."""
     (path := tmp_path / "train.py").write_text(
