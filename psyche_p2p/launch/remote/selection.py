@@ -36,7 +36,7 @@ _SECRETS = (
     *("*.pem", "*.token", "*.kdbx", "kaggle.json", "rclone.conf", "stored_tokens"),
     *("token", "token.txt", "token.json", "*[-_]token", "*[-_]token.txt", "*api*key*"),
     *("secret", "secrets", "secret.*", "secrets.*", "*[-_]secret*.json", "*credentials*"),
-    *("password*", "service[-_]account*.json", "*[-_]key.txt", "cookies.txt"),
+    *("password*", "service[-_]account*.json", "*[-_]key.txt", "cookies.txt", "*kubeconfig*"),
 )
 _OUTPUT_FOLDERS = (
     *("out", "output", "outputs", "results", "runs", "logs", "checkpoints", "checkpoint-*"),
@@ -229,11 +229,12 @@ class _Walk:
                 self.selection.add_file(str(path), credential)
 
     def _search(self, path: Path, real: Path) -> Credential | None:
-        """Return the kind of secret that a small text file holds."""
+        """Return the kind of secret that a small text file or a notebook holds."""
         if real.suffix.lower() in _BINARY_SUFFIXES or real.is_dir():
             return None
         size = real.stat().st_size
-        if size > _SEARCHED_FILE_BYTES:
+        # Plots make a notebook large, and its outputs are where tokens leak most often.
+        if size > _SEARCHED_FILE_BYTES and real.suffix != ".ipynb":
             return None
         if real.suffix not in (*CODE_SUFFIXES, ".ipynb"):
             self._searched_bytes[path.parts[0]] += size

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import subprocess
 from importlib.util import find_spec
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -91,6 +93,27 @@ def test_token_is_withheld_but_only_warns_below_a_named_input(root: Path, kind: 
     assert list_copied(root) == set()
     assert list_copied(root, "--data data") == {"data/notes.txt"}
     assert select(root, "--data data").with_tokens == ["data/notes.txt"]
+
+
+@pytest.mark.slow
+def test_secrets_in_notebooks_and_kubeconfigs_do_not_travel(root: Path) -> None:
+    def format_notebook(printed: str, plot_bytes: int = 0) -> str:
+        plot = base64.b64encode(Random(0).randbytes(plot_bytes)).decode()
+        outputs = [{"data": {"image/png": plot}}, {"text": [printed]}]
+        return json.dumps({"cells": [{"outputs": outputs}]})
+
+    user = "kind: Config\nusers:\n- user:\n    "
+    secrets = {
+        "token.ipynb": format_notebook(HUB_TOKEN),
+        "variables.ipynb": format_notebook(str({"WANDB_API_KEY": "a1" * 20})),
+        "token_and_plot.ipynb": format_notebook(HUB_TOKEN, 1_000_000),
+        "key_and_plot.ipynb": format_notebook(PRIVATE_KEY, 1_000_000),
+        "k3s.yaml": f"{user}client-key-data: {base64.b64encode(PRIVATE_KEY.encode()).decode()}",
+        "kubeconfig": f"{user}token: {'a1' * 40}",
+        "cluster-kubeconfig.yaml": f"{user}token: {'a1' * 40}",
+    }
+    write_texts(root, secrets | {"plot.ipynb": format_notebook("harmless", 1_000_000)})
+    assert list_copied(root) == {"plot.ipynb"}
 
 
 def test_ordinary_code_holds_no_secret() -> None:
