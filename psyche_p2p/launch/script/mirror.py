@@ -17,13 +17,13 @@ import numbers
 import re
 import sys
 import zlib
-from collections import defaultdict, deque
+from collections import UserDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, is_dataclass
 from enum import Enum
 from functools import cache, lru_cache, partial
-from itertools import accumulate, chain, pairwise
+from itertools import accumulate, chain, islice, pairwise
 from operator import is_not
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -59,11 +59,16 @@ _NOT_MIRRORED = {
 }
 _NEVER_MIRRORED = re.compile(
     r"_?(gradient|activation)_checkpointing.*|_.*state_dict.*_hooks|_non_persistent_buffers_set|"
-    r"_forward_.*hooks_(with_kwargs|always_called)"
+    r"_forward_.*hooks_(with_kwargs|always_called)|"
+    r"model_card_data"  # sentence-transformers appends each log line to it
 )
 _MODULE_TABLES = ("_modules", "_parameters", "_buffers")
 _MAX_ITEMS = 10_000
 """A larger container is taken for a dataset or a log."""
+_MAX_SETTINGS = 100
+"""Beyond this length, nested items count too. A shorter container may hold settings beside data."""
+_ROW_DEPTH = 3
+"""A dataset holds rows, a row holds columns, and a column holds tokens."""
 _MAX_UNDONE_VALUES = 1 << 24
 _GROUP_SIZE = 128
 _LANES = 251
@@ -194,10 +199,30 @@ def _is_scripts(module: str | None, front_end: str) -> bool:
     return package == front_end or "-packages" not in file
 
 
+def _walk_items(value: Any, depth: int) -> Iterator[Any]:
+    """Yield the items of a container or a dataclass, and theirs in turn, down to a depth."""
+    if isinstance(value, dict | UserDict):  # a tokenizer returns the latter
+        value = list(value.values())
+    elif is_dataclass(type(value)):
+        value = list(getattr(value, "__dict__", {}).values())
+    if depth and isinstance(value, list | tuple | deque | set):
+        for item in value:
+            yield item
+            yield from _walk_items(item, depth - 1)
+
+
+def _is_dataset(container: Collection[Any]) -> bool:
+    """Return True for a container that would make too many variables, such as one per token."""
+    if len(container) <= _MAX_SETTINGS:
+        return False
+    items = islice(_walk_items(container, _ROW_DEPTH), _MAX_ITEMS + 1)
+    return len(list(items)) > _MAX_ITEMS
+
+
 def _open(value: Any, is_scripts: Callable[[str | None], bool]) -> list[Any]:
     """Return the containers of what a value refers to; none if the walk ends here."""
     if isinstance(value, dict | list | tuple | deque | set):
-        return [value] if len(value) <= _MAX_ITEMS else []
+        return [] if _is_dataset(value) else [value]
     if isinstance(value, MethodType):
         return [_constants(__func__=value.__func__, __self__=value.__self__)]
     if isinstance(value, partial):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+from collections import UserDict
 from collections.abc import Callable
+from dataclasses import make_dataclass
 from types import SimpleNamespace
 from typing import Any
 
@@ -76,6 +78,23 @@ def test_object_stays_watched_after_its_first_path_is_gone() -> None:
     mirror.poll()
     shared["alpha"] = 1
     assert list(mirror.poll()) == ["owner.second.alpha"]
+
+
+@pytest.mark.parametrize("row_type", [dict, UserDict, make_dataclass("Row", ["input_ids"])])
+def test_list_of_rows_is_skipped_and_a_setting_beside_it_is_not(row_type: Any) -> None:
+    rows = [row_type(input_ids=list(range(128))) for _ in range(200)]
+    mirror = start(script={"rows": rows, "margin": 1, "class_weights": [1.0] * 1000})
+    assert mirror.list_values(int) == {"script.margin": 1}
+    assert len(mirror.list_values(float)) == 1000
+
+
+def test_log_of_sentence_transformers_is_no_change_of_the_model() -> None:
+    model: Any = nn.Linear(1, 1)
+    model.model_card_data = SimpleNamespace(training_logs=[])
+    mirror = start(model=model)
+    model.model_card_data.training_logs.append({"Step": 1})
+    mirror.poll(is_by_script=True)
+    assert mirror.find_unmirrored() is None
 
 
 def test_device_precision_publishing_and_strings_cannot_be_set() -> None:
