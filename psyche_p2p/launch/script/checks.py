@@ -30,6 +30,9 @@ _DROPOUT = re.compile(r"dropout|pdrop|layerdrop|drop_(path|prob|rate)|neftune_no
 _LOOP_SETTINGS = ("trainer.args.", "trainer.state.", "trainer.optimizer", "trainer.lr_scheduler.")
 _NORM_TOLERANCE = 0.01
 """bf16 rounds a value by up to 0.4%."""
+_ROUNDING_DISTANCE = 0.005
+"""Relative to the norm. Two independent roundings to bf16 are about 0.0025 apart."""
+_FINGERPRINT_SUMS = 31
 _CHUNK_VALUES = 1 << 20
 _SKETCH_WIDTH = 241
 """Not a block's size, or all small tensors would fall into the same few sums."""
@@ -39,18 +42,38 @@ def take_fingerprint(tensor: Tensor) -> Fingerprint:
     """Describe a frozen tensor. Another precision keeps all signs, and fine-tuning flips some."""
     chunks = tensor.detach().reshape(-1).split(_CHUNK_VALUES)  # type: ignore[no-untyped-call]
     norm = 0.0
+    sums = []
     if tensor.is_floating_point():
-        # An attention mask's "minus infinity" depends on the precision.
-        norms = [chunk.float().nan_to_num().clamp_(-1e4, 1e4).norm() for chunk in chunks]
+        norms = []
+        folded = []
+        for chunk in chunks:
+            # An attention mask's "minus infinity" depends on the precision.
+            values = chunk.float().nan_to_num().clamp_(-1e4, 1e4)
+            norms.append(values.norm())
+            whole = len(values) - len(values) % _FINGERPRINT_SUMS
+            folded.append(values[:whole].view(-1, _FINGERPRINT_SUMS).sum(0))
+            folded[-1][: len(values) - whole] += values[whole:]
+        sums = torch.stack(folded).sum(0).tolist()
         norm = float(torch.stack(norms).norm())
         chunks = (chunk.float().signbit() for chunk in chunks)
     signs = 0 if tensor.is_complex() else sum(compute_checksums(chunks))
-    return Fingerprint(list(tensor.shape), signs, norm)
+    return Fingerprint(list(tensor.shape), signs, norm, sums)
 
 
 def are_alike(ours: Fingerprint, theirs: Fingerprint) -> bool:
     has_same_norm = math.isclose(ours.norm, theirs.norm, rel_tol=_NORM_TOLERANCE, abs_tol=1e-6)
     return has_same_norm and (ours.shape, ours.signs) == (theirs.shape, theirs.signs)
+
+
+def differ_by_rounding(ours: Fingerprint, theirs: Fingerprint) -> bool:
+    """Return True if two tensors could be one computation's results on unlike machines.
+
+    Such results, like the residual of PiSSA's SVD, disagree in the signs of values near zero.
+    Shape and norm would not do, because a fine-tuned model shares both with its base.
+    """
+    if not ours.sums or (ours.shape, len(ours.sums)) != (theirs.shape, len(theirs.sums)):
+        return False
+    return math.dist(ours.sums, theirs.sums) <= _ROUNDING_DISTANCE * ours.norm
 
 
 def list_constants(mirror: Mirror) -> dict[str, float]:

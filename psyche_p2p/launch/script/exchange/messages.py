@@ -40,6 +40,8 @@ class Fingerprint:
     shape: list[int]
     signs: int
     norm: float
+    sums: list[float]
+    """Of interleaved values, from which two tensors' distance is estimated. Only for floats."""
 
 
 @dataclass(frozen=True, slots=True)

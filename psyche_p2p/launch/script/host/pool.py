@@ -14,7 +14,13 @@ from itertools import chain, count
 from torch import nn
 
 from psyche_p2p import __version__
-from psyche_p2p.launch.script.checks import are_alike, list_constants, take_fingerprint
+from psyche_p2p.common.text import show_bytes
+from psyche_p2p.launch.script.checks import (
+    are_alike,
+    differ_by_rounding,
+    list_constants,
+    take_fingerprint,
+)
 from psyche_p2p.launch.script.exchange.buckets import Layout
 from psyche_p2p.launch.script.exchange.frames import Channel
 from psyche_p2p.launch.script.exchange.messages import Dismiss, Fingerprint, Finish, Hello, Welcome
@@ -134,6 +140,23 @@ class Pool:
             say(f"{worker.name} has joined")
             self._passes.mirror.include(hello.changed)
             self._compare_constants(worker.name, hello)
+        if difference is None:
+            self._include_rounded(worker.name, hello)
+
+    def _include_rounded(self, name: str, hello: Hello) -> None:
+        """Send the frozen tensors that are only close, since a small real edit looks the same."""
+        mirror = self._passes.mirror
+        size_bytes = 0
+        for path in list(mirror.unchanged):
+            theirs = hello.frozen.get(name_path(path))
+            if theirs is not None and not are_alike(self._fingerprints[path], theirs):
+                del mirror.unchanged[path]
+                size_bytes += mirror.tensors[path].nbytes
+        if size_bytes:
+            say(
+                f"{name}'s frozen weights differ slightly, as by rounding, so the workers get "
+                f"{show_bytes(size_bytes)} of them from this machine"
+            )
 
     def _compare_constants(self, name: str, hello: Hello) -> None:
         """Name a difference too small for the gradient check. It may be harmless, like a time."""
@@ -164,7 +187,8 @@ class Pool:
                 continue
             if path not in self._fingerprints:
                 self._fingerprints[path] = take_fingerprint(mirror.tensors[path])
-            if not are_alike(self._fingerprints[path], fingerprint):
+            own = self._fingerprints[path]
+            if not (are_alike(own, fingerprint) or differ_by_rounding(own, fingerprint)):
                 yield f"its frozen tensor {path} differs from the host's"
 
     # Divergence

@@ -315,6 +315,18 @@ def test_mismatch_at_joining_excludes_only_that_worker(rig: Rig) -> None:
     assert torch.equal(rig.worker(script).finish(), host.finish())
 
 
+def _with_other_rounding(model: _Model) -> None:
+    model.frozen.weight[0, 0] = -1e-5 if get_machine() == "worker" else 1e-5
+    _train(model)
+
+
+def test_frozen_tensor_that_differs_by_rounding_is_sent(rig: Rig) -> None:
+    host, worker = play(rig, _with_other_rounding)
+    host.read("the workers get 256 B")
+    assert host.get_share() > 0, host.output
+    assert torch.equal(worker.finish(), host.finish())
+
+
 def _with_slightly_other_constant(model: _Model) -> None:
     vars(model)["margin"] = 1.02 if get_machine() == "worker" else 1.0
     _train(model, max_steps=1)

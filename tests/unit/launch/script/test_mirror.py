@@ -14,7 +14,12 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from psyche_p2p.launch.script.checks import are_alike, measure_gradient, take_fingerprint
+from psyche_p2p.launch.script.checks import (
+    are_alike,
+    differ_by_rounding,
+    measure_gradient,
+    take_fingerprint,
+)
 from psyche_p2p.launch.script.exchange.messages import Part
 from psyche_p2p.launch.script.loop import LossPasses
 from psyche_p2p.launch.script.mirror import Mirror, name_path
@@ -125,6 +130,18 @@ def test_fingerprint_allows_another_precision_and_nothing_else() -> None:
     others = (weight.half(), weight.bfloat16(), redrawn, 1.05 * weight)
     verdicts = [are_alike(take_fingerprint(weight), take_fingerprint(each)) for each in others]
     assert verdicts == [True, True, False, False]
+
+
+def test_rounding_is_told_from_fine_tuning() -> None:
+    weight = torch.randn(640, 320)
+    ours = take_fingerprint(weight)
+    rounded = take_fingerprint((weight + 1e-4 * torch.randn_like(weight)).bfloat16())
+    assert not are_alike(ours, rounded)
+    assert differ_by_rounding(ours, rounded)
+    for other in (weight + 0.01 * torch.randn_like(weight), -weight, weight.T, torch.ones(0)):
+        assert not differ_by_rounding(ours, take_fingerprint(other))
+    codes = torch.arange(99)
+    assert not differ_by_rounding(take_fingerprint(codes), take_fingerprint(codes + 1))
 
 
 def test_check_has_no_dropout_and_leaves_no_trace() -> None:
