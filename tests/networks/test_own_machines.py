@@ -95,7 +95,7 @@ def test_two_machines_train_through_tunnels_that_break_and_return(tmp_path: Path
             network.type(login)
         expect_progress(peers)
 
-        own.do("psyche-peer run amend my-run --minutes 0.2")
+        own.do("psyche-peer run amend my-run --minutes 1")
         assert [process.wait(TIMEOUT_S) for process in processes] == [0, 0, 0]
     results = [own.home / "my-run", *(next(peer.home.glob("runs/*")) for peer in peers[1:])]
     assert len({(each / "adapter/adapter_model.safetensors").read_bytes() for each in results}) == 1
