@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import subprocess
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from random import Random
@@ -162,6 +163,7 @@ def test_dry_run_lists_everything_and_starts_nothing(
 ) -> None:
     write_texts(root, {"env.sh": HUB_TOKEN, "data/\x1bc": HUB_TOKEN, "out/model": ""})
     monkeypatch.chdir(root)
+    import_module("psyche_p2p.cli.launch.command")  # ifaddr runs ldconfig when it is imported
     monkeypatch.setattr(subprocess.Popen, "__init__", None)
     assert run("launch", "--on", "pc2", "--dry-run", "train.py", "--data", "data") == 0
     printed = capsys.readouterr()
