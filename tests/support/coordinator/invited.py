@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from psyche_p2p.common.ids import RunId
-from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import State, Statements
 from psyche_p2p.coordinator.state.invitations import make_ticket, sign_invitation
 from psyche_p2p.crypto.identity import Identity
@@ -40,13 +39,9 @@ def make_code(
 
 
 def start_invited(**sections: dict[str, Any]) -> World:
-    """Start a run of four founders that the owner invited, and train for two rounds."""
+    """Start a run of four invited peers, and train for two rounds."""
     run = {"owner": OWNER.peer_id, "total_rounds": 4000}
-    members = {"open": False} | sections.pop("members", {})
-    config = make_config(run=run, members=members, **sections)
-    code = make_code(run_id(config), uses=FOUNDERS, salt=99)
-    joins = {n: replace(make_join(), ticket=code.ticket(identity(n))) for n in range(1, 5)}
-    world = World.start(config, joins)
+    world = World.start(make_config(run=run, **sections), FOUNDERS)
     world.run_until(Phase.TRAIN, rounds=2)
     return world
 

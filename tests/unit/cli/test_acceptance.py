@@ -15,19 +15,20 @@ from psyche_p2p.wire import DecidedBlock, Phase
 from tests.support.coordinator.closing import commitments_of, head, holding, in_training
 from tests.support.coordinator.epochs import Epochs, make_short_epochs
 from tests.support.coordinator.recorded import Recorded, certify
-from tests.support.coordinator.world import World, make_config
+from tests.support.coordinator.world import World, make_config, make_open_config
 from tests.unit.coordinator.test_probation import join
 
 FIRST = RoundIndex(0)
 
 
 def read_world(world: World, folder: Path) -> UpdateHistory:
-    """Store and read the log of a world with the default configuration."""
+    """Store and read the log of a world with the default configuration, open or not."""
+    config = make_config(members={"open": world.state.rules.is_open})
     decided = [
         DecidedBlock(block, certify(world, block.height, block.view, compute_block_hash(block), []))
         for block in world.blocks
     ]
-    history = read_history([Recorded(make_config()).write(folder / "log", decided)])
+    history = read_history([Recorded(config).write(folder / "log", decided)])
     assert history is not None
     return history
 
@@ -62,7 +63,7 @@ def test_each_update_of_a_block_has_its_own_status_and_attesters(tmp_path: Path)
 
 
 def test_update_on_probation_is_not_called_accepted(tmp_path: Path) -> None:
-    world = World.start(make_config())
+    world = World.start(make_open_config())
     join(world, [100])
     world.run_until(Phase.TRAIN, rounds=1)
     (update,) = world.state.closed_rounds[0].probation

@@ -25,9 +25,16 @@ from psyche_p2p.coordinator.log_format import encode_log_head
 from psyche_p2p.wire import Block, DecidedBlock, encode_frame
 from psyche_p2p.wire.commands import CloseRound, OpenEpoch
 from tests.support.coordinator.recorded import JOINS, Recorded, certify, certify_last
-from tests.support.coordinator.world import START_MS, World, admit, identity, make_config, make_join
+from tests.support.coordinator.world import (
+    START_MS,
+    World,
+    admit,
+    identity,
+    make_join,
+    make_open_config,
+)
 
-CONFIG = make_config(run={"total_rounds": 3})
+CONFIG = make_open_config(run={"total_rounds": 3})
 RECORDED = Recorded(CONFIG)
 
 

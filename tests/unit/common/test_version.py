@@ -30,7 +30,14 @@ from psyche_p2p.wire.requests import RunDescription
 from tests.integration.net.test_description import ask
 from tests.integration.node.test_find_run import ALICE, LONG_LIMITS, LONG_TIMEOUTS, PEOPLE, silent
 from tests.support.cli import shell
-from tests.support.coordinator.world import World, admit, identity, make_config, make_join
+from tests.support.coordinator.world import (
+    World,
+    admit,
+    identity,
+    make_config,
+    make_join,
+    make_open_config,
+)
 from tests.support.net.builders import FixedDescription, member_client, serve_members
 from tests.unit.node.test_invite_code import HOME, RUN, invited
 
@@ -180,7 +187,7 @@ def test_checkpoint_of_another_version_keeps_its_weights(tmp_path: Path) -> None
     ("version", "who_updates"), [(PROTOCOL_VERSION - 1, "that peer"), (NEXT, "the run's owner")]
 )
 def test_log_admits_no_join_of_another_version(version: int, who_updates: str) -> None:
-    world = World.start(make_config(), {1: make_join()})
+    world = World.start(make_open_config(), {1: make_join()})
     join = make_join(nonce=world.clock_ms)
     with pytest.raises(
         Rejected, match=f"protocol version {version}, .*; {who_updates} must update"

@@ -37,7 +37,15 @@ from tests.support.coordinator.invited import (
     close_rounds,
     withdraw,
 )
-from tests.support.coordinator.world import World, admit, identity, make_config, make_join, sign
+from tests.support.coordinator.world import (
+    World,
+    admit,
+    identity,
+    make_config,
+    make_join,
+    make_open_config,
+    sign,
+)
 from tests.unit.coordinator.test_owner import order
 
 PEERS = [identity(number).peer_id for number in range(1, 11)]
@@ -74,7 +82,7 @@ def failure(peer: PeerId = CHEAT, index: int = 2, tier: int = 0) -> Verdict:
     ],
 )
 def test_conviction_takes_most_judges_and_more_than_f_voters(tiers: list[int], needed: int) -> None:
-    world = start(tiers)
+    world = start(tiers, members={"allowlist": PEERS})
     *first, last = [peer for peer in PEERS if peer != CHEAT][:needed]
     state = record(world, first, failure())
     assert (account_of(world, CHEAT).is_banned, state.rewind_target) == (False, None)
@@ -192,7 +200,7 @@ def test_in_report_mode_a_conviction_is_named_and_changes_nothing_else() -> None
 
 @pytest.mark.parametrize(("action", "invited"), [("eject", 0.5), ("report", 0.5), ("strict", 0.0)])
 def test_only_the_founder_and_invitees_have_a_tolerance(action: str, invited: float) -> None:
-    world = World.start(make_config(run=OWNED, committee={"audit_action": action}), 1)
+    world = World.start(make_open_config(run=OWNED, committee={"audit_action": action}), 1)
     friend, stranger = identity(2), identity(3)
     world.decide(*(admit(key, make_join(), world.run_id) for key in (friend, stranger)))
     order(world, OwnerAction.INVITE, friend.peer_id)
@@ -205,7 +213,7 @@ def test_only_the_founder_and_invitees_have_a_tolerance(action: str, invited: fl
 
 @pytest.mark.slow
 def test_an_accuser_is_heard_once_in_256_rounds_but_may_always_confirm() -> None:
-    world = start((0,) * 6)
+    world = start((0,) * 6, members={"allowlist": PEERS[:6]})
     record(world, [FOUNDER], failure())
     skip_rounds(world, LONGEST.long_rounds - 2)
     close_rounds(world, 1)
@@ -246,7 +254,7 @@ def test_an_accuser_that_was_right_is_heard_again_at_once() -> None:
 
 
 def test_repeated_old_and_forged_verdicts_are_rejected_with_their_reason() -> None:
-    world, stranger = start((0, 0, 0, 0, 0, 1)), identity(30)
+    world, stranger = start((0, 0, 0, 0, 0, 1), members={"open": True}), identity(30)
     world.decide(admit(stranger, make_join(), world.run_id))
     skip_rounds(world, LONGEST.auditable_rounds)
     accusation, passed = failure(index=3), make_verdict(CHEAT, 3)

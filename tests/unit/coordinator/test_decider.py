@@ -97,7 +97,6 @@ def test_epoch_begins_without_a_voter_that_died_before_it(owner_decides: bool) -
     world = World.start(
         make_config(
             committee={"owner_decides": owner_decides},
-            members={"allowlist": [FOUNDER, identity(2).peer_id]},
             **sections,
         ),
         2,

@@ -39,6 +39,7 @@ from tests.support.coordinator.world import (
     identity,
     make_config,
     make_join,
+    make_open_config,
     param_roots,
     sign,
 )
@@ -103,7 +104,7 @@ def test_round_0_does_not_begin_without_an_awaited_trainer_that_fails_to_warm_up
 
 
 def test_an_epoch_waits_for_enough_members_and_a_little_longer() -> None:
-    config = make_config(members=WAITS_FOR_THREE | {"waiting_for_members_extra_s": 2.0})
+    config = make_open_config(members=WAITS_FOR_THREE | {"waiting_for_members_extra_s": 2.0})
     world = World.start(config, 2)
     world.wait(100)
     assert not world.step()
@@ -141,7 +142,7 @@ def test_witnesses_alone_open_no_epoch() -> None:
 
 
 def test_entrants_not_warm_in_time_get_no_work_but_voters_keep_voting() -> None:
-    world = World.start(make_config(), 4)
+    world = World.start(make_open_config(), 4)
     sleeper, newcomer = identity(4).peer_id, identity(5)
     world.decide(admit(newcomer, make_join(), world.run_id))
     world.dead.update((sleeper, newcomer.peer_id))
@@ -176,7 +177,7 @@ def test_censoring_one_warm_voter_gives_byzantine_voters_no_veto(peers: int) -> 
 
 @pytest.mark.slow
 def test_mid_epoch_joiner_trains_at_once_and_votes_from_the_next_epoch() -> None:
-    world = World.start(make_config(), 4)
+    world = World.start(make_open_config(), 4)
     world.run_until(Phase.TRAIN, rounds=2)
     late = identity(5)
     world.decide(admit(late, make_join(), world.run_id))
@@ -194,7 +195,7 @@ def test_mid_epoch_joiner_trains_at_once_and_votes_from_the_next_epoch() -> None
 @pytest.mark.slow
 def test_mid_epoch_sybils_delay_no_round() -> None:
     """No round waits for them, and few enter before they have delivered an update."""
-    world = World.start(make_config(), 4)
+    world = World.start(make_open_config(), 4)
     world.run_until(Phase.TRAIN, rounds=3)
     sleepers = [identity(index) for index in range(10, 30)]
     for sleeper in sleepers:
@@ -242,7 +243,7 @@ def test_returning_trainer_is_awaited_until_it_has_failed(
 
 def test_joins_get_one_block_of_their_own_per_long_round() -> None:
     """So joining peers have the weights when it ends, and Sybil keys cannot fill the disks."""
-    world = World.start(make_config(rounds={"epoch_s": 1000.0}), 4)
+    world = World.start(make_open_config(rounds={"epoch_s": 1000.0}), 4)
     world.run_until(Phase.TRAIN, rounds=3)
     world.busy = {member.peer for member in world.state.members}
 
@@ -266,7 +267,7 @@ def test_joins_get_one_block_of_their_own_per_long_round() -> None:
 
 
 def test_next_round_to_open_has_a_slot_for_a_mid_epoch_joiner() -> None:
-    world = World.start(make_config(), 4)
+    world = World.start(make_open_config(), 4)
     world.run_until(Phase.TRAIN, rounds=3)
     late = identity(10)
     world.decide(admit(late, make_join(nonce=world.clock_ms), world.run_id))
@@ -279,7 +280,7 @@ def test_next_round_to_open_has_a_slot_for_a_mid_epoch_joiner() -> None:
 @pytest.mark.slow
 def test_keys_that_enter_and_leave_again_are_forgotten() -> None:
     """Otherwise thousands would keep a member's privileges until the epoch ends."""
-    world = World.start(make_config(), 4)
+    world = World.start(make_open_config(), 4)
     world.run_until(Phase.TRAIN, rounds=3)
     for index in range(10, 20):
         key, now_ms = identity(index), world.clock_ms
@@ -305,7 +306,7 @@ def test_keys_that_enter_and_leave_again_are_forgotten() -> None:
     ids=["empty", "another epoch", "a member", "not signed", "a witness"],
 )
 def test_invalid_enter_command_is_rejected(change: dict[str, Any], reason: str) -> None:
-    world = World.start(make_config(), 4)
+    world = World.start(make_open_config(), 4)
     world.run_until(Phase.TRAIN, rounds=1)
     world.decide(admit(identity(5), make_join(), world.run_id))
     world.decide(admit(identity(6), make_join((Role.WITNESS,)), world.run_id))
@@ -469,7 +470,7 @@ def test_only_the_owner_orders_and_each_order_counts_once() -> None:
 
 
 def test_a_run_without_an_owner_is_not_paused() -> None:
-    world = World.start(make_config(), 1)
+    world = World.start(make_open_config(), 1)
     with pytest.raises(Rejected, match="no owner"):
         order_pause(world, 1)
 

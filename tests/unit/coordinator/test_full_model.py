@@ -26,7 +26,6 @@ from tests.support.coordinator.invited import (
 )
 from tests.support.coordinator.world import World, identity, make_config, make_join, param_roots
 
-pytestmark = pytest.mark.slow
 FOUNDER = identity(1)
 NEWCOMER = identity(9)
 

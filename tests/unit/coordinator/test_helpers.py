@@ -14,14 +14,20 @@ from psyche_p2p.wire.commands import Enter, PeerSignature
 from psyche_p2p.wire.messages import Phase
 from tests.support.coordinator.closing import points_of
 from tests.support.coordinator.invited import withdraw
-from tests.support.coordinator.world import World, admit, identity, make_config, make_join
+from tests.support.coordinator.world import (
+    World,
+    admit,
+    identity,
+    make_join,
+    make_open_config,
+)
 
 HELPER = Helper(Tier(1), 50)
 
 
 def start_with_helper() -> World:
     joins = {n: replace(make_join(), helper=HELPER if n == 1 else None) for n in range(1, 5)}
-    world = World.start(make_config(run={"total_rounds": 100}), joins)
+    world = World.start(make_open_config(run={"total_rounds": 100}), joins)
     world.run_until(Phase.TRAIN, rounds=1)
     return world
 

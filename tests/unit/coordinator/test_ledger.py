@@ -20,7 +20,14 @@ from psyche_p2p.crypto.identity import is_acceptable_key
 from psyche_p2p.wire import Phase, Withdraw
 from psyche_p2p.wire.commands import Admit, Release
 from psyche_p2p.wire.records import Account
-from tests.support.coordinator.world import START_MS, World, admit, identity, make_config, make_join
+from tests.support.coordinator.world import (
+    START_MS,
+    World,
+    admit,
+    identity,
+    make_join,
+    make_open_config,
+)
 
 UNSIGNED = Signature(bytes(64))
 EPOCH_S = 1000
@@ -33,7 +40,7 @@ def make_peers(count: int) -> list[PeerId]:
 
 
 def in_training() -> World:
-    world = World.start(make_config(rounds={"epoch_s": EPOCH_S}))
+    world = World.start(make_open_config(rounds={"epoch_s": EPOCH_S}))
     world.run_until(Phase.TRAIN, rounds=2)
     return world
 
@@ -166,7 +173,7 @@ def test_block_cost_is_nearly_independent_of_ledger_size() -> None:
 
 
 def test_an_accuser_without_points_is_not_heard_sooner_by_leaving() -> None:
-    state, peer = World.start(make_config(), 1).state, identity(9).peer_id
+    state, peer = World.start(make_open_config(), 1).state, identity(9).peer_id
     state = replace(state, time_ms=state.time_ms + 2 * JOIN_LIFE_MS)
     for heard_round in (0, 256):
         account = replace(new_account(peer), next_accusation_round=heard_round)

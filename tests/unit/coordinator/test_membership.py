@@ -31,6 +31,7 @@ from tests.support.coordinator.world import (
     make_config,
     make_genesis,
     make_join,
+    make_open_config,
     require_welcome,
 )
 
@@ -46,7 +47,7 @@ def withdrawal(
 
 
 def test_another_schema_is_refused_with_both_hashes() -> None:
-    world = World.start(make_config())
+    world = World.start(make_open_config())
     other = SchemaHash(bytes(range(32)))
     join = replace(make_join(), schema_hash=other)
     with pytest.raises(Rejected) as caught:
@@ -71,7 +72,7 @@ def test_another_schema_is_refused_with_both_hashes() -> None:
     ],
 )
 def test_malformed_join_is_rejected(changes: dict[str, Any], reason: str) -> None:
-    world = World.start(make_config())
+    world = World.start(make_open_config())
     with pytest.raises(Rejected, match=reason):
         world.decide(admit(NEWCOMER, replace(make_join(), **changes), world.run_id))
 
@@ -87,7 +88,7 @@ def test_allowlist_and_denylist_refuse_joins() -> None:
 
 
 def test_a_join_is_the_peers_own_and_of_this_run() -> None:
-    world = World.start(make_config())
+    world = World.start(make_open_config())
     foreign = admit(NEWCOMER, make_join(), RunId(bytes(32)))
     with pytest.raises(Rejected, match="did not sign this Join"):
         world.decide(foreign)
@@ -97,7 +98,7 @@ def test_a_join_is_the_peers_own_and_of_this_run() -> None:
 
 
 def test_the_newest_join_wins_and_old_ones_are_not_replayed() -> None:
-    world = World.start(make_config())
+    world = World.start(make_open_config())
     at = START_MS
     world.decide(admit(NEWCOMER, make_join(nonce=at, tier=1), world.run_id))
     for nonce in (at - 1, at):
@@ -116,7 +117,7 @@ def test_the_newest_join_wins_and_old_ones_are_not_replayed() -> None:
 
 @pytest.mark.slow
 def test_a_joiner_in_the_middle_that_is_not_ready_waits_for_the_next_epoch() -> None:
-    world = World.start(make_config())
+    world = World.start(make_open_config())
     world.run_until(Phase.TRAIN, rounds=2)
     world.dead.add(NEWCOMER.peer_id)
     world.decide(admit(NEWCOMER, make_join(), world.run_id))
@@ -185,7 +186,7 @@ def test_the_last_voter_stays() -> None:
 
 
 def test_excess_applicants_are_sampled_and_unknown_keys_must_rejoin() -> None:
-    config = make_config(members={"max_members": 6})
+    config = make_open_config(members={"max_members": 6})
     world = World.start(config, 4)
     for index in range(20, 30):
         world.decide(admit(identity(index), make_join(), world.run_id))
@@ -199,7 +200,7 @@ def test_excess_applicants_are_sampled_and_unknown_keys_must_rejoin() -> None:
 def test_full_queue_evicts_the_oldest_unknown_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    world = World.start(make_config(), 2)
+    world = World.start(make_open_config(), 2)
     monkeypatch.setattr(membership, "MAX_APPLICANTS", 4)
     first, second, third, worker = (identity(number) for number in range(20, 24))
     for key, nonce in ((second, 2), (first, 1)):
@@ -221,7 +222,7 @@ def test_unknown_keys_cannot_force_endless_blocks_while_waiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Every block stays on every member's disk."""
-    world = World.start(make_config(members={"init_min_members": 4}), 2)
+    world = World.start(make_open_config(members={"init_min_members": 4}), 2)
     monkeypatch.setattr(membership, "MAX_APPLICANTS", 3)
     first, second = identity(20).peer_id, identity(21).peer_id
 
@@ -241,7 +242,7 @@ def test_unknown_keys_cannot_force_endless_blocks_while_waiting(
 
 def test_unknown_keys_do_not_evict_founders(monkeypatch: pytest.MonkeyPatch) -> None:
     """The founders have no accepted work yet."""
-    world = World.start(make_config(), 4)
+    world = World.start(make_open_config(), 4)
     monkeypatch.setattr(membership, "MAX_APPLICANTS", 4)
     with pytest.raises(Rejected, match="4 peers are waiting already"):
         world.decide(admit(NEWCOMER, make_join(nonce=START_MS + 1), world.run_id))
@@ -249,7 +250,7 @@ def test_unknown_keys_do_not_evict_founders(monkeypatch: pytest.MonkeyPatch) -> 
 
 def crowded(monkeypatch: pytest.MonkeyPatch, *waiting: Identity) -> World:
     """Room for two, and only the first is a trainer. It has passed probation, but has no points."""
-    world = World.start(make_config(members={"init_min_members": 2, "min_members": 2}), 1)
+    world = World.start(make_open_config(members={"init_min_members": 2, "min_members": 2}), 1)
     passed = Account(waiting[0].peer_id, 0, 0, 0, False, is_proven=True)
     world.state = membership.with_accounts(world.state, [passed])
     # In a later epoch, for which the only voter has not applied.
@@ -316,10 +317,10 @@ def test_a_dropped_member_may_ask_again() -> None:
 
 
 def test_a_genesis_of_another_run_or_out_of_order_is_refused() -> None:
-    config = make_config()
+    config = make_open_config()
     genesis = make_genesis(config, {1: make_join(), 2: make_join()})
     with pytest.raises(Rejected, match="another run"):
-        genesis_state(make_config(run={"name": "other", "total_rounds": 3}), genesis)
+        genesis_state(make_open_config(run={"name": "other", "total_rounds": 3}), genesis)
     with pytest.raises(Rejected, match="sorted by public key"):
         genesis_state(config, replace(genesis, members=genesis.members[::-1]))
     with pytest.raises(Rejected, match="at least one member"):
@@ -334,10 +335,10 @@ def test_inadmissible_peer_gets_the_reason() -> None:
     require_welcome(invited.state, identity(1).peer_id)
     with pytest.raises(Rejected, match=r"not invited to this run; only a run"):
         require_welcome(invited.state, NEWCOMER.peer_id)
-    blocking = World.start(make_config(members={"denylist": [NEWCOMER.peer_id]}), 2)
+    blocking = World.start(make_open_config(members={"denylist": [NEWCOMER.peer_id]}), 2)
     with pytest.raises(Rejected, match=r"blocked \(members.denylist\); only a run"):
         require_welcome(blocking.state, NEWCOMER.peer_id)
-    state = World.start(make_config(), 2).state
+    state = World.start(make_open_config(), 2).state
     require_welcome(state, NEWCOMER.peer_id)
     ejected = eject(state, identity(1).peer_id)
     require_welcome(ejected, identity(2).peer_id)

@@ -88,7 +88,7 @@ def test_withdrawal_is_pruned_once_the_log_has_a_newer_nonce() -> None:
 
 def test_applicants_withdrawal_makes_no_block_due() -> None:
     """It could leave and rejoin forever, adding a block to every disk each time."""
-    world, stranger = in_training(), identity(30)
+    world, stranger = in_training(members={"open": True}), identity(30)
     world.decide(admit(stranger, make_join(nonce=world.clock_ms), world.run_id))
     pool = Mempool(world.state)
     gone = Withdraw(world.state.epoch, "", world.clock_ms + 1)
@@ -166,7 +166,7 @@ def test_joins_that_no_block_could_admit_take_no_room() -> None:
 
 
 def test_date_of_a_clock_that_was_ahead_does_not_block_later_statements() -> None:
-    world = in_training()
+    world = in_training(members={"open": True})
     pool = Mempool(world.state)
     member = world.state.members[0].peer
     tomorrow_ms = world.clock_ms + 86_400_000
@@ -179,7 +179,7 @@ def test_date_of_a_clock_that_was_ahead_does_not_block_later_statements() -> Non
 
 def test_the_newest_join_displaces_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mempool, "_MAX_SENDERS", 3)
-    world = in_training()
+    world = in_training(members={"open": True})
     pool = Mempool(world.state)
     first, *others = (identity(number).peer_id for number in range(10, 14))
     for number, peer in enumerate((first, *others[:2], first, others[2])):
@@ -189,7 +189,7 @@ def test_the_newest_join_displaces_the_oldest(monkeypatch: pytest.MonkeyPatch) -
 
 def test_unknown_keys_do_not_evict_a_returning_member(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mempool, "_MAX_SENDERS", 3)
-    world = in_training()
+    world = in_training(members={"open": True})
     pool, member = Mempool(world.state), world.state.members[0].peer
     strangers = [identity(number).peer_id for number in range(10, 15)]
     for peer in (member, *strangers):
@@ -200,7 +200,7 @@ def test_unknown_keys_do_not_evict_a_returning_member(monkeypatch: pytest.Monkey
 
 
 def test_members_joins_are_proposed_before_older_unknown_ones() -> None:
-    world = in_training()
+    world = in_training(members={"open": True})
     pool, member = Mempool(world.state), world.state.members[0].peer
     for number in range(10, 60):
         join_request = make_join(nonce=world.clock_ms - number)
@@ -217,7 +217,7 @@ def with_joins(world: World, pool: Mempool) -> Statements:
 
 
 def test_a_join_is_forgotten_once_it_is_too_old_for_any_block() -> None:
-    world = in_training()
+    world = in_training(members={"open": True})
     pool = Mempool(world.state)
     assert pool.take(envelope(world, identity(30).peer_id, make_join(nonce=world.clock_ms)))
     pool.time_ms = world.clock_ms + JOIN_LIFE_MS
@@ -245,7 +245,7 @@ def test_warmup_statement_is_kept_only_from_possible_entrants() -> None:
 def test_replayed_statement_does_not_replace_a_newer_one() -> None:
     """Replays could otherwise keep a paused run from resuming, or a joiner from entering."""
     owner, latecomer = identity(40).peer_id, identity(30).peer_id
-    world = in_training(run={"owner": owner})
+    world = in_training(run={"owner": owner}, members={"open": True})
     join = make_join(nonce=world.clock_ms)
     world.decide(admit(identity(30), join, world.run_id))
     ready = ready_statement(world.state, join)
@@ -454,7 +454,10 @@ def test_one_members_statements_take_two_megabytes_at_most() -> None:
 
 @pytest.mark.slow
 def test_joins_of_unknown_keys_take_three_megabytes_at_most() -> None:
-    world, addresses = in_training(), tuple(f"{number}" * 256 for number in range(8))
+    world, addresses = (
+        in_training(members={"open": True}),
+        tuple(f"{number}" * 256 for number in range(8)),
+    )
     capabilities = replace(make_join().capabilities, device="d" * 128)
     plain = make_join(nonce=world.clock_ms)
     join = replace(plain, addresses=addresses, capabilities=capabilities)

@@ -26,6 +26,7 @@ from tests.support.coordinator.world import (
     make_config,
     make_genesis,
     make_join,
+    make_open_config,
     total_points,
 )
 
@@ -115,7 +116,9 @@ def test_votes_that_prove_nothing() -> None:
 
 def test_unknown_key_is_not_banned() -> None:
     """Its statements count for nothing, keys are free, and a ban is stored forever."""
-    world, stranger = training(), identity(40)
+    world = World.start(make_open_config(), 5)
+    world.run_until(Phase.TRAIN, rounds=2)
+    stranger = identity(40)
     world.decide(admit(stranger, make_join(nonce=world.clock_ms), world.run_id))
     with pytest.raises(Rejected, match="has never been a member"):
         world.decide(double_vote(world, stranger.peer_id, vote(ONE), vote(OTHER)))

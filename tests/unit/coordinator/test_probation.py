@@ -20,7 +20,7 @@ from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import ClosedRound, Trust
 from tests.support.coordinator.audits import make_verdict, record
 from tests.support.coordinator.closing import commitments_of, head, holding, points_of
-from tests.support.coordinator.world import World, admit, identity, make_config, make_join
+from tests.support.coordinator.world import World, admit, identity, make_join, make_open_config
 
 NEWCOMER = identity(100).peer_id
 
@@ -35,7 +35,7 @@ def join(world: World, indices: Iterable[int], **fields: Any) -> set[PeerId]:
 def start(founders: int = 4, keys: int = 1, speed: int = 1000, **sections: Any) -> World:
     """Begin training with founders and with uninvited keys, the first of which is NEWCOMER."""
     sections = {"run": {"total_rounds": 4000}} | sections
-    world = World.start(make_config(**sections), founders)
+    world = World.start(make_open_config(**sections), founders)
     join(world, range(100, 100 + keys), tokens_per_s=speed)
     world.run_until(Phase.TRAIN)
     return world
@@ -113,7 +113,7 @@ def test_a_claimed_speed_buys_less_than_a_third_and_takes_nothing_from_the_other
 
 
 def test_an_untrusted_key_never_teaches() -> None:
-    config = make_config(distillation={"enabled": True, "targets_wait_s": 30.0})
+    config = make_open_config(distillation={"enabled": True, "targets_wait_s": 30.0})
     world = World.start(config, {index: make_join(tier=int(index > 1)) for index in range(1, 5)})
     join(world, range(100, 120))
     world.run_until(Phase.TRAIN)
@@ -165,7 +165,7 @@ def test_start_and_end_of_probation_are_reported(
     """Without audits it cannot end, and the event gives the remedy."""
     run = {"total_rounds": 100, "owner": identity(1).peer_id}
     committee = {"audit_fraction": audit_fraction}
-    world = World.start(make_config(run=run, committee=committee), 4)
+    world = World.start(make_open_config(run=run, committee=committee), 4)
     world.run_until(Phase.TRAIN)
     join(world, [100])
     changes: list[MemberChanged] = []

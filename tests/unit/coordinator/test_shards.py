@@ -44,8 +44,7 @@ def make_settlement(
 def test_groups_have_four_seats_or_eight_in_an_open_run(
     voters: int, is_open: bool, sizes: list[int]
 ) -> None:
-    allowlist = [] if is_open else [identity(i + 1).peer_id for i in range(voters)]
-    config = make_config(members={"allowlist": allowlist}, committee={"group_size": 0})
+    config = make_config(members={"open": is_open}, committee={"group_size": 0})
     world = World.start(config, voters)
     world.run_until(Phase.TRAIN)
     groups = world.state.open_rounds[0].groups

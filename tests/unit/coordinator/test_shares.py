@@ -23,7 +23,7 @@ from tests.support.coordinator.invited import (
     start_invited,
     withdraw,
 )
-from tests.support.coordinator.world import World, admit, identity, make_config, make_join
+from tests.support.coordinator.world import World, identity, make_config, make_join
 from tests.unit.coordinator.test_owner import order
 
 UNINVITED, OTHER = identity(10), identity(11)
@@ -164,7 +164,9 @@ def test_one_absurd_report_moves_a_share_little_and_a_lasting_change_moves_it_fu
 def test_idle_trainer_gets_work_by_restating_its_speed() -> None:
     world = start([1000, 1], 12)
     world.wait(1)
-    world.decide(admit(identity(2), make_join(nonce=world.clock_ms), world.run_id))
+    idle = world.state.find_member(identity(2).peer_id)
+    assert idle is not None
+    world.decide(make_admit(world, identity(2), idle.join.ticket))
     close_rounds(world, 1)
     assert shares(world) == [6, 6]
     assert not world.state.applicants

@@ -21,12 +21,12 @@ from tests.support.coordinator.world import (
     World,
     admit,
     identity,
-    make_config,
     make_join,
+    make_open_config,
     param_roots,
 )
 
-LONG = make_config(run={"total_rounds": 4000})
+LONG = make_open_config(run={"total_rounds": 4000})
 WITNESS = (Role.WITNESS,)
 
 
@@ -170,7 +170,7 @@ def test_witnessing_alone_earns_no_voting_rights() -> None:
 
 def test_allowlisted_peer_votes_from_its_first_epoch() -> None:
     allowlist = sorted(peers(range(1, 11)))
-    world = World.start(make_config(members={"allowlist": allowlist}), 1)
+    world = World.start(make_open_config(members={"allowlist": allowlist}), 1)
     join(world, range(2, 10))
     join_as(world, [10], make_join(WITNESS))
     assert begin_next_epoch(world) == set(allowlist)
@@ -210,7 +210,7 @@ def test_non_voter_may_withdraw() -> None:
 
 @pytest.mark.slow
 def test_sybil_keys_do_not_displace_members_with_accepted_work() -> None:
-    config = make_config(run={"total_rounds": 4000}, members={"max_members": 6})
+    config = make_open_config(run={"total_rounds": 4000}, members={"max_members": 6})
     world = World.start(config, 4)
     join(world, [5, 6])
     begin_next_epoch(world)
@@ -240,7 +240,7 @@ def test_sybil_keys_delay_one_round_each_and_are_dropped() -> None:
 
 def founded_without_the_full_model(*allowed: int) -> World:
     members = {"open": True, "allowlist": sorted(peers((1, 2, 3, 4, *allowed)))}
-    config = make_config(run={"total_rounds": 4000}, members=members)
+    config = make_open_config(run={"total_rounds": 4000}, members=members)
     return World.start(config, {index: make_join(tier=1) for index in range(1, 5)})
 
 

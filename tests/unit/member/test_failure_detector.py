@@ -32,7 +32,6 @@ from tests.support.member.follower import Follower, of_kind, published
 from tests.unit.coordinator.test_audits import CHEAT, FOUNDER, JUDGE, failure
 from tests.unit.member.test_audits import list_finals
 
-pytestmark = pytest.mark.slow
 CONFIG = make_config(
     run={"total_rounds": 6, "owner": OWNER.peer_id},
     rounds={"max_round_train_s": 7200.0, "epoch_s": 14400.0, "warmup_s": 600.0},
@@ -60,6 +59,17 @@ def test_peer_is_gone_after_a_failed_call_and_silence_until_its_next_chunk() -> 
     assert mempool.gone == {CHEAT}, "the others are as silent, but no call to them has failed"
     peer.handle(ChunkReceived(CHEAT))
     assert not mempool.gone
+
+
+def test_own_sleep_does_not_count_as_the_silence_of_another_peer() -> None:
+    peer = Follower(start(Phase.TRAIN), CONFIG, JUDGE)
+    peer.start()
+    peer.handle(CallFailed(CHEAT))
+    peer.world.wait(3600)  # no timer fires while this machine is suspended
+    peer.wait(DETECTION_MS)
+    assert not peer.member.mempool.gone
+    peer.wait(1000)
+    assert peer.member.mempool.gone == {CHEAT}
 
 
 def test_voter_refuses_an_early_start_without_an_entrant_that_it_hears() -> None:

@@ -14,10 +14,15 @@ from psyche_p2p.member.member import PersistedState
 from psyche_p2p.member.voting import FOLLOWER_POLL_MS, PROPOSER_POLL_MS
 from psyche_p2p.wire import Phase, Proposal, Role, Vote, VoteStep
 from psyche_p2p.wire.commands import Admit, CloseEpoch, CloseRound, EjectForVotes
-from tests.support.coordinator.world import World, identity, make_config, make_join
+from tests.support.coordinator.world import (
+    World,
+    identity,
+    make_join,
+    make_open_config,
+)
 from tests.support.member.follower import Follower, in_training, of_kind, published
 
-CONFIG = make_config()
+CONFIG = make_open_config()
 TIERS = {1: 0, 2: 0, 3: 0, 4: 0}
 A, B = BlockHash(b"a" * 32), BlockHash(b"b" * 32)
 

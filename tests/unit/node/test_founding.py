@@ -31,7 +31,7 @@ from tests.support.node.builders import options_of, write_run_file
 
 ME, OTHER = identity(1).peer_id, identity(2).peer_id
 NOW_MS = 1_800_000_000_000
-TEMPLATE = make_config(members={"open": False}).as_template()
+TEMPLATE = make_config(run={"owner": ""}).as_template()
 
 
 @pytest.fixture

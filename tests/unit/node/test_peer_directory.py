@@ -18,7 +18,14 @@ from psyche_p2p.net.dht.records import FoundPeer
 from psyche_p2p.node import peer_directory
 from psyche_p2p.node.peer_directory import PeerDirectory
 from psyche_p2p.wire import PeerRecord, Phase, Role
-from tests.support.coordinator.world import World, admit, identity, make_config, make_join
+from tests.support.coordinator.world import (
+    World,
+    admit,
+    identity,
+    make_config,
+    make_join,
+    make_open_config,
+)
 from tests.support.net.builders import make_person
 
 NEWCOMER = identity(30)
@@ -34,7 +41,7 @@ def directory_of(world: World, me: PeerId) -> tuple[PeerDirectory, list[PeerId]]
 
 def test_uninvited_peer_is_a_stranger_until_it_has_passed_probation() -> None:
     """Keys are free: 16 Sybils would use up all of a member's concurrent calls."""
-    world = World.start(make_config(), 4)
+    world = World.start(make_open_config(), 4)
     directory, _ = directory_of(world, identity(1).peer_id)
     directory.follow(world.state)
     assert directory._trust.strangers == frozenset(), "founders have votes"
@@ -134,7 +141,7 @@ def test_non_members_that_left_the_dht_are_evicted(
 
 def test_own_admission_clears_all_peers_backoff() -> None:
     """Members refuse the connections of everyone else."""
-    world = World.start(make_config(), 4)
+    world = World.start(make_open_config(), 4)
     directory, moved = directory_of(world, NEWCOMER.peer_id)
     stranger = world.state
     directory.follow(stranger)

@@ -81,10 +81,7 @@ def test_a_light_peer_names_the_block_that_was_tampered_with() -> None:
 def test_owner_decides_alone_for_all_members() -> None:
     """The centralized mode is the same code with a committee of one."""
     founder = identity(1)
-    config = make_config(
-        committee={"owner_decides": True},
-        members={"allowlist": [identity(n).peer_id for n in (1, 2, 3)]},
-    )
+    config = make_config(committee={"owner_decides": True})
     people = Coordinated.start(config, 3)
     app = RunApplication(people.state, founder.peer_id, founder.sign, people.statements, START_MS)
     signer = IdentitySigner(founder, people.run_id)
