@@ -95,6 +95,7 @@ def play(seed: int, rounds: int, keys: int, *, is_patient: bool = False) -> Log:
         if is_patient
         else tuple((key, (Attack.FALSE_WORK,)) for key in range(HONEST, peers)),
         newcomers=keys,
+        is_open=True,
         audit_fraction=0.5,
     )
     world = World(schedule)

@@ -145,9 +145,10 @@ def simulate(
 ) -> None:
     """Simulate consensus and training rounds, and check every invariant after every event.
 
-    The simulation uses a virtual clock, and is deterministic for a given seed. With --random, seeds
-    that end in 9 have rounds of five minutes if their run has at most 8 peers. The exit code is 0
-    if all invariants held, and 11 otherwise.
+    The simulation uses a virtual clock, and is deterministic for a given seed. Runs are
+    invitation-only. With --random, some are open or centralized, and seeds that end in 9 have
+    rounds of five minutes if their run has at most 8 peers. The exit code is 0 if all invariants
+    held, and 11 otherwise.
     """
     exits = click.get_current_context().exit
 
@@ -230,8 +231,13 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
     )
     states = max((peer.disk.states for peer in world.peers), key=len, default=[])
     committees = {(each.round, each.committee) for state in states for each in state.open_rounds}
+    voters = {voter.peer for state in states for voter in state.voters}
+    first_voters = {voter.peer for voter in world.genesis.voters}
     features = {
         "finished": result.is_finished,
+        "invitation-only": not world.schedule.is_open,
+        "with an owner that decides": world.schedule.owner_decides,
+        "with a peer that joined and got a vote": voters - first_voters,
         "with long rounds": world.schedule.has_long_rounds,
         "with a conviction": monitor.convicts,
         "with several convictions": len(monitor.convicts) > 1,

@@ -107,8 +107,10 @@ class Schedule:
     """Tier of each peer: None for a pure witness, 0 for peers beyond the tuple."""
     newcomers: int = 0
     """Number of trailing peers that join after genesis."""
-    is_open: bool = True
+    is_open: bool = False
     """True if the run admits anyone, and the newcomers have no invitation."""
+    owner_decides: bool = False
+    """True for the centralized mode, in which the first peer signs every block."""
     epoch_s: float = 100_000.0
     is_distilling: bool = False
     """True if students wait for teacher targets."""
@@ -213,10 +215,13 @@ _STATEMENT_SHARE = 0.25
 _AUDITED_SHARE = 0.5
 _ABSTAINING_SHARE = 0.15
 _UNEQUAL_SHARE = 0.25
-_OWNED_SHARE = 0.25
+_ORDERED_SHARE = 0.25
 _MULOCO_SHARE = 0.3
 _ABSENT_SHARE = 0.5
 _DAMAGED_SHARE = 0.5
+_OPEN_SHARE = 0.15
+_CENTRALIZED_SHARE = 0.15
+_JOINED_SHARE = 0.5
 _SPEEDS = (200, 600, 1000, 4000)
 _RARE = 0.2
 _ROUND_MS = 600
@@ -258,8 +263,10 @@ def random_schedule(
     unequal = _with_speeds(owned, random.Random(f"speeds {seed}"))
     absent = _with_absences(unequal, random.Random(f"absences {seed}"))
     damaged = _with_disk_faults(absent, random.Random(f"disks {seed}"))
+    joined = _with_newcomer(damaged, random.Random(f"newcomer {seed}"))
+    governed = _with_mode(joined, random.Random(f"mode {seed}"))
     is_local = random.Random(f"optimizer {seed}").random() < _MULOCO_SHARE
-    return replace(damaged, optimizer="muloco" if is_local else "adamw")
+    return replace(governed, optimizer="muloco" if is_local else "adamw")
 
 
 def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
@@ -332,6 +339,7 @@ def collusion_schedule(seed: int, rounds: int = 4) -> Schedule:
         drawn,
         links=replace(drawn.links, loss=min(drawn.links.loss, 0.02)),
         byzantine=tuple(attacks.items()),
+        newcomers=0,
         faults=tuple(fault for fault in drawn.faults[:1] if honest[0] not in fault.peers),
         tiers=tuple(0 if index in holders else rng.choice((1, 2, None)) for index in range(count)),
         checks_determinism=False,
@@ -363,6 +371,8 @@ def sharded_schedule(seed: int, rounds: int = 4) -> Schedule:
     outages = [replace(fault, duration_ms=1 + fault.duration_ms // 2) for fault in drawn.faults[:2]]
     return replace(
         drawn,
+        newcomers=0,
+        owner_decides=False,  # the centralized mode has no shards
         group_size=4,
         links=replace(drawn.links, loss=min(drawn.links.loss, 0.1 if has_outages else 0.02)),
         byzantine=tuple(byzantine),
@@ -384,7 +394,15 @@ def return_schedule(seed: int, rounds: int = 4) -> Schedule:
     second = Fault(rng.choice(kinds), going_ms, rng.randint(500, 20_000), (going,))
     drawn = random_schedule(seed, 3, 0, max(rounds, _RETURN_ROUNDS))
     links = replace(drawn.links, loss=min(drawn.links.loss, 0.02))
-    return replace(drawn, links=links, faults=(first, second), orders=(), checks_determinism=False)
+    return replace(
+        drawn,
+        links=links,
+        faults=(first, second),
+        orders=(),
+        newcomers=0,
+        owner_decides=False,
+        checks_determinism=False,
+    )
 
 
 def with_long_rounds(schedule: Schedule) -> Schedule:
@@ -411,9 +429,41 @@ def with_long_rounds(schedule: Schedule) -> Schedule:
     )
 
 
+def _with_mode(schedule: Schedule, rng: random.Random) -> Schedule:
+    """Make some runs open and some centralized. Most keep the defaults of `run create`."""
+    if rng.random() < _OPEN_SHARE:
+        return replace(schedule, is_open=True)
+    # The centralized mode depends on the owner's peer: it must be honest, and keep its votes.
+    is_reliable = 0 not in schedule.byzantine_indices and not _has_lost_votes(schedule)
+    return replace(schedule, owner_decides=is_reliable and rng.random() < _CENTRALIZED_SHARE)
+
+
+def _with_newcomer(schedule: Schedule, rng: random.Random) -> Schedule:
+    """In half of the runs, let the last peer join through the log, if the others can begin alone.
+
+    For that they need an honest holder of the full model, and at most f attackers.
+    """
+    if _has_lost_votes(schedule):  # that loss was drawn for a quorum of all peers
+        return schedule
+    first = set(range(schedule.peers - 1))
+    attackers = first & schedule.byzantine_indices
+    leaving = {fault.peers[0] for fault in schedule.faults if fault.kind is FaultKind.WITHDRAW}
+    has_holder = any(schedule.tier_of(index) == 0 for index in first - attackers)
+    is_bound_kept = 3 * len(attackers) < len(first - leaving)
+    if has_holder and is_bound_kept and rng.random() < _JOINED_SHARE:
+        return replace(schedule, newcomers=1)
+    return schedule
+
+
+def _has_lost_votes(schedule: Schedule) -> bool:
+    """Return True if a disk fault keeps the first honest peer from voting for a while."""
+    kinds = (FaultKind.LOSE_DISK, FaultKind.DAMAGE_LOG, FaultKind.DAMAGE_WAL)
+    return any(fault.kind in kinds for fault in schedule.faults)
+
+
 def _with_orders(schedule: Schedule, rng: random.Random) -> Schedule:
-    """Give a quarter of the runs an owner that amends, which ends epochs, and pays."""
-    if rng.random() >= _OWNED_SHARE:
+    """In a quarter of the runs, let the owner amend, which ends epochs, and pay."""
+    if rng.random() >= _ORDERED_SHARE:
         return schedule
     kinds = [
         OrderKind.AMEND,

@@ -19,6 +19,12 @@ def describe(schedule: Schedule) -> str:
     """Format a schedule for reading."""
     lines = [f"{schedule.peers} peers, {schedule.rounds} rounds, seed {schedule.seed}"]
     lines.append(str(schedule.links))
+    if schedule.is_open:
+        lines.append("the run is open")
+    if schedule.owner_decides:
+        lines.append("the owner decides")
+    if schedule.newcomers:
+        lines.append(f"peers from {schedule.founders} on join after the genesis")
     if schedule.tiers:
         tiers = ("none" if tier is None else str(tier) for tier in schedule.tiers)
         lines.append(f"tiers: {', '.join(tiers)}{', distilling' if schedule.is_distilling else ''}")

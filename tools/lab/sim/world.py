@@ -183,8 +183,8 @@ class World:
         self.network.send(source, targets, envelope, len(envelope.raw))
 
     def make_ticket(self, index: int) -> Ticket | None:
-        """Return the owner's invitation for a peer; None in an open run."""
-        if self.schedule.is_open:
+        """Return the owner's invitation for a peer; None for a newcomer to an open run."""
+        if self.schedule.is_open and index >= self.schedule.founders:
             return None
         owner = make_identity(OWNER_INDEX)
         invitee = make_identity(index)
@@ -378,12 +378,11 @@ class World:
 def make_config(schedule: Schedule) -> RunConfig:
     """Configure a run for the schedule's peers."""
     batch = schedule.samples or max(4, _SAMPLES_PER_PEER * schedule.peers)
-    owner = make_identity(OWNER_INDEX).peer_id if schedule.orders or not schedule.is_open else ""
     values = {
         "run": {
             "name": "simulated",
             "total_tokens": schedule.rounds * batch * SEQUENCE_LENGTH,
-            "owner": owner,
+            "owner": make_identity(OWNER_INDEX).peer_id,
             "founder": make_identity(0).peer_id,
             "nonce": hash_bytes(b"nonce %d" % schedule.seed)[:16].hex(),
         },
@@ -414,6 +413,7 @@ def make_config(schedule: Schedule) -> RunConfig:
         "data": {"sequence_length": SEQUENCE_LENGTH},
         "optimizer": {"name": schedule.optimizer, "bits": schedule.bits},
         "committee": {
+            "owner_decides": schedule.owner_decides,
             "audit_fraction": schedule.audit_fraction,
             "group_size": schedule.group_size,
         },

@@ -155,7 +155,7 @@ def test_sharded_run_rewinds_while_one_peer_restarts_and_another_joins() -> None
         Fault(FaultKind.CRASH, order_ms + 1000, 1500, (1,), after_effects=3),
         Fault(FaultKind.LOSE_DISK, 0, order_ms + 1500, (8,)),
     )
-    schedule = Schedule(0, 9, 48, LINKS, faults=faults, newcomers=1, is_open=False)
+    schedule = Schedule(0, 9, 48, LINKS, faults=faults, newcomers=1)
     orders = ((order_ms, OrderKind.REWIND),)
     world = World(replace(schedule, orders=orders, group_size=4, batch_ms=BATCH_MS))
     assert [rewind.to_round for rewind in finish(world).rewinds] == [32]

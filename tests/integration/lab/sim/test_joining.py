@@ -1,4 +1,4 @@
-"""Joining a running run: honest peers gain voting rights, Sybil identities do not."""
+"""Joining an open run: honest peers gain voting rights, Sybil identities do not."""
 
 from __future__ import annotations
 
@@ -36,6 +36,7 @@ def play(
         byzantine=tuple((index, attacks) for index in range(founders, peers) if attacks),
         tiers=tiers,
         newcomers=newcomers,
+        is_open=True,
         audit_fraction=0.25,
         epoch_s=10.0 if epochs > 1 else 1000.0,
     )

@@ -18,11 +18,13 @@ FAST = 3000
 
 
 def play(speeds: tuple[int, ...], samples: int, *, claim: int = 0) -> World:
-    """Run 28 rounds. With a claim, the last peer joins late and states that as its speed."""
-    schedule = Schedule(1, len(speeds), 28, LINKS, speeds=speeds, samples=samples, is_open=True)
+    """Run 28 rounds. With a claim, the last peer joins uninvited and states that as its speed."""
+    schedule = Schedule(1, len(speeds), 28, LINKS, speeds=speeds, samples=samples)
     if claim:
         claims = (*speeds[:-1], claim)
-        schedule = replace(schedule, newcomers=1, claimed_speeds=claims, audit_fraction=0.5)
+        schedule = replace(
+            schedule, newcomers=1, is_open=True, claimed_speeds=claims, audit_fraction=0.5
+        )
     world = World(schedule)
     result = world.run(600_000)
     assert (result.violations, result.is_finished) == ((), True)

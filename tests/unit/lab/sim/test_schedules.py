@@ -18,6 +18,8 @@ from lab.sim.schedule import (
 from lab.sim.shrink import describe, replay_command, shrink
 from lab.sim.world import World
 
+from psyche_p2p.coordinator import committee_at
+
 SAMPLES = os.environ.get("PSYCHE_TEST_SAMPLES", "default")
 COUNT = {"fast": 10, "default": 50, "long": 10_000}[SAMPLES]
 BATCHES = 10
@@ -111,6 +113,29 @@ def test_drawn_withdrawals_leave_the_attackers_within_their_bound() -> None:
     for schedule in map(random_schedule, range(700)):
         gone = {fault.peers for fault in schedule.faults if fault.kind is FaultKind.WITHDRAW}
         assert not schedule.byzantine or 3 * len(schedule.byzantine) < schedule.peers - len(gone)
+
+
+def test_most_drawn_runs_have_the_default_mode_and_every_mode_has_joiners() -> None:
+    schedules = [random_schedule(seed) for seed in range(200)]
+    assert sum(not each.is_open and not each.owner_decides for each in schedules) > 120
+    joined = {(each.is_open, each.owner_decides) for each in schedules if each.newcomers}
+    assert joined == {(False, False), (True, False), (False, True)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("is_open", "owner_decides", "voters", "signers"),
+    [(False, False, 3, 3), (True, False, 1, 1), (False, True, 3, 1)],
+    ids=["invitation-only", "open", "centralized"],
+)
+def test_mode_decides_whether_joiners_vote_and_sign(
+    is_open: bool, owner_decides: bool, voters: int, signers: int
+) -> None:
+    world = World(Schedule(0, 3, 10, newcomers=2, is_open=is_open, owner_decides=owner_decides))
+    result = world.run(LIMIT_MS)
+    assert (result.violations, result.is_finished) == ((), True)
+    state = world.peers[0].state
+    assert (len(state.voters), len(committee_at(state))) == (voters, signers)
 
 
 def test_replay_command_names_only_a_size_that_was_given() -> None:
