@@ -33,6 +33,7 @@ def empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
         "join --service",
         "join --limits hours=1",
         "run invite --standing",
+        "run invite --delegate",
         "run create nano --out new-run --passes 2",
         "launch --own-data train.py",
     ],
@@ -43,11 +44,13 @@ def test_removed_option_is_unknown(line: str) -> None:
     assert "No such option" in result.stderr
 
 
-@pytest.mark.parametrize("key", ["run.revoked", "optimizer.max_local_steps"])
+@pytest.mark.parametrize(
+    "key", ["run.revoked", "committee.authorities", "optimizer.max_local_steps"]
+)
 def test_removed_key_is_unknown(key: str, tmp_path: Path) -> None:
     section, name = key.split(".")
     run_file = tmp_path / "mine.toml"
-    preset = (SHIPPED / "nano.toml").read_text()
+    preset = (SHIPPED / "nano.toml").read_text() + "\n[committee]\n"
     run_file.write_text(preset.replace(f"[{section}]", f"[{section}]\n{name} = []"))
     for result in (
         peer("run", "create", "nano", "--set", f"{key}=[]", "--out", "new-run"),
