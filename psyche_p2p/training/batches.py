@@ -89,7 +89,7 @@ def read_batch(state: TrainingState, command: Train) -> Batch:
     # If the run names its teachers, a student is a trainer to which the log assigns one. Otherwise
     # the full model (tier 0) teaches every trainer of a smaller model.
     is_student = command.teacher is not None if distillation.teachers else state.tier != UNIVERSAL
-    if is_student and needs_targets(distillation, command.round):
+    if is_student and not command.is_untaught and needs_targets(distillation, command.round):
         return add_targets(state, command, batch)
     return batch
 

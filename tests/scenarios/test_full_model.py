@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.promises import require_final_model
-from lab.virtual.scenes import SHORT_EPOCHS, lasting, order, tiny_run, until_rewound
+from lab.virtual.scenes import SHORT_EPOCHS, continue_on, lasting, order, tiny_run, until_rewound
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
+from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.node.storage.capacity import DIRECTORY_BYTES
@@ -155,6 +156,57 @@ def test_ejection_of_the_last_holder_drops_the_full_model(world: World) -> None:
     world.until_training(*narrow)
     assert all(machine.has_logged(f"its last holder was ejected ({full})") for machine in narrow)
     assert not has_always_had_full_root(narrow[0])
+
+
+def test_after_a_drop_the_run_waits_for_the_next_tier(world: World) -> None:
+    full, half, quarter = start_mixed(world, (1, 2))
+    leave(world, full)
+    order(world, OwnerAction.DROP_FULL_MODEL)
+    world.until_training(half, quarter)
+    come_back = leave(world, half)
+    until_waiting(world, half, quarter)
+    assert "back at tier 1" in quarter.seen(events.Stalled)[-1].remedy
+    half.device.weights_s = 10
+    come_back()
+    world.until(lambda: f"once {half} has caught up" in quarter.seen(events.Stalled)[-1].remedy)
+    half.device.weights_s = 0
+    world.until_training(half, quarter)
+    assert all(int(agreed.roots[1], 16) for agreed in quarter.seen(events.RootAgreed))
+
+
+def test_drop_ends_distillation_also_for_auditors_and_a_successor(world: World) -> None:
+    full, *students = (world.add(tier) for tier in (0, 1, 1))
+    world.start_run(tiny_run("distillation.enabled=true", "committee.audit_fraction=0.5"))
+    world.until_round(2)
+    leave(world, full)
+    until_waiting(world, full, *students)
+    first = order(world, OwnerAction.DROP_FULL_MODEL).next_round
+    world.until_training(*students)
+    assert students[0].has_logged(f"no distillation from round {first} on")
+    world.until(
+        lambda: any(a.round >= first for a in students[0].seen(events.Audited, verdict="pass"))
+    )
+    full.start()
+    world.until_training(full, *students)
+    leave(world, full)
+    assert not continue_on(world, full).distillation.enabled
+
+
+@pytest.mark.nightly
+def test_students_of_an_ejected_teacher_still_stop(world: World) -> None:
+    full, student, _ = start_mixed(
+        world,
+        (1, None),
+        "distillation.enabled=true",
+        "rounds.max_round_train_s=15",
+        "distillation.targets_wait_s=5",
+    )
+    full.kill()
+    until_waiting(world, full, student)
+    full.is_honest = False
+    order(world, OwnerAction.BAN, peer=full.id)
+    with pytest.raises(Unavailable, match="no valid targets"):
+        world.until_exit(student)
 
 
 def test_run_does_not_finish_without_its_full_model(world: World) -> None:

@@ -103,4 +103,5 @@ def recall_command(state: ReplicaState, work: Work, header: BlobHeader) -> Train
         local_steps=closed.local_steps,
         bits=closed.bits,
         previous=previous,
+        is_untaught=signed is None,  # witnesses refuse a student's update that names no targets
     )

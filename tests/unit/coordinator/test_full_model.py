@@ -200,3 +200,31 @@ def test_stranger_settles_no_root_without_a_holder_that_has_no_vote() -> None:
 def test_full_model_cannot_be_dropped_while_it_trains() -> None:
     with pytest.raises(Rejected, match="not waiting"):
         drop_full_model(start(0, 1, 1))
+
+
+@pytest.mark.parametrize("phase", [Phase.TRAIN, Phase.WAITING_FOR_MEMBERS])
+def test_next_tier_gets_the_same_pause_and_the_same_order(phase: Phase) -> None:
+    world = start(0, 1, 2, 2)
+    leave(world, FOUNDER)
+    drop_full_model(world)
+    assert (world.state.full_tier, world.state.full_holders) == (1, (identity(2).peer_id,))
+    world.wait(10_000)
+    world.run_until(phase)
+    leave(world, identity(2))
+    assert world.state.awaits_full_model
+    drop_full_model(world)
+    assert (world.state.full_tier, world.state.full_holders) == (2, ())
+    world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 3)
+
+
+@pytest.mark.parametrize("tier", [1, 2])
+def test_uninvited_holder_of_a_dropped_tier_halts_nothing_between_epochs(tier: int) -> None:
+    world = start(0, tier, tier)
+    add_voting_stranger(world)
+    leave(world, FOUNDER)
+    drop_full_model(world)
+    world.wait(10_000)
+    world.run_until(Phase.WAITING_FOR_MEMBERS)
+    assert world.state.largest_known_tier == 0
+    leave(world, NEWCOMER)
+    world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 3)
