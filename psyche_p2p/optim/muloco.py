@@ -4,7 +4,7 @@ After B. Therien et al., arXiv 2505.23725, but trainers begin each round with ze
 a round can be audited alone. With H local steps, and n trainers of equal speed:
 
     trainer:   u = the sum of H Muon steps (`muon.py`), in units of the learning rate
-    everyone:  d = lr * mean(u)
+    everyone:  d = lr * mean(u), and for vectors times (1 - mu) / 0.4
                v = mu * v + d
                w -= min(cbrt(n) / 2, 1) * (d + mu * v)
 
@@ -34,6 +34,7 @@ from psyche_p2p.optim.optimizer import (
     in_chunks,
     split_samples,
 )
+from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE
 
 # The RMS of a Muon step, in units of the learning rate, for hidden matrices, token tables
 # (embedding and LM head) and all other tensors. The three values must differ, because `muon_step_`
@@ -107,6 +108,15 @@ def compute_outer_rate(batches: Sequence[int]) -> float:
     limit = _RATE_STEPS**3 * sum(batches) ** 2
     candidates = range(1, _RATE_STEPS + 1)
     return bisect_right(candidates, limit, key=lambda i: 8 * i**3 * squares) / _RATE_STEPS
+
+
+def compute_vector_damping(momentum_permille: int) -> float:
+    """Return the factor on the mean update of normalization weights and biases: (1 - mu) / 0.4.
+
+    A momentum amplifies a steady update by 1 / (1 - mu). These vectors take the largest local
+    steps, and amplifying them more than for a single trainer would cost most of the gain.
+    """
+    return (1000 - momentum_permille) / (1000 - MIN_MOMENTUM_PERMILLE)
 
 
 def _list_gains(steps: int) -> list[float]:

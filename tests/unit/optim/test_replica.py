@@ -56,7 +56,12 @@ def test_adamw_is_torchs_without_decay_of_norms() -> None:
 def test_muloco_takes_a_nesterov_step() -> None:
     named = [(name, torch.from_numpy(values)) for name, values in draw_values(0).items()]
     step = Step(0.03, 8, (4, 4, 4), momentum_permille=850)
-    sgd = torch.optim.SGD(named, compute_outer_rate(step.batches), 0.85, nesterov=True)
+    rate = compute_outer_rate(step.batches)
+    groups = [
+        {"params": [pair for pair in named if pair[1].ndim > 1]},
+        {"params": [pair for pair in named if pair[1].ndim == 1], "lr": rate * 0.15 / 0.4},
+    ]
+    sgd = torch.optim.SGD(groups, rate, 0.85, nesterov=True)
     follow_torch(make_replica(OptimizerConfig()), sgd, step, step.learning_rate)
 
 
