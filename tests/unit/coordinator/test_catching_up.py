@@ -24,7 +24,7 @@ def start_run(peers: int = 1, batches: int = 2000, **rounds: Any) -> Run:
     return run
 
 
-def keep_joining(run: Run, rounds: int, joiner: str = "invitee") -> list[tuple[int, int]]:
+def keep_joining(run: Run, rounds: int, joiner: str = "invitee") -> list[tuple[float, int]]:
     """Renew a join every fourth round, and return the bits and the growth of each round."""
     key = FRIEND if joiner == "invitee" else OTHER
     sizes = []

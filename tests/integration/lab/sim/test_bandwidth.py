@@ -122,7 +122,7 @@ def test_rounds_shrink_when_the_link_recovers(apply_ms: int, steps: int) -> None
 
     world.loop.call_at(600_000, restore_bandwidth)
     sizes = finish(world).sizes
-    assert sizes[10] == (2, 4 * 1024, 32)
+    assert sizes[10] == (2.0, 4 * 1024, 32)
     assert sizes[-1][2] == steps
 
 

@@ -192,7 +192,7 @@ def _send_signal(processes: Sequence[psutil.Process], number: signal.Signals) ->
     help="A case to measure. Repeatable.  [default: all]",
 )
 @result_options
-def bench(names: tuple[str, ...], keep: Path | None, *, as_json: bool, check: bool) -> ExitCode:
+def ddp(names: tuple[str, ...], keep: Path | None, *, as_json: bool, check: bool) -> ExitCode:
     """Compare a Trainer under `launch` with a single machine and with DDP. This needs root.
 
     A delay replaces the forward and backward passes, and nothing else should run. A case has 5.6M

@@ -17,7 +17,7 @@ PARTS = {
 @click.group(
     cls=LazyGroup,
     lazy={
-        name: LazyCommand(f"lab.bench.launch.{name.replace('-', '_')}:bench", text)
+        name: LazyCommand(f"lab.bench.launch.{name}:{name}".replace("-", "_"), text)
         for name, text in PARTS.items()
     },
     epilog="Example: tools/bench launch ddp --case 1.3s --check",

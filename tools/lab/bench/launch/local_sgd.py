@@ -116,7 +116,7 @@ def _summarize(row: Row, steps_s: list[float]) -> Result:
     help="A case to measure. Repeatable.  [default: all]",
 )
 @result_options
-def bench(names: tuple[str, ...], keep: Path | None, *, as_json: bool, check: bool) -> ExitCode:
+def local_sgd(names: tuple[str, ...], keep: Path | None, *, as_json: bool, check: bool) -> ExitCode:
     """Compare a Trainer under `launch --local-sgd` with a single machine.
 
     A delay replaces the forward and backward passes, and nothing else should run. A case is named

@@ -154,7 +154,7 @@ def _list_figures(name: str, seeds: tuple[int, ...], folder: Path) -> Iterator[F
     help="Train only this task.",
 )
 @shared_options
-def bench(
+def quality(
     seeds: tuple[int, ...],
     names: tuple[str, ...],
     quick: bool,

@@ -160,7 +160,7 @@ def compare(peers: Result, alone: Result, *, is_full: bool) -> Iterator[Figure]:
 )
 @seed_option
 @shared_options
-def bench(model: str, seed: int, keep: Path | None, **flags: bool) -> ExitCode:
+def sft(model: str, seed: int, keep: Path | None, **flags: bool) -> ExitCode:
     if len(list_cores()) < 2:
         raise LocalError("pinning two machines takes Linux and two cores", "use another machine")
     stop_on_signals()
