@@ -80,16 +80,16 @@ def test_distill_flag_makes_the_smaller_tier_distill(tmp_path: Path) -> None:
 def test_two_machines_on_a_lan_fine_tune_through_a_ctrl_c(tmp_path: Path) -> None:
     with Wan([PathProfile()]) as lan, ExitStack() as stack:
         enter = stack.enter_context
-        owner, guest = enter(closing(Terminal())), enter(closing(Terminal()))
+        owner, newcomer = enter(closing(Terminal())), enter(closing(Terminal()))
         first, second = (make_machine(lan, tmp_path / name) for name in ("first", "second"))
         write_model_and_data(first.home)
         first.do(f"{read_command('run create --from')} {ENDLESS} {_TOGETHER}")
         founder = enter(first.doing(read_command("start my-run"), owner.device))
         wait_for_line(first, founder, INVITED)
-        joiner = enter(second.doing(read_command("join"), guest.device))
+        joiner = enter(second.doing(read_command("join"), newcomer.device))
         code = wait_for_line(second, joiner, r"owner types (\S+)")
         assert "asks to join" in owner.answer("or press Enter to skip: ", code)
-        assert "Join this run?" in guest.say_yes()
+        assert "Join this run?" in newcomer.say_yes()
         peers = [enter(closing(watch(*numbered))) for numbered in enumerate((first, second))]
         expect_progress(peers)
 
@@ -110,17 +110,17 @@ def test_two_machines_on_a_lan_fine_tune_through_a_ctrl_c(tmp_path: Path) -> Non
 def test_owner_leaves_and_gets_the_model_that_a_friend_has_finished(tmp_path: Path) -> None:
     with Wan([PathProfile()]) as lan, ExitStack() as stack:
         enter = stack.enter_context
-        owner, guest = enter(closing(Terminal())), enter(closing(Terminal()))
+        owner, newcomer = enter(closing(Terminal())), enter(closing(Terminal()))
         first, second = (make_machine(lan, tmp_path / name) for name in ("first", "second"))
         write_model_and_data(first.home, _MANY_CHATS)
         first.do(read_command("run create --from"))
         founder = enter(first.doing(read_command("start my-run"), owner.device))
         wait_for_line(first, founder, INVITED)
-        friend = enter(second.doing(read_command("join"), guest.device))
+        friend = enter(second.doing(read_command("join"), newcomer.device))
         owner.answer(
             "or press Enter to skip: ", wait_for_line(second, friend, r"owner types (\S+)")
         )
-        guest.say_yes()
+        newcomer.say_yes()
         peer = enter(closing(watch(1, second)))
 
         def count_shared_rounds() -> int:
@@ -141,7 +141,7 @@ def test_owner_leaves_and_gets_the_model_that_a_friend_has_finished(tmp_path: Pa
 
         founder = enter(first.doing(read_command("start my-run"), owner.device))
         wait_for_line(first, founder, "(hold the result)", first.count_output())
-        friend = enter(second.doing(read_command("join"), guest.device))
+        friend = enter(second.doing(read_command("join"), newcomer.device))
         assert founder.wait(TIMEOUT_S) == 0, first.output.read_text()
         assert (first.home / "my-run" / _WEIGHTS).read_bytes() == weights
         assert (first.home / "my-run" / "model" / "config.json").exists()

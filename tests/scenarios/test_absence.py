@@ -52,36 +52,36 @@ def test_owner_goes_on_without_a_friend_that_had_all_samples(
     assert list_dropped(world) == [fast]
 
 
-def test_host_takes_over_an_indivisible_step_until_its_guest_wakes(world: World) -> None:
+def test_host_takes_over_an_indivisible_step_until_the_joiner_wakes(world: World) -> None:
     run = add_pair_with_one_sample(world, 1.5)
-    _, guest = gather(world, run)
-    guest.close_lid()
+    _, joiner = gather(world, run)
+    joiner.close_lid()
     assert measure_lost_s(world, run) <= MOST_LOST_S
-    guest.open_lid()
-    world.until_training(guest)
+    joiner.open_lid()
+    world.until_training(joiner)
     world.expect_one_root()
 
 
 @pytest.mark.quick
-def test_guest_that_dies_as_it_enters_gets_no_allowance(world: World) -> None:
+def test_joiner_that_dies_as_it_enters_gets_no_allowance(world: World) -> None:
     run = add_machines(world, "owner decides", 30)
-    host, guest = world.machines
+    host, joiner = world.machines
     host.device.tokens_per_s /= 4
     world.create_run(run, host)
     host.start()
     world.until_round(1)
-    world.join(guest)
-    world.until(lambda: host.seen(events.MemberChanged, peer=guest.id, what="admitted"))
-    guest.kill()
+    world.join(joiner)
+    world.until(lambda: host.seen(events.MemberChanged, peer=joiner.id, what="admitted"))
+    joiner.kill()
     world.pass_rounds(1)
     world.until(lambda: list_dropped(world), within_s=30)
 
 
 def test_first_round_needs_no_measured_pace(world: World) -> None:
     world.start_run(add_pair_with_one_sample(world, 1.5))
-    host, guest = world.machines
+    host, joiner = world.machines
     world.until(lambda: host.seen(events.PhaseEntered, phase="TRAIN"))
-    guest.close_lid()
+    joiner.close_lid()
     world.until(lambda: host.seen(events.Trained), within_s=MOST_LOST_S)
 
 
@@ -189,20 +189,20 @@ def test_sleepers_attestation_of_its_own_update_vetoes_nothing(
 
 @pytest.mark.ci_cases("busy")
 @pytest.mark.parametrize("trouble", ["busy", "congested", "busy after a sleep"])
-def test_guest_that_is_only_slow_is_awaited(world: World, trouble: str) -> None:
+def test_joiner_that_is_only_slow_is_awaited(world: World, trouble: str) -> None:
     run = add_pair_with_one_sample(world, 4)
-    _, guest = gather(world, run)
+    _, joiner = gather(world, run)
     if trouble == "busy after a sleep":
-        guest.close_lid()
+        joiner.close_lid()
         world.wait(120)
-        guest.open_lid()
-        world.until_training(guest)
+        joiner.open_lid()
+        world.until_training(joiner)
         world.pass_rounds(4)
     first = world.last_round
     if trouble == "congested":
         update_mbit = 4e-6 * count_parameters(run.model)
-        guest.link.mbit = update_mbit / 5  # two open rounds' updates take 10 s, and a step 2 s
+        joiner.link.mbit = update_mbit / 5  # two open rounds' updates take 10 s, and a step 2 s
     else:
-        guest.device.tokens_per_s /= 20
+        joiner.device.tokens_per_s /= 20
     world.pass_rounds(3)
     assert not any(closed.missed for index, closed in world.rounds.items() if index > first)

@@ -139,16 +139,16 @@ def test_small_weights_arrive_over_a_slow_link(world: World) -> None:
     """They are one chunk, which takes 16 s: longer than a first call waits."""
     initial = world.folder / "initial"  # a joiner would draw seeded weights itself
     host = world.add(checkpoint=initial)
-    guest = world.add()
+    newcomer = world.add()
     model = tiny_run().model
     write_checkpoint(initial, model, initial_state(model, 1))
     run = pin_initial_weights(tiny_run(), open_checkpoint(initial))
     weights_mbit = 32e-6 * count_parameters(model)
     host.link.mbit = weights_mbit / 16
-    for machine in (host, guest):
+    for machine in (host, newcomer):
         machine.device.tokens_per_s = run.round_tokens / 4
     world.create_run(run, host)
     host.start()
     world.until_round(0)
-    world.join(guest)
-    world.until(lambda: guest.has_logged("weights downloaded"), within_s=60)
+    world.join(newcomer)
+    world.until(lambda: newcomer.has_logged("weights downloaded"), within_s=60)

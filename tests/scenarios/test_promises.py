@@ -42,10 +42,10 @@ def test_owner_that_waits_for_a_sleeper_is_found(
 ) -> None:
     monkeypatch.setattr(Rounds, "attest_if_deserted", lambda _: None)
     monkeypatch.setattr(Rounds, "_attest_late", lambda *_: None)
-    _, guest = gather(world, add_machines(world, "owner decides", 30))
-    guest.close_lid()
+    _, joiner = gather(world, add_machines(world, "owner decides", 30))
+    joiner.close_lid()
     with pytest.raises(AssertionError, match="the owner could train"):
-        world.until(OwnerWatch(world, {guest: "sleep"}).check, 65)
+        world.until(OwnerWatch(world, {joiner: "sleep"}).check, 65)
 
 
 @pytest.mark.nightly

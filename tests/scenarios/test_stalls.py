@@ -79,15 +79,15 @@ def test_run_without_a_step_begins_when_its_decider_is_back(world: World) -> Non
     host = world.add()
     world.create_run(with_changes(tiny_run(), changes), host)
     host.start()
-    guest = world.join(world.add())
-    world.until(lambda: guest.has_logged("waiting for 1 more machine"))
+    joiner = world.join(world.add())
+    world.until(lambda: joiner.has_logged("waiting for 1 more machine"))
     host.interrupt()
-    world.until(lambda: guest.has_logged("nothing is trained yet"), 30)
-    assert not guest.has_logged(_COMMAND)
+    world.until(lambda: joiner.has_logged("nothing is trained yet"), 30)
+    assert not joiner.has_logged(_COMMAND)
     world.until_exit(host)
     host.start()
     world.wait(5)
-    world.until_training(host, guest, world.join(world.add()))
+    world.until_training(host, joiner, world.join(world.add()))
 
 
 @pytest.mark.nightly

@@ -83,7 +83,7 @@ async def test_stream_flood_is_bounded_by_address_and_leaves_room_for_members(
         with ExitStack() as held:
             assert await hold_streams(held, eve, server, 20) == 3
             assert await hold_streams(held, sybil, server, 2) == 0, "it has Eve's address"
-            assert await hold_streams(held, far, server, 2) == 1, "guests get half of the slots"
+            assert await hold_streams(held, far, server, 2) == 1, "strangers get half of the slots"
             assert await hold_streams(held, member, server, 3) == 3
     assert "refusing streams over a limit" in caplog.text
 

@@ -272,7 +272,11 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
 ) -> None:
     ollama = install_program("ollama", "ollama=*=cpu*")
     find_model(MODEL)  # the namespace cannot reach the hub
-    with open_network(tmp_path) as lan, closing(Terminal()) as owner, closing(Terminal()) as guest:
+    with (
+        open_network(tmp_path) as lan,
+        closing(Terminal()) as owner,
+        closing(Terminal()) as newcomer,
+    ):
         laptop = lan.add("laptop")
         first = make_machine(lan.host, tmp_path / "desktop", programs)
         second = make_machine(laptop, tmp_path / "friend", programs)
@@ -282,10 +286,10 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
         first.do(read_command("run create --from"))
         with first.doing(read_command("start my-run"), owner.device) as founder:
             wait_for_line(first, founder, INVITED)
-            with second.doing(read_command("join"), guest.device) as joiner:
+            with second.doing(read_command("join"), newcomer.device) as joiner:
                 code = wait_for_line(second, joiner, r"owner types (\S+)")
                 owner.answer("or press Enter to skip: ", code)
-                guest.say_yes()
+                newcomer.say_yes()
                 wait_for_line(second, joiner, _TWO_TRAIN)
                 first.do(read_command("run amend"))
                 with laptop.sleeping():
@@ -296,7 +300,7 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
             (joined,) = second.home.glob(".psyche-p2p/runs/*")
             assert f"{joined}/adapter" in second.output.read_text().partition("Stopped after")[2]
             returned = second.count_output()
-            with second.doing(read_command("join"), guest.device) as joiner:
+            with second.doing(read_command("join"), newcomer.device) as joiner:
                 wait_for_line(second, joiner, _TWO_TRAIN, returned)
                 assert joiner.wait() == 0, second.output.read_text()
             assert founder.wait() == 0, first.output.read_text()

@@ -26,8 +26,8 @@ class Code:
     signed: SignedInvitation
     key: Identity
 
-    def ticket(self, guest: Identity) -> Ticket:
-        return make_ticket(self.signed, self.key, guest.peer_id)
+    def ticket(self, joiner: Identity) -> Ticket:
+        return make_ticket(self.signed, self.key, joiner.peer_id)
 
 
 def make_code(
@@ -46,19 +46,21 @@ def start_invited(**sections: dict[str, Any]) -> World:
     return world
 
 
-def make_admit(world: World, guest: Identity, ticket: Ticket | None, **join: Any) -> Admit:
+def make_admit(world: World, joiner: Identity, ticket: Ticket | None, **join: Any) -> Admit:
     return admit(
-        guest, replace(make_join(nonce=world.clock_ms, **join), ticket=ticket), world.run_id
+        joiner, replace(make_join(nonce=world.clock_ms, **join), ticket=ticket), world.run_id
     )
 
 
-def join_with(world: World, guest: Identity, code: Code, **join: Any) -> State:
-    return world.decide(make_admit(world, guest, code.ticket(guest), **join))
+def join_with(world: World, joiner: Identity, code: Code, **join: Any) -> State:
+    return world.decide(make_admit(world, joiner, code.ticket(joiner), **join))
 
 
-def offer_joins(world: World, guests: list[Identity], code: Code | None) -> None:
+def offer_joins(world: World, joiners: list[Identity], code: Code | None) -> None:
     """Put these keys' joins into the proposers' mempool."""
-    commands = (make_admit(world, guest, code.ticket(guest) if code else None) for guest in guests)
+    commands = (
+        make_admit(world, joiner, code.ticket(joiner) if code else None) for joiner in joiners
+    )
     world.pool = Statements(joins=tuple(world.sign(c.peer, c.join) for c in commands))
 
 

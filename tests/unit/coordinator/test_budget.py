@@ -80,13 +80,13 @@ def trusted(*sizes: int) -> list[tuple[int, Trust]]:
     return [(size, Trust.TRUSTED) for size in sizes]
 
 
-def play_randomly(total: int, depth: int, seed: int, guests: Sequence[Trust]) -> Dealer:
+def play_randomly(total: int, depth: int, seed: int, joiners: Sequence[Trust]) -> Dealer:
     """Spend a budget with slots of changing number and size, of which a third go missing."""
     rng, dealer = random.Random(seed), Dealer(total)
     while not is_spent(dealer.state):
         while len(dealer.state.open_rounds) <= depth and count_unassigned(dealer.state):
             plan = trusted(*(rng.choice((1, 2, 7, 8, 30)) for _ in range(rng.randint(1, 5))))
-            slots = dealer.open([*plan, *((rng.randint(1, 8), trust) for trust in guests)])
+            slots = dealer.open([*plan, *((rng.randint(1, 8), trust) for trust in joiners)])
             assert all(s.batch.size <= size for (size, _), s in zip(plan, slots, strict=False))
             assert max(Counter(list_samples(slot.batch for slot in slots)).values()) == 1
         slots = dealer.state.open_rounds[0].slots
@@ -158,9 +158,9 @@ def test_untrusted_slot_shrinks_with_the_trusted_ones() -> None:
 
 def test_work_on_probation_uses_up_no_samples() -> None:
     dealer = Dealer(1000)
-    *_, guest = dealer.open([*trusted(8, 8), (8, Trust.PROBATION)])
+    *_, joiner = dealer.open([*trusted(8, 8), (8, Trust.PROBATION)])
     dealer.close(range(3))
-    assert guest.batch == BatchInterval(16, 24)
+    assert joiner.batch == BatchInterval(16, 24)
     state = dealer.state
     assert (state.trained_samples, state.data_index, state.returned_batches) == (16, 16, ())
 

@@ -17,22 +17,22 @@ from tests.support.coordinator.invited import (
 )
 from tests.support.coordinator.world import BOTH, World, identity
 
-GUEST = identity(5)
+NEWCOMER = identity(5)
 
 
 def has_vote(world: World) -> bool:
-    return any(voter.peer == GUEST.peer_id for voter in world.state.voters)
+    return any(voter.peer == NEWCOMER.peer_id for voter in world.state.voters)
 
 
 def is_active(world: World) -> bool:
-    return any(member.peer == GUEST.peer_id for member in world.state.active_members)
+    return any(member.peer == NEWCOMER.peer_id for member in world.state.active_members)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("roles", [BOTH, (Role.WITNESS,)], ids=["trainer", "witness"])
 def test_invitee_votes_after_its_first_round(roles: tuple[Role, ...]) -> None:
     world = start_invited()
-    join_with(world, GUEST, make_code(world.run_id), roles=roles)
+    join_with(world, NEWCOMER, make_code(world.run_id), roles=roles)
     close_rounds(world, 4)
     assert has_vote(world)
     close_rounds(world, 2 * VOTE_WAIT_ROUNDS)
@@ -42,7 +42,7 @@ def test_invitee_votes_after_its_first_round(roles: tuple[Role, ...]) -> None:
 @pytest.mark.slow
 def test_no_epoch_ends_for_an_uninvited_peer() -> None:
     world = start_invited(members={"open": True})
-    world.decide(make_admit(world, GUEST, None))
+    world.decide(make_admit(world, NEWCOMER, None))
     close_rounds(world, 6)
     assert is_active(world)
     assert world.state.epoch == 0
@@ -51,11 +51,11 @@ def test_no_epoch_ends_for_an_uninvited_peer() -> None:
 @pytest.mark.parametrize("has_entered", [False, True])
 def test_no_epoch_ends_for_an_invitee_that_is_stuck(has_entered: bool) -> None:
     world = start_invited()
-    join_with(world, GUEST, make_code(world.run_id))
+    join_with(world, NEWCOMER, make_code(world.run_id))
     if has_entered:
         close_rounds(world, 1)
     assert is_active(world) == has_entered
-    world.dead.add(GUEST.peer_id)
+    world.dead.add(NEWCOMER.peer_id)
     close_rounds(world, 6)
     assert world.state.epoch == 0
 
@@ -66,9 +66,9 @@ def test_wait_doubles_for_an_invitee_that_misses_every_warm_up() -> None:
     ends = []
     for _ in range(4):
         world.dead.clear()
-        join_with(world, GUEST, make_code(world.run_id))
+        join_with(world, NEWCOMER, make_code(world.run_id))
         world.run_until(Phase.COOLDOWN)
         ends.append(world.state.closed_count)
-        world.dead.add(GUEST.peer_id)
+        world.dead.add(NEWCOMER.peer_id)
         world.run_until(Phase.TRAIN)
     assert [later - earlier for earlier, later in pairwise(ends)] == [8, 16, 32]

@@ -32,16 +32,16 @@ from tests.support.coordinator.invited import (
 from tests.support.coordinator.world import identity, make_config, make_genesis, make_join
 from tests.unit.coordinator.test_owner import order
 
-GUEST, SECOND, STRANGER = identity(10), identity(11), identity(12)
+JOINER, SECOND, STRANGER = identity(10), identity(11), identity(12)
 
 
 def test_invited_peer_votes_from_the_next_epoch() -> None:
     world = start_invited()
-    join_with(world, GUEST, make_code(world.run_id))
+    join_with(world, JOINER, make_code(world.run_id))
     close_rounds(world, 4)
-    assert GUEST.peer_id in {blob.trainer for blob in world.state.closed_rounds[-1].accepted}
+    assert JOINER.peer_id in {blob.trainer for blob in world.state.closed_rounds[-1].accepted}
     begin_next_epoch(world)
-    assert GUEST.peer_id in committee_at(world.state)
+    assert JOINER.peer_id in committee_at(world.state)
 
 
 @pytest.mark.slow
@@ -60,21 +60,21 @@ def test_100_keys_without_an_invitation_change_nothing() -> None:
 def _with_other_terms(code: Code, **terms: int) -> Ticket:
     """Change an invitation and keep its signature. The holder of the code can redo the proof."""
     invitation = replace(code.signed.invitation, **terms)  # type: ignore[arg-type]
-    return make_ticket(replace(code.signed, invitation=invitation), code.key, GUEST.peer_id)
+    return make_ticket(replace(code.signed, invitation=invitation), code.key, JOINER.peer_id)
 
 
 def _signed_by_stranger(code: Code) -> Ticket:
-    return make_ticket(sign_invitation(code.signed.invitation, STRANGER), code.key, GUEST.peer_id)
+    return make_ticket(sign_invitation(code.signed.invitation, STRANGER), code.key, JOINER.peer_id)
 
 
 BAD_TICKETS: dict[str, tuple[Callable[[RunId], Ticket | None], str]] = {
     "none": (lambda _: None, "is not invited"),
-    "expired": (lambda run: make_code(run, life_ms=1).ticket(GUEST), "has expired"),
-    "no uses": (lambda run: make_code(run, uses=0).ticket(GUEST), "is used up"),
-    "other run": (lambda _: make_code(RunId(b"r" * 32)).ticket(GUEST), "is for another run"),
-    "stranger's": (lambda run: make_code(run, STRANGER).ticket(GUEST), "invalid signature"),
-    "member's": (lambda run: make_code(run, MEMBER).ticket(GUEST), "invalid signature"),
-    "own": (lambda run: make_code(run, GUEST).ticket(GUEST), "invalid signature"),
+    "expired": (lambda run: make_code(run, life_ms=1).ticket(JOINER), "has expired"),
+    "no uses": (lambda run: make_code(run, uses=0).ticket(JOINER), "is used up"),
+    "other run": (lambda _: make_code(RunId(b"r" * 32)).ticket(JOINER), "is for another run"),
+    "stranger's": (lambda run: make_code(run, STRANGER).ticket(JOINER), "invalid signature"),
+    "member's": (lambda run: make_code(run, MEMBER).ticket(JOINER), "invalid signature"),
+    "own": (lambda run: make_code(run, JOINER).ticket(JOINER), "invalid signature"),
     "in the owner's name": (lambda run: _signed_by_stranger(make_code(run)), "invalid signature"),
     "more uses": (lambda run: _with_other_terms(make_code(run), uses=9), "invalid signature"),
     "longer life": (
@@ -89,53 +89,53 @@ BAD_TICKETS: dict[str, tuple[Callable[[RunId], Ticket | None], str]] = {
 @pytest.mark.parametrize("kind", BAD_TICKETS)
 def test_bad_ticket_is_refused_by_blocks_proposers_and_the_mempool(kind: str) -> None:
     world, (make, reason) = start_invited(), BAD_TICKETS[kind]
-    command = make_admit(world, GUEST, make(world.run_id))
+    command = make_admit(world, JOINER, make(world.run_id))
     with pytest.raises(Rejected, match=reason) as refused:
         world.decide(command)
     assert "psyche-peer run invite" in refused.value.remedy
     assert "\n" not in str(refused.value)
-    statements = replace(world.statements(), joins=(world.sign(GUEST.peer_id, command.join),))
+    statements = replace(world.statements(), joins=(world.sign(JOINER.peer_id, command.join),))
     assert command not in due_commands(world.state, statements, world.clock_ms)
-    assert not Mempool(world.state).take(world.envelope(GUEST.peer_id, command.join))
+    assert not Mempool(world.state).take(world.envelope(JOINER.peer_id, command.join))
 
 
 @pytest.mark.slow
 def test_invitation_admits_as_many_keys_as_it_has_uses_also_within_one_block() -> None:
     world = start_invited()
-    code, guests = make_code(world.run_id, uses=2), [identity(100 + n) for n in range(5)]
+    code, joiners = make_code(world.run_id, uses=2), [identity(100 + n) for n in range(5)]
     with pytest.raises(Rejected, match="is used up"):
-        world.decide(*(make_admit(world, guest, code.ticket(guest)) for guest in guests[:3]))
-    offer_joins(world, guests, code)
+        world.decide(*(make_admit(world, joiner, code.ticket(joiner)) for joiner in joiners[:3]))
+    offer_joins(world, joiners, code)
     close_rounds(world, 6)
-    assert sum(world.state.is_invited(guest.peer_id) for guest in guests) == 2
+    assert sum(world.state.is_invited(joiner.peer_id) for joiner in joiners) == 2
 
 
 def test_admitted_peer_returns_after_its_invitation_has_expired() -> None:
     world = start_invited()
     code = make_code(world.run_id)
-    join_with(world, GUEST, code)
+    join_with(world, JOINER, code)
     world.wait(1)
-    leave = world.sign(GUEST.peer_id, Withdraw(world.state.epoch, "", world.clock_ms))
-    world.decide(Release(GUEST.peer_id, leave.message, leave.signature))
+    leave = world.sign(JOINER.peer_id, Withdraw(world.state.epoch, "", world.clock_ms))
+    world.decide(Release(JOINER.peer_id, leave.message, leave.signature))
     world.wait(2 * HOUR_MS / 1000)
     begin_next_epoch(world)  # which forgets idle strangers
-    assert GUEST.peer_id in {peer.peer for peer in join_with(world, GUEST, code).applicants}
+    assert JOINER.peer_id in {peer.peer for peer in join_with(world, JOINER, code).applicants}
 
 
 def test_rejoining_spends_no_further_use() -> None:
     world = start_invited()
     code = make_code(world.run_id, uses=2)
-    for guest in (GUEST, GUEST, GUEST, SECOND):
+    for joiner in (JOINER, JOINER, JOINER, SECOND):
         world.wait(1)
-        join_with(world, guest, code)
+        join_with(world, joiner, code)
     record = world.state.roster.find_record(code.signed.invitation)
-    assert record.admitted == (GUEST.peer_id, SECOND.peer_id)
+    assert record.admitted == (JOINER.peer_id, SECOND.peer_id)
 
 
 def test_revocation_travels_through_the_mempool_and_keeps_admitted_peers() -> None:
     world = start_invited()
     code = make_code(world.run_id, uses=5)
-    join_with(world, GUEST, code)
+    join_with(world, JOINER, code)
     mempool = Mempool(world.state)
     assert not mempool.take(world.envelope(STRANGER.peer_id, Revocation(code.signed)))
     assert mempool.take(world.envelope(OWNER.peer_id, Revocation(code.signed)))
@@ -143,7 +143,7 @@ def test_revocation_travels_through_the_mempool_and_keeps_admitted_peers() -> No
     world.decide(*due_commands(world.state, mempool.statements(), world.clock_ms))
     with pytest.raises(Rejected, match="has been revoked"):
         join_with(world, SECOND, code)
-    assert world.state.is_invited(GUEST.peer_id)
+    assert world.state.is_invited(JOINER.peer_id)
     mempool.forget_before(world.state)
     assert mempool.statements() == Statements()
 
@@ -164,10 +164,10 @@ def test_only_the_owner_revokes() -> None:
 def test_each_machine_of_one_code_gets_a_vote() -> None:
     world = start_invited()
     code = make_code(world.run_id, uses=2)
-    join_with(world, GUEST, code)
+    join_with(world, JOINER, code)
     join_with(world, SECOND, code)
     begin_next_epoch(world)
-    assert {GUEST.peer_id, SECOND.peer_id} <= set(committee_at(world.state))
+    assert {JOINER.peer_id, SECOND.peer_id} <= set(committee_at(world.state))
 
 
 @pytest.mark.slow
@@ -175,32 +175,32 @@ def test_records_of_invitations_expire() -> None:
     world = start_invited()
     world.decide(make_revoke(world, OWNER, make_code(world.run_id)))
     world.wait(HOUR_MS / 1000)
-    state = join_with(world, GUEST, make_code(world.run_id, life_ms=9 * HOUR_MS))
+    state = join_with(world, JOINER, make_code(world.run_id, life_ms=9 * HOUR_MS))
     assert len(state.invitations) == 1
 
 
 def test_ban_revokes_the_invitation_that_admitted_the_peer() -> None:
     world = start_invited()
     code = make_code(world.run_id, uses=5)
-    join_with(world, GUEST, code)
-    order(world, OwnerAction.BAN, GUEST.peer_id)
+    join_with(world, JOINER, code)
+    order(world, OwnerAction.BAN, JOINER.peer_id)
     with pytest.raises(Rejected, match="has been revoked"):
         join_with(world, SECOND, code)
     with pytest.raises(Rejected, match="has been ejected"):
-        join_with(world, GUEST, make_code(world.run_id, salt=1))
+        join_with(world, JOINER, make_code(world.run_id, salt=1))
 
 
 def test_invitation_does_not_override_the_denylist() -> None:
-    world = start_invited(members={"denylist": [GUEST.peer_id]})
+    world = start_invited(members={"denylist": [JOINER.peer_id]})
     with pytest.raises(Rejected, match="is blocked"):
-        join_with(world, GUEST, make_code(world.run_id))
+        join_with(world, JOINER, make_code(world.run_id))
 
 
 def test_invitation_makes_a_key_of_an_open_run_trusted() -> None:
     world = start_invited(members={"open": True})
-    assert not world.decide(make_admit(world, GUEST, None)).is_trusted(GUEST.peer_id)
+    assert not world.decide(make_admit(world, JOINER, None)).is_trusted(JOINER.peer_id)
     world.wait(1)
-    assert join_with(world, GUEST, make_code(world.run_id)).is_trusted(GUEST.peer_id)
+    assert join_with(world, JOINER, make_code(world.run_id)).is_trusted(JOINER.peer_id)
 
 
 @pytest.mark.parametrize(

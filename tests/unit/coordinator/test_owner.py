@@ -25,7 +25,7 @@ from tests.support.coordinator.world import (
 )
 from tests.unit.coordinator.test_misconduct import double_vote, proofs, vote
 
-OWNER, MEMBER, GUEST = identity(40), identity(2), identity(30)
+OWNER, MEMBER, JOINER = identity(40), identity(2), identity(30)
 
 
 def start(**members: object) -> World:
@@ -38,7 +38,7 @@ def order(world: World, action: OwnerAction, peer: PeerId | None) -> State:
 
 
 def join(world: World, nonce: int) -> State:
-    return world.decide(admit(GUEST, make_join(nonce=nonce), world.state.run_id))
+    return world.decide(admit(JOINER, make_join(nonce=nonce), world.state.run_id))
 
 
 def test_a_banned_member_loses_its_place_and_its_pending_points() -> None:
@@ -65,37 +65,37 @@ def test_banned_peer_is_no_full_member_though_the_configuration_names_it() -> No
 
 def test_nonce_of_the_last_order_is_spent() -> None:
     world = start()
-    nonce = order(world, OwnerAction.BAN, GUEST.peer_id).owner_nonce
-    signed = world.sign(OWNER.peer_id, OwnerOrder(OwnerAction.INVITE, nonce, GUEST.peer_id))
+    nonce = order(world, OwnerAction.BAN, JOINER.peer_id).owner_nonce
+    signed = world.sign(OWNER.peer_id, OwnerOrder(OwnerAction.INVITE, nonce, JOINER.peer_id))
     with pytest.raises(Rejected, match="not newer than the owner's last"):
         world.decide(OwnerCommand(signed.message, signed.signature))
 
 
 def test_unknown_peer_can_be_banned_and_invited_again() -> None:
     world = start()
-    order(world, OwnerAction.BAN, GUEST.peer_id)
+    order(world, OwnerAction.BAN, JOINER.peer_id)
     with pytest.raises(Rejected, match="has been ejected from this run"):
         join(world, START_MS + 1)
-    order(world, OwnerAction.INVITE, GUEST.peer_id)
+    order(world, OwnerAction.INVITE, JOINER.peer_id)
     join(world, START_MS + 1)
 
 
 def test_invitation_overrides_allowlist_and_denylist() -> None:
     named = [identity(index).peer_id for index in range(1, 5)]
-    for members in ({"allowlist": named}, {"denylist": [GUEST.peer_id]}):
+    for members in ({"allowlist": named}, {"denylist": [JOINER.peer_id]}):
         world = start(**members)
         with pytest.raises(Rejected, match=r"is not invited|\(members\.denylist\)"):
             join(world, START_MS + 1)
-        order(world, OwnerAction.INVITE, GUEST.peer_id)
+        order(world, OwnerAction.INVITE, JOINER.peer_id)
         state = join(world, START_MS + 1)
-        assert GUEST.peer_id in {applicant.peer for applicant in state.applicants}
+        assert JOINER.peer_id in {applicant.peer for applicant in state.applicants}
         with pytest.raises(Rejected, match="is invited already"):
-            order(world, OwnerAction.INVITE, GUEST.peer_id)
+            order(world, OwnerAction.INVITE, JOINER.peer_id)
 
 
 def test_an_order_names_a_peer_if_it_is_about_one() -> None:
     world = start()
-    for action, peer in ((OwnerAction.PAUSE, GUEST.peer_id), (OwnerAction.BAN, None)):
+    for action, peer in ((OwnerAction.PAUSE, JOINER.peer_id), (OwnerAction.BAN, None)):
         with pytest.raises(Rejected, match="only a ban and an invitation name a peer"):
             order(world, action, peer)
 

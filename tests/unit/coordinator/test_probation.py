@@ -107,9 +107,9 @@ def test_keys_take_turns_of_16_rounds_each() -> None:
 
 
 def test_a_claimed_speed_buys_less_than_a_third_and_takes_nothing_from_the_others() -> None:
-    *trusted, guest = head(start(speed=1 << 40, rounds={"equal_batches": False})).slots
-    assert guest.trainer == NEWCOMER
-    assert ({slot.batch.size for slot in trusted}, guest.batch.size) == ({6}, 11)
+    *trusted, joiner = head(start(speed=1 << 40, rounds={"equal_batches": False})).slots
+    assert joiner.trainer == NEWCOMER
+    assert ({slot.batch.size for slot in trusted}, joiner.batch.size) == ({6}, 11)
 
 
 def test_an_untrusted_key_never_teaches() -> None:

@@ -49,8 +49,8 @@ from tests.support.net.tcp import TcpClient, TcpContact, TcpTransport
 
 CONFIG = make_config(run={"owner": OWNER.peer_id}, members={"open": False})
 RUN, RULES, CLOCK = run_id(CONFIG), rules_of(CONFIG), SystemClock()
-HOST, GUEST, STRANGER = make_person("host"), identity(10), identity(11)
-TICKET = make_code(RUN, life_ms=2**50).ticket(GUEST)
+HOST, NEWCOMER, STRANGER = make_person("host"), identity(10), identity(11)
+TICKET = make_code(RUN, life_ms=2**50).ticket(NEWCOMER)
 PARAMETERS = make_blob(1)
 
 
@@ -77,14 +77,14 @@ def client_of(key: Identity, ticket: Ticket | None) -> BulkClient:
 
 
 async def test_invited_key_downloads(tmp_path: Path) -> None:
-    async with hosting(tmp_path) as host, client_of(GUEST, TICKET) as client:
+    async with hosting(tmp_path) as host, client_of(NEWCOMER, TICKET) as client:
         assert [chunk async for chunk in client.fetch(host, PARAMETERS.blob_hash, [0])]
         with pytest.raises(NotHeld):  # past the gate: this host has no token files
             await client.data(host, RUN, "manifest.txt", 0)
 
 
 async def test_peer_serves_no_ticket_before_it_knows_the_revocations(tmp_path: Path) -> None:
-    async with hosting(tmp_path, is_synced=False) as host, client_of(GUEST, TICKET) as client:
+    async with hosting(tmp_path, is_synced=False) as host, client_of(NEWCOMER, TICKET) as client:
         with pytest.raises(Busy, match="has not caught up"):
             await client.data(host, RUN, "manifest.txt", 0)
         with pytest.raises(Busy, match="has not caught up"):
@@ -94,7 +94,7 @@ async def test_peer_serves_no_ticket_before_it_knows_the_revocations(tmp_path: P
 @pytest.mark.slow
 @pytest.mark.parametrize("who", ["no pass", "no ticket", "another's ticket", "another's pass"])
 async def test_uninvited_key_gets_neither_data_nor_parameters(tmp_path: Path, who: str) -> None:
-    shown_elsewhere = make_pass(GUEST, RUN, TICKET, STRANGER.peer_id)
+    shown_elsewhere = make_pass(NEWCOMER, RUN, TICKET, STRANGER.peer_id)
     client = {
         "no pass": joiner_client(),
         "no ticket": client_of(STRANGER, None),
@@ -130,18 +130,18 @@ async def test_one_typed_code_admits_one_machine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "_ASK_AGAIN_S", 0.01)
-    knocker = Knocker(GUEST, RULES, "laptop", SYSTEM_ENTROPY)
+    knocker = Knocker(NEWCOMER, RULES, "laptop", SYSTEM_ENTROPY)
     typed = parse_knock_code(knocker.code, CLOCK.time_ms())
     assert typed is not None
     async with hosting(tmp_path, make_inviter(tmp_path)) as host, joiner_client() as client:
-        joiner = Joiner(GUEST, RULES, frozenset(), None, knocker)
+        joiner = Joiner(NEWCOMER, RULES, frozenset(), None, knocker)
         ticket, name = await asyncio.gather(
             joiner.seek_admission(client, [host], CLOCK.time_ms()),
             admit(Home(tmp_path), typed, CLOCK),
         )
     assert name == "laptop"
-    roster = Roster(RULES).redeem(GUEST.peer_id, ticket, CLOCK.time_ms())
-    assert roster.is_invited(GUEST.peer_id)
+    roster = Roster(RULES).redeem(NEWCOMER.peer_id, ticket, CLOCK.time_ms())
+    assert roster.is_invited(NEWCOMER.peer_id)
     assert Roster(RULES).find_denial(STRANGER.peer_id, ticket, CLOCK.time_ms())
 
 
@@ -149,7 +149,7 @@ def test_printed_voucher_outlasts_a_restart_but_not_its_uses(tmp_path: Path) -> 
     inviter, roster = make_inviter(tmp_path), Roster(RULES)
     first = inviter.find_voucher(roster, 1)
     assert make_inviter(tmp_path).find_voucher(roster, 1) == first
-    ticket = make_ticket(*open_voucher(RUN, first), GUEST.peer_id)
-    used = roster.redeem(GUEST.peer_id, ticket, CLOCK.time_ms())
+    ticket = make_ticket(*open_voucher(RUN, first), NEWCOMER.peer_id)
+    used = roster.redeem(NEWCOMER.peer_id, ticket, CLOCK.time_ms())
     assert inviter.is_voucher_spent(used)
     assert inviter.find_voucher(used, 1) != first

@@ -221,9 +221,9 @@ class Machine:
         return await self.visit_network(stack, options.bootstrap, identity)
 
     async def visit_network(
-        self, _stack: AsyncExitStack, _bootstrap: Sequence[Multiaddr], guest: Identity
+        self, _stack: AsyncExitStack, _bootstrap: Sequence[Multiaddr], identity: Identity
     ) -> VirtualNetwork:
-        return VirtualNetwork(self._internet, guest.peer_id, self.port, self.entropy)
+        return VirtualNetwork(self._internet, identity.peer_id, self.port, self.entropy)
 
     async def find_on_lan(self) -> list[str]:
         """Stand in for mDNS, on a LAN where nothing is advertised."""
