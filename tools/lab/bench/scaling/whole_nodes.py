@@ -13,8 +13,15 @@ from psyche_p2p.coordinator import rules_of
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.runs.creation.measure import Measurement
 
-_ENTROPY_RATIO = 1.27
-"""A real model's updates take so many times the bytes per parameter of the tiny model's."""
+_TINY_MODEL = (
+    "model.max_tier=0",
+    "model.hidden_size=16",
+    "model.intermediate_size=288",
+    "model.tie_word_embeddings=true",
+)
+"""Its four shards are about equal, like a large model's. The largest one sets a round's pace."""
+_ENTROPY_RATIO = 0.96
+"""A real model's coarse updates and sums take so many times the tiny one's bytes per parameter."""
 _SETTLING_ROUNDS = 7
 """The planner takes three rounds to choose coarse updates, and three more to grow the rounds."""
 _STEADY_ROUNDS = 4
@@ -23,7 +30,7 @@ _STEADY_ROUNDS = 4
 
 def _shrink(config: RunConfig, peers: int) -> RunConfig:
     """Return a tiny run with the same settings and rounds, and a sample per peer and local step."""
-    tiny = tiny_run("model.max_tier=0")
+    tiny = tiny_run(*_TINY_MODEL)
     batch = peers * config.optimizer.local_steps
     rounds = config.run.total_tokens // config.round_tokens
     sections = ("rounds", "optimizer", "committee", "checkpoint")
