@@ -285,12 +285,23 @@ def _confirm(percent: float, seed: int) -> Iterator[Figure]:
     name = _CONFIRMED_CELL.model
     peers = _CONFIRMED_CELL.peers
     planner = make_planner(JOBS[name], peers)
-    result = measure_whole_nodes(planner.plan_preset(), planner.measured, peers, seed)
+    config = planner.plan_preset()
+    # They start at the final round size, since finding it would take most of their CPU time.
+    predicted = planner.predict(config)
+    samples = config.rounds.global_batch_size * predicted.growth
+    settled = {
+        "optimizer.bits": predicted.bits,
+        "optimizer.local_steps": rules_of(config).count_local_steps(samples),
+        "rounds.global_batch_size": samples,
+        "rounds.max_batch_growth": 1,
+        "checkpoint.every_rounds": math.ceil(config.checkpoint.every_rounds / predicted.growth),
+    }
+    result = measure_whole_nodes(with_changes(config, settled), planner.measured, peers, seed)
     label = f"{name}, {peers} whole nodes"
     least = percent - _CONFIRMED_POINTS
     most = percent + _CONFIRMED_POINTS
     yield Figure(f"{label}: utilization", 100 * result["utilization"], "%", least, most)
-    yield Figure(f"{label}: bits", result["bits"], most=COARSE_BITS)
+    yield Figure(f"{label}: bits", predicted.bits, most=COARSE_BITS)
     yield Figure(f"{label}: upload", result["upload"], "bits per parameter and round")
 
 

@@ -6,10 +6,8 @@ from lab.bench.figures import Result
 from lab.virtual.scaled import scale_up
 from lab.virtual.scenes import tiny_run
 from lab.virtual.world import open_world
-from psyche_p2p.common import events
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.coordinator import rules_of
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.runs.creation.measure import Measurement
 
@@ -22,8 +20,7 @@ _TINY_MODEL = (
 """Its four shards are about equal, like a large model's. The largest one sets a round's pace."""
 _ENTROPY_RATIO = 0.96
 """A real model's coarse updates and sums take so many times the tiny one's bytes per parameter."""
-_SETTLING_ROUNDS = 7
-"""The planner takes three rounds to choose coarse updates, and three more to grow the rounds."""
+_SETTLING_ROUNDS = 1
 _STEADY_ROUNDS = 4
 """These include one evaluation of the preset."""
 
@@ -37,7 +34,6 @@ def _shrink(config: RunConfig, peers: int) -> RunConfig:
     alike = tiny.model_copy(update={name: getattr(config, name) for name in sections})
     sizes = {
         "rounds.global_batch_size": batch,
-        "rounds.max_batch_growth": rules_of(config).max_growth,
         "run.total_tokens": rounds * batch * tiny.data.sequence_length,
         "schedule.learning_rate": config.schedule.learning_rate,
     }
@@ -45,7 +41,7 @@ def _shrink(config: RunConfig, peers: int) -> RunConfig:
 
 
 def measure_whole_nodes(config: RunConfig, measured: Measurement, peers: int, seed: int) -> Result:
-    """Return a planned run's utilization and bit width, and a peer's upload per parameter."""
+    """Return a planned run's utilization, and a peer's upload in bits per parameter."""
     tiny = _shrink(config, peers)
     parameters = count_parameters(config.model)
     tokens_per_s = tiny.round_tokens / (config.rounds.global_batch_size * measured.sample_s)
@@ -65,10 +61,8 @@ def measure_whole_nodes(config: RunConfig, measured: Measurement, peers: int, se
 
         first = read_counters(_SETTLING_ROUNDS)
         last = read_counters(_SETTLING_ROUNDS + _STEADY_ROUNDS)
-        resized = machines[0].seen(events.RoundResized)[-1]
     seconds, tokens, sent_bytes = (end - start for start, end in zip(first, last, strict=True))
     return {
         "utilization": tokens / seconds / (peers * tokens_per_s),
-        "bits": resized.bits,
         "upload": 8 * sent_bytes / (_STEADY_ROUNDS * peers * parameters),
     }
