@@ -41,6 +41,7 @@ def test_committed_plots_are_current() -> None:
         ("competitors", "competitors.bytes_over_torchft", "{:.0%} of torchft's bytes"),
         ("utilization", "utilization.100M, 3 peers: estimated speedup", "{:.1f} with 3 peers"),
         ("utilization", "utilization.100M, 8 peers: estimated speedup", "{:.1f} with 8"),
+        ("utilization", "utilization.100M, 16 peers: estimated speedup", "{:.1f} with 16"),
         ("utilization", "utilization.100M, 32 peers: estimated speedup", "{:.1f} with 32"),
         ("launch", "launch.ddp.1.3s: steady speedup", "{:.2f} at 1 Gbit/s"),
         ("launch", "launch.ddp.1.3s: speedup of DDP", "1 Gbit/s (DDP: {:.2f})"),

@@ -25,7 +25,7 @@ DOCS = Path(__file__).parents[3] / "docs"
 SYSTEMS = ("psyche-p2p", "torchft", "hivemind")
 SEEDS = (1, 2)
 MODELS = ("100M", "1.2B")
-PEERS = (3, 8, 32)
+PEERS = (3, 8, 16, 32)
 LAUNCH_CASES = {
     "1.3s": "1.3 s per step",
     "1.3s-100mbit": "1.3 s, 100 Mbit/s",
