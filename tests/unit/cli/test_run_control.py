@@ -170,7 +170,7 @@ def test_report_shows_audits_accusations_and_rewinds() -> None:
     )
     report = json.loads(json.dumps(report_run(config, state, {})))
     audits = {row["peer"]: row["audit"] for row in report["members"]}
-    assert audits == {proven.peer: "pass", convict.peer: "fail", accused.peer: "not audited"}
+    assert audits == {proven.peer: "pass", convict.peer: "fail", accused.peer: "accused"}
     assert set(run_sheets(report, is_verbose=True)[0].rows) >= {
         ("accused", f"{short_id(accused.peer)}, of round 2, by 1 so far"),
         ("rolled back", "from round 1 to round 0"),

@@ -88,7 +88,7 @@ def test_deciding_owner_is_told_the_price_and_needs_a_closed_run(tmp_path: Path)
     )
     assert load_run_config(tmp_path / "run" / "run.toml").committee.owner_decides
     words = ["create", NANO, "--out", str(tmp_path / "open"), "--open", *options]
-    assert "is for closed runs" in str(CliRunner().invoke(run, words).exception)
+    assert "is for invitation-only runs" in str(CliRunner().invoke(run, words).exception)
 
 
 def test_model_too_large_to_transfer_is_refused(tmp_path: Path) -> None:
