@@ -6,7 +6,7 @@ the schedule of llama-100m. The rule `constant` is the baseline: a momentum of 0
 rate that decays to a tenth over the last tenth of the run.
 
 Losses are measured, and figures are the mean of two seeds. A speedup is at equal loss over a single
-machine, if exchanges take no time. Both rules and the single machine were tuned on a third seed,
+machine, if exchanges take no time. Both rules and the single machine were tuned on seed 0,
 and --tune compares their settings with the neighbouring ones.
 
 This takes about a CPU hour. --quick compares only eight equal peers, on one seed.
@@ -56,7 +56,6 @@ _HELDOUT_SAMPLES = 2048
 _WARMUP_SHARE = 0.02
 """The share of the tokens that warm up, as in llama-100m."""
 _TUNING_SEED = 0
-_SEEDS = (1, 2)
 _TUNING_FACTOR = 1.5
 """The ratio of neighbouring learning rates."""
 _OLDER_TEXT = slice(2_500_000)
@@ -216,10 +215,10 @@ def compare_losses(
     return Figure(f"{fleet.name}.{rule.name}_minus_{other.name}", excess, "nats", most=most)
 
 
-def list_figures(folder: Path, *, quick: bool) -> Iterator[Figure]:
-    """Yield the comparisons, on the seeds that nothing was tuned on."""
-    seeds = _SEEDS[:1] if quick else _SEEDS
-    experiments = [Experiment(folder, seed) for seed in seeds]
+def list_figures(folder: Path, seed: int, *, quick: bool) -> Iterator[Figure]:
+    """Yield the comparisons, on this seed and the next."""
+    seeds = [seed] if quick else [seed, seed + 1]
+    experiments = [Experiment(folder, each) for each in seeds]
     yield from compare_speedups(experiments, EIGHT, least_gain=1.15)
     if quick:
         return
@@ -256,12 +255,17 @@ def _list_near_rates(rate: float) -> tuple[float, float]:
 
 @click.command(help=__doc__, epilog="Example: tools/bench speedup peers --quick --check")
 @click.option("--tune", is_flag=True, help="Try other learning rates and batch sizes instead.")
+@click.option(
+    "--seed", type=click.IntRange(0), default=1, show_default=True, help="The first of two seeds."
+)
 @shared_options
-def peers(tune: bool, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
+def peers(
+    seed: int, tune: bool, quick: bool, keep: Path | None, as_json: bool, check: bool
+) -> ExitCode:
     torch.set_num_threads(1)
     with bench_folder(keep) as folder:
         if tune:
             figures = list_neighbours(Experiment(folder, _TUNING_SEED))
         else:
-            figures = list_figures(folder, quick=quick)
+            figures = list_figures(folder, seed, quick=quick)
         return print_figures("speedup.peers", figures, as_json, check)
