@@ -173,10 +173,11 @@ def test_each_machine_of_one_code_gets_a_vote() -> None:
 @pytest.mark.slow
 def test_records_of_invitations_expire() -> None:
     world = start_invited()
+    lasting = len(world.state.invitations)  # those of the first members
     world.decide(make_revoke(world, OWNER, make_code(world.run_id)))
     world.wait(HOUR_MS / 1000)
     state = join_with(world, JOINER, make_code(world.run_id, life_ms=9 * HOUR_MS))
-    assert len(state.invitations) == 1
+    assert len(state.invitations) == lasting + 1
 
 
 def test_ban_revokes_the_invitation_that_admitted_the_peer() -> None:

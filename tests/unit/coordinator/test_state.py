@@ -74,6 +74,8 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         is_ending=True,
         is_pause_pending=True,
         owner_nonce=1,
+        full_tier=Tier(1),
+        has_distillation_ended=True,
         sizing=replace(state.sizing, bits=state.sizing.bits % 8 + 1),
         slowdown=RoundTiming(2, 1, 1, 1),
         members=state.members[1:],
