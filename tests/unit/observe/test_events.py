@@ -75,8 +75,8 @@ def test_every_event_round_trips(event: Event, time_ms: int) -> None:
 
 def test_event_names_are_stable() -> None:
     assert sorted(EVENTS) == [
-        "amended", "applied", "attested", "audit_result", "bandwidth_needed", "catching_up",
-        "checkpoint_uploaded", "checkpoint_written",
+        "accused", "amended", "applied", "attested", "audit_result", "bandwidth_needed",
+        "catching_up", "checkpoint_uploaded", "checkpoint_written",
         "continued", "difference_reported", "diverged", "evaluated",
         "finished", "former_points", "full_model_dropped",
         "idle", "invited", "join_refused", "joiner_helped", "log_summary",
