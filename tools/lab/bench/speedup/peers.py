@@ -109,7 +109,7 @@ UNEQUAL = replace(EIGHT, name="unequal", batches=(80, 64, 40, 32, 16, 12, 8, 4))
 HALVED = replace(EIGHT, name="halved", later_batches=(64,) * 4)
 PRETRAINED = Fleet("pretrained", EIGHT.batches, 0.004, 0.004, is_pretrained=True)
 SINGLE_RECIPES = {
-    8192: Recipe(0.027, 16),
+    8192: Recipe(0.018, 8),
     16_384: Recipe(0.027, 16),
     32_768: Recipe(0.027, 32),
 }
