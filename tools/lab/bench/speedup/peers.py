@@ -6,8 +6,8 @@ the schedule of llama-100m. The rule `constant` is the baseline: a momentum of 0
 rate that decays to a tenth over the last tenth of the run.
 
 Losses are measured, and figures are the mean of two seeds. A speedup is at equal loss over a single
-machine, if exchanges take no time. Both rules and the single machine were tuned on seed 0,
-and --tune compares their settings with the neighbouring ones.
+machine, if exchanges take no time. Learning rates and batch sizes were chosen on seed 0,
+and --tune compares them with the neighbouring ones.
 
 This takes about a CPU hour. --quick compares only eight equal peers, on one seed.
 """
