@@ -38,9 +38,18 @@ class TeacherTargets:
         samples, positions, kept = self.indices_btk.shape
         return samples, positions, kept
 
-    def mean_top_mass(self) -> float:
-        """Return the mean probability mass of the top-k tokens (`q_topk_mass`)."""
-        return float(self._probabilities().sum(dim=2).clamp(max=1.0).mean())
+    def mean_top_mass(self, tokens_bt: Tensor) -> float:
+        """Return the mean probability of the top-k tokens (`q_topk_mass`) for samples [b, t + 1].
+
+        Only positions in the loss count. At prompts and padding, a teacher's targets may be
+        placeholders with a mass of 1.
+        """
+        is_predicted_bt = tokens_bt[:, 1:] >= 0
+        mass_bt = self._probabilities().sum(dim=2).clamp(max=1.0)
+        return float((mass_bt * is_predicted_bt).sum() / is_predicted_bt.sum().clamp(min=1))
+
+    def is_finite(self) -> bool:
+        return bool(self._probabilities().isfinite().all())
 
     def measure_distance(self, replayed: TeacherTargets) -> float:
         """Return a lower bound on |p - q| / |q|, for our probabilities p and a replay's q.

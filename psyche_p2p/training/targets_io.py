@@ -5,7 +5,6 @@ Shape suffixes: b sample, t position.
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 
 import torch
@@ -75,7 +74,7 @@ def teach(
         targets, rollouts_bt, metrics = state.teacher.make_targets(
             command.round, command.batch, command.student_batches, state.samples
         )
-    if not math.isfinite(targets.mean_top_mass()):
+    if not targets.is_finite():
         raise LossDiverged("the teacher's targets are not finite", "lower the learning rate")
     sealed = seal_targets(state, command, param_round, targets, rollouts_bt)
     state.store.pin(sealed.blob_hash, command.round)  # or a full store would evict it first
@@ -130,7 +129,7 @@ def add_targets(state: TrainingState, command: Train, batch: Batch) -> Batch:
         raise MissingTargets(command.batch, teacher, "they did not arrive")
     blob = signed.commitment.blob_hash
     tokens_bt, targets = _read_scored_batch(state, command, teacher, blob, batch.tokens_bt)
-    plan = plan_round(state.config.distillation, command.round, targets.mean_top_mass())
+    plan = plan_round(state.config.distillation, command.round, targets.mean_top_mass(tokens_bt))
     return with_targets(replace(batch, tokens_bt=tokens_bt), plan, targets)
 
 

@@ -248,9 +248,8 @@ class Simulation:
         teacher = self.load_full_model()
         teacher.suffix_gate = compute_gate(config, index)
         targets = make_targets(teacher, batch.tokens_bt, config.distillation)
-        return with_targets(
-            batch, plan_distillation(config.distillation, beta, targets.mean_top_mass()), targets
-        )
+        mass = targets.mean_top_mass(batch.tokens_bt)
+        return with_targets(batch, plan_distillation(config.distillation, beta, mass), targets)
 
     def load_full_model(self) -> Transformer:
         """Return the full model at the replicated weights."""

@@ -71,4 +71,6 @@ def test_compact_targets_are_smaller_and_give_the_same_loss(agreement: float) ->
     (exact, gradient), (loss, found) = kd(student, targets), kd(student, received(compact))
     assert loss == pytest.approx(exact, rel=0.01)
     assert float((found - gradient).norm() / gradient.norm()) < 0.05
-    assert received(compact).mean_top_mass() == pytest.approx(targets.mean_top_mass(), rel=1e-3)
+    tokens = torch.zeros(SAMPLES, POSITIONS + 1)
+    mass = targets.mean_top_mass(tokens)
+    assert received(compact).mean_top_mass(tokens) == pytest.approx(mass, rel=1e-3)

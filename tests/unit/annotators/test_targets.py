@@ -35,7 +35,11 @@ def test_targets_match_the_softmax_of_the_top_k_logits() -> None:
     torch.testing.assert_close(found, expected.gather(2, targets.indices_btk))
     torch.testing.assert_close(found.sum(dim=2), expected.topk(6, dim=2).values.sum(dim=2))
     assert targets.logits_btk.max().item() == 0
-    assert targets.mean_top_mass() == pytest.approx(found.sum(dim=2).mean().item(), rel=1e-5)
+    mass_bt = found.sum(dim=2)
+    assert targets.mean_top_mass(tokens()) == pytest.approx(mass_bt.mean().item(), rel=1e-5)
+    prompted = torch.cat([~tokens()[:, :13], tokens()[:, 13:]], dim=1)
+    assert targets.mean_top_mass(prompted) == pytest.approx(mass_bt[:, 12:].mean().item(), rel=1e-5)
+    assert targets.mean_top_mass(~tokens()) == 0
 
 
 def test_distance_is_a_lower_bound_on_the_relative_error() -> None:

@@ -56,7 +56,7 @@ def gradients(
     student = initial_model(CONFIG, seed=2, held_tier=Tier(1))
     config = settings()
     targets = make_targets(TEACHER, tokens, config)
-    plan = plan_distillation(config, 0.5, targets.mean_top_mass())
+    plan = plan_distillation(config, 0.5, targets.mean_top_mass(tokens))
     value, stats = learn(student, tokens, plan, targets, micro_batch=micro_batch)
     found = {name: value.grad for name, value in student.named_parameters()}
     return value, {name: grad for name, grad in found.items() if grad is not None}, stats
@@ -96,14 +96,14 @@ def test_loss_matches_its_statistics() -> None:
 
 @pytest.mark.parametrize(("mass", "scale"), [(1.0, 1.0), (0.5, 2.0), (0.05, 20.0), (0.03, 20.0)])
 def test_low_top_k_mass_scales_kd_up_to_a_bound(mass: float, scale: float) -> None:
-    plan = plan_distillation(settings(), 0.2, targets_with_mass(mass).mean_top_mass())
+    plan = plan_distillation(settings(), 0.2, targets_with_mass(mass).mean_top_mass(TOKENS))
     assert plan.q_topk_mass == pytest.approx(mass, rel=1e-5)
     assert plan.kd_scale == pytest.approx(scale, rel=1e-5)
 
 
 def test_top_k_mass_below_minimum_disables_kd() -> None:
     targets = targets_with_mass(0.0199)
-    plan = plan_distillation(settings(), 0.2, targets.mean_top_mass())
+    plan = plan_distillation(settings(), 0.2, targets.mean_top_mass(TOKENS))
     assert (plan.beta_requested, plan.beta) == (0.2, 0.0)
     student, plain = (initial_model(CONFIG, seed=2) for _ in range(2))
     value, stats = learn(student, TOKENS, plan, targets)
@@ -126,7 +126,7 @@ def test_bf16_loss_and_gradient_are_close_to_fp32() -> None:
     for precision in (Precision.FLOAT32, Precision.BFLOAT16):
         student = initial_model(CONFIG, seed=2)
         targets = make_targets(TEACHER, TOKENS, config, precision=precision)
-        plan = plan_distillation(config, 0.5, targets.mean_top_mass())
+        plan = plan_distillation(config, 0.5, targets.mean_top_mass(TOKENS))
         values.append(learn(student, TOKENS, plan, targets, precision=precision)[0])
         gradients_found.append(torch.cat([p.grad.flatten() for p in _trained(student)]))
     assert values[1] == pytest.approx(values[0], rel=0.03)
@@ -144,7 +144,7 @@ def test_padding_affects_neither_ce_nor_kd() -> None:
     losses = []
     for tokens in (TOKENS, torch.nn.functional.pad(TOKENS, (0, 4), value=~0)):
         targets = make_targets(TEACHER, tokens, config)
-        plan = plan_distillation(config, 0.5, targets_with_mass(1.0).mean_top_mass())
+        plan = plan_distillation(config, 0.5, targets.mean_top_mass(tokens))
         value, stats = learn(student, tokens, plan, targets)
-        losses.append((value, stats.ce, stats.kd_raw))
+        losses.append((value, stats.ce, stats.kd_raw, stats.q_topk_mass))
     assert losses[1] == pytest.approx(losses[0], rel=1e-4)
