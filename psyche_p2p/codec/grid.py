@@ -106,20 +106,23 @@ class Quantized:
         frame = zstandard.ZstdCompressor(compression_params=_ZSTD).compress(packed.ravel().data)
         return b"".join((bytes([BIT_WIDTHS.index(self.bits)]), self.codes_b.tobytes(), frame))
 
-    def expand(self, factor: float = 1.0) -> NDArray[np.float32]:
-        """Return the values, times `factor`."""
+    def expand(self, factor: float | NDArray[np.float64] = 1.0) -> NDArray[np.float32]:
+        """Return the values, times one factor or one for each block."""
         values_bk = self.integers_bk.astype(np.float32)
-        values_bk *= (STEPS[self.codes_b] * np.float32(factor))[:, None]
+        values_bk *= (STEPS[self.codes_b] * np.asarray(factor, np.float32))[:, None]
         return values_bk
 
     def compute_squared_norm(self) -> float:
         """Return the values' sum of squares, which is the same on every machine."""
         return self._squared_norm
 
+    def compute_block_squares(self) -> NDArray[np.float64]:
+        """Return each block's sum of squared values, which is the same on every machine."""
+        return np.square(STEPS[self.codes_b].astype(np.float64)) * self.squares_b
+
     @cached_property
     def _squared_norm(self) -> float:
-        steps_b = STEPS[self.codes_b]
-        return math.fsum((np.square(steps_b, dtype=np.float64) * self.squares_b).tolist())
+        return math.fsum(self.compute_block_squares().tolist())
 
     @cached_property
     def squares_b(self) -> NDArray[np.float32]:

@@ -93,6 +93,14 @@ class Stripe:
             counts_b[last_block] -= segment.padding
         return counts_b
 
+    def find_strips(self, tier: int) -> NDArray[np.intp]:
+        """Return, for each of a tier's blocks, the position of its tensor in `rows`."""
+        places = {name: place for place, name in enumerate(self.rows)}
+        places_b = np.empty(self.count_blocks(tier), np.intp)
+        for segment in self._segments[tier]:
+            places_b[segment.begin // BLOCK :] = places[segment.name]  # up to the next segment
+        return places_b
+
     def take_strips(self, tensors: Mapping[str, Any]) -> dict[str, Any]:
         """Return a view of this stripe's rows in each tensor, skipping names not in `tensors`."""
         strips = {}

@@ -64,7 +64,7 @@ class MuLoCo:
 
     def compute_norm_bound(self, local_steps: int) -> float:
         """Return the norm of `local_steps` steps of the full model that all point the same way."""
-        return sum(_list_gains(local_steps)) * self._step_norm
+        return sum_gains(local_steps) * self._step_norm
 
     def local(self, working: Descending, work: LocalWork) -> Tensors:
         parts = split_samples(work.samples, work.local_steps)
@@ -96,6 +96,21 @@ def choose_step_size(name: str, shape: Sequence[int], vocab_size: int) -> float:
     return TABLE_SIZE if is_token_table(name) and shape[0] == vocab_size else VECTOR_SIZE
 
 
+def bound_step_norm(
+    name: str, shape: Sequence[int], strip: Sequence[int], vocab_size: int
+) -> float:
+    """Return the nominal norm that one step can have on some rows of a tensor, of shape `strip`.
+
+    That exceeds the rows' proportion of the whole: a table's step lies mostly on frequent tokens.
+    But an orthogonalized step has equal singular values, and r rows hold at most r of them.
+    """
+    size = choose_step_size(name, shape, vocab_size)
+    if size == VECTOR_SIZE:
+        return size * math.sqrt(math.prod(shape))
+    columns = math.prod(shape[1:])
+    return size * math.sqrt(max(shape[0], columns) * min(strip[0], columns))
+
+
 def compute_outer_rate(batches: Sequence[int]) -> float:
     """Return min(cbrt(n) / 2, 1) for the effective number of trainers, (sum b)^2 / sum b^2.
 
@@ -117,6 +132,11 @@ def compute_vector_damping(momentum_permille: int) -> float:
     steps, and amplifying them more than for a single trainer would cost most of the gain.
     """
     return (1000 - momentum_permille) / (1000 - MIN_MOMENTUM_PERMILLE)
+
+
+def sum_gains(steps: int) -> float:
+    """Return the length of so many local steps in a straight line, in units of a plain step."""
+    return sum(_list_gains(steps))
 
 
 def _list_gains(steps: int) -> list[float]:

@@ -57,6 +57,7 @@ from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors
 from psyche_p2p.optim.replica import Means, Replica
 from psyche_p2p.optim.working import HelperCopy, WorkingCopy, compute_clip_scale
 from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.ipc.rounds import count_local_steps
 from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.state import count_frequencies
 
@@ -231,7 +232,9 @@ class Simulation:
         clipped = {name: tensor * scale for name, tensor in update.items()}
         parts = quantize_update(clipped, self._stripes, tier, self._bits, bound)
         stripes = {index: part.encode() for index, part in enumerate(parts)}
-        return PeerUpdate(tier, stripes, self._objective.count(tokens_bt), neurons=neurons)
+        steps = count_local_steps(self._setting.config, step.local_steps, len(tokens_bt))
+        weight = self._objective.count(tokens_bt)
+        return PeerUpdate(tier, stripes, weight, neurons=neurons, local_steps=steps)
 
     def _average(self, updates: Sequence[PeerUpdate], groups: int = 1) -> Means:
         mean = WeightedMean(self._setting.config.model, updates)

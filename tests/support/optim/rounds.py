@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal
 
 import numpy as np
@@ -97,9 +97,10 @@ def take_steps(way: Way) -> dict[str, Any]:
         for place, (tier, tokens, neurons) in enumerate(_TRAINERS):
             values = draw_values(3 * index + place + 1, tier)
             values["lm_head.weight"] *= index < _IDLE_FROM
-            updates.append(
-                make_update(values, tier, bits, way.shards, weight=tokens, neurons=neurons)
-            )
+            update = make_update(values, tier, bits, way.shards, weight=tokens, neurons=neurons)
+            if way.name == "muloco":  # the first update goes furthest per step, and is clipped
+                update = replace(update, local_steps=place + 1)
+            updates.append(update)
         mean = WeightedMean(MODEL, updates)
         for stripe in list_stripes(MODEL, way.shards):
             data = mean.reduce(stripe, bits).encode()
