@@ -70,8 +70,8 @@ class MuLoCo:
         parts = split_samples(work.samples, work.local_steps)
         counts_v = work.count_tokens()
         for part, gain in zip(parts, _list_gains(len(parts)), strict=True):
-            descent = working.descend(work.backpropagate(part), counts_v, work.learning_rate, gain)
-        return descent
+            working.descend(work.backpropagate(part), counts_v, work.learning_rate, gain)
+        return working.sum_steps(work.learning_rate)
 
     def step(self, state: Sequence[Vector], mean_n: Vector, step: Step, count: int) -> None:  # noqa: ARG002
         outer_rate = np.float32(compute_outer_rate(step.batches))

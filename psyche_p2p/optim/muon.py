@@ -86,8 +86,7 @@ def muon_step_(
             wide_nrc = _balance(stacked if rows < columns else stacked.mT)
             with emulate_if_slow(dtype, stacked.device):
                 orthogonalize(wide_nrc, dtype, MATRIX_SIZE * max(rows, columns) ** 0.5)
-            for tensor, step in zip(part, stacked, strict=True):
-                tensor.copy_(step)
+            torch._foreach_copy_(part, stacked.unbind())
 
 
 def _table_step_(table_vd: Tensor, token_counts_v: Tensor, dtype: torch.dtype) -> None:

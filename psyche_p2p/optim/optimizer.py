@@ -41,8 +41,11 @@ class Descending(Protocol):
 
     def descend(
         self, gradients: Tensors, token_counts_v: Tensor, learning_rate: float, gain: float = 1.0
-    ) -> Tensors:
-        """Take a Muon step; return the sum of the round's steps, in units of the learning rate."""
+    ) -> None:
+        """Take a Muon step."""
+
+    def sum_steps(self, learning_rate: float) -> Tensors:
+        """End the round, and return the sum of its steps, in units of their learning rate."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,10 @@ For each local step, with the clipped gradient g and a momentum m that begins ea
 
     m = beta * m + (1 - beta) * g
     w -= lr * gain * muon((1 - beta) * g + beta * m)
+
+The round's update is the sum of these steps, in units of lr. Small tensors add it up as they go,
+and step together, since launching a kernel for each would take longer than the arithmetic. Large
+matrices save memory instead: their sum is (w at the start - w) / lr, and m may be in bf16.
 """
 
 from __future__ import annotations
@@ -16,12 +20,19 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.common.errors import LossDiverged
+from psyche_p2p.model.nn.precision import may_use_bfloat16
+from psyche_p2p.model.spec.memory import is_large_matrix
 from psyche_p2p.model.spec.tiers import Neurons, matformer_prefix_dim
-from psyche_p2p.optim.muon import muon_step_
+from psyche_p2p.optim.muon import choose_dtype, muon_step_
 from psyche_p2p.optim.optimizer import Tensors
 
 MOMENTUM = 0.85
 _EXPERT = ".experts."
+_MIN_LARGE_RATE = 1e-6
+"""The least learning rate of a large matrix's local steps; the outer step keeps the round's rate.
+
+The rounding of fp32 weights is about 1% of such a step, and would drown much shorter ones.
+"""
 
 
 class WorkingCopy:
@@ -30,23 +41,30 @@ class WorkingCopy:
     def __init__(self, parameters: Mapping[str, Tensor], max_grad_norm: float) -> None:
         self._parameters = parameters
         self._max_grad_norm = max_grad_norm
+        self._large = {name for name, p in parameters.items() if is_large_matrix(name, p.shape)}
         self._momentum: dict[str, Tensor] = {}
-        self.descent: dict[str, Tensor] = {}
-        """The sum of the steps since `load`, in units of the learning rate, on the device."""
+        self._sums: dict[str, Tensor] = {}
+        """For the small tensors, the sum of the steps since `load`."""
+        self.start: Tensors = {}
+        """The weights that `load` was given, and not a copy: `sum_steps` reads them again."""
         self.dtype: torch.dtype | None = None
         """The dtype for orthogonalization; None to choose by device."""
+        self.offloads_momentum = False
+        """True to keep the large matrices' momentum in host memory, which changes no result."""
 
     @torch.no_grad()
     def load(self, weights: Tensors, round_index: int = 0) -> None:  # noqa: ARG002 - for helpers
         """Begin a round at these weights, without momentum."""
         self.release()
+        self.start = weights
         for name, parameter in self._parameters.items():
-            parameter.copy_(weights[name])
+            parameter.copy_(self._narrow(name, weights[name]))
 
     def release(self) -> None:
-        """Free the gradients, the momentum and the descent of a finished round."""
+        """Let go of all tensors but the parameters."""
+        self.start = {}
         self._momentum = {}
-        self.descent = {}
+        self._sums = {}
         for parameter in self._parameters.values():
             parameter.grad = None
 
@@ -58,22 +76,21 @@ class WorkingCopy:
         gradients = {name: p.grad for name, p in self._parameters.items() if p.grad is not None}
         for parameter in self._parameters.values():
             parameter.grad = None
-        _move_all((gradients, self._momentum, self.descent), torch.device("cpu"))
+        _move_all((gradients, self._momentum, self._sums), torch.device("cpu"))
         yield
         for name, parameter in self._parameters.items():
             parameter.grad = None
             parameter.detach().copy_(weights[name])
-        _move_all((gradients, self._momentum, self.descent), device)
+        _move_all((gradients, self._momentum, self._sums), device)
         for name, gradient in gradients.items():
             self._parameters[name].grad = gradient
 
     def descend(
         self, gradients: Tensors, token_counts_v: Tensor, learning_rate: float, gain: float = 1.0
-    ) -> Tensors:
-        """Take a local step and return `descent`. The gradients are overwritten."""
+    ) -> None:
+        """Take a local step. The gradients are overwritten."""
         scale = compute_clip_scale(gradients, self._max_grad_norm)
         self.descend_scaled(gradients, scale, token_counts_v, learning_rate, gain)
-        return self.descent
 
     @torch.no_grad()
     def descend_scaled(
@@ -81,24 +98,62 @@ class WorkingCopy:
     ) -> None:
         """Take a local step in these tensors, with the gradients clipped by `scale`."""
         steps = _without_idle_experts(gradients)
-        for name, gradient in steps.items():
+        dtype = self.dtype or choose_dtype(steps.values())
+        large = {name: step for name, step in steps.items() if name in self._large}
+        small = [name for name in steps if name not in large]
+        small_steps = [steps[name] for name in small]
+        for name in steps:
             if name not in self._momentum:
-                self._momentum[name], self.descent[name] = gradient.new_zeros(2, *gradient.shape)
-            # In place throughout: the gradient's memory becomes Nesterov's blend, then the step.
-            gradient.mul_(scale)
-            self._momentum[name].lerp_(gradient, 1 - MOMENTUM)
-            gradient.lerp_(self._momentum[name], MOMENTUM)
-        muon_step_(steps, counts_v, self.dtype)
-        for name, step in steps.items():
-            self.descent[name].add_(step.mul_(gain))
-            self._parameters[name].sub_(step, alpha=learning_rate)
+                self._allocate(name, dtype)
+
+        # In place throughout: the gradient's memory becomes Nesterov's blend, then the step.
+        if small:
+            _blend_(small_steps, [self._momentum[name] for name in small], scale)
+        for name, step in large.items():  # one at a time, since each may need a copy in fp32
+            _blend_stored_(step, self._momentum[name], scale)
+        muon_step_(steps, counts_v, dtype)
+        if small:
+            torch._foreach_mul_(small_steps, gain)
+            torch._foreach_add_([self._sums[name] for name in small], small_steps)
+            weights = [self._parameters[name] for name in small]
+            torch._foreach_sub_(weights, small_steps, alpha=learning_rate)
+        for name, step in large.items():
+            self._parameters[name].sub_(step, alpha=gain * max(learning_rate, _MIN_LARGE_RATE))
+
+    @torch.no_grad()
+    def sum_steps(self, learning_rate: float) -> Tensors:
+        """End the round, and return the sum of its steps, in units of their learning rate."""
+        start = self.start
+        sums = self._sums
+        self.release()  # the large sums take the memory of the gradients
+        for name, parameter in self._parameters.items():
+            if name in self._large:
+                before = torch.empty_like(parameter).copy_(self._narrow(name, start[name]))
+                sums[name] = before.sub_(parameter).div_(max(learning_rate, _MIN_LARGE_RATE))
+        return sums
 
     def complete(self, update: Tensors) -> Tensors:
-        """Return a gradient or `descent` in the shapes of the replicated weights.
+        """Return a gradient or a sum of steps in the shapes of the replicated weights.
 
         Here the shapes are the same already; helpers and ranks override this.
         """
         return update
+
+    def _narrow(self, name: str, whole: Tensor) -> Tensor:  # noqa: ARG002 - for helpers
+        """Return the part of a replicated tensor that this copy trains."""
+        return whole
+
+    def _allocate(self, name: str, dtype: torch.dtype) -> None:
+        """Create a tensor's buffers, for steps that are orthogonalized in `dtype`."""
+        parameter = self._parameters[name]
+        if name not in self._large:
+            self._momentum[name], self._sums[name] = parameter.new_zeros(2, *parameter.shape)
+            return
+        # A GPU's memory plan has no room for more, even when an audit computes in fp32.
+        if parameter.is_cuda and may_use_bfloat16(self._parameters.values()):
+            dtype = torch.bfloat16
+        device = "cpu" if self.offloads_momentum else parameter.device
+        self._momentum[name] = torch.zeros(parameter.shape, dtype=dtype, device=device)
 
 
 class HelperCopy(WorkingCopy):
@@ -124,7 +179,7 @@ class HelperCopy(WorkingCopy):
     def load(self, weights: Tensors, round_index: int = 0) -> None:
         parts = self._draw_neurons(round_index)
         self._neurons_f = torch.cat([torch.arange(part.start, part.stop) for part in parts])
-        super().load({name: self._narrow(name, whole) for name, whole in weights.items()})
+        super().load(weights)
 
     def complete(self, update: Tensors) -> Tensors:
         return {name: self._widen(name, part.cpu()) for name, part in update.items()}
@@ -138,6 +193,20 @@ class HelperCopy(WorkingCopy):
             return part
         shape = (*part.shape[:dimension], self._full_width, *part.shape[dimension + 1 :])
         return part.new_zeros(shape).index_copy_(dimension, self._neurons_f, part)
+
+
+def _blend_(gradients: list[Tensor], momenta: list[Tensor], scale: float) -> None:
+    """Add the scaled gradients to the momenta, and overwrite them with Nesterov's blend."""
+    torch._foreach_mul_(gradients, scale)
+    torch._foreach_lerp_(momenta, gradients, 1 - MOMENTUM)
+    torch._foreach_lerp_(gradients, momenta, MOMENTUM)
+
+
+def _blend_stored_(gradient: Tensor, stored: Tensor, scale: float) -> None:
+    """Do `_blend_` in fp32 on the device, for a momentum that may be in bf16 or on the host."""
+    momentum = stored.to(gradient.device).float()
+    _blend_([gradient], [momentum], scale)
+    stored.copy_(momentum.to(stored.dtype))
 
 
 def _move_all(tables: Iterable[dict[str, Tensor]], device: torch.device) -> None:
@@ -161,7 +230,7 @@ def compute_clip_scale(tensors: Tensors, max_norm: float) -> float:
 
     Raises LossDiverged for a non-finite norm, before it can reach an update.
     """
-    norms = torch.stack([torch.linalg.vector_norm(tensor) for tensor in tensors.values()])
+    norms = torch.stack(torch._foreach_norm(list(tensors.values())))
     norm = float(torch.linalg.vector_norm(norms))
     if not math.isfinite(norm):
         raise LossDiverged(f"the gradient's norm is {norm}", "lower the learning rate")

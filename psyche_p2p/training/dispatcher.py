@@ -1,9 +1,12 @@
 """Command dispatch on several threads: one trains, and the others do what needs no device.
 
-A batch reads the master weights once, at its start. After that they can be updated, hashed, stored
+A batch reads the master weights at its start. After that they can be updated, hashed, stored
 and saved while the device computes, each of which takes seconds for a large model. So can the last
 update be stored (`pipeline.py`), and an audit's weights be rebuilt. All other commands run in the
 order received.
+
+Local steps read the master weights again at their end. Only the step of their own round can have
+changed those by then, and the node commits to no update of a round that is closed.
 """
 
 from __future__ import annotations

@@ -8,7 +8,6 @@ from functools import partial
 
 import torch
 
-from psyche_p2p.optim.optimizer import LocalWork
 from psyche_p2p.training.batches import BatchMaker
 from psyche_p2p.training.gradients import GradientAccumulator, wait_for_device
 from psyche_p2p.training.ipc.messages import Measured
@@ -40,14 +39,8 @@ def measure_speed(
         gradients.compute(0, batch)
 
     def step() -> None:
-        work = LocalWork(
-            samples=1,
-            backpropagate=lambda _: gradients.read(),  # those of the last timed pass
-            count_tokens=lambda: state.token_counts_v,
-            learning_rate=0.0,
-            local_steps=1,
-        )
-        state.replica.optimizer.local(state.working, work)
+        if state.config.optimizer.traits.has_local_steps:  # with the last timed pass's gradients
+            state.working.descend(gradients.read(), state.token_counts_v, learning_rate=0.0)
         wait_for_device(state.device)
 
     count = len(state.devices)  # a sample for each rank

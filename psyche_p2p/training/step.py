@@ -41,9 +41,11 @@ def compute_update(
     find_weights: Callable[[], Tensors] | None = None,
 ) -> tuple[RoundBatch, Tensors]:
     """Return a round's batch and its update. `find_weights` stands in for `find_start`."""
-    # 1. The start weights. They may be a copy of the model, so nothing here holds on to them.
+    # 1. The start weights. They may be a copy of the model, and only local steps need them again.
     find_weights = find_weights or partial(find_start, state, command)
     state.working.load(find_weights(), command.round)
+    if not state.config.optimizer.traits.has_local_steps:
+        state.working.release()
 
     # 2. The batch (`batches.py`). It comes second because it may be sampled from those weights.
     batch = make_batch()

@@ -10,6 +10,7 @@ A higher tier is a smaller model. `recomputes` means activation checkpointing.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from psyche_p2p.common.ids import Tier
@@ -45,6 +46,8 @@ fewer, the CPU would read the weights too often.
 """
 FLOAT_BYTES = 4
 BF16_BYTES = 2
+_SMALL_TENSOR = 1 << 17
+"""The most parameters of a matrix that is not worth the savings of `is_large_matrix`."""
 _TABLE_COPIES = 1.5
 """The temporaries of Muon's step on a token table, in fp32 copies of the table. There are three in
 bf16: an iteration's input, its product, and the scaled result.
@@ -100,10 +103,35 @@ def count_state_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
     return count_parameters(config.model, tier) * (1 + moments) * FLOAT_BYTES
 
 
-def count_working_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
+def is_large_matrix(name: str, shape: Sequence[int]) -> bool:
+    """Return whether local steps save memory on a tensor, as `optim/working.py` describes.
+
+    A vector's values are near 1, so a difference of them would round small steps away. Adapters
+    are a small part of any model.
+    """
+    return len(shape) > 1 and math.prod(shape) > _SMALL_TENSOR and ".lora_" not in name
+
+
+def count_working_bytes(config: RunConfig, tier: Tier = UNIVERSAL, device: Device = CPU) -> int:
     """Count the tensors with which a trainer computes an update on its device."""
-    copies = config.optimizer.traits.device_copies
-    return count_parameters(config.model, tier) * copies * FLOAT_BYTES
+    trained = count_parameters(config.model, tier)
+    floats = 2 * trained  # weights and gradients
+    if config.optimizer.traits.has_local_steps:  # the small tensors' momentum and sum of steps
+        floats += 2 * (trained - _count_large(config.model, tier))
+    return floats * FLOAT_BYTES + count_momentum_bytes(config, tier, device)
+
+
+def count_momentum_bytes(config: RunConfig, tier: Tier, device: Device) -> int:
+    """Count the large matrices' momentum, which a trainer can offload to host memory."""
+    if not config.optimizer.traits.has_local_steps:
+        return 0
+    is_rounded = device.type == "cuda" or device.is_bfloat16
+    return _count_large(config.model, tier) * (BF16_BYTES if is_rounded else FLOAT_BYTES)
+
+
+def _count_large(model: ModelConfig, tier: Tier) -> int:
+    shapes = parameter_shapes(model, tier).items()
+    return sum(math.prod(shape) for name, shape in shapes if is_large_matrix(name, shape))
 
 
 def estimate_host_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
@@ -126,6 +154,7 @@ def estimate_bytes(
     device: Device = CPU,
     *,
     recomputes: bool = False,
+    offloads_momentum: bool = False,
     ranks: int = 1,
 ) -> int:
     """Estimate the device memory of a trainer, or of the first of its `ranks`.
@@ -134,9 +163,11 @@ def estimate_bytes(
     """
     model = config.model
     if ranks == 1:
-        held = count_working_bytes(config, tier)
+        held = count_working_bytes(config, tier, device)
+        if offloads_momentum and device.type == "cuda":  # other devices share the host's memory
+            held -= count_momentum_bytes(config, tier, device)
     else:
-        held = _count_rank_bytes(config, tier, ranks)
+        held = _count_rank_bytes(config, tier, device, ranks)
     fixed = held + estimate_other_bytes(config, tier, device)
     fixed += estimate_logits_bytes(model, device)
     if device.type == "cpu" or not model.lora.rank:
@@ -167,15 +198,15 @@ def estimate_other_bytes(config: RunConfig, tier: Tier, device: Device) -> int:
     return estimate_process_bytes(config.model) + estimate_host_bytes(config, tier)
 
 
-def _count_rank_bytes(config: RunConfig, tier: Tier, ranks: int) -> int:
+def _count_rank_bytes(config: RunConfig, tier: Tier, device: Device, ranks: int) -> int:
     """Count a rank's state, and the gathered weights and gradients of the head and two layers."""
     sizes = {name: math.prod(shape) for name, shape in parameter_shapes(config.model, tier).items()}
     layer = sum(size for name, size in sizes.items() if name.startswith(_FIRST_LAYER))
     rest = sum(size for name, size in sizes.items() if not name.startswith("model.layers."))
     # A tensor has one owner, so the largest may be more than an even share.
     owned = max(sum(sizes.values()) // ranks, *sizes.values())
-    copies = config.optimizer.traits.device_copies + _FSDP_COPIES
-    return (owned * copies + 2 * (rest + 2 * layer)) * FLOAT_BYTES
+    working = count_working_bytes(config, tier, device) * owned // sum(sizes.values())
+    return working + (owned * _FSDP_COPIES + 2 * (rest + 2 * layer)) * FLOAT_BYTES
 
 
 def estimate_replay_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:

@@ -1,7 +1,8 @@
 """The memory of this machine: the checks before a peer joins, and the choices that depend on it.
 
 The estimates are in `model/spec/memory.py`. To fit, a trainer first shrinks its micro-batch, then
-checkpoints activations. A LoRA trainer then offloads its base model (`model/spec/placement.py`).
+checkpoints activations. It then offloads Muon's momentum to host memory, or a LoRA run's base model
+(`model/spec/placement.py`).
 
 A higher tier is a smaller model, so the remedy for a lack of memory is a higher `--tier`.
 `recomputes` means activation checkpointing.
@@ -29,6 +30,7 @@ from psyche_p2p.model.spec.lora import BasePrecision, without_adapter
 from psyche_p2p.model.spec.memory import (
     FLOAT_BYTES,
     Device,
+    count_momentum_bytes,
     count_working_bytes,
     estimate_bytes,
     estimate_host_bytes,
@@ -52,6 +54,10 @@ _TOKEN_BYTES = 24
 """The bytes per token of a batch while it is read: three int64 copies."""
 _SAMPLE_BYTES = 512
 """The bytes per sample of the lists that hold a batch while it is read."""
+_UNFRAGMENTED_SHARE = 0.95
+"""The fraction of a GPU's free memory beyond which a plan offloads the momentum. Nothing else could
+shrink later if the allocator's fragments took the rest.
+"""
 _SAMPLING_SHARE = 0.9
 """The fraction of a GPU's free memory that sampling uses. A KV cache's size is known exactly."""
 # The options of glibc's mallopt, from <malloc.h>.
@@ -124,7 +130,9 @@ def _overhead_bytes(config: RunConfig) -> int:
     return tensors * _TENSOR_BYTES + config.rounds.global_batch_size * sample
 
 
-def require_host_memory(config: RunConfig, tier: Tier, device: torch.device | None) -> None:
+def require_host_memory(
+    config: RunConfig, tier: Tier, device: torch.device | None, *, offloads_momentum: bool = False
+) -> None:
     """Raise ResourceError if the host lacks what the checks of a training device do not cover.
 
     That is the run's overhead, and the replica beside a CUDA GPU. `device` is None for a peer that
@@ -135,6 +143,8 @@ def require_host_memory(config: RunConfig, tier: Tier, device: torch.device | No
         need += estimate_host_bytes(config, tier)
     if device is None:
         need += count_working_bytes(config, tier)
+    elif offloads_momentum:
+        need += count_momentum_bytes(config, tier, plan_for(config, tier, device))
     if need > (have := available_bytes(_CPU)):
         raise ResourceError(
             f"this run needs at least {_gigabytes(need)} of host memory for its tensors and "
@@ -208,14 +218,16 @@ def require_memory(
 ) -> None:
     """Raise ResourceError unless a micro-batch of one sample fits on the device.
 
-    The estimate assumes activation checkpointing. The trainer has `ranks` processes in all, of
-    which `processes` share this device. The error names the largest model (lowest tier) that would
-    fit.
+    The estimate assumes activation checkpointing and an offloaded momentum. The trainer has `ranks`
+    processes in all, of which `processes` share this device. The error names the largest model
+    (lowest tier) that would fit.
     """
 
     def find_need(tier: Tier) -> int:
         kind = plan_for(config, tier, device)
-        return processes * estimate_bytes(config, tier, 1, kind, recomputes=True, ranks=ranks)
+        return processes * estimate_bytes(
+            config, tier, 1, kind, recomputes=True, offloads_momentum=True, ranks=ranks
+        )
 
     need = find_need(tier)
     have = available_bytes(device)
@@ -250,6 +262,14 @@ def choose_recomputation(
     """Return whether training all weights needs activation checkpointing, which is slower."""
     need = processes * estimate_bytes(config, tier, 1, plan_for(config, tier, device), ranks=ranks)
     return need > _find_ample_bytes(device)
+
+
+def choose_momentum_offload(config: RunConfig, tier: Tier, device: torch.device) -> bool:
+    """Return whether Muon's momentum must be in host memory, which makes local steps slower."""
+    if device.type != "cuda" or not config.optimizer.traits.has_local_steps:
+        return False
+    need = estimate_bytes(config, tier, 1, plan_for(config, tier, device), recomputes=True)
+    return need > _UNFRAGMENTED_SHARE * available_bytes(device)
 
 
 def _find_ample_bytes(device: torch.device) -> float:

@@ -96,10 +96,9 @@ class Rank:
         }
         self._owned = WorkingCopy(self._working, config.optimizer.max_grad_norm)
         self._owned.dtype = self.precision.dtype
-        self._has_descended = False
         self.masters: Mapping[str, Tensor] = {}
         """On rank 0, the tensors of the whole model that the next call uses: the weights that
-        `load_weights` reads, or the buffer that `gather_update` fills.
+        `load_weights` and `sum_steps` read, or the buffer that `gather_update` fills.
         """
         self.gradients: Mapping[str, Tensor] = {}
         """The whole batch's gradients of the owned tensors."""
@@ -110,17 +109,18 @@ class Rank:
         """Make `masters` the working weights, and begin a round."""
         self._receive_masters(self._working)
         self._owned.load(self._working)
-        self._has_descended = False
         self._publish()
 
-    def gather_update(self) -> None:
-        """Copy the update into rank 0's `masters`, which serves as the output buffer here.
+    def sum_steps(self, learning_rate: float) -> None:
+        """Replace `gradients` by the sum of the local steps, which began at `masters`."""
+        self._receive_masters(self.gradients)
+        self._owned.start = self.gradients
+        self.gradients = self._owned.sum_steps(learning_rate)
 
-        The update is the sum of the local steps, or the gradient if no local step was taken.
-        """
-        update = self._owned.descent if self._has_descended else self.gradients
+    def gather_update(self) -> None:
+        """Copy `gradients` into rank 0's `masters`, which serves as the output buffer here."""
         # An expert that got no token has taken no step.
-        self._gather({name: update.get(name, 0 * w) for name, w in self._working.items()})
+        self._gather({name: self.gradients.get(name, 0 * w) for name, w in self._working.items()})
 
     @torch.no_grad()
     def compute_hidden(self, tokens_bt: Tensor, view: FfnView) -> Tensor:
@@ -162,7 +162,6 @@ class Rank:
     ) -> None:
         """Take a local step."""
         self._owned.descend_scaled(self.gradients, clip_scale, counts_v, learning_rate, gain)
-        self._has_descended = True
         self._publish()
 
     def _gather(self, owned: Mapping[str, Tensor]) -> None:

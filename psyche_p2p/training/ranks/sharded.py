@@ -86,16 +86,25 @@ class ShardedCopy(WorkingCopy):
         self._team = model.team
 
     def load(self, weights: Tensors, round_index: int = 0) -> None:  # noqa: ARG002
+        self.start = weights
         self._model.load_weights(weights)
 
     def descend(
-        self, gradients: Tensors, token_counts_v: Tensor, learning_rate: float, gain: float = 1.0
-    ) -> Tensors:
+        self,
+        gradients: Tensors,  # noqa: ARG002 - only rank 0's part
+        token_counts_v: Tensor,
+        learning_rate: float,
+        gain: float = 1.0,
+    ) -> None:
         norms = torch.cat(self._team.call(Rank.measure_gradients))
         # The norm of all tensors' norms is the global one.
         scale = compute_clip_scale({"all": norms}, self._max_grad_norm)
         self._team.call(Rank.descend, scale, token_counts_v, learning_rate, gain)
-        return gradients  # `complete` gathers the steps
+
+    def sum_steps(self, learning_rate: float) -> Tensors:
+        self._team.rank.masters = self.start
+        self._team.call(Rank.sum_steps, learning_rate)
+        return self._team.rank.gradients  # `complete` gathers the other ranks' parts
 
     def complete(self, update: Tensors) -> Tensors:  # noqa: ARG002 - only rank 0's part
         rank = self._team.rank

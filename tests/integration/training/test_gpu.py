@@ -7,8 +7,17 @@ import pytest
 from tests.support.training.gpu import expect_pass, needs_simulated_gpu
 from tests.support.training.gpu.checks import BUGS, FAULTS
 
-IN_CI = ("retry-smaller", "nan", "full-device", "quantizing")
-PLAYED = (*FAULTS, *BUGS, "idle-bus", "quantizing", "offloading", "attention-memory", "script")
+IN_CI = ("retry-smaller", "nan", "full-device", "quantizing", "momentum")
+PLAYED = (
+    *FAULTS,
+    *BUGS,
+    "idle-bus",
+    "quantizing",
+    "momentum",
+    "offloading",
+    "attention-memory",
+    "script",
+)
 NIGHTLY = tuple(name for name in PLAYED if name not in IN_CI)
 
 

@@ -87,6 +87,16 @@ def test_commitment_is_persisted_and_then_sent() -> None:
     assert sent.envelope.message == bench.ours
 
 
+def test_update_of_a_closed_round_is_discarded() -> None:
+    """That round's step may have changed the start weights, from which the update is derived."""
+    bench = Bench()
+    bench.member.start()
+    bench.member.follow()
+    effects = bench.member.handle(UpdateTrained(bench.ours))
+    assert published(Commitment, effects) == []
+    assert of_kind(PersistCommitments, effects) == []
+
+
 def test_own_update_is_never_fetched() -> None:
     bench = Bench()
     ours = bench.world.sign(bench.me, bench.ours)

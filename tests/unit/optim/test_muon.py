@@ -60,7 +60,8 @@ def test_gradient_spike_is_clipped_before_it_enters_the_momentum() -> None:
     def descend(spike: float) -> Tensors:
         working = WorkingCopy(draw(0), 1.0)
         working.descend({name: g * spike for name, g in draw(1).items()}, EVEN_V, 0.01)
-        return working.descend(draw(2), EVEN_V, 0.01)
+        working.descend(draw(2), EVEN_V, 0.01)
+        return working.sum_steps(0.01)
 
     torch.testing.assert_close(descend(1000), descend(10), rtol=0, atol=1e-3)
 

@@ -74,7 +74,8 @@ def test_a_larger_tier_or_batch_needs_more(config: RunConfig) -> None:
 
 
 def test_only_cuda_keeps_the_replica_out_of_its_memory(config: RunConfig) -> None:
-    cuda, mps = (estimate_bytes(config, Tier(0), 0, Device(kind)) for kind in ("cuda", "mps"))
+    devices = (BF16_GPU, Device("mps", is_bfloat16=True))
+    cuda, mps = (estimate_bytes(config, Tier(0), 0, device) for device in devices)
     libraries = estimates.estimate_process_bytes(config.model) - estimates._CUDA_BYTES
     assert mps - cuda == (8 + 2) * count_parameters(config.model) + libraries
 
@@ -84,8 +85,8 @@ def test_activations_in_bf16_take_less(config: RunConfig) -> None:
     assert 0.5 * fp32 < bf16 < 0.7 * fp32
 
 
-@pytest.mark.parametrize(("kind", "more"), [("cuda", 8), ("cpu", 8 - 4)])
-def test_local_steps_need_two_more_tensors_and_one_moment_less(
+@pytest.mark.parametrize(("kind", "more"), [("cuda", 2), ("cpu", 4 - 4)])
+def test_local_steps_need_a_momentum_more_and_one_moment_less(
     config: RunConfig, kind: str, more: int
 ) -> None:
     muloco, adamw = (
@@ -95,7 +96,7 @@ def test_local_steps_need_two_more_tensors_and_one_moment_less(
             with_changes(config, {"optimizer.name": "adamw", "optimizer.overlap": False}),
         )
     )
-    assert muloco - adamw == more * count_parameters(config.model)
+    assert (muloco - adamw) / count_parameters(config.model) == pytest.approx(more, abs=0.01)
 
 
 def test_mps_memory_estimate_includes_attention_matrix(config: RunConfig) -> None:
@@ -156,7 +157,7 @@ def have(monkeypatch: pytest.MonkeyPatch, gpu_gb: float, host_gb: float) -> None
     monkeypatch.setattr(memory, "available_bytes", lambda device: int(sizes[device.type] * 1e9))
 
 
-def test_24_gb_gpu_trains_1b_parameters_in_full(
+def test_16_gb_gpu_trains_1b_parameters_in_full(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shape = LLAMA_8B | {"hidden_size": 2048, "intermediate_size": 8192, "num_layers": 16}
@@ -165,10 +166,16 @@ def test_24_gb_gpu_trains_1b_parameters_in_full(
     have(monkeypatch, 24, 32)
     require_memory(large, Tier(0), GPU)
     assert choose_recomputation(large, Tier(0), GPU)
-    have(monkeypatch, 20, 8)
+    assert not memory.choose_momentum_offload(large, Tier(0), GPU)
+    have(monkeypatch, 15, 14)
+    require_memory(large, Tier(0), GPU)
+    assert memory.choose_momentum_offload(large, Tier(0), GPU)
+    with pytest.raises(ResourceError, match=r"at least 15\.\d GB of host memory"):
+        memory.require_host_memory(large, Tier(0), GPU, offloads_momentum=True)
+    have(monkeypatch, 12, 8)
     with pytest.raises(ResourceError, match=r"at least 13\.\d GB of host memory"):
         memory.require_host_memory(large, Tier(0), GPU)
-    with pytest.raises(ResourceError, match=r"has 20\.0 GB; use --tier 1, which needs 1\d\.\d GB"):
+    with pytest.raises(ResourceError, match=r"has 12\.0 GB; use --tier 1, which needs 1\d\.\d GB"):
         require_memory(large, Tier(0), GPU)
 
 

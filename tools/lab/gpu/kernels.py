@@ -114,6 +114,9 @@ class Gpu:
             made = self._infer(func, args, kwargs)
         else:
             made = _compute(func, _map(_unwrap, args), _place(kwargs, _HOST))
+        if func._schema.is_mutable and not func._schema.returns:  # such as `_foreach_add_`
+            self._count(name, tensors, list(map(_unwrap, _find_tensors(args[:1]))))
+            return None
         if not func.is_view and name not in _NO_KERNEL:
             self._count(name, tensors, list(_find_tensors((made,))))
         given = {id(_unwrap(tensor)): tensor for tensor in tensors if func._schema.is_mutable}

@@ -25,6 +25,7 @@ def main(kind: str, *names: str) -> int:
     is_real = kind == "real"
     meter = Meter(0) if is_real else plug_in(kind)
     from psyche_p2p.model.nn import precision
+    from psyche_p2p.model.spec import memory
     from psyche_p2p.training.devices.select import find_gpu
     from tests.support.training.gpu.checks import BUGS, CHECKS
     from tests.support.training.gpu.real import list_scenes
@@ -47,6 +48,7 @@ def main(kind: str, *names: str) -> int:
         with (
             TemporaryDirectory() as folder,
             patch.object(precision, "FLOAT32_PARAMETERS", 0),  # tiny models compute like real ones
+            patch.object(memory, "_SMALL_TENSOR", 0),
             patch.multiple(meter, capacity_bytes=meter.capacity_bytes, spoiled=range(0)),
             patch.object(meter, "cap_bytes", math.inf),  # not the cap of an earlier scene's trainer
         ):

@@ -294,6 +294,22 @@ def fit_helpers_between_tiers(stage: Stage) -> None:
     assert helper < 0.9 * full
 
 
+def offload_the_momentum(stage: Stage) -> None:
+    """The update has the same bits, and the GPU holds two bytes less for each parameter."""
+    run = built_in("muloco", 3)(stage)
+    peer = Peer(stage, run, micro_batch=4)  # so that the passes set the peak, and not quantizing
+    train = order_training(run[0], 0, samples=4)
+    updates = []
+    peaks = []
+    peer.train(train)  # with the precision test
+    for offloads in (False, True):
+        peer.state.working.offloads_momentum = offloads
+        peaks.append(_measure_peak(stage, lambda: updates.append(peer.train(train))))
+    assert updates[0] == updates[1]
+    parameters = sum(weight.numel() for weight in peer.state.masters.values())
+    assert peaks[0] - peaks[1] == pytest.approx(2 * parameters, rel=0.02), (peaks, parameters)
+
+
 def orthogonalize_tables_in_the_planned_memory(stage: Stage) -> None:
     config, _ = built_in("muloco", model={"vocab_size": 128_256})(stage)
     shape = (config.model.vocab_size, config.model.hidden_size)
@@ -445,6 +461,7 @@ USES: dict[str, Callable[[Stage], None]] = {
     "idle-bus": keep_the_bus_idle,
     "quantizing": quantize_as_the_host_does,
     "helper-memory": fit_helpers_between_tiers,
+    "momentum": offload_the_momentum,
     "table-memory": orthogonalize_tables_in_the_planned_memory,
     "attention-memory": attend_in_the_planned_memory,
     "audit-memory": audit_in_the_memory_of_training,
