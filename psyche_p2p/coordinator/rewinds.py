@@ -11,13 +11,16 @@ A tier's *holders* are the trainers of that tier's model or a larger one (`final
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 from fractions import Fraction
+from itertools import compress
 
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.coordinator.final_roots import final_attestation, list_holders
+from psyche_p2p.coordinator.membership import with_accounts
 from psyche_p2p.coordinator.state.budget import settle_samples, trim_returned
 from psyche_p2p.coordinator.state.replicated import State, count_known
 from psyche_p2p.coordinator.state.require import (
@@ -29,7 +32,7 @@ from psyche_p2p.coordinator.state.require import (
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.wire.commands import PeerSignature, Rewind
 from psyche_p2p.wire.messages import Phase
-from psyche_p2p.wire.records import ClosedRound, RewindPoint, RewindRound
+from psyche_p2p.wire.records import Account, ClosedRound, RewindPoint, RewindRound, Slot
 
 MAX_POINTS = 8
 """The maximum number of rewind points that the state keeps."""
@@ -71,7 +74,59 @@ def note_points(state: State) -> State:
         else point
         for point in points
     ]
-    return replace(state, rewind_points=_thin(state, points))
+    return _with_points(state, _thin(state, points))
+
+
+def _with_points(state: State, points: tuple[RewindPoint, ...]) -> State:
+    """Replace the rewind points, and delete the accounts' counts for those that are dropped."""
+    rounds = {point.round for point in points}
+    is_kept = [old.round in rounds for old in state.rewind_points]
+    if not all(is_kept):
+        recounted = (
+            replace(account, samples_since=tuple(compress(account.samples_since, is_kept)))
+            for account in state.accounts
+            if len(account.samples_since) > is_kept.index(False)
+        )
+        state = with_accounts(state, recounted)
+    return replace(state, rewind_points=points)
+
+
+def note_samples(state: State, accepted: Iterable[Slot]) -> State:
+    """Count a closing round's samples for their trainers, and for their teachers too."""
+    supplied: Counter[PeerId] = Counter()
+    for slot in accepted:
+        supplied[slot.trainer] += slot.batch.size
+        if slot.teacher is not None:
+            supplied[slot.teacher] += slot.batch.size
+    counted = []
+    for account in filter(None, map(state.find_account, supplied)):
+        before = (count_samples_since(state, account, point) for point in state.rewind_points)
+        after = tuple(count + supplied[account.peer] for count in before)
+        counted.append(replace(account, samples_since=after))
+    return with_accounts(state, counted)
+
+
+def count_samples_since(state: State, account: Account, point: RewindPoint) -> int:
+    """Return how many of a peer's samples a rewind to this point would undo."""
+    place = state.rewind_points.index(point)
+    return account.samples_since[place] if place < len(account.samples_since) else 0
+
+
+def _undo_samples(state: State, point: RewindPoint) -> State:
+    """Subtract the samples since a point from all counts."""
+    recounted = []
+    for account in state.accounts:
+        if undone := count_samples_since(state, account, point):
+            left = tuple(count - undone for count in account.samples_since if count > undone)
+            reduced = replace(account, samples_since=left)
+            recounted.append(mark_suspect(state, reduced, account.suspect_round))
+    return with_accounts(state, recounted)
+
+
+def mark_suspect(state: State, convict: Account, index: RoundIndex | None) -> Account:
+    """Set a convict's `suspect_round`, or clear it if a rewind there would undo no work of its."""
+    has_work = index is not None and count_samples_since(state, convict, find_point(state, index))
+    return replace(convict, suspect_round=index if has_work else None)
 
 
 def list_overdue_points(state: State) -> list[RoundIndex]:
@@ -142,8 +197,9 @@ def apply_rewind(state: State, command: Rewind, verify: Verify) -> State:
     )
     after = RoundIndex(index + 1)
     kept = [old for old in state.rewind_points if old.round <= point.round]
+    points = _thin(state, [*kept, replace(point, round=after)])
     rewound = replace(
-        state,
+        _with_points(_undo_samples(state, point), points),
         phase_since_ms=state.time_ms,
         next_round=after,
         closed_rounds=(empty_round,),
@@ -153,7 +209,6 @@ def apply_rewind(state: State, command: Rewind, verify: Verify) -> State:
         trained_samples=point.trained_samples,
         data_index=point.data_index,
         returned_batches=point.returned_batches,
-        rewind_points=_thin(state, [*kept, replace(point, round=after)]),
         rewinds=(*state.rewinds, RewindRound(index, point.round))[-KEPT_REWINDS:],
         rewind_target=None,
     )

@@ -63,6 +63,13 @@ def advise_ban(peer: PeerId, failed_round: int) -> str:
     return f"psyche-peer run ban {peer} --failed-round {failed_round}"
 
 
+def advise_rollback(index: int, *, is_finished: bool) -> str:
+    """Return the owner's command that undoes the rounds from `index` on."""
+    if is_finished:
+        return f"psyche-peer run continue --round {index}"
+    return f"psyche-peer run rewind {index}"
+
+
 def make_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
     """Return the notice for an event of `peer`; None if the event is an ordinary one."""
     match event:

@@ -57,6 +57,8 @@ class RunCounts:
     trainers_unaudited: int
     ejected: tuple[PeerId, ...]
     rollbacks: tuple[Rollback, ...]
+    kept_work: dict[PeerId, int]
+    """The convicts with suspect updates in the weights, and the round from which those begin."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +157,7 @@ class Verification:
             trainers_unaudited=log.unaudited,
             ejected=log.ejected,
             rollbacks=rollbacks,
+            kept_work=dict(zip(log.kept_peers, log.kept_rounds, strict=False)),
         )
 
     def count_peer(self) -> PeerCounts:

@@ -89,8 +89,8 @@ def status(
     "--failed-round",
     type=click.IntRange(0),
     metavar="ROUND",
-    help="A round in which the peer cheated. The run is then rolled back, as when a peer is "
-    "ejected for a failed audit.",
+    help="A round in which the peer cheated. The run is then rolled back to well before that "
+    "round, however small the peer's share was.",
 )
 @owners_options
 def ban(peer: str, failed_round: RoundIndex | None, **args: Any) -> None:

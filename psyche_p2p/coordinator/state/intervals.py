@@ -63,13 +63,6 @@ class Intervals:
         """The rounds between a member's accusations, and between tests of bf16: 256."""
         return 8 * self.point_rounds
 
-    def count_undone_rounds(self) -> int:
-        """Estimate the rounds that a conviction undoes, if the run has had as many: 114."""
-        # On average drawn work is half a period old. Its replay takes a period, and the accuser's
-        # and the judges' urgent replays take about two rounds each.
-        age = 3 * self.period_rounds // 2 + 4
-        return age + self.rewound_rounds + self.point_rounds // 2
-
 
 def choose_intervals(audit_permille: int, max_round_ms: int) -> Intervals:
     """Return the intervals of a run with this share of audits and this round deadline."""

@@ -38,13 +38,6 @@ def describe_scaling(config: RunConfig, planner: Planner, predicted: Prediction)
     yield "rounds", f"about {predicted.rounds:,}, each of {size}; {utilization}"
     yield from _offer_smaller_groups(config, planner, predicted)
     yield from _describe_batch_growth(config, predicted)
-    if rules.audit_permille and rules.has_ejections:
-        undone = min(rules.intervals.count_undone_rounds(), predicted.rounds)
-        cost = f"about {undone} rounds" if undone < predicted.rounds else "up to the whole run"
-        yield (
-            "",
-            f"ejecting a cheater rolls back {cost} ({show_duration(undone * predicted.round_s)})",
-        )
 
 
 def _describe_useful_machines(config: RunConfig, planner: Planner, predicted: Prediction) -> Lines:

@@ -363,7 +363,8 @@ def test_the_log_keeps_eight_passes_that_are_16_rounds_apart() -> None:
         record(world, [FOUNDER], make_verdict(CHEAT, index))
         skip_rounds(world, 16)
         with pytest.raises(Rejected, match="such a pass"):
-            record(world, [JUDGE], make_verdict(CHEAT, index + 15))
+            record(world, [FOUNDER], make_verdict(CHEAT, index + 15))
+        record(world, [JUDGE], make_verdict(CHEAT, index + 15))
     assert account_of(world, CHEAT).passed_rounds == tuple(range(34, 160, 16))
 
 

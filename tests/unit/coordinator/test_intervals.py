@@ -67,15 +67,3 @@ def test_every_auditable_round_has_a_point_and_the_updates_since(late_rounds: in
             history.on_state(state)
             point = find_point(state, find_first_auditable(state))
             assert count - 40 - late_rounds <= history.forget_before(count) <= point.round
-
-
-@pytest.mark.slow
-def test_the_estimated_cost_of_a_conviction_is_near_the_mean_over_a_run() -> None:
-    state = replace(start_long().state, open_rounds=())
-    intervals = state.rules.intervals
-    undone = []
-    for count in map(RoundIndex, range(state.next_round, 700)):
-        state = note_points(replace(state, next_round=count, param_round=count))
-        failed = count - 2 * intervals.period_rounds
-        undone.append(count - find_point(state, failed - intervals.rewound_rounds).round)
-    assert sum(undone) / len(undone) == pytest.approx(intervals.count_undone_rounds(), rel=0.2)

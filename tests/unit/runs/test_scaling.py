@@ -90,7 +90,6 @@ def test_plan_names_the_limits_of_many_peers() -> None:
     text = describe(make_planner(JOBS["100M"], 32))
     assert "rounds: about 98, each of" in text
     assert "grows from 262k to 4.19M tokens, which may exceed the critical batch size" in text
-    assert "ejecting a cheater rolls back about 40 rounds" in text
     assert "extrapolated from small models" in text
     assert "machines like this add little at 20 Mbit/s" in text
     assert "warning" not in text

@@ -90,7 +90,7 @@ _PROMPT = "The people of the "
     type=click.Choice([attack.value for attack in ATTACKS]),
     metavar="ATTACK",
     help=f"Add a dishonest, invited trainer of tier {CHEATER_TIER}. It must fail an audit, be "
-    "ejected, and have its updates rolled back. The attacks are: "
+    "ejected, and have its updates rolled back unless its share is small. The attacks are: "
     + ", ".join(f"{attack.value} ({what})" for attack, what in ATTACKS.items())
     + ".",
 )

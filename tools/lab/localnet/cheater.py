@@ -26,6 +26,8 @@ ATTACKS = {
 
 So any audit of the cheater fails, at the latest the one that every trainer gets at the run's end.
 """
+_FEWEST_WITHOUT_ROLLBACK = 5
+"""Among so many trainers, a slow cheater may supply under an eighth, and then only be ejected."""
 
 
 def require_convictable(plan: Plan, config: RunConfig) -> None:
@@ -78,9 +80,12 @@ def check_conviction(cheater: Peer, honest: Sequence[Peer]) -> Iterator[str]:
     if not any(_find_failed_audit(cheater, peer.tally) for peer in honest):
         yield "the cheater did not fail any audit"
     for peer in honest:
+        trainers = max(map(len, peer.tally.accepted.values()), default=0)
         run = peer.tally.verification.count_run()
         if run is None or cheater.tally.peer not in run.ejected:
             yield f"{peer.name} did not see the cheater ejected"
+        elif cheater.tally.peer in run.kept_work and trainers >= _FEWEST_WITHOUT_ROLLBACK:
+            continue
         elif not run.rollbacks:
             yield f"{peer.name} saw no rollback"
         elif kept := _list_accepted(cheater, peer.tally) - peer.tally.undone_rounds:
@@ -111,6 +116,9 @@ def describe_conviction(cheater: Peer, honest: Sequence[Peer]) -> Iterator[str]:
             f"rollback        rounds {min(undone)} to {max(undone)} undone, including "
             f"{len(accepted & undone)} of the cheater's {len(accepted)} updates"
         )
+    run = founder.verification.count_run()
+    if run is not None and cheater.tally.peer in run.kept_work:
+        yield f"not rolled back {cheater.name} supplied at most an eighth of the samples"
 
 
 def _find_failed_audit(cheater: Peer, auditor: Tally) -> Audited | None:

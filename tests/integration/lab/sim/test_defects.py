@@ -221,6 +221,18 @@ DEFECTS = (
         lambda: _simulate(seeds=1, byzantine=((1, (Attack.FALSE_WORK,)),)),
     ),
     Defect(
+        "a heavy cheater is only ejected",
+        ((audits, "_MAX_UNDONE_PER_SAMPLE", 1),),
+        lambda: _simulate(seeds=1, optimizer="muloco", byzantine=((1, (Attack.FALSE_WORK,)),)),
+    ),
+    Defect(
+        "a light cheater undoes the run",
+        ((audits, "_MAX_UNDONE_PER_SAMPLE", 100),),
+        lambda: _simulate(
+            seeds=1, peers=9, optimizer="muloco", byzantine=((1, (Attack.FALSE_WORK,)),)
+        ),
+    ),
+    Defect(
         "a rewind without a cause",
         ((transition, "note_enough", _rewind_once),),
         _rewind,

@@ -108,6 +108,16 @@ def test_each_missing_step_fails_the_run(
     assert outcome.problems[0] == problem
 
 
+@pytest.mark.parametrize(("count", "is_ok"), [(4, False), (8, True)])
+def test_only_a_cheater_among_many_needs_no_rollback(
+    network: LocalNetwork, count: int, is_ok: bool
+) -> None:
+    trainers = tuple(identity_of(0, number).peer_id for number in range(count))
+    closed = events.RoundClosed(2, 2, count, count, trainers, (), 1)
+    log = replace(LOG, rewound_in=(), rewound_to=(), kept_peers=(CHEATER,), kept_rounds=(0,))
+    assert play(network, closed, AUDIT, log).ok is is_ok
+
+
 @pytest.mark.parametrize(("number", "is_ok"), [(1, False), (2, True)])
 def test_only_honest_peers_must_agree(network: LocalNetwork, number: int, is_ok: bool) -> None:
     tell(network.peers[number], events.RootAgreed(4, ("cc",)))

@@ -48,7 +48,7 @@ _BOUNDS: dict[str, Mapping[str, tuple[float, float]]] = {
         "audits_passed": (1, math.inf),
     },
     "tier_0": {**_SAFE, "relative_time": (0.95, 1.05)},
-    "cheater": {"ejected": (1, 1), "kept_false_rounds": (0, 0)},
+    "cheater": {"ejected": (1, 1)},
 }
 
 

@@ -258,30 +258,22 @@ def train_single(seconds: float, batch: int, rate: float, seed: int, folder: Pat
 
 
 def play_cheater(tokens: int, first_round: int, seed: int, folder: Path) -> Result:
-    """Repeat the community's run with a member that negates its updates, until the rollback.
-
-    The lost time lasts from the state to which the run returns until it trains from there again.
-    """
+    """Repeat the community's run with a member that negates its updates, until its ejection."""
     config = scene.make_config(tokens, seed, folder)
     with open_run(config, scene.COMMUNITY, folder, scene.CHEATER) as run:
         world = run.world
         cheater = run.machines[scene.CHEATER]
         run.until(lambda: world.last_round + 1 >= first_round)
         cheater.attack(Attack.NEGATED)
-        run.until(lambda: run.organizer.seen(events.Rewound))
+        run.until(lambda: run.organizer.seen(events.MemberChanged, peer=cheater.id, what="ejected"))
         if run.is_finished:
             return {"ejected": 0}
-        (rewound,) = run.organizer.seen(events.Rewound)
-        phases = len(run.organizer.seen(events.PhaseEntered, phase="TRAIN"))
-        run.until(lambda: len(run.organizer.seen(events.PhaseEntered, phase="TRAIN")) > phases)
-        lost_s = world.now_s - run.progress[rewound.to_round][0]
-        # The world compares the roots of every round, so this checks the restored state.
-        run.until(lambda: world.last_round > rewound.round + 1)
-        ejected = run.organizer.seen(events.MemberChanged, peer=cheater.id, what="ejected")
+        ejected_round = world.last_round + 1
+        # Any rollback follows at once. The world compares the roots of every round.
+        run.until(lambda: world.last_round > ejected_round + 2)
+        rewinds = run.organizer.seen(events.Rewound)
         return {
-            "ejected": len(ejected),
-            "rounds_until_rollback": rewound.round - first_round,
-            "undone_rounds": rewound.round - rewound.to_round,
-            "kept_false_rounds": max(0, rewound.to_round - first_round),
-            "lost_s": lost_s,
+            "ejected": 1,
+            "rounds_until_ejection": ejected_round - first_round,
+            "undone_rounds": sum(rewind.round - rewind.to_round for rewind in rewinds),
         }

@@ -1,0 +1,71 @@
+"""A convict with a small share is ejected without a rollback, unless the owner orders one."""
+
+from __future__ import annotations
+
+import re
+
+from lab.attacks.catalogue import Attack
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import continue_on, lasting, order, start_run, tiny_run, until_rewound
+from lab.virtual.world import World
+
+from psyche_p2p.common import events
+from psyche_p2p.observe.summary import describe_verified
+from psyche_p2p.wire.messages import OwnerAction
+from tests.scenarios.test_audits import OFTEN, expect_ejection
+
+
+def start_with_light_cheater(world: World, *changes: str) -> tuple[Machine, Machine]:
+    """Start a run of two, whose second machine trains a twelfth of the samples, on other text."""
+    founder, cheater = world.add(), world.add()
+    founder.device.tokens_per_s *= 11
+    cheater.turn_byzantine()
+    cheater.attack(Attack.OTHER_TEXT)
+    world.start_run(tiny_run(*changes))
+    return founder, cheater
+
+
+def test_the_owner_undoes_a_light_cheater_as_the_log_advises(world: World) -> None:
+    founder, cheater = start_with_light_cheater(world, OFTEN)
+    expect_ejection(world, cheater)
+    world.pass_rounds(3)
+    assert not founder.seen(events.Rewound)
+    (advised,) = re.findall(r"psyche-peer run rewind (\d+)", "\n".join(founder.log))
+    order(world, OwnerAction.REWIND, round=int(advised))
+    assert until_rewound(world, founder).to_round == 0
+    assert not founder.seen(events.LogSummarized)[-1].kept_peers
+
+
+def test_a_result_names_a_light_cheater_and_how_to_continue_without_it(world: World) -> None:
+    founder, cheater = start_with_light_cheater(world, lasting(4))
+    expect_ejection(world, cheater)
+    result = world.until_exit(founder)
+    assert (result.is_finished, result.rewinds) == (True, ())
+    assert "machine-1 cheated" in (result.newest / "README.md").read_text().replace("\\", "")
+    *_, fact = describe_verified(result.history, result.history.verification.count_run())
+    (advised,) = re.findall(r"psyche-peer run continue --round (\d+)", fact.value)
+    assert continue_on(world, founder, at_most=int(advised)).resume.round == 0
+    assert world.until_exit(founder).is_finished
+
+
+def test_a_returning_stranger_undoes_nothing(world: World) -> None:
+    """It works once, and returns much later with one false update."""
+    (founder,) = start_run(world, (0,), "members.open=true", OFTEN)
+    world.until_round(0)
+    stranger = world.add()
+    stranger.turn_byzantine()
+
+    def visit() -> None:
+        stranger.start(bootstrap=(founder.address,))
+        world.until(lambda: stranger.id in world.rounds[world.last_round].trainers)
+        stranger.interrupt()
+        world.until_exit(stranger)
+
+    visit()
+    world.pass_rounds(40)
+    stranger.attack(Attack.OTHER_TEXT)
+    visit()
+    world.until(lambda: founder.seen(events.LogSummarized, convicted=(stranger.id,)))
+    world.pass_rounds(3)
+    assert not founder.seen(events.Rewound)
+    assert founder.seen(events.WorkKept, peer=stranger.id)
