@@ -49,6 +49,7 @@ nav:
       - how-to/export.md
       - how-to/score.md
       - how-to/distill.md
+      - how-to/synergy.md
       - how-to/check-gpu.md
       - how-to/troubleshoot.md
   - Concepts:

@@ -61,7 +61,7 @@ class Result:
     is_finished: bool = False
     """False if this peer left before the run's end."""
     heldout_losses: dict[int, float] = field(default_factory=dict)
-    """The held-out loss of the largest evaluated model, keyed by the number of rounds trained.
+    """The held-out loss of this peer's model, keyed by the number of rounds trained.
 
     In a GRPO run it is 1 minus the reward.
     """
@@ -291,11 +291,10 @@ def _showing(*, verbose: bool) -> Iterator[tqdm]:
 
 def _export(trained: TrainedModel, options: PeerOptions) -> Result:
     out = trained.result_dir or trained.home
-    heldout = trained.history.heldout
     write_report([options.event_log], out / REPORT)
     merges = options.merges and trained.result_dir is not None
     written = {path.name: path for path in export_result(trained, out, merges=merges)}
-    points = heldout[min(heldout)].points() if heldout else []  # the lowest tier is the largest
+    points = trained.history.own_heldout.points()
     return Result(
         model=written.get(MODEL_FOLDER) or written.get(ADAPTER_FOLDER),
         report=out / REPORT,

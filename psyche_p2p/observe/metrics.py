@@ -37,6 +37,7 @@ HELP: Mapping[str, str] = {
     "psyche_completion_tokens": "Mean length of GRPO's rollouts in the last batch.",
     "psyche_groups_without_signal_ratio": "Fraction of GRPO groups whose rewards are all equal.",
     "psyche_groups_skipped_total": "Groups whose prompt was unusable, or whose reward failed.",
+    "psyche_suffix_gate_ratio": "The scheduled scale of the full model's FFN suffix.",
     "psyche_teacher_divergence": "Distillation loss, in nats per token.",
     "psyche_distillation": "The parts and weights of a student's loss, by term.",
     "psyche_rollouts_finished_ratio": "Fraction of rollouts not truncated.",

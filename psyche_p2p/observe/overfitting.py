@@ -17,9 +17,8 @@ _GENERAL_NATS = 0.2
 
 def find_warnings(history: RunHistory, *, only_new: bool = False) -> Iterator[str]:
     """Yield the warnings that hold now; if `only_new`, those that the last evaluation raised."""
-    has_losses = history.heldout and history.units.measure == "loss"  # a reward is too noisy
-    # The lowest tier is the largest model that was evaluated.
-    heldout = history.heldout[min(history.heldout)].points() if has_losses else []
+    has_losses = history.units.measure == "loss"  # a reward is too noisy
+    heldout = history.own_heldout.points() if has_losses else []
     checks: tuple[tuple[Callable[[Sequence[Point]], str | None], list[Point]], ...] = (
         (_warn_of_overfitting, heldout),
         (_warn_of_forgetting, history.general.points()),

@@ -24,6 +24,7 @@ from psyche_p2p.common.errors import (
 )
 from psyche_p2p.common.ids import BlobHash, Tier
 from psyche_p2p.config import Quantization
+from psyche_p2p.coordinator.state.schedule import compute_gate_openness
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.feed_forward import compute_gate
@@ -193,6 +194,9 @@ class Trainer(Replicator):
         tokens = command.batch.size * state.config.data.sequence_length
         examples = self._batches.show(batch)
         metrics = self.measure_steps() | report.metrics
+        distillation = state.config.distillation
+        if distillation.suffix_gate.enabled:
+            metrics["suffix_gate_ratio"] = compute_gate_openness(distillation, command.round)
 
         def finish() -> Trained:
             with translate_out_of_memory(state.config, state.tier):

@@ -11,6 +11,7 @@ from psyche_p2p.common import events
 from psyche_p2p.common.errors import LossDiverged
 from psyche_p2p.node.jobs.checkpoints import count_eval_samples
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE
+from psyche_p2p.observe.run_history import CHARTS
 from psyche_p2p.wire.messages import Amendment, OwnerAction
 
 _ADAMW = ('optimizer.name="adamw"', "schedule.learning_rate=0.003")
@@ -23,15 +24,30 @@ def curve(machine: Machine, tier: int = 0) -> dict[int, float]:
 
 
 def test_every_peer_has_the_curve_and_each_sample_is_computed_once(world: World) -> None:
-    *full, small = start_run(world, (0, 0, 1), lasting(9), _EVERY, "model.max_tier=1", *_ADAMW)
-    for machine in world.machines:
-        world.until_exit(machine)
+    *full, small = start_run(world, (0, 0, 1), lasting(9), _EVERY, "model.max_tier=2", *_ADAMW)
+    results = [world.until_exit(machine) for machine in world.machines]
     assert list(curve(full[0])) == list(curve(small, 1)) == [0, 3, 6, 9]
-    assert curve(full[0]) == curve(full[1])
+    assert curve(full[0]) == curve(full[1]) == pytest.approx(curve(small))
+    assert not any(curve(machine, 2) for machine in world.machines), "no slice trains it"
+    own = results[-1].history.own_heldout
+    assert {point.round: point.loss for point in own.points()} == curve(small, 1)
     assert curve(full[0], 1) == curve(small, 1)
     computed = [machine.device.evaluated_samples for machine in world.machines]
     assert sum(computed) == 4 * 2 * 4, "evaluations, tiers and samples"
     assert not any(machine.seen(events.Sampled) for machine in world.machines)
+
+
+def test_student_plots_the_synergy_schedule(world: World) -> None:
+    keys = ("enabled=true", "suffix_gate.enabled=true")
+    schedule = ("synergy.phase_a_rounds=1", "synergy.ramp_rounds=2")
+    changes = (f"distillation.{change}" for change in (*keys, *schedule))
+    _, student = start_run(world, (0, 1), lasting(4), *changes, *_ADAMW)
+    seen = world.until_exit(student).history
+    values = {key: [p.loss for p in plot.points()] for key, plot in seen.metric_curves.items()}
+    assert values.keys() == {key for chart in CHARTS.values() for key in chart}
+    assert values["suffix_gate_ratio"] == [0, 0, 0.5, 1]
+    assert values["distillation/term=beta"] == [0.1, 0.2]
+    assert student.seen(events.RunFound)[0].distillation.startswith("on from round 1:")
 
 
 def test_witness_has_the_trainers_curves(world: World) -> None:

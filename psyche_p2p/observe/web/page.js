@@ -21,6 +21,8 @@ function element(tag, properties = {}, ...children) {
 
 // Numbers on axes and in tooltips; all others arrive as text
 
+const rounded = (value) => String(Number(value.toPrecision(4)));
+
 function count(value) {
   const [size, unit] = [[1e12, "T"], [1e9, "G"], [1e6, "M"], [1e3, "k"]].find(([least]) => value >= least) ?? [1, ""];
   return `${Number((value / size).toPrecision(3))} ${unit}`;
@@ -44,7 +46,7 @@ const peerName = (peer) => element("bdi", { title: peer, textContent: summary.na
 const none = (text) => element("p", { className: "none", textContent: text });
 
 function terms(facts) {
-  return facts.map(([label, value, note, tone]) => element("div", {},
+  return facts.map(([label, value, note, tone]) => element("div", { className: note.length > 100 ? "long" : "" },
     element("dt", { textContent: label }),
     element("dd", { className: tone }, value, note ? element("small", { textContent: note }) : "")));
 }
@@ -90,13 +92,27 @@ function showCurves() {
   drawChart(byId("chart"), series, {
     formatX: axis === "time" ? duration : count,
     units: axis === "time" ? TIMES : [],
-    formatY: (value) => String(Number(value.toPrecision(4))),
+    formatY: rounded,
     isLog,
     label: `Curves of the ${measure}`,
   });
   byId("chart").append(series.some(({ points }) => points.length)
     ? key(curves.map(({ kind, name }) => [kind, name]))
     : none("The first round is not done yet."));
+  showCharts(Object.entries(summary.charts));
+}
+
+function showCharts(charts) {
+  // All holders are laid out first, since a chart is drawn for its holder's width.
+  const holders = charts.map(() => element("div"));
+  byId("charts").parentElement.hidden = !charts.length;
+  byId("charts").replaceChildren(...holders);
+  for (const [place, [label, curves]] of charts.entries()) {
+    const series = Object.entries(curves).map(([name, points], color) => ({ kind: `tier${color}`, name, points }));
+    drawChart(holders[place], series, { formatX: count, units: [1], formatY: rounded, label });
+    holders[place].prepend(element("p", { className: "note", textContent: label }));
+    holders[place].append(key(series.map(({ kind, name }) => [kind, name])));
+  }
 }
 
 function key(entries) {

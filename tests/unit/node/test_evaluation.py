@@ -123,6 +123,18 @@ async def test_missing_share_of_the_last_evaluation_is_computed_here(tmp_path: P
     assert own_tier == [messages.Evaluate(2, 0, (0,), True), messages.Evaluate(6, 2, (0,))]
 
 
+@pytest.mark.virtual_time
+async def test_only_tiers_that_a_slice_has_trained_are_evaluated(tmp_path: Path) -> None:
+    harness = Harness(tmp_path)
+    alone = (slot(ME, 1),)
+    tiers = []
+    for applied, harness.slots in enumerate((alone, (*alone, slot(OTHER, 1, 1)), alone, alone)):
+        harness.commands.clear()
+        await harness.evaluator.evaluate(harness.measure, RoundIndex(applied), is_last=applied == 3)
+        tiers.append([command.tiers[0] for command in harness.commands])
+    assert tiers == [[0], [0, 1], [0], [0, 1]]
+
+
 def test_peer_without_a_share_measures_one_sample_and_reports_nothing(tmp_path: Path) -> None:
     harness = Harness(tmp_path, (slot(OTHER, 3),))
     harness.evaluate(4)

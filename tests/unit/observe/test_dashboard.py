@@ -290,6 +290,9 @@ def test_browser_renders_without_errors(tmp_path: Path, events: Path) -> None:
 def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events: Path) -> None:
     breakout = f"</script><!--<script>{EVIL}"
     write(events, Evaluated(0, 0, 100.0, 0, 3.0), Evaluated(20, 0, 0.01, 30720, 3.5))
+    for index in range(4):
+        terms = {"suffix_gate_ratio": index / 3, "distillation/term=kd_raw": 1 / (1 + index)}
+        write(events, Metrics(index, terms))
     write(events, Invited("psyche:secret"))
     write(events, Sampled(0, 0, "def ", breakout), Sampled(20, 30720, "def ", "main():"))
     write(events, MemberChanged(ME, "admitted", "epoch 1"), CheckpointWritten(20, "/home/anna"))
@@ -314,6 +317,10 @@ def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events:
         assert texts("pre") == [f"def {breakout}", "def main():"]
         assert texts("#rounds bdi") == ["<b>", "anna", "SecondP2"]
         assert texts("#notices bdi") == ["anna"]
+        assert texts("#charts .key span") == ["suffix_gate_ratio", "kd_raw"]
+        lines = "[...document.querySelectorAll('#charts polyline')]"
+        rises = chromium.evaluate(f"{lines}.map(({{points}}) => points[3].y < points[0].y)")
+        assert rises == [True, False]
         assert "0.1" not in texts("#chart text")
         chromium.evaluate("document.getElementById('log').click()")
         assert texts("#chart text")[:5] == ["0.01", "0.1", "1", "10", "100"]

@@ -53,12 +53,6 @@ def test_initial_loss_is_shown_once_after_a_rollback_to_the_start() -> None:
     assert summarize([history], 0).figures[0] == ("held-out loss", "5.500", "before training", "")
 
 
-def test_untrained_tier_has_no_figure_once_other_tiers_have_newer_ones() -> None:
-    history = fold(events.Evaluated(0, 2, 5.5), events.Evaluated(8, 0, 3.0, tokens=99))
-    labels = [figure.label for figure in summarize([history], 0).figures]
-    assert labels[:2] == ["held-out, tier 0", "speed"]
-
-
 def test_ban_is_advised_until_the_cheater_is_ejected() -> None:
     failed = events.Audited(OTHER, 3, "update", 2.0, 0.1, "fail", 1.0)
     convicted = replace(GENESIS, convicted=(OTHER,))
