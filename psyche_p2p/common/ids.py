@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import NewType
+from typing import NewType, Protocol
 
 PeerId = NewType("PeerId", str)
 PublicKey = NewType("PublicKey", bytes)
@@ -64,18 +64,33 @@ class BatchInterval:
 
 @dataclass(frozen=True, slots=True)
 class Helper:
-    """The part of the model that a helper trains (docs/concepts/tiers.md, "Helper mode").
+    """Helper mode: a peer computes the full model, and trains `percent` percent of each FFN."""
 
-    A helper holds the full model. It trains the FFN neurons of the smaller model `tier`, and
-    `percent` percent of the other FFN neurons.
-    """
-
-    tier: Tier
     percent: int
 
     def __post_init__(self) -> None:
-        if not (0 < self.tier <= MAX_TIER and 0 < self.percent <= 100):
-            raise ValueError(f"no helper trains tier {self.tier} and {self.percent}% of its suffix")
+        if not 0 < self.percent < 100:
+            raise ValueError(f"a helper trains 1 to 99% of each FFN, not {self.percent}%")
+
+
+class Workload(Protocol):
+    """What a trainer computes, as a join, a slot, a verdict or an update's header states it."""
+
+    @property
+    def tier(self) -> Tier: ...
+
+    @property
+    def helper(self) -> Helper | None: ...
+
+
+def count_trained_percent(work: Workload) -> int:
+    """Return the percentage of each FFN that a workload trains, rounded down."""
+    return 100 >> work.tier if work.helper is None else work.helper.percent
+
+
+def can_replay(own: Workload, work: Workload) -> bool:
+    """Return True if a trainer holds the weights of some work, and has room for its gradients."""
+    return own.tier <= work.tier and count_trained_percent(own) >= count_trained_percent(work)
 
 
 @lru_cache(maxsize=4096)

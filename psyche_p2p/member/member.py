@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
 from psyche_p2p.common.errors import Rejected
-from psyche_p2p.common.ids import Height, PeerId, RoundIndex, Signature, Tier, View
+from psyche_p2p.common.ids import Height, PeerId, RoundIndex, Signature, Tier, View, Workload
 from psyche_p2p.config import DistillationConfig
 from psyche_p2p.consensus import (
     ConsensusCore,
@@ -151,6 +151,7 @@ class MemberCore:
         """The closed rounds; the driver reads them to apply their updates."""
         self.peer: PeerId = keys.peer
         self._ticket = join.ticket
+        self.workload: Workload = join
         # Votes under another genesis of this run id bind this peer to nothing here.
         self._records = [
             record for record in persisted.statements if record.own.is_of(state.genesis)

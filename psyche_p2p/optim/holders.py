@@ -1,8 +1,8 @@
 """The holders of each FFN neuron in a round: the updates whose trainers trained it.
 
-A trainer's tier is a prefix of the neurons, and a helper also trains a block beyond its prefix
-(docs/concepts/tiers.md). The neurons are cut into bands wherever their holders change. Every update
-holds band 0, which also stands for all parameters outside the FFNs.
+A tier is a prefix of the neurons, and a helper trains a block of them (docs/concepts/tiers.md). The
+neurons are cut into bands wherever their holders change. One more band, the last, stands for all
+parameters outside the FFNs, and every update holds it.
 
 Shape suffixes: p update, b band, n parameter.
 """
@@ -28,10 +28,11 @@ class Holders:
         stops = {part.stop for part in parts}
         self._edges = sorted({0, width} | starts | stops)
         starts_b = np.array(self._edges[:-1])
-        self.is_held_pb = np.zeros((len(neurons), len(starts_b)), np.bool_)
+        self.is_held_pb = np.zeros((len(neurons), len(starts_b) + 1), np.bool_)
+        self.is_held_pb[:, -1] = True
         for index, own in enumerate(neurons):
             for part in own:
-                self.is_held_pb[index] |= (part.start <= starts_b) & (starts_b < part.stop)
+                self.is_held_pb[index, :-1] |= (part.start <= starts_b) & (starts_b < part.stop)
 
     def scale(
         self, stripe: Stripe, values_n: NDArray[np.float32], tier: int, factors_b: Sequence[float]
@@ -42,7 +43,7 @@ class Holders:
                 continue
             # A stripe has some of a tensor's rows, but all of its columns.
             first = stripe.rows[name].start if dimension == 0 else 0
-            for factor, (begin, end) in zip(factors_b, pairwise(self._edges), strict=True):
+            for factor, (begin, end) in zip(factors_b[:-1], pairwise(self._edges), strict=True):
                 part = slice(max(0, begin - first), max(0, end - first))
                 band = tensor[part] if dimension == 0 else tensor[:, part]
                 np.multiply(band, np.float32(factor), out=band)

@@ -21,6 +21,7 @@ from torch import Tensor
 
 from psyche_p2p.common.errors import LossDiverged
 from psyche_p2p.model.nn.precision import may_use_bfloat16
+from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.memory import is_large_matrix
 from psyche_p2p.model.spec.tiers import Neurons, matformer_prefix_dim
 from psyche_p2p.optim.muon import choose_dtype, muon_step_
@@ -157,21 +158,18 @@ class WorkingCopy:
 
 
 class HelperCopy(WorkingCopy):
-    """Helper mode: a tier's FFN prefix and, beside it, a block of the suffix drawn for the round.
+    """Helper mode: each round trains another block of the FFN neurons, and freezes the rest.
 
     A helper holds the full replicated state in host memory, so to other peers it is a holder of
     tier 0 whose updates are zero on the neurons that it did not train.
     """
 
     def __init__(
-        self,
-        parameters: Mapping[str, Tensor],
-        max_grad_norm: float,
-        full_width: int,
-        draw_neurons: Callable[[int], Neurons],
+        self, model: Transformer, max_grad_norm: float, draw_neurons: Callable[[int], Neurons]
     ) -> None:
-        super().__init__(parameters, max_grad_norm)
-        self._full_width = full_width
+        super().__init__(dict(model.named_parameters()), max_grad_norm)
+        self._model = model
+        self._full_width = model.config.intermediate_size
         self._draw_neurons = draw_neurons
         self._neurons_f = torch.arange(0)
         """The place in the full FFN of each neuron that the current round trains."""
@@ -179,6 +177,8 @@ class HelperCopy(WorkingCopy):
     def load(self, weights: Tensors, round_index: int = 0) -> None:
         parts = self._draw_neurons(round_index)
         self._neurons_f = torch.cat([torch.arange(part.start, part.stop) for part in parts])
+        all_f = torch.arange(self._full_width)
+        self._model.load_frozen(weights, all_f[~torch.isin(all_f, self._neurons_f)])
         super().load(weights)
 
     def complete(self, update: Tensors) -> Tensors:

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.common import events
-from psyche_p2p.common.ids import Helper, RoundIndex, Tier
+from psyche_p2p.common.ids import Helper, RoundIndex
 from psyche_p2p.member.effects import Effect
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.replica import STATE_PREFIX
@@ -173,7 +173,7 @@ def test_void_shard_leaves_its_weights_and_moments_alone(
     ("changes", "is_sharded"), [(ADAMW, False), ((), True)], ids=["whole-adamw", "sharded-muloco"]
 )
 def test_helpers_pass_audits(world: World, changes: tuple[str, ...], is_sharded: bool) -> None:
-    helpers = (None, Helper(Tier(1), 50), Helper(Tier(1), 25))
+    helpers = (Helper(50), Helper(50), Helper(25))
     trainers = [world.add(helper=helper) for helper in helpers]
     if is_sharded:
         world.add(None)  # the fourth reducer
@@ -185,7 +185,7 @@ def test_helpers_pass_audits(world: World, changes: tuple[str, ...], is_sharded:
     world.until(lambda: len({a.peer for a in list_audits()}) == 3)
     world.expect_one_root()
     assert {audit.verdict for audit in list_audits()} == {"pass"}
-    assert trainers[1].has_logged("as a helper 50%")
+    assert trainers[1].has_logged("as a helper that trains 50%")
     if is_sharded:
         require_equal_sums(world)
 

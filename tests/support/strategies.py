@@ -68,7 +68,7 @@ _OF_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     ids.SeedSignature: st.binary(min_size=80, max_size=80),
     PeerId: peers,
     BatchInterval: batches,
-    ids.Helper: st.builds(ids.Helper, st.integers(1, ids.MAX_TIER), st.integers(1, 100)),
+    ids.Helper: st.builds(ids.Helper, st.integers(1, 99)),
     bool: st.booleans(),
     float: st.floats(allow_nan=False, allow_infinity=False),
     str: texts,

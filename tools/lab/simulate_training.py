@@ -45,7 +45,6 @@ from psyche_p2p.model.spec.tiers import (
     UNIVERSAL,
     Neurons,
     draw_neurons,
-    helper_width,
     slice_state,
     tier_width,
 )
@@ -78,8 +77,8 @@ class Setting:
     """Each peer's tier; empty for all at tier 0."""
     groups: int = 1
     """With more than one, aggregation is sharded and the sums are quantized again."""
-    helper_percent: int = 0
-    """The share of their FFN suffix that the peers of smaller tiers also train, as helpers."""
+    helper_percents: tuple[int, ...] = ()
+    """The percentage of each FFN that each peer of tier 0 trains as a helper; 0 for no helper."""
     pretrained: Mapping[str, Tensor] | None = None
     """The initial weights at tier 0, or with LoRA those of the base model."""
     later_batches: tuple[int, ...] = ()
@@ -119,15 +118,14 @@ class Setting:
         samples_bt = self.samples.train_samples(BatchInterval(index * size, (index + 1) * size))
         return torch.from_numpy(samples_bt).split(list(self.list_batches(index)))  # type: ignore[no-any-return,no-untyped-call]
 
-    def make_model(self, helper: Helper | None = None, tier: Tier = UNIVERSAL) -> Transformer:
+    def make_model(self, tier: Tier = UNIVERSAL) -> Transformer:
         """Build a model at the initial weights."""
         model = self.config.model
         state = initial_state(model, self.config.run.seed)
         if self.pretrained is not None and model.lora.rank:
             return adapted_model(model, state, self.pretrained.__getitem__)
         state |= {name: value.clone() for name, value in (self.pretrained or {}).items()}
-        width = helper_width(model, helper) if helper else tier_width(model, tier)
-        return model_from_state(model, slice_state(state, width), tier, width)
+        return model_from_state(model, slice_state(state, tier_width(model, tier)), tier)
 
     def measure(self, model: Transformer, samples: int = 256) -> list[float]:
         """Return a full model's held-out loss at each tier."""
@@ -146,12 +144,15 @@ class Simulation:
         self._setting = setting
         self._objective = make_objective(config)
         self._tiers = [Tier(tier) for tier in setting.tiers or (0,) * len(setting.batches)]
-        self._models = {
-            tier: setting.make_model(self._find_helper(tier), tier)
-            for tier in {UNIVERSAL, *self._tiers}
-        }
+        percents = setting.helper_percents or (0,) * len(setting.batches)
+        self._helpers = [Helper(percent) if percent else None for percent in percents]
+        self._models: dict[tuple[Tier, Helper | None], Transformer] = {}
+        for tier, helper in {(UNIVERSAL, None), *zip(self._tiers, self._helpers, strict=True)}:
+            self._models[tier, helper] = setting.make_model(tier)
+            if helper is not None:
+                self._models[tier, helper].resize(tier, helper)
         self._replica = Replica(config.optimizer, config.model, UNIVERSAL)
-        for name, parameter in self._models[UNIVERSAL].named_parameters():
+        for name, parameter in self._models[UNIVERSAL, None].named_parameters():
             self._replica.weights[name][...] = parameter.detach().numpy()
         self._stripes = list_stripes(config.model, setting.groups)
         self._bits = config.optimizer.bits or DEFAULT_BITS[config.optimizer.name]
@@ -193,15 +194,14 @@ class Simulation:
         self, peer: int, index: int, weights: Tensors, tokens_bt: Tensor, step: Step
     ) -> PeerUpdate:
         config, tier = self._setting.config, self._tiers[peer]
-        model, clip = self._models[tier], config.optimizer.max_grad_norm
+        helper = self._helpers[peer]
+        model, clip = self._models[tier, helper], config.optimizer.max_grad_norm
         parameters, neurons = dict(model.named_parameters()), Neurons()
-        if helper := self._find_helper(tier):
+        if helper is not None:
             neurons = draw_neurons(
                 config.model, helper, f"{config.run.seed} {peer}".encode(), index
             )
-            working: WorkingCopy = HelperCopy(
-                parameters, clip, config.model.intermediate_size, lambda _: neurons
-            )
+            working: WorkingCopy = HelperCopy(model, clip, lambda _: neurons)
         else:
             working = WorkingCopy(parameters, clip)
             weights = slice_state(weights, tier_width(config.model, tier))
@@ -222,7 +222,7 @@ class Simulation:
             step.local_steps,
         )
         update = working.complete(self._replica.optimizer.local(working, work))
-        return self._publish(update, UNIVERSAL if helper else tier, step, tokens_bt, neurons)
+        return self._publish(update, tier, step, tokens_bt, neurons)
 
     def _publish(
         self, update: Tensors, tier: Tier, step: Step, tokens_bt: Tensor, neurons: Neurons
@@ -256,13 +256,9 @@ class Simulation:
 
     def load_full_model(self) -> Transformer:
         """Return the full model at the replicated weights."""
-        model = self._models[UNIVERSAL]
+        model = self._models[UNIVERSAL, None]
         WorkingCopy(dict(model.named_parameters()), 0.0).load(_as_tensors(self._replica.weights))
         return model
-
-    def _find_helper(self, tier: Tier) -> Helper | None:
-        percent = self._setting.helper_percent
-        return Helper(tier, percent) if tier and percent else None
 
 
 def train_dense(setting: Setting, kind: str = "muon") -> Transformer:

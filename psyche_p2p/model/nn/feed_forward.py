@@ -7,6 +7,9 @@ whenever the model runs at a tier wider than the prefix: in training, distillati
 It is not a parameter and is in no root; a checkpoint stores it in config.json.
 `LearnedGateFeedForward` also scales those neurons by a scalar that is a parameter.
 
+In a helper's FFN only the first neurons are parameters. The others are bf16 buffers, which pass
+gradients on to their inputs, but get none themselves (after arXiv 2509.22418).
+
 Shape suffixes: b batch, t position, d hidden, f FFN neuron.
 """
 
@@ -23,6 +26,7 @@ from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.schedule import compute_gate_openness
+from psyche_p2p.model.nn.quantized import product_type
 from psyche_p2p.model.spec.tiers import GATE_SCALAR, tier_width
 
 
@@ -41,21 +45,40 @@ ACTIVATIONS: dict[str, Activation] = {
 class FeedForward(nn.Module):
     """Gated FFN, `down(act(gate(x)) * up(x))`, over the neurons that this model holds."""
 
+    frozen_3fd: Tensor | None
+    """A helper's frozen neurons in `gate_proj`, `up_proj` and the transposed `down_proj`."""
+
     def __init__(self, hidden_size: int, width: int, activate: Activation, *, bias: bool) -> None:
         super().__init__()
         self.width = width
         self.gate_proj = nn.Linear(hidden_size, width, bias=bias)
         self.up_proj = nn.Linear(hidden_size, width, bias=bias)
         self.down_proj = nn.Linear(width, hidden_size, bias=bias)
+        self.register_buffer("frozen_3fd", None, persistent=False)
         self._activate = activate
         self._has_bias = bias
+
+    def resize(self, width: int, trained: int) -> None:
+        """Hold `width` uninitialized neurons, of which all but the first `trained` are frozen."""
+        if (width, trained) == (self.width, len(self.gate_proj.weight)):
+            return
+        self.width = width
+        self.zero_grad()
+        hidden = self.gate_proj.in_features
+        # The parameters stay the same objects, which working copies and compiled graphs refer to.
+        allocate = self.gate_proj.weight.new_empty
+        self.gate_proj.weight.data = allocate(trained, hidden)
+        self.up_proj.weight.data = allocate(trained, hidden)
+        self.down_proj.weight.data = allocate(hidden, trained)
+        frozen = width - trained
+        self.frozen_3fd = allocate(3, frozen, hidden, dtype=torch.bfloat16) if frozen else None
 
     def forward(self, x_btd: Tensor, view: FfnView) -> Tensor:
         """Apply the neurons that `view` selects."""
         return view.run(self, x_btd)
 
     def run_all(self, x_btd: Tensor) -> Tensor:
-        """Apply all neurons."""
+        """Apply all neurons that are not frozen."""
         h_btf = self._combine(self.gate_proj(x_btd), self.up_proj(x_btd), 0)
         out_btd: Tensor = self.down_proj(h_btf)
         return out_btd
@@ -70,6 +93,18 @@ class FeedForward(nn.Module):
         up_fd = self.up_proj.weight.narrow(0, start, count)
         h_btf = self._combine(F.linear(x_btd, gate_fd), F.linear(x_btd, up_fd), start)
         return F.linear(h_btf, self.down_proj.weight.narrow(1, start, count))
+
+    def run_prefix(self, x_btd: Tensor, width: int) -> Tensor:
+        """Apply the first `width` neurons, frozen or not."""
+        trained = self.width if self.frozen_3fd is None else len(self.gate_proj.weight)
+        if width < trained:
+            return self.run_neurons(x_btd, 0, width)
+        if self.frozen_3fd is None:
+            return self.run_all(x_btd)
+        frozen_3fd = self.frozen_3fd[:, : width - trained].to(product_type(x_btd))
+        gate_fd, up_fd, down_fd = frozen_3fd.unbind()
+        h_btf = self._combine(F.linear(x_btd, gate_fd), F.linear(x_btd, up_fd), trained)
+        return self.run_all(x_btd) + h_btf @ down_fd
 
     def _combine(self, gate_btf: Tensor, up_btf: Tensor, _start: int) -> Tensor:
         return self._activate(gate_btf) * up_btf
@@ -98,9 +133,7 @@ class PrefixView:
     width: int
 
     def run(self, ffn: FeedForward, x_btd: Tensor) -> Tensor:
-        if self.width == ffn.width:
-            return ffn.run_all(x_btd)
-        return ffn.run_neurons(x_btd, 0, self.width)
+        return ffn.run_prefix(x_btd, self.width)
 
 
 @dataclass(frozen=True, slots=True)

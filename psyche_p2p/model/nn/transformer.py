@@ -22,7 +22,7 @@ from torch.autograd.graph import save_on_cpu
 from torch.utils.checkpoint import checkpoint
 
 from psyche_p2p.common.errors import ModelError
-from psyche_p2p.common.ids import Tier
+from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.config.families import resolve_pretrained
 from psyche_p2p.model.nn.feed_forward import (
@@ -39,7 +39,7 @@ from psyche_p2p.model.nn.moe import MoE
 from psyche_p2p.model.spec.init import initial_values
 from psyche_p2p.model.spec.packing import BEGINS
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.model.spec.tiers import UNIVERSAL, slice_state, tier_width
+from psyche_p2p.model.spec.tiers import UNIVERSAL, helper_width, slice_state, tier_width
 
 
 class RmsNorm(nn.Module):
@@ -175,20 +175,14 @@ class Transformer(nn.Module):
     """A language model that holds the weights of `held_tier` and runs at it or a smaller tier.
 
     `config` always describes the tier-0 model. `suffix_gate` applies to every view from `view_at`.
-    A helper's model has a larger `width` than its tier, and runs all of its neurons unless a view
-    selects fewer.
     """
 
     saves_on_host = False
     """True if the layers' checkpointed inputs wait in host memory for the backward pass."""
 
-    def __init__(
-        self, config: ModelConfig, held_tier: Tier = UNIVERSAL, width: int | None = None
-    ) -> None:
+    def __init__(self, config: ModelConfig, held_tier: Tier = UNIVERSAL) -> None:
         super().__init__()
-        if width is None:
-            width = tier_width(config, held_tier)
-        self.width = width
+        width = tier_width(config, held_tier)
         self.config = config
         self.held_tier = held_tier
         self.suffix_gate: SuffixGate | None = None
@@ -208,12 +202,35 @@ class Transformer(nn.Module):
         layer = self.model.embed_tokens if self.lm_head is None else self.lm_head
         return layer.weight
 
+    def resize(self, tier: Tier, helper: Helper | None = None) -> None:
+        """Give the FFNs the shapes of a tier's or a helper's, in place. Their weights are lost."""
+        self.held_tier = tier
+        width = tier_width(self.config, tier)
+        for module in self.modules():
+            if isinstance(module, FeedForward):
+                module.resize(width, width if helper is None else helper_width(self.config, helper))
+
+    def frozen_weights(self) -> dict[str, Tensor]:
+        """Return the frozen neurons of a helper's model, by the name of their FFN."""
+        ffns = ((name, ffn) for name, ffn in self.named_modules() if isinstance(ffn, FeedForward))
+        return {name: ffn.frozen_3fd for name, ffn in ffns if ffn.frozen_3fd is not None}
+
     @torch.no_grad()
     def load_weights(self, weights: Mapping[str, Tensor]) -> None:
-        """Overwrite the parameters; a helper's model takes the first of the FFN neurons."""
+        """Overwrite the weights. A helper freezes the last neurons, and so can run any tier."""
         for name, parameter in self.named_parameters():
             corner = tuple(slice(size) for size in parameter.shape)
             parameter.copy_(weights[name][corner])
+        self.load_frozen(weights, torch.arange(self.config.intermediate_size))
+
+    @torch.no_grad()
+    def load_frozen(self, weights: Mapping[str, Tensor], places_f: Tensor) -> None:
+        """Overwrite the frozen neurons, if any, with as many from the end of `places_f`."""
+        for name, (gate_fd, up_fd, down_fd) in self.frozen_weights().items():
+            neurons_f = places_f[-len(gate_fd) :]
+            gate_fd.copy_(weights[f"{name}.gate_proj.weight"][neurons_f])
+            up_fd.copy_(weights[f"{name}.up_proj.weight"][neurons_f])
+            down_fd.copy_(weights[f"{name}.down_proj.weight"][:, neurons_f].T)
 
     def view_at(self, tier: Tier) -> FfnView:
         """Return the FFN view that runs this model at `tier`, under its suffix gate if any."""
@@ -250,7 +267,7 @@ class Transformer(nn.Module):
                 f"{length} tokens are more than this model's {self.config.max_seq_len} positions",
                 "shorten the input, or create a model with a larger model.max_seq_len",
             )
-        used = view if view is not None else gated_view(self.width, self.suffix_gate)
+        used = view if view is not None else self.view_at(self.held_tier)
         starts_bt = _find_starts(tokens_bt) if may_be_packed else None
         ids_bt = tokens_bt & (BEGINS - 1)  # `split_tokens` has removed the other marks
         with save_on_cpu() if self.saves_on_host else nullcontext():
@@ -290,13 +307,10 @@ def initial_state(config: ModelConfig, seed: int, held_tier: Tier = UNIVERSAL) -
 
 
 def model_from_state(
-    config: ModelConfig,
-    state: Mapping[str, Tensor],
-    held_tier: Tier = UNIVERSAL,
-    width: int | None = None,
+    config: ModelConfig, state: Mapping[str, Tensor], held_tier: Tier = UNIVERSAL
 ) -> Transformer:
     """Build a model that takes ownership of these tensors; names and shapes must match."""
-    model = empty_model(config, held_tier, width)
+    model = empty_model(config, held_tier)
     require_state({name: parameter.shape for name, parameter in model.named_parameters()}, state)
     model.load_state_dict(dict(state), strict=True, assign=True)
     return model.requires_grad_()
@@ -308,12 +322,10 @@ def unfilled_model(config: ModelConfig, held_tier: Tier) -> Transformer:
     return model_from_state(config, state, held_tier)
 
 
-def empty_model(
-    config: ModelConfig, held_tier: Tier = UNIVERSAL, width: int | None = None
-) -> Transformer:
+def empty_model(config: ModelConfig, held_tier: Tier = UNIVERSAL) -> Transformer:
     """Build the model on the meta device."""
     with torch.device("meta"):
-        return Transformer(config, held_tier, width)
+        return Transformer(config, held_tier)
 
 
 def recompute_activations(model: Transformer) -> None:

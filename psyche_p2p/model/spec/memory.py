@@ -10,10 +10,10 @@ A higher tier is a smaller model. `recomputes` means activation checkpointing.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from psyche_p2p.common.ids import Tier
+from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.config.families import Values, resolve_pretrained
 from psyche_p2p.model.spec.lora import (
@@ -22,7 +22,7 @@ from psyche_p2p.model.spec.lora import (
     without_adapter,
 )
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
-from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
+from psyche_p2p.model.spec.tiers import UNIVERSAL, helper_width, matformer_prefix_dim, tier_width
 
 FLOAT32_PARAMETERS = 4_000_000
 """Models with fewer parameters are computed in float32 on every device."""
@@ -112,25 +112,48 @@ def is_large_matrix(name: str, shape: Sequence[int]) -> bool:
     return len(shape) > 1 and math.prod(shape) > _SMALL_TENSOR and ".lora_" not in name
 
 
-def count_working_bytes(config: RunConfig, tier: Tier = UNIVERSAL, device: Device = CPU) -> int:
+def count_frozen(model: ModelConfig, helper: Helper | None) -> int:
+    """Count the weights that a helper holds in bf16, without gradients or optimizer state."""
+    trained = _list_trained(model, UNIVERSAL, helper)
+    return count_parameters(model) - sum(math.prod(shape) for _, shape in trained)
+
+
+def _list_trained(
+    model: ModelConfig, tier: Tier, helper: Helper | None
+) -> Iterator[tuple[str, Sequence[int]]]:
+    """Yield the name and the shape of each parameter on a trainer's device."""
+    for name, shape in parameter_shapes(model, tier).items():
+        sizes = list(shape)
+        if helper is not None and (dimension := matformer_prefix_dim(name)) is not None:
+            sizes[dimension] = helper_width(model, helper)
+        yield name, sizes
+
+
+def count_working_bytes(
+    config: RunConfig, tier: Tier = UNIVERSAL, device: Device = CPU, helper: Helper | None = None
+) -> int:
     """Count the tensors with which a trainer computes an update on its device."""
-    trained = count_parameters(config.model, tier)
+    frozen = count_frozen(config.model, helper)
+    trained = count_parameters(config.model, tier) - frozen
     floats = 2 * trained  # weights and gradients
     if config.optimizer.traits.has_local_steps:  # the small tensors' momentum and sum of steps
-        floats += 2 * (trained - _count_large(config.model, tier))
-    return floats * FLOAT_BYTES + count_momentum_bytes(config, tier, device)
+        floats += 2 * (trained - _count_large(config.model, tier, helper))
+    momentum = count_momentum_bytes(config, tier, device, helper)
+    return floats * FLOAT_BYTES + frozen * BF16_BYTES + momentum
 
 
-def count_momentum_bytes(config: RunConfig, tier: Tier, device: Device) -> int:
+def count_momentum_bytes(
+    config: RunConfig, tier: Tier, device: Device, helper: Helper | None = None
+) -> int:
     """Count the large matrices' momentum, which a trainer can offload to host memory."""
     if not config.optimizer.traits.has_local_steps:
         return 0
     is_rounded = device.type == "cuda" or device.is_bfloat16
-    return _count_large(config.model, tier) * (BF16_BYTES if is_rounded else FLOAT_BYTES)
+    return _count_large(config.model, tier, helper) * (BF16_BYTES if is_rounded else FLOAT_BYTES)
 
 
-def _count_large(model: ModelConfig, tier: Tier) -> int:
-    shapes = parameter_shapes(model, tier).items()
+def _count_large(model: ModelConfig, tier: Tier, helper: Helper | None) -> int:
+    shapes = _list_trained(model, tier, helper)
     return sum(math.prod(shape) for name, shape in shapes if is_large_matrix(name, shape))
 
 
@@ -156,6 +179,7 @@ def estimate_bytes(
     recomputes: bool = False,
     offloads_momentum: bool = False,
     ranks: int = 1,
+    helper: Helper | None = None,
 ) -> int:
     """Estimate the device memory of a trainer, or of the first of its `ranks`.
 
@@ -163,9 +187,9 @@ def estimate_bytes(
     """
     model = config.model
     if ranks == 1:
-        held = count_working_bytes(config, tier, device)
+        held = count_working_bytes(config, tier, device, helper)
         if offloads_momentum and device.type == "cuda":  # other devices share the host's memory
-            held -= count_momentum_bytes(config, tier, device)
+            held -= count_momentum_bytes(config, tier, device, helper)
     else:
         held = _count_rank_bytes(config, tier, device, ranks)
     fixed = held + estimate_other_bytes(config, tier, device)
@@ -174,10 +198,13 @@ def estimate_bytes(
         # the head's gradient and its scaled copy, which are freed before the optimizer's step
         head = 2 * model.vocab_size * model.hidden_size * FLOAT_BYTES
         fixed += max(head, estimate_table_step_bytes(config))
-    if device.is_bfloat16 and ranks == 1:  # the backward pass needs the rounded weights
+    # The backward pass needs the weights in the compute precision.
+    frozen = count_frozen(model, helper)
+    cast = FLOAT_BYTES * frozen
+    if device.is_bfloat16 and ranks == 1:
         inside = (s for name, s in parameter_shapes(model, tier).items() if INSIDE_BLOCKS in name)
-        rounded = BF16_BYTES * sum(map(math.prod, inside))
-        fixed += rounded // model.num_layers if recomputes else rounded
+        cast = BF16_BYTES * (sum(map(math.prod, inside)) - frozen)
+    fixed += cast // model.num_layers if recomputes else cast
     return fixed + micro_batch * estimate_sample_bytes(config, tier, device, recomputes=recomputes)
 
 

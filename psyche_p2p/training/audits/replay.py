@@ -32,7 +32,6 @@ from psyche_p2p.common.events import AuditOutcome
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.precision import Precision
-from psyche_p2p.model.spec.tiers import as_tier
 from psyche_p2p.objectives.distillation import get_targets
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
@@ -185,7 +184,7 @@ class AuditExecutor:
         loaded = sum(tensor.nbytes for tensor in (*own.model.parameters(), *own.model.buffers()))
         # Our own rounds go on, and need their activations and gradients beside the second model.
         reserved = own.estimate_memory(own.micro_batch) - loaded
-        device = choose_audit_device(*as_tier(own.config, tier, helper), own.device, reserved)
+        device = choose_audit_device(own.config, tier, own.device, reserved)
         producer = PeerId(header.producer or "")
         theirs = replace(own, peer=producer, helper=helper, devices=(device,))
         if device != own.device:  # the host would not survive a GPU's micro-batch

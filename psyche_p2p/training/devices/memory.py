@@ -23,13 +23,15 @@ import torch
 
 from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.common.heap import trim_heap
-from psyche_p2p.common.ids import Tier
+from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import RunConfig
 from psyche_p2p.model.nn.precision import is_bfloat16_fast, is_large
 from psyche_p2p.model.spec.lora import BasePrecision, without_adapter
 from psyche_p2p.model.spec.memory import (
+    BF16_BYTES,
     FLOAT_BYTES,
     Device,
+    count_frozen,
     count_momentum_bytes,
     count_working_bytes,
     estimate_bytes,
@@ -131,7 +133,12 @@ def _overhead_bytes(config: RunConfig) -> int:
 
 
 def require_host_memory(
-    config: RunConfig, tier: Tier, device: torch.device | None, *, offloads_momentum: bool = False
+    config: RunConfig,
+    tier: Tier,
+    device: torch.device | None,
+    *,
+    offloads_momentum: bool = False,
+    helper: Helper | None = None,
 ) -> None:
     """Raise ResourceError if the host lacks what the checks of a training device do not cover.
 
@@ -144,7 +151,7 @@ def require_host_memory(
     if device is None:
         need += count_working_bytes(config, tier)
     elif offloads_momentum:
-        need += count_momentum_bytes(config, tier, plan_for(config, tier, device))
+        need += count_momentum_bytes(config, tier, plan_for(config, tier, device), helper)
     if need > (have := available_bytes(_CPU)):
         raise ResourceError(
             f"this run needs at least {_gigabytes(need)} of host memory for its tensors and "
@@ -214,7 +221,13 @@ def advise_on_memory(config: RunConfig, tier: Tier) -> str:
 
 
 def require_memory(
-    config: RunConfig, tier: Tier, device: torch.device, processes: int = 1, ranks: int = 1
+    config: RunConfig,
+    tier: Tier,
+    device: torch.device,
+    processes: int = 1,
+    ranks: int = 1,
+    *,
+    helper: Helper | None = None,
 ) -> None:
     """Raise ResourceError unless a micro-batch of one sample fits on the device.
 
@@ -223,13 +236,20 @@ def require_memory(
     (lowest tier) that would fit.
     """
 
-    def find_need(tier: Tier) -> int:
+    def find_need(tier: Tier, helper: Helper | None = None) -> int:
         kind = plan_for(config, tier, device)
         return processes * estimate_bytes(
-            config, tier, 1, kind, recomputes=True, offloads_momentum=True, ranks=ranks
+            config,
+            tier,
+            1,
+            kind,
+            recomputes=True,
+            offloads_momentum=True,
+            ranks=ranks,
+            helper=helper,
         )
 
-    need = find_need(tier)
+    need = find_need(tier, helper)
     have = available_bytes(device)
     if need <= have:
         return
@@ -257,18 +277,30 @@ def _is_limited() -> bool:
 
 
 def choose_recomputation(
-    config: RunConfig, tier: Tier, device: torch.device, processes: int = 1, ranks: int = 1
+    config: RunConfig,
+    tier: Tier,
+    device: torch.device,
+    processes: int = 1,
+    ranks: int = 1,
+    *,
+    helper: Helper | None = None,
 ) -> bool:
     """Return whether training all weights needs activation checkpointing, which is slower."""
-    need = processes * estimate_bytes(config, tier, 1, plan_for(config, tier, device), ranks=ranks)
+    need = processes * estimate_bytes(
+        config, tier, 1, plan_for(config, tier, device), ranks=ranks, helper=helper
+    )
     return need > _find_ample_bytes(device)
 
 
-def choose_momentum_offload(config: RunConfig, tier: Tier, device: torch.device) -> bool:
+def choose_momentum_offload(
+    config: RunConfig, tier: Tier, device: torch.device, helper: Helper | None = None
+) -> bool:
     """Return whether Muon's momentum must be in host memory, which makes local steps slower."""
     if device.type != "cuda" or not config.optimizer.traits.has_local_steps:
         return False
-    need = estimate_bytes(config, tier, 1, plan_for(config, tier, device), recomputes=True)
+    need = estimate_bytes(
+        config, tier, 1, plan_for(config, tier, device), recomputes=True, helper=helper
+    )
     return need > _UNFRAGMENTED_SHARE * available_bytes(device)
 
 
@@ -336,6 +368,7 @@ def largest_micro_batch(
     ranks: int = 1,
     *,
     recomputes: bool = False,
+    helper: Helper | None = None,
 ) -> int:
     """Halve `batch` until it fits beside the optimizer state; the model is already loaded.
 
@@ -351,10 +384,13 @@ def largest_micro_batch(
     allocated = 0 if device.type == "cuda" else estimate_process_bytes(config.model)
     if ranks == 1:
         allocated += count_parameters(config.model, tier) * FLOAT_BYTES
+        allocated -= count_frozen(config.model, helper) * (FLOAT_BYTES - BF16_BYTES)
     is_frugal = recomputes and device.type != "cpu"
 
     def fits(size: int) -> bool:
-        need = estimate_bytes(config, tier, size, kind, recomputes=is_frugal, ranks=ranks)
+        need = estimate_bytes(
+            config, tier, size, kind, recomputes=is_frugal, ranks=ranks, helper=helper
+        )
         is_allowed = device.type == "cuda" or need * processes <= _allowance.limit_bytes
         return is_allowed and need - allocated <= usable
 

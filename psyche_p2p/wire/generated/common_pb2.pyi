@@ -13,9 +13,7 @@ class BatchInterval(_message.Message):
     def __init__(self, start: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...
 
 class Helper(_message.Message):
-    __slots__ = ("tier", "percent")
-    TIER_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("percent",)
     PERCENT_FIELD_NUMBER: _ClassVar[int]
-    tier: int
     percent: int
-    def __init__(self, tier: _Optional[int] = ..., percent: _Optional[int] = ...) -> None: ...
+    def __init__(self, percent: _Optional[int] = ...) -> None: ...

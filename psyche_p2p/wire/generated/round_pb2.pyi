@@ -134,18 +134,20 @@ class SumAttestation(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., sums: _Optional[_Iterable[_Union[ShardSum, _Mapping]]] = ..., faulty: _Optional[bytes] = ..., time_ms: _Optional[int] = ...) -> None: ...
 
 class Verdict(_message.Message):
-    __slots__ = ("peer", "round", "tier", "student", "is_failed")
+    __slots__ = ("peer", "round", "tier", "student", "is_failed", "helper")
     PEER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     STUDENT_FIELD_NUMBER: _ClassVar[int]
     IS_FAILED_FIELD_NUMBER: _ClassVar[int]
+    HELPER_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     round: int
     tier: int
     student: bytes
     is_failed: bool
-    def __init__(self, peer: _Optional[bytes] = ..., round: _Optional[int] = ..., tier: _Optional[int] = ..., student: _Optional[bytes] = ..., is_failed: _Optional[bool] = ...) -> None: ...
+    helper: _common_pb2.Helper
+    def __init__(self, peer: _Optional[bytes] = ..., round: _Optional[int] = ..., tier: _Optional[int] = ..., student: _Optional[bytes] = ..., is_failed: _Optional[bool] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ...) -> None: ...
 
 class Difference(_message.Message):
     __slots__ = ("peer", "round", "distance")

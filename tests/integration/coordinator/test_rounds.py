@@ -43,10 +43,10 @@ def test_points_follow_samples_and_tier_and_attestations() -> None:
     world.run_until(Phase.TRAIN, rounds=1)
     rules = world.state.rules
     for index, join in joins.items():
-        expected = contribution_points(rules, 6, join.tier) + 4
+        expected = contribution_points(rules, 6, join) + 4
         assert points_of(world, identity(index).peer_id) == expected
-    assert contribution_points(rules, 6, make_join().tier) > contribution_points(
-        rules, 6, make_join(tier=2).tier
+    assert contribution_points(rules, 6, make_join()) > contribution_points(
+        rules, 6, make_join(tier=2)
     )
 
 

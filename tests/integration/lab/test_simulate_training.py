@@ -42,13 +42,14 @@ def test_invalid_options_are_refused(arguments: str) -> None:
 
 
 @pytest.mark.nightly
-def test_only_a_helper_trains_neurons_beyond_its_tier() -> None:
-    setting = replace(make_setting("1+helper", "scratch", 0, 2), batches=(8,))
+def test_a_round_of_a_helper_moves_its_share_of_the_neurons() -> None:
+    setting = replace(make_setting("0", "scratch", 0, 2), helper_percents=(25,))
     name = "model.layers.0.mlp.up_proj.weight"
-    first = setting.make_model().get_parameter(name)[-64:]
-    for percent in (0, 50):
-        model = Simulation(replace(setting, helper_percent=percent)).run()
-        assert torch.allclose(model.get_parameter(name)[-64:], first) is (not percent)
+    simulation = Simulation(setting)
+    next(simulation.train_rounds())
+    first = setting.make_model().get_parameter(name)
+    has_moved_f = ~simulation.load_full_model().get_parameter(name).isclose(first).all(dim=1)
+    assert has_moved_f.float().mean() == 0.25
 
 
 @pytest.mark.nightly

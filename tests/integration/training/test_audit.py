@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config
 
-from psyche_p2p.common.ids import Helper, Tier
+from psyche_p2p.common.ids import Helper
 from psyche_p2p.config import Quantization
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.nn import precision as precisions
@@ -19,6 +19,7 @@ from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.runs.creation.lora_defaults import with_quantization
 from psyche_p2p.training.audits import replay
 from tests.support.model.pretrained_models import make_pretrained_run
+from tests.unit.optim.test_helper import check_gradients
 from tests.unit.training.test_audit import check_interleaving
 
 FP32, BF16 = Participant(), Participant(Precision.BFLOAT16)
@@ -41,9 +42,15 @@ def check(run: AuditedRun, machines: Sequence[Participant], rounds: int = 3) -> 
 @each_optimizer
 def test_helpers(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(precisions, "FLOAT32_PARAMETERS", 0)
-    helpers = (Participant(helper=Helper(Tier(tier), 34)) for tier in (1, 2))
+    helpers = (Participant(helper=Helper(percent)) for percent in (50, 25))
     machines = FP32, BF16, *helpers
     check(AuditedRun(tmp_path, make_config(name), machines), machines)
+
+
+def test_helper_of_a_transformers_model_is_exact(tmp_path: Path) -> None:
+    model = make_pretrained_run(tmp_path, "qwen3").model
+    assert model.architecture == "transformers"
+    check_gradients(model.model_copy(update={"max_tier": 0}))
 
 
 @pytest.mark.ci_cases("adamw")

@@ -164,7 +164,6 @@ def test_stranger_whom_no_voter_can_audit(world: World) -> None:
     ("change", "options", "pattern"),
     [
         ("model.max_tier=0", "--tier 1", r"use (--tier \d)"),
-        ("model.max_tier=1", "--helper-fraction 0.5", r"add (--tier \d)"),
     ],
 )
 def test_option_of_a_joiner(world: World, change: str, options: str, pattern: str) -> None:

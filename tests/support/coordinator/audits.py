@@ -37,7 +37,7 @@ def account_of(world: World, peer: PeerId) -> Account:
 def convict(world: World, peer: PeerId, index: int | None = None) -> State:
     """Have the judges fail a round of this peer, by default the last, until it is convicted."""
     index = world.state.closed_count - 1 if index is None else index
-    for judge in sorted(list_judges(world.state, peer, Tier(0))):
+    for judge in sorted(list_judges(world.state, peer, make_verdict(peer, index))):
         record(world, [judge], make_verdict(peer, index, is_failed=True))
         if account_of(world, peer).failed_round is not None:
             return world.state

@@ -138,7 +138,7 @@ def _run(world: World, cheat: PeerId | None = None) -> dict[str, Any]:
     while world.state.phase is not Phase.FINISHED:
         if cheat and world.state.closed_count == 3:
             verdict = make_verdict(cheat, 2, tier=2, is_failed=True)
-            record(world, sorted(list_judges(world.state, cheat, verdict.tier))[:3], verdict)
+            record(world, sorted(list_judges(world.state, cheat, verdict))[:3], verdict)
             cheat = None
         else:
             world.step()

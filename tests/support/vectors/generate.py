@@ -21,6 +21,7 @@ from psyche_p2p.common.ids import (
     BlockHash,
     EpochIndex,
     Height,
+    Helper,
     ParamRoot,
     RoundIndex,
     RunId,
@@ -109,7 +110,7 @@ def _messages() -> list[Any]:
         wire.Vote(Height(9), View(0), wire.VoteStep.PRECOMMIT, block_hash),
         wire.Vote(Height(9), View(1), wire.VoteStep.PREVOTE, None),
         wire.Withdraw(EpochIndex(2), "going home", 1_700_000_000_000),
-        wire.Verdict(trainer, RoundIndex(288), Tier(0)),
+        wire.Verdict(trainer, RoundIndex(288), Tier(0), helper=Helper(25)),
         wire.Verdict(trainer, RoundIndex(288), Tier(1), student, is_failed=True),
     ]
 

@@ -150,7 +150,7 @@ def test_another_tiers_tensors_are_refused() -> None:
 
 
 def test_helper_mode_must_be_that_of_the_slot() -> None:
-    helper = Helper(Tier(1), 50)
+    helper = Helper(50)
     plain, helped = make_update(), make_update(origin=replace(ORIGIN, helper=helper))
     assert not flaws(helped.to_bytes(), replace(expect(helped), helper=helper))
     assert "expected None" in details(helped.to_bytes(), expect(plain))

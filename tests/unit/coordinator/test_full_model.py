@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from psyche_p2p.common.errors import Rejected
-from psyche_p2p.common.ids import Helper, Tier
+from psyche_p2p.common.ids import Helper
 from psyche_p2p.coordinator import UNHELD, ready_statement
 from psyche_p2p.coordinator.final_roots import make_close_epoch
 from psyche_p2p.coordinator.membership import with_accounts
@@ -78,7 +78,7 @@ def expect_pause(world: World) -> None:
     assert world.state.param_root != UNHELD
 
 
-@pytest.mark.parametrize("helper", [None, Helper(Tier(1), 50)], ids=["tier 0", "helper mode"])
+@pytest.mark.parametrize("helper", [None, Helper(50)], ids=["tier 0", "helper mode"])
 def test_no_block_can_close_the_epoch_until_the_holder_returns(helper: Helper | None) -> None:
     world = start(0, 1, 1, helper=helper)
     leave(world, FOUNDER)

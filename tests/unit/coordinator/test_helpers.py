@@ -8,10 +8,12 @@ import pytest
 
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import Helper, Tier
+from psyche_p2p.coordinator.audits import list_judges
 from psyche_p2p.coordinator.epochs import ready_statement
 from psyche_p2p.coordinator.membership import contribution_points
 from psyche_p2p.wire.commands import Enter, PeerSignature
 from psyche_p2p.wire.messages import Phase
+from tests.support.coordinator.audits import account_of, make_verdict, record
 from tests.support.coordinator.closing import points_of
 from tests.support.coordinator.invited import withdraw
 from tests.support.coordinator.world import (
@@ -22,7 +24,7 @@ from tests.support.coordinator.world import (
     make_open_config,
 )
 
-HELPER = Helper(Tier(1), 50)
+HELPER = Helper(50)
 
 
 def start_with_helper() -> World:
@@ -32,16 +34,20 @@ def start_with_helper() -> World:
     return world
 
 
-def test_helper_gets_a_slot_of_tier_0_and_the_points_of_its_prefix() -> None:
+def test_helper_gets_a_slot_of_tier_0_and_the_points_of_its_flops() -> None:
     world, peer = start_with_helper(), identity(1).peer_id
     (slot,) = (slot for slot in world.state.open_rounds[0].slots if slot.trainer == peer)
     assert (slot.tier, slot.helper) == (0, HELPER)
-    full, own = (contribution_points(world.state.rules, 6, Tier(tier)) for tier in (0, 1))
+    rules = world.state.rules
+    # Against a half-width slice, it has two of the three matmuls of each further neuron.
+    full_flops, slice_flops = rules.count_flops(Tier(0)), rules.count_flops(Tier(1))
+    assert 3 * (rules.count_flops(Tier(0), HELPER) - slice_flops) == 2 * (full_flops - slice_flops)
+    full, own = (contribution_points(rules, 6, work) for work in (make_join(), slot))
     assert points_of(world, identity(2).peer_id) - points_of(world, peer) == full - own > 0
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("helper", [HELPER, None, Helper(Tier(1), 51)])
+@pytest.mark.parametrize("helper", [HELPER, None, Helper(51)])
 def test_helper_returns_to_an_open_slot_only_in_the_same_mode(helper: Helper | None) -> None:
     world, peer = start_with_helper(), identity(1)
     withdraw(world, peer)
@@ -57,9 +63,45 @@ def test_helper_returns_to_an_open_slot_only_in_the_same_mode(helper: Helper | N
         world.decide(enter)
 
 
-@pytest.mark.parametrize(("tier", "helper"), [(1, HELPER), (0, Helper(Tier(7), 50))])
-def test_helper_must_hold_tier_0_and_train_a_tier_of_the_run(tier: int, helper: Helper) -> None:
-    world = start_with_helper()
-    join = replace(make_join(tier=tier, nonce=world.clock_ms), helper=helper)
+@pytest.mark.parametrize(("tier", "has_gate"), [(1, False), (0, True)])
+def test_helper_whose_work_no_peer_could_replay_is_refused(tier: int, has_gate: bool) -> None:
+    config = make_open_config(distillation={"suffix_gate": {"enabled": has_gate}})
+    world = World.start(config, {number: make_join() for number in range(1, 5)})
+    join = replace(make_join(tier=tier, nonce=world.clock_ms), helper=HELPER)
     with pytest.raises(Rejected, match="a helper holds tier 0"):
         world.decide(admit(identity(9), join, world.run_id))
+
+
+def test_judges_are_the_voters_that_can_replay_the_work() -> None:
+    full, half, quarter, tier_1, tier_2 = range(1, 6)
+    joins = {
+        full: make_join(),
+        half: replace(make_join(), helper=HELPER),
+        quarter: replace(make_join(), helper=Helper(25)),
+        tier_1: make_join(tier=1),
+        tier_2: make_join(tier=2),
+    }
+    world = World.start(make_open_config(), joins)
+    world.run_until(Phase.TRAIN)
+    expected = {
+        full: (),
+        half: (full,),
+        quarter: (full, half),
+        tier_1: (full, half),
+        tier_2: (full, half, quarter, tier_1),
+    }
+    for number, judges in expected.items():
+        found = list_judges(world.state, identity(number).peer_id, joins[number])
+        assert found == {identity(judge).peer_id for judge in judges}
+
+
+@pytest.mark.parametrize("named", [None, Helper(51)])
+def test_a_colluder_cannot_become_the_only_judge_by_naming_wider_work(named: Helper | None) -> None:
+    joins = {n: replace(make_join(), helper=None if n == 1 else HELPER) for n in range(1, 5)}
+    world = World.start(make_open_config(committee={"audit_fraction": 0.05}), joins)
+    world.run_until(Phase.TRAIN, rounds=1)
+    colluder, cheater = identity(1).peer_id, identity(2).peer_id
+    with pytest.raises(Rejected, match="never trained that much"):
+        record(world, [colluder], replace(make_verdict(cheater, 0), helper=named))
+    record(world, [colluder], replace(make_verdict(cheater, 0), helper=HELPER))
+    assert not account_of(world, cheater).is_proven

@@ -79,8 +79,8 @@ class Harness:
         self.fetched: list[tuple[str, int]] = []
         self.dispatched: list[Input | events.Event] = []
         fake: Any = self
-        tier = Tier(tiers[0])
-        self.auditor = Auditor(self, fake, tier, self._find, fake, self.dispatched.append)
+        self.workload = joins[1]
+        self.auditor = Auditor(self, fake, self._find, fake, self.dispatched.append)
 
     def close_rounds(self, count: int) -> None:
         until = self.world.state.closed_count + count

@@ -70,8 +70,8 @@ class Harness(RoundHistory):
 
 
 def test_samples_are_divided_by_batch_among_the_trainers_that_run_the_tier() -> None:
-    helper = replace(slot(STRANGER, 4), helper=Helper(Tier(1), 50))
-    slots = (slot(OTHER, 3), slot(ME, 1), helper)
+    helper = replace(slot(OTHER, 3), helper=Helper(50))
+    slots = (helper, slot(ME, 1), replace(slot(STRANGER, 4), tier=Tier(1)))
     assert divide_heldout(slots, Tier(0), 8) == {ME: BatchInterval(0, 2), OTHER: THEIRS}
     assert [share.size for share in divide_heldout(slots, Tier(1), 8).values()] == [1, 3, 4]
     assert divide_heldout(slots, Tier(0), 1) == {OTHER: BatchInterval(0, 1)}

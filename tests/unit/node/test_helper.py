@@ -16,17 +16,17 @@ from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.node.jobs import local_model
 from tests.support.node.builders import NANO, make_config, options_of
 
-HELPER = Helper(Tier(1), 50)
+HELPER = Helper(50)
 
 
 @pytest.mark.parametrize(
     ("arguments", "cause"),
     [
-        ("1.5 --tier 1", "not between 0 and 1"),
-        ("-0.1 --tier 1", "not between 0 and 1"),
-        ("nan --tier 1", "not between 0 and 1"),
-        ("0.5", "tier 0 trains the whole FFN"),
-        ("0.5 --tier 1 --device cpu,cpu", "one device"),
+        ("1.5", "not between 0 and 1"),
+        ("-0.1", "not between 0 and 1"),
+        ("nan", "not between 0 and 1"),
+        ("0.5 --tier 1", "needs the full model"),
+        ("0.5 --device cpu,cpu", "one device"),
     ],
 )
 def test_impossible_helper_is_refused_with_a_remedy(
@@ -41,7 +41,7 @@ def test_impossible_helper_is_refused_with_a_remedy(
 @pytest.mark.parametrize(
     ("held", "has_gate", "cause"), [(0, False, ""), (1, False, "sliced"), (0, True, "suffix gate")]
 )
-def test_helper_falls_back_to_its_tier_with_a_warning(
+def test_helper_falls_back_to_the_checkpoints_tier_with_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, held: Tier, has_gate: bool, cause: str
 ) -> None:
     monkeypatch.setattr(local_model, "_log", log := Mock())
@@ -49,6 +49,6 @@ def test_helper_falls_back_to_its_tier_with_a_warning(
     write_checkpoint(tmp_path / "c", config.model, initial_state(config.model, 0, held), held)
     options = options_of(tmp_path, tier=0, helper=HELPER, checkpoint=tmp_path / "c")
     settled = local_model.settle_helper(config, options)
-    assert (settled.tier, settled.helper) == ((1, None) if cause else (0, HELPER))
+    assert (settled.tier, settled.helper) == ((held, None) if cause else (0, HELPER))
     assert log.warning.called == bool(cause)
     assert cause in str(log.warning.call_args)

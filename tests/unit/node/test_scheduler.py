@@ -45,7 +45,7 @@ from psyche_p2p.wire import Commitment, SignedCommitment, Verdict
 from psyche_p2p.wire.records import ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.coordinator.closing import head, in_training
-from tests.support.coordinator.world import make_config, param_roots
+from tests.support.coordinator.world import make_config, make_join, param_roots
 from tests.support.training.messages import make_ready
 
 CONFIG = make_config(run={"total_rounds": 100})
@@ -95,6 +95,7 @@ class Harness:
         self._applied = 0
         checkpoints = Checkpoints(folder, CONFIG, Tier(0), self.history, BlobHash(bytes(32)))
         self.peer = me = max(member.peer for member in self.world.state.members)  # the last sample
+        self.workload = make_join()
         evaluator = Evaluator(
             CONFIG, me, Tier(0), heldout, self.history, checkpoints, self.dispatched.append
         )

@@ -80,6 +80,13 @@ def test_untrusted_updates_stay_below_a_third_of_members_and_weight(
     assert compute_mean(*updates)[HEAD] == pytest.approx(expected)
 
 
+def test_untrusted_helpers_with_disjoint_blocks_stay_below_a_third_of_shared_parameters() -> None:
+    trusted = [constant(0)] * 3
+    blocks = [(range(start, start + 10),) for start in range(0, 40, 10)]
+    helpers = [constant(1, neurons=block, is_trusted=False) for block in blocks]
+    assert (compute_mean(*trusted, *helpers)[HEAD] == 1 / 4).all()
+
+
 def test_untrusted_update_is_left_out_where_few_trusted_peers_hold_its_neurons() -> None:
     trusted = [constant(0), *(constant(0, tier=2) for _ in range(5))]
     assert not compute_mean(*trusted, constant(1, is_trusted=False))[HEAD].any()

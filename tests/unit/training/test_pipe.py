@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.common.ids import MAX_TIER, BatchInterval, Helper
+from psyche_p2p.common.ids import BatchInterval, Helper
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.training.ipc.pipe import MessagePipe, PipeError, decode_message, encode_message
 
@@ -31,7 +31,7 @@ def any_value_of(hint: Any) -> st.SearchStrategy[Any]:
     if hint is BatchInterval:
         return st.builds(BatchInterval, st.integers(0, 9), st.integers(min_value=10))
     if hint is Helper:
-        return st.builds(Helper, st.integers(1, MAX_TIER), st.integers(1, 100))
+        return st.builds(Helper, st.integers(1, 99))
     if type(None) in arguments:
         return st.one_of(*map(any_value_of, arguments))
     if Ellipsis in arguments:

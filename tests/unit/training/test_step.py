@@ -88,7 +88,7 @@ def test_joiner_makes_the_update_of_a_trainer_that_trained_all_rounds(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("tier", "helper", "shards"), [(0, None, 1), (1, None, 3), (0, Helper(Tier(1), 50), 1)]
+    ("tier", "helper", "shards"), [(0, None, 1), (1, None, 3), (0, Helper(50), 1)]
 )
 def test_look_ahead_of_a_lone_trainer_equals_applying_its_update(
     tmp_path: Path, tier: int, helper: Helper | None, shards: int
@@ -115,7 +115,7 @@ def test_tiers_and_a_helper_learn_with_valid_updates_and_agree(
     config = make_config(optimizer, WIDE)
     assert not all(stripe.count_blocks(2) for stripe in list_stripes(config.model))
     trainers = [open_trainer(tmp_path, config, tier) for tier in (0, 1, 2)]
-    trainers.append(open_trainer(tmp_path, config, helper=Helper(Tier(2), 25)))
+    trainers.append(open_trainer(tmp_path, config, helper=Helper(25)))
     store, losses = trainers[0]._state.store, []
     for index, bits in enumerate((8, 4, 2, 1, 3)):
         commands = [make_command(config, index, place, bits=bits) for place in range(4)]

@@ -68,8 +68,8 @@ _PROMPT = "The people of the "
     "--helper-fractions",
     default="",
     callback=parse_fractions,
-    help="For each trainer, the fraction of the FFN neurons beyond its tier that it trains as "
-    "well, such as 0,0.5,0.5.",
+    help="For each trainer, the fraction of each FFN that it trains as a helper, or 0, such as "
+    "0,0.5,0.25. A helper needs tier 0.",
 )
 @config_option(None)
 @click.option(

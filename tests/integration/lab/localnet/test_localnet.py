@@ -121,7 +121,7 @@ def test_peer_command_lines(tmp_path: Path) -> None:
     work = tmp_path / "work"
     arguments = ["--tiers", "0,2", "--witnesses", "1", "--authority", "--seed", "7"]
     arguments += ["--exit-after-rounds", "3", "--set", "optimizer.bits=2"]
-    arguments += ["--helper-fractions", "0,0.5"]
+    arguments += ["--helper-fractions", "0.5,0"]
     until_all_started = {"0": {"hold_at": 0, "until_launches": 3}}
     result, outcome = localnet(
         tmp_path, *arguments, "--keep", str(work), misfortunes=until_all_started
@@ -140,7 +140,7 @@ def test_peer_command_lines(tmp_path: Path) -> None:
     assert "--bootstrap" not in given[0]
     assert given[0]["--run-file"] == str(work / "run.toml")
     assert [each.get("--tier") for each in given] == ["0", "2", None]
-    assert [each.get("--helper-fraction") for each in given] == ["0.0", "0.5", None]
+    assert [each.get("--helper-fraction") for each in given] == ["0.5", "0.0", None]
     for each in given[1:]:
         assert each["--bootstrap"] == f"/ip4/127.0.0.1/tcp/4001/p2p/{first}"
         assert each["--run"] == run_id(config).hex()
@@ -322,9 +322,9 @@ def test_behind_slow_links_peers_listen_where_others_see_them(tmp_path: Path) ->
         (["--synergy-ramp-rounds", "5"], 3, "set both synergy keys or neither"),
         (["--synergy-phase-a-rounds", "5"], 3, "set both synergy keys or neither"),
         (["--helper-fractions", "0,0.5"], 3, "has 2 numbers, for 3 trainers"),
-        (["--helper-fractions", "0.5,0,0"], 3, "tier 0 trains the whole FFN already"),
+        (["--helper-fractions", "0,0.5", "--tiers", "0,1"], 3, "needs the full model"),
         (["--helper-fractions", "0,0,2"], 2, "not in the range"),
-        (["--helper-fractions", "0,0,1", "--set", "distillation.enabled=true"], 3, "no helpers"),
+        (["--helper-fractions", "0.5,0,0", "--set", "distillation.enabled=true"], 3, "no helpers"),
         (["--cheater", "silent"], 2, "not one of 'negated', 'constant-push', 'other-text'"),
         (["--cheater=negated", "--kill-every=9"], 3, "leave out --kill-every"),
         (["--cheater=negated", "--exit-after-s=9"], 3, "leave out --exit-after-s"),

@@ -17,7 +17,7 @@ from lab.trainer.audited_run import make_config, make_setup
 from lab.trainer.commands import make_train
 
 import psyche_p2p
-from psyche_p2p.common.ids import EpochIndex, Helper, Tier
+from psyche_p2p.common.ids import EpochIndex, Helper
 from psyche_p2p.config import LoRAConfig, Quantization, RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits, needs_targets
@@ -239,7 +239,7 @@ SCENES = {
     "muloco": Scene(built_in("muloco")),
     "32-local-steps": Scene(built_in("muloco", 32)),
     "tiers": Scene(built_in("muloco"), third={"tier": 1}),
-    "helper": Scene(built_in("adamw"), third={"helper": Helper(Tier(1), 50)}),
+    "helper": Scene(built_in("adamw"), third={"helper": Helper(50)}),
     "moe": Scene(built_in("adamw", model=_EXPERTS), outcomes=_ROUTED),
     "distillation": Scene(built_in("adamw", distillation=DISTILLATION), third={"tier": 1}),
     "named-teacher": Scene(taught(), third={}),

@@ -33,7 +33,7 @@ from lab.trainer.audited_run import (
 )
 from lab.trainer.commands import make_train
 from psyche_p2p.common.errors import ExitCode
-from psyche_p2p.common.ids import BatchInterval, Helper, Tier
+from psyche_p2p.common.ids import BatchInterval, Helper
 from psyche_p2p.config import LoRAConfig, ModelConfig, Quantization
 from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
 from psyche_p2p.model.checkpoint.base_model import describe_base
@@ -75,7 +75,7 @@ class _Fleet:
 _FLEETS = {
     "dense": _Fleet((_FP32, _BF16, _BF16), {"model": _TWO_LAYERS}),
     "tiers": _Fleet(
-        (_FP32, replace(_BF16, tier=1), replace(_BF16, helper=Helper(Tier(1), 34))),
+        (_FP32, replace(_BF16, tier=1), replace(_BF16, helper=Helper(34))),
         {"model": _TWO_LAYERS},
     ),
     "lora": _Fleet((_BF16, _BF16, _FP32), has_lora=True),

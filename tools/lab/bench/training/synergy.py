@@ -44,8 +44,6 @@ _EARLIER, _LATER = range(1946), range(1946, 10_000)
 _LEARNING_RATES = {"scratch": 1.2e-2, "pretrained": 3e-3}
 _BATCH, _PRETRAINING_STEPS_A_ROUND = 32, 20
 _PHASE_A_SHARE, _RAMP_SHARE = 0.2, 0.3
-_HELPER_PERCENTS = {1: 50, 2: 34}
-"""By tier: either way a quarter of the full FFN."""
 _OPTIONS = ("", "+gate", "+kd", "+gate+kd", "+helper")
 ARMS = (
     "0",
@@ -70,8 +68,9 @@ def make_setting(arm: str, start: str, seed: int, rounds: int) -> Setting:
         changes["distillation.synergy.phase_a_rounds"] = round(rounds * _PHASE_A_SHARE)
         changes["distillation.synergy.ramp_rounds"] = round(rounds * _RAMP_SHARE)
     setting = _make_run(_LATER, len(tiers), rounds, seed, changes)
-    percent = _HELPER_PERCENTS[max(tiers)] if "helper" in options else 0
-    return replace(setting, tiers=tiers, helper_percent=percent)
+    if "helper" in options:
+        return replace(setting, helper_percents=tuple(100 >> tier if tier else 0 for tier in tiers))
+    return replace(setting, tiers=tiers)
 
 
 def _make_run(years: range, peers: int, rounds: int, seed: int, changes: dict[str, Any]) -> Setting:
