@@ -7,6 +7,7 @@ again on resume.
 
 from __future__ import annotations
 
+import mmap
 import os
 import threading
 from collections.abc import Iterable
@@ -108,6 +109,13 @@ class PartialBlob:
             os.ftruncate(self._bits, len(self._have))
         except OSError as error:
             raise storage_error("cannot resume", self.folder, error) from error
+
+    def map(self) -> mmap.mmap:
+        """Map the data for writing. Raises OSError."""
+        # A full disk would otherwise kill the process at a later write. macOS lacks this call.
+        if (allocate := getattr(os, "posix_fallocate", None)) is not None:
+            allocate(self._data, 0, self.manifest.size_bytes)
+        return mmap.mmap(self._data, 0)
 
     def seal(self) -> None:
         """Fsync the data before it is published; raise StorageError if a chunk is still missing."""

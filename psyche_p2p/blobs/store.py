@@ -16,8 +16,9 @@ from __future__ import annotations
 import math
 import mmap
 import os
+import weakref
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -34,6 +35,7 @@ from psyche_p2p.common.errors import StorageError
 from psyche_p2p.common.files import storage_error, sync_folder, write_atomically
 from psyche_p2p.common.ids import BlobHash, RoundIndex, short_id
 from psyche_p2p.common.log import get_logger
+from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.wire import ChunkManifest, encode
 
 _READ_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW
@@ -137,6 +139,26 @@ class BlobStore:
             raise StorageError(cause, "fetch it first") from error
         except (OSError, ValueError) as error:  # ValueError: the file is empty
             raise storage_error("cannot read", path, error) from error
+
+    def map_temporary(self, size_bytes: int) -> mmap.mmap:
+        """Map a new writable file, which is deleted with the last reference to the mapping.
+
+        It is a partial blob under a random name. So it counts against the budget, is not evicted
+        while it is in use, and is evicted first if this process dies.
+        """
+        manifest = ChunkManifest(size_bytes, (BlobHash(os.urandom(DIGEST_BYTES)),))
+        # One reserve is left for local blobs, and another for the open rounds' downloads.
+        max_bytes = self.max_bytes - 2 * (self.max_bytes // _RESERVE_DIVISOR)
+        self._has_scanned = False  # only a scan checks that
+        partial = self._open(manifest, max_bytes, wait=False)
+        assert partial is not None, "no blob has that name"
+        try:
+            mapped = partial.map()
+        except OSError as error:
+            _discard(partial)
+            raise storage_error("cannot write", partial.data_path, error) from error
+        weakref.finalize(mapped, _discard, partial)
+        return mapped
 
     def manifest(self, blob_hash: BlobHash) -> ChunkManifest:
         """Return the manifest of a complete or partial blob.
@@ -246,6 +268,11 @@ class BlobStore:
             raise damaged_blob(blob_hash)
         write_atomically(self._folders.manifest(blob_hash), encode(manifest))
         return manifest
+
+
+def _discard(partial: PartialBlob) -> None:
+    with partial, suppress(OSError):  # eviction removes what is left
+        partial.remove()
 
 
 def read_manifest(path: Path, blob_hash: BlobHash) -> ChunkManifest | None:

@@ -13,7 +13,7 @@ matrices save memory instead: their sum is (w at the start - w) / lr, and m may 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 import torch
@@ -70,19 +70,26 @@ class WorkingCopy:
             parameter.grad = None
 
     @contextmanager
-    def parked(self) -> Iterator[None]:
-        """Keep an unfinished round in host memory, while another one uses the parameters."""
-        device = next(iter(self._parameters.values())).device
-        weights = {name: p.detach().to("cpu", copy=True) for name, p in self._parameters.items()}
+    def parked(self, copy_to_host: Callable[[Tensors], dict[str, Tensor]]) -> Iterator[None]:
+        """Keep an unfinished round on the host, while another one uses the model.
+
+        The model must have the same shapes afterwards.
+        """
         gradients = {name: p.grad for name, p in self._parameters.items() if p.grad is not None}
         for parameter in self._parameters.values():
             parameter.grad = None
-        _move_all((gradients, self._momentum, self._sums), torch.device("cpu"))
+        tables = (gradients, self._momentum, self._sums)
+        devices = [{name: tensor.device for name, tensor in table.items()} for table in tables]
+        for table in tables:
+            table.update(copy_to_host(table))
+        weights = copy_to_host(self._list_weights())
         yield
-        for name, parameter in self._parameters.items():
-            parameter.grad = None
-            parameter.detach().copy_(weights[name])
-        _move_all((gradients, self._momentum, self._sums), device)
+        for name, weight in self._list_weights().items():
+            weight.grad = None
+            weight.detach().copy_(weights.pop(name))
+        for table, places in zip(tables, devices, strict=True):
+            for name, device in places.items():
+                table[name] = table[name].to(device, copy=True)  # it may be in a file
         for name, gradient in gradients.items():
             self._parameters[name].grad = gradient
 
@@ -144,6 +151,10 @@ class WorkingCopy:
         """Return the part of a replicated tensor that this copy trains."""
         return whole
 
+    def _list_weights(self) -> Tensors:
+        """Return the tensors that `load` overwrites."""
+        return self._parameters
+
     def _allocate(self, name: str, dtype: torch.dtype) -> None:
         """Create a tensor's buffers, for steps that are orthogonalized in `dtype`."""
         parameter = self._parameters[name]
@@ -188,6 +199,9 @@ class HelperCopy(WorkingCopy):
         dimension = matformer_prefix_dim(name)
         return whole if dimension is None else whole.index_select(dimension, self._neurons_f)
 
+    def _list_weights(self) -> Tensors:
+        return {**self._parameters, **self._model.frozen_weights()}
+
     def _widen(self, name: str, part: Tensor) -> Tensor:
         if (dimension := matformer_prefix_dim(name)) is None:
             return part
@@ -207,12 +221,6 @@ def _blend_stored_(gradient: Tensor, stored: Tensor, scale: float) -> None:
     momentum = stored.to(gradient.device).float()
     _blend_([gradient], [momentum], scale)
     stored.copy_(momentum.to(stored.dtype))
-
-
-def _move_all(tables: Iterable[dict[str, Tensor]], device: torch.device) -> None:
-    for table in tables:
-        for name in table:
-            table[name] = table[name].to(device)
 
 
 def _without_idle_experts(gradients: Tensors) -> Tensors:

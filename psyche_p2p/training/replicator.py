@@ -20,7 +20,7 @@ from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.training.devices.memory import available_bytes
+from psyche_p2p.training.devices.memory import has_spare_ram
 from psyche_p2p.training.ipc.messages import (
     Applied,
     Apply,
@@ -49,8 +49,6 @@ from psyche_p2p.wire.requests import ParameterOffer
 
 _MAX_OWN_BYTES = 32 << 20
 """The largest update, at a byte a parameter, that stays in memory for its round's step."""
-_COPY_DIVISOR = 4
-"""A snapshot's copy may take the free memory divided by this: no memory plan provides for it."""
 
 
 class Replicator:
@@ -165,8 +163,7 @@ class Replicator:
         began = time.monotonic()
         state = self._replicated
         tier = Tier(command.tier)
-        room_bytes = available_bytes(torch.device("cpu")) // _COPY_DIVISOR
-        copies = count_state_bytes(state.config, tier) <= room_bytes
+        copies = has_spare_ram(count_state_bytes(state.config, tier))
         seal = prepare_snapshot(state, RoundIndex(command.param_round), tier, copies=copies)
 
         def write() -> None:

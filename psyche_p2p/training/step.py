@@ -86,11 +86,16 @@ def clip_and_quantize(state: ReplicaState, command: Train, update: Tensors) -> l
     return parts
 
 
-def apply_round(state: ReplicaState, closed: ClosedRound, own: Iterable[OwnUpdate] = ()) -> None:
+def apply_round(
+    state: ReplicaState,
+    closed: ClosedRound,
+    own: Iterable[OwnUpdate] = (),
+    is_wanted: Callable[[Stripe], bool] | None = None,
+) -> None:
     """Take a closed round's step on the replicated state; an empty round changes nothing."""
     if (step := find_step(closed)) is not None:
         threads = torch.get_num_threads()
-        means = open_means(state.config, state.store, closed, state.tier, threads, own)
+        means = open_means(state.config, state.store, closed, state.tier, threads, own, is_wanted)
         state.replica.step(means, step, threads)
     state.replica.rounds = closed.round + 1
 

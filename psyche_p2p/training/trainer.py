@@ -146,6 +146,7 @@ class Trainer(Replicator):
         try:
             with translate_out_of_memory(state.config, state.tier):
                 cap_gpu_memory(state.device)  # each time, since other programs come and go
+                state.model.resize(state.tier, state.helper)  # if an audit lacked the memory to
                 yield
         except LossDiverged:
             state.working.release()

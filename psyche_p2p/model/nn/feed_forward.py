@@ -60,8 +60,6 @@ class FeedForward(nn.Module):
 
     def resize(self, width: int, trained: int) -> None:
         """Hold `width` uninitialized neurons, of which all but the first `trained` are frozen."""
-        if (width, trained) == (self.width, len(self.gate_proj.weight)):
-            return
         self.width = width
         self.zero_grad()
         hidden = self.gate_proj.in_features

@@ -179,6 +179,9 @@ class Transformer(nn.Module):
 
     saves_on_host = False
     """True if the layers' checkpointed inputs wait in host memory for the backward pass."""
+    _helper: Helper | None = None
+    _is_torn = False
+    """True if `resize` ran out of memory halfway."""
 
     def __init__(self, config: ModelConfig, held_tier: Tier = UNIVERSAL) -> None:
         super().__init__()
@@ -204,11 +207,16 @@ class Transformer(nn.Module):
 
     def resize(self, tier: Tier, helper: Helper | None = None) -> None:
         """Give the FFNs the shapes of a tier's or a helper's, in place. Their weights are lost."""
+        if (tier, helper) == (self.held_tier, self._helper) and not self._is_torn:
+            return
+        self._is_torn = True
         self.held_tier = tier
+        self._helper = helper
         width = tier_width(self.config, tier)
         for module in self.modules():
             if isinstance(module, FeedForward):
                 module.resize(width, width if helper is None else helper_width(self.config, helper))
+        self._is_torn = False
 
     def frozen_weights(self) -> dict[str, Tensor]:
         """Return the frozen neurons of a helper's model, by the name of their FFN."""

@@ -48,6 +48,9 @@ FLOAT_BYTES = 4
 BF16_BYTES = 2
 _SMALL_TENSOR = 1 << 17
 """The most parameters of a matrix that is not worth the savings of `is_large_matrix`."""
+_SECTIONS = 8
+_MIN_SECTION = 1 << 23
+"""An audit rebuilds an eighth of a model at a time, or this many parameters if that is more."""
 _TABLE_COPIES = 1.5
 """The temporaries of Muon's step on a token table, in fp32 copies of the table. There are three in
 bf16: an iteration's input, its product, and the scaled result.
@@ -236,14 +239,34 @@ def _count_rank_bytes(config: RunConfig, tier: Tier, device: Device, ranks: int)
     return working + (owned * _FSDP_COPIES + 2 * (rest + 2 * layer)) * FLOAT_BYTES
 
 
-def estimate_replay_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
-    """Estimate the host memory of an audit.
+def list_sections(model: ModelConfig, tier: Tier) -> list[dict[str, int]]:
+    """Group the tensors that an audit rebuilds together, and give each one's size."""
+    most = max(_MIN_SECTION, count_parameters(model, tier) // _SECTIONS)
+    sections: list[dict[str, int]] = []
+    room = 0
+    for name, shape in sorted(parameter_shapes(model, tier).items()):  # the order of the stripes
+        size = math.prod(shape)
+        if size > room:
+            sections.append({})
+            room = most
+        sections[-1][name] = size
+        room -= size
+    return sections
 
-    It needs either a second replica or room for a suspended replay's tensors, whichever is larger,
-    and also keeps its first replayed update.
+
+def estimate_replay_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
+    """Estimate the host memory that an audit needs beside its files (`training/audits/spill.py`).
+
+    That is a section of a second replica, or later a replayed update on its way to a file.
     """
-    largest = max(estimate_host_bytes(config, tier), count_working_bytes(config, tier))
-    return largest + count_parameters(config.model, tier) * FLOAT_BYTES
+    count = count_parameters(config.model, tier)
+    largest = max(sum(section.values()) for section in list_sections(config.model, tier))
+    return max(estimate_host_bytes(config, tier) * largest // count, count * FLOAT_BYTES)
+
+
+def count_spilled_bytes(config: RunConfig) -> int:
+    """Count the most that an audit has in files: a paused replay, its start and a first result."""
+    return count_working_bytes(config) + 2 * count_parameters(config.model) * FLOAT_BYTES
 
 
 def estimate_sample_bytes(

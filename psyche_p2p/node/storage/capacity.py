@@ -17,7 +17,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.config.optimizers import estimate_encoded_bits
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.rewinds import MAX_POINTS
-from psyche_p2p.model.spec.memory import FLOAT_BYTES, count_state_bytes
+from psyche_p2p.model.spec.memory import FLOAT_BYTES, count_spilled_bytes, count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 
 KEPT_SNAPSHOTS = 2
@@ -78,7 +78,7 @@ def estimate_written_bytes(config: RunConfig, members: int, bits: float) -> int:
 
 
 def choose_store_bytes(config: RunConfig) -> int:
-    """Size the store for the kept snapshots and updates, with any number of members.
+    """Size the store for the kept snapshots and updates and an audit, with any number of members.
 
     With groups of r reducers, a round takes at most the size of max(2r - 1, 1.5r + 1) updates. A
     run with too few peers for two groups stores all updates. In a larger run a peer stores its own
@@ -92,6 +92,7 @@ def choose_store_bytes(config: RunConfig) -> int:
     round_bytes = round((updates + _AUDITED_UPDATES) * estimate_update_bytes(config))
     snapshots_bytes = (KEPT_SNAPSHOTS + MAX_POINTS) * count_state_bytes(config)
     needed_bytes = snapshots_bytes + rules.intervals.kept_rounds * round_bytes
+    needed_bytes += count_spilled_bytes(config)
     return max(_USUAL_BYTES, needed_bytes, POINTS_SHARE * snapshots_bytes)
 
 

@@ -1,22 +1,33 @@
-"""What an audited round began from: its command, and the weights that the log gives it."""
+"""What an audited round began from: its command, and the weights that the log gives it.
+
+The replicated step is elementwise, so the weights are rebuilt a few tensors at a time, through all
+rounds since the snapshot. Only that section of a second replica is ever in memory.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
-from psyche_p2p.blobs import read_dense, read_layout
+import torch
+
+from psyche_p2p.blobs import BlobView, read_dense, read_layout
+from psyche_p2p.codec import Stripe
 from psyche_p2p.common.errors import StorageError
+from psyche_p2p.model.spec.memory import list_sections
+from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.optim.replica import Replica
+from psyche_p2p.training.audits.spill import allocate_like
 from psyche_p2p.training.ipc.messages import Previous, Train, Work
+from psyche_p2p.training.ipc.rounds import read_update
 from psyche_p2p.training.state import ReplicaState
 from psyche_p2p.training.step import apply_round, find_start
 from psyche_p2p.wire import BlobHeader
 
 
 class PastWeights:
-    """The weights at which some work was computed, rebuilt on the host a round at a time.
+    """The weights at which some work was computed, rebuilt on the host in short steps.
 
     Of the peer's own state, only the store is used, so its rounds can go on meanwhile.
     """
@@ -24,48 +35,60 @@ class PastWeights:
     def __init__(self, own: ReplicaState, work: Work) -> None:
         self.work = work
         self.header = read_header(own, work)
-        self._own = own
-        self._past: ReplicaState | None = None
-        """The state with a replica of its own, which is large, and dropped as soon as possible."""
+        self._steps = _rebuild(own, work, self.header)
         self._weights: Tensors | None = None
 
-    @property
-    def is_rebuilt(self) -> bool:
-        return self._weights is not None
-
-    def advance(self, pause: Callable[[], None] = lambda: None) -> None:
-        """Take the next step of the rebuilding. `pause` is called before a round is applied."""
-        past = self._past
-        rounds = self.header.param_round
-        if past is None:
-            self._past = self._load_snapshot()
-        elif past.replica.rounds == rounds:
-            if self.work.is_targets:  # a teacher does not look ahead
-                self._weights = past.masters
-            else:
-                self._weights = find_start(past, recall_command(past, self.work, self.header))
-            self._past = None
-        else:
-            due = (each for each in self.work.earlier if each.round == past.replica.rounds < rounds)
-            if (closed := next(due, None)) is None:
-                raise StorageError(f"the state after {rounds} rounds cannot be rebuilt here")
-            pause()
-            apply_round(past, closed)
+    def advance(self) -> Tensors | None:
+        """Take the next step, if any is left; return the weights once they are complete."""
+        if self._weights is None:
+            self._weights = next(self._steps)
+        return self._weights
 
     def read(self, pause: Callable[[], None]) -> Tensors:
-        """Finish the rebuilding, and return the weights."""
-        while (weights := self._weights) is None:
-            self.advance(pause)
-        if self._own.config.optimizer.traits.has_local_steps:
-            self._weights = None  # a suspended replay of local steps needs their memory
+        """Finish the rebuilding, with `pause` between its steps, and return the weights."""
+        while (weights := self.advance()) is None:
+            pause()
         return weights
 
-    def _load_snapshot(self) -> ReplicaState:
-        config = self._own.config
-        view = read_layout(self._own.store.read(self.work.snapshot))
-        replica = Replica(config.optimizer, config.model, self.header.tier)
-        replica.load(read_dense(view), view.header.tier, view.header.round)
-        return replace(self._own, tier=self.header.tier, replica=replica)
+
+def _rebuild(own: ReplicaState, work: Work, header: BlobHeader) -> Iterator[Tensors | None]:
+    """Yield None before each step, and at last the weights."""
+    snapshot = read_layout(own.store.read(work.snapshot))
+    shapes = parameter_shapes(own.config.model, header.tier).items()
+    weights = allocate_like(own.store, {name: torch.empty(s, device="meta") for name, s in shapes})
+    for names in list_sections(own.config.model, header.tier):
+        section = {name: weights[name] for name in names}
+        yield from _fill_section(own, work, header, snapshot, section)
+    yield weights
+
+
+def _fill_section(
+    own: ReplicaState, work: Work, header: BlobHeader, snapshot: BlobView, section: Tensors
+) -> Iterator[None]:
+    """Overwrite some tensors with their past weights, and yield before each round is applied."""
+
+    def is_wanted(stripe: Stripe) -> bool:
+        # A round's stripes depend on its shards. What they add beyond the section is ignored.
+        return any(name in section for name in stripe.rows)
+
+    replica = Replica(own.config.optimizer, own.config.model, header.tier)
+    replica.load(read_dense(snapshot), snapshot.header.tier, snapshot.header.round, section)
+    past = replace(own, tier=header.tier, replica=replica)
+    rounds = header.param_round
+    while replica.rounds != rounds:
+        due = (each for each in work.earlier if each.round == replica.rounds < rounds)
+        if (closed := next(due, None)) is None:
+            raise StorageError(f"the state after {rounds} rounds cannot be rebuilt here")
+        yield
+        apply_round(past, closed, is_wanted=is_wanted)
+    start: Tensors = past.masters
+    if not work.is_targets:  # a teacher does not look ahead
+        command = recall_command(past, work, header)
+        if command.previous is not None and command.previous.blob is not None:
+            parts = read_update(own.config, own.store, command.previous.blob)
+            start = find_start(past, command, (part for part in parts if is_wanted(part[0])))
+    for name, weight in section.items():
+        weight.copy_(start[name])
 
 
 def read_header(state: ReplicaState, work: Work) -> BlobHeader:

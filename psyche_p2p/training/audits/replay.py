@@ -6,10 +6,9 @@ own precision. If the result is further than `MIN_LIMIT` from the published one,
     distance = published against the fp32 replay
     limit    = max(MIN_LIMIT, 4 * the bf16 replay against the fp32 one)
 
-A replay runs a few micro-batches at a time, between the peer's own rounds. If the work has the
-auditor's tier, neither peer is a helper, and the auditor has a single device, the work is replayed
-on the auditor's own model, and the unfinished replay waits in host memory during the auditor's own
-rounds. Any other work needs a second model.
+A replay runs a few micro-batches at a time, between the peer's own rounds. It uses the peer's own
+model, resized to the producer's shapes, and waits on the host during those rounds (`spill.py`).
+Only a trainer with several ranks needs a second model.
 """
 
 from __future__ import annotations
@@ -29,17 +28,17 @@ from psyche_p2p.blobs.rollouts import decode_rollouts
 from psyche_p2p.codec import Quantized, Stripe
 from psyche_p2p.common.errors import LocalError, PsycheError, ResourceError, StorageError
 from psyche_p2p.common.events import AuditOutcome
-from psyche_p2p.common.ids import PeerId
+from psyche_p2p.common.ids import PeerId, can_replay
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.distillation import get_targets
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
-from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.training.audits.coroutine import Coroutine
 from psyche_p2p.training.audits.distance import FAR, measure_distance
 from psyche_p2p.training.audits.past import PastWeights, read_header, recall_command
+from psyche_p2p.training.audits.spill import copy_to_host
 from psyche_p2p.training.batches import RoundBatch, read_batch
 from psyche_p2p.training.devices.memory import (
     choose_audit_device,
@@ -59,8 +58,9 @@ from psyche_p2p.training.ipc.messages import (
 )
 from psyche_p2p.training.ipc.rounds import read_update
 from psyche_p2p.training.quantizing import quantize_update
+from psyche_p2p.training.ranks.sharded import ShardedModel
 from psyche_p2p.training.rollouts import compare_margins, make_batch, measure_margins, recall_groups
-from psyche_p2p.training.state import TrainingState, open_beside
+from psyche_p2p.training.state import TrainingState, make_working_copy, open_beside
 from psyche_p2p.training.step import clip, compute_update
 from psyche_p2p.wire import BlobHeader
 
@@ -108,15 +108,14 @@ class AuditExecutor:
         try:
             past = self._take_past(command.work)
             with translate_out_of_memory(own.config, own.tier):
-                while not past.is_rebuilt:
-                    past.advance()
+                while (weights := past.advance()) is None:
                     if self._clock() - began_s >= command.seconds:
                         break
         except PsycheError:  # the replay meets it again, unless it has a verdict before that
             return Rebuilt(is_done=True)
         self._past = past
         seconds = self._clock() - began_s
-        return Rebuilt(past.is_rebuilt, seconds if own.device.type == "cpu" else 0.0)
+        return Rebuilt(weights is not None, seconds if own.device.type == "cpu" else 0.0)
 
     def run(self, command: Reexecute, precision: Precision) -> Reexecuted | Suspended:
         """Run a replay for about `command.seconds`.
@@ -151,6 +150,8 @@ class AuditExecutor:
         finally:
             self._earlier_samples = self.samples
             self._replay = None
+            state.working.release()
+            self._state.model.resize(self._state.tier, self._state.helper)
 
     def _take_past(self, work: Work) -> PastWeights:
         """Return the weights that are being rebuilt for this work, or else begin with them."""
@@ -160,33 +161,29 @@ class AuditExecutor:
             return past
         own = self._state
         past = PastWeights(own, work)  # which frees those of other work
-        tier = past.header.tier
-        # A lower tier is a larger model.
-        if tier < own.tier:
-            raise ResourceError(
-                f"auditing tier {tier} needs a larger sub-model than this peer holds"
-            )
-        require_replay_memory(own.config, tier)
+        if not can_replay(own, past.header):
+            raise ResourceError("this audit needs a larger sub-model than this peer trains")
+        require_replay_memory(own.config, past.header.tier)
         return past
 
     def _open(self, header: BlobHeader) -> TrainingState:
-        """Return a model like that of the work's producer; in a LoRA run, that is our own."""
+        """Return a state whose model is like that of the work's producer."""
         own = self._state
         tier = header.tier
-        helper = header.helper
-        is_plain = helper is None and type(own.working) is WorkingCopy  # no helper, and no ranks
-        if tier == own.tier and is_plain:
+        theirs = replace(own, peer=PeerId(header.producer or ""), tier=tier, helper=header.helper)
+        if not isinstance(own.model, ShardedModel):
             # Our parameters, but a momentum of its own, which must outlast our rounds.
-            parameters = dict(own.model.named_parameters())
-            return replace(own, working=WorkingCopy(parameters, own.config.optimizer.max_grad_norm))
+            own.model.resize(tier, header.helper)
+            working = make_working_copy(own.config, own.model, header.helper, theirs.peer)
+            working.offloads_momentum = own.offloads_momentum
+            return replace(theirs, working=working)
         gc.collect()
         return_freed_memory(own.device)
         loaded = sum(tensor.nbytes for tensor in (*own.model.parameters(), *own.model.buffers()))
         # Our own rounds go on, and need their activations and gradients beside the second model.
         reserved = own.estimate_memory(own.micro_batch) - loaded
         device = choose_audit_device(own.config, tier, own.device, reserved)
-        producer = PeerId(header.producer or "")
-        theirs = replace(own, peer=producer, helper=helper, devices=(device,))
+        theirs = replace(theirs, devices=(device,))
         if device != own.device:  # the host would not survive a GPU's micro-batch
             theirs = replace(theirs, micro_batch=1)
         return open_beside(theirs, tier)
@@ -194,7 +191,7 @@ class AuditExecutor:
     def _pause(self, state: TrainingState) -> None:
         """Suspend the replay if its time is up.
 
-        If the replay uses the peer's own model, its tensors wait in host memory, because the peer's
+        If the replay uses the peer's own model, its tensors wait on the host, because the peer's
         own round overwrites that model meanwhile.
         """
         if not self._call.is_due:
@@ -205,8 +202,13 @@ class AuditExecutor:
         gate = state.model.suffix_gate
         # `fit_memory` would retry after a library's out-of-memory error, but part of the replay's
         # tensors may be on the host by then. A ResourceError ends the replay instead.
-        with translate_out_of_memory(state.config, state.tier), state.working.parked():
+        with (
+            translate_out_of_memory(state.config, state.tier),
+            state.working.parked(partial(copy_to_host, state.store)),
+        ):
+            state.model.resize(self._state.tier, self._state.helper)
             self._call.suspend()
+            state.model.resize(state.tier, state.helper)
         state.model.suffix_gate = gate
 
 
@@ -297,7 +299,7 @@ class Replay:
             _, update = compute_update(
                 state, command, gradients, lambda: RoundBatch(batch), self._read_weights
             )
-            return {name: tensor.cpu() for name, tensor in clip(state, command, update).items()}
+            return copy_to_host(state.store, clip(state, command, update))
 
         def measure(theirs: Tensors | None, ours: Tensors) -> float:
             parts: Iterable[tuple[Stripe, Quantized]]

@@ -60,6 +60,8 @@ _UNFRAGMENTED_SHARE = 0.95
 """The fraction of a GPU's free memory beyond which a plan offloads the momentum. Nothing else could
 shrink later if the allocator's fragments took the rest.
 """
+_SPARE_SHARE = 0.25
+"""The fraction of the free RAM that one copy may take. The peer's next round needs the rest."""
 _SAMPLING_SHARE = 0.9
 """The fraction of a GPU's free memory that sampling uses. A KV cache's size is known exactly."""
 # The options of glibc's mallopt, from <malloc.h>.
@@ -168,6 +170,11 @@ def available_bytes(device: torch.device) -> int:
         allowed = torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory()
         return max(0, min(allowed, _available_host_memory()))
     return _available_host_memory()
+
+
+def has_spare_ram(size_bytes: int) -> bool:
+    """Return whether the host has room for a copy that no memory plan provides for."""
+    return size_bytes <= _SPARE_SHARE * available_bytes(_CPU)
 
 
 def cap_gpu_memory(device: torch.device) -> None:
@@ -333,7 +340,7 @@ def choose_placement(
 
 
 def require_replay_memory(config: RunConfig, tier: Tier) -> None:
-    """Raise ResourceError if the host cannot hold the replicated state of an audited round."""
+    """Raise ResourceError if the host lacks the memory that an audit needs beside its files."""
     need = estimate_replay_bytes(config, tier)
     have = available_bytes(_CPU)
     if need > have:

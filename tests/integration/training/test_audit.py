@@ -129,6 +129,19 @@ def test_suspended_lora_replay_and_the_peers_own_work_do_not_disturb_each_other(
     check_interleaving(AuditedRun(tmp_path, config, (FP32, FP32), samples=4, **places))
 
 
+@pytest.mark.parametrize("helper", [None, Helper(25)], ids=["full", "helper"])
+def test_bf16_momentum_and_derived_update_of_32_local_steps_pass(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, helper: Helper | None
+) -> None:
+    monkeypatch.setattr(precisions, "FLOAT32_PARAMETERS", 0)
+    monkeypatch.setattr("psyche_p2p.model.spec.memory._SMALL_TENSOR", 0)
+    trainer = Participant(Precision.BFLOAT16, helper=helper, noise=2e-4)
+    run = AuditedRun(tmp_path, make_config("muloco", 32), (trainer,), bits=2, samples=32)
+    run.play(2)
+    assert run.audit().outcome == "pass"
+    assert run.audit(0, run.train_on_other_samples(0, 32), tolerance=0.5).outcome == "fail"
+
+
 def test_coarse_bf16_work_of_32_local_steps_passes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

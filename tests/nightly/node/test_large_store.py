@@ -19,6 +19,7 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.coordinator.rewinds import find_first_auditable, find_point
 from psyche_p2p.member.member import MemberCore
+from psyche_p2p.model.spec.memory import count_spilled_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.driver import Driver
 from psyche_p2p.node.jobs.snapshots import read_offers
@@ -49,7 +50,9 @@ class Story:
     def __init__(self, world: World, scaled: Scaled) -> None:
         self.world = world
         self._scaled = scaled
-        self._budget_bytes = round(choose_store_bytes(LLAMA_1B) / scaled.factor)
+        # These peers' audits stay in RAM, so they do not get the room for their files.
+        blobs_bytes = choose_store_bytes(LLAMA_1B) - count_spilled_bytes(LLAMA_1B)
+        self._budget_bytes = round(blobs_bytes / scaled.factor)
         members: list[MemberCore] = []
         self.members = members
 

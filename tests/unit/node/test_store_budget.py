@@ -14,7 +14,7 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.rewinds import find_first_auditable, find_point, note_points
 from psyche_p2p.member.history import RoundHistory
-from psyche_p2p.model.spec.memory import count_state_bytes
+from psyche_p2p.model.spec.memory import count_spilled_bytes, count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.net.download.parameters import ParameterOffers
 from psyche_p2p.node.jobs.snapshots import Snapshots
@@ -41,9 +41,10 @@ _FILE_BYTES = 4096
 """A blob's manifest takes a block of the disk, which is negligible only at the real size."""
 
 
-def test_the_default_budget_is_within_200_gb() -> None:
+def test_the_default_budget_is_within_200_gb_and_25_for_an_audit() -> None:
     assert count_parameters(LLAMA_1B.model) > 1.23e9
-    assert choose_store_bytes(LLAMA_1B) <= 200e9
+    assert choose_store_bytes(LLAMA_1B) - count_spilled_bytes(LLAMA_1B) <= 200e9
+    assert count_spilled_bytes(LLAMA_1B) <= 25e9
 
 
 def download(store: BlobStore, size_bytes: float, seed: int) -> BlobHash:
@@ -69,6 +70,7 @@ def test_a_full_store_keeps_every_point_and_auditable_round(tmp_path: Path, peer
     updates = peers if peers < 8 else 2 + (peers - 1) / (peers // 4) + 0.1
     snapshot_bytes = count_state_bytes(LLAMA_1B) // _SCALE
     rounds: list[BlobHash] = []
+    _paused_audit = store.map_temporary(count_spilled_bytes(LLAMA_1B) // _SCALE)
     for count in map(RoundIndex, range(130)):
         state = note_points(replace(state, next_round=count, param_round=count))
         points = {point.round for point in state.rewind_points}
@@ -82,4 +84,4 @@ def test_a_full_store_keeps_every_point_and_auditable_round(tmp_path: Path, peer
         first = find_point(state, find_first_auditable(state)).round
         assert all(map(store.has, rounds[first:]))
     assert not store.has(rounds[0]), "the store has filled"
-    assert store.measure_bytes() * _SCALE <= 200e9
+    assert store.measure_bytes() * _SCALE <= 225e9

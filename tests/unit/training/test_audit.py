@@ -21,18 +21,20 @@ from psyche_p2p.annotators.targets import make_targets
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.codec import Quantized
 from psyche_p2p.common.errors import LocalError, ResourceError, StorageError
-from psyche_p2p.common.ids import BatchInterval, RoundIndex
+from psyche_p2p.common.ids import BatchInterval, Helper, RoundIndex
 from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import Transformer, initial_model
+from psyche_p2p.model.spec import memory as estimates
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.training import gradients
-from psyche_p2p.training.audits import replay
+from psyche_p2p.training.audits import replay, spill
 from psyche_p2p.training.audits.distance import measure_distance
+from psyche_p2p.training.audits.past import PastWeights
 from psyche_p2p.training.audits.replay import MIN_LIMIT, AuditExecutor
 from psyche_p2p.training.devices import memory
 from psyche_p2p.training.ipc.messages import (
@@ -48,7 +50,7 @@ from psyche_p2p.training.ipc.messages import (
 )
 from psyche_p2p.training.ipc.rounds import make_commitment, read_update
 from psyche_p2p.training.quantizing import quantize_update
-from psyche_p2p.training.state import open_beside
+from psyche_p2p.training.step import find_start
 from psyche_p2p.training.targets_io import seal_targets
 
 pytestmark = pytest.mark.slow
@@ -80,7 +82,7 @@ def judge_forgery(
 
 
 def test_later_audits_read_only_the_audited_samples(tmp_path: Path) -> None:
-    """The token frequencies are counted once, also where the replay has a model of its own."""
+    """The token frequencies are counted once, also where the replay is of another tier."""
     run = AuditedRun(tmp_path, make_config("muloco"), (FP32, Participant(tier=1)))
     run.play()
     run.audit()
@@ -172,7 +174,7 @@ def test_auditor_abstains_without_the_tier_the_memory_or_the_rounds(tmp_path: Pa
     run = AuditedRun(tmp_path, make_config("muloco"))
     run.play(2)
     work, smaller = run.describe(0), AuditExecutor(run.open_state(Participant(tier=1), 9))
-    with pytest.raises(ResourceError, match="a larger sub-model than this peer holds"):
+    with pytest.raises(ResourceError, match="a larger sub-model than this peer trains"):
         replay_in_turns(smaller, work)
     with patch.object(memory, "available_bytes", lambda _: 0), pytest.raises(ResourceError):
         run.audit()
@@ -181,12 +183,20 @@ def test_auditor_abstains_without_the_tier_the_memory_or_the_rounds(tmp_path: Pa
     assert run.audit().outcome == "pass"
 
 
-def test_only_work_of_another_kind_needs_a_second_model(tmp_path: Path) -> None:
-    run = AuditedRun(tmp_path, make_config("adamw"), (BF16, Participant(tier=1)))
-    run.play()
-    with patch.object(replay, "open_beside", wraps=open_beside) as opened:
-        assert (run.audit(0).outcome, opened.call_count) == ("pass", 0)
-        assert (run.audit(1).outcome, opened.call_count) == ("pass", 1)
+@each_optimizer
+@pytest.mark.parametrize("tier", [0, 1])
+def test_weights_rebuilt_in_sections_are_exact_although_the_stripes_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, tier: int
+) -> None:
+    monkeypatch.setattr(estimates, "_MIN_SECTION", 0)
+    run = AuditedRun(tmp_path, make_config(name), (FP32, Participant(tier=1), FP32))
+    state = run.states[tier]
+    assert len(estimates.list_sections(state.config.model, state.tier)) > 3
+    for shard_count in (1, 2, 3, 1, 2, 3, 1):
+        run._shard_count = shard_count
+        run.play()
+        rebuilt = PastWeights(run.states[0], run.describe(tier)).read(lambda: None)
+        torch.testing.assert_close(rebuilt, find_start(state, run.commands[tier]), rtol=0, atol=0)
 
 
 def check_interleaving(run: AuditedRun) -> None:
@@ -225,6 +235,47 @@ def test_suspended_replay_and_the_peers_own_work_do_not_disturb_each_other(
     check_interleaving(AuditedRun(tmp_path, make_config(name, 2), (FP32, BF16), samples=4))
 
 
+@pytest.mark.parametrize(
+    ("producer", "auditor"),
+    [
+        (Participant(tier=1), FP32),
+        (Participant(helper=Helper(50)), FP32),
+        (Participant(helper=Helper(50)), Participant(helper=Helper(50))),
+        (Participant(helper=Helper(25)), Participant(helper=Helper(50))),
+    ],
+    ids=["slice", "helper", "equal-helpers", "unequal-helpers"],
+)
+def test_narrower_work_is_replayed_on_the_own_model_and_waits_in_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, producer: Participant, auditor: Participant
+) -> None:
+    monkeypatch.delattr(replay, "open_beside")
+    monkeypatch.setattr(estimates, "_SMALL_TENSOR", 0)
+    monkeypatch.setattr(spill, "has_spare_ram", lambda size_bytes: not size_bytes)
+    run = AuditedRun(tmp_path, make_config("muloco", 2), (auditor, producer), samples=4)
+    run.play(2)
+    state = run.states[0]
+    audits = AuditExecutor(state)
+    files = []
+
+    def train_meanwhile(_: Suspended | None = None) -> None:
+        files.append(len(state.store.incomplete()))
+        own = run.trainers[0].train(run.commands[0]).commitment.blob_hash
+        assert own == run.describe(0).update.blob_hash
+
+    assert replay_in_turns(audits, run.describe(1), between=train_meanwhile).distance < 0.01
+    train_meanwhile()
+    assert min(files[:-1]) > files[-1] == 0
+    false = run.describe(1, run.train_on_other_samples(1, 4))
+    assert replay_in_turns(audits, false).outcome == "fail"
+    audits.run(Reexecute(false, 0.0, 1), Precision.FLOAT32)
+    audits.abandon()
+    train_meanwhile()
+    assert files[-1] == 0
+    with patch.object(state.store, "max_bytes", 1), pytest.raises(StorageError, match="budget"):
+        replay_in_turns(audits, false)
+    train_meanwhile()
+
+
 @each_optimizer
 def test_replay_of_rebuilt_weights_applies_no_round_and_finds_the_same(
     tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
@@ -236,7 +287,7 @@ def test_replay_of_rebuilt_weights_applies_no_round_and_finds_the_same(
     slices = 1
     while not run.audits.rebuild(Rebuild(run.describe(0), 0.0)).is_done:
         slices += 1
-    assert slices > 2
+    assert slices > 1
     monkeypatch.delattr("psyche_p2p.training.audits.past.apply_round")
     assert run.audit().distance == unprepared.distance > 0
 

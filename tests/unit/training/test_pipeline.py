@@ -151,7 +151,7 @@ def test_snapshot_without_memory_for_a_copy_ends_before_the_next_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     trainer = open_trainer(tmp_path, CONFIG)
-    monkeypatch.setattr(replicator, "available_bytes", lambda _: 0)
+    monkeypatch.setattr(replicator, "has_spare_ram", lambda _: False)
     assert trainer.start_snapshot(Snapshot(0, 0, in_background=True), lambda _: None).done()
 
 

@@ -43,6 +43,12 @@ class GpuTensor(_Untyped):  # type: ignore[misc]
     def __torch_dispatch__(cls, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
         return cls.gpu.run(func, args, kwargs or {})
 
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Make an assignment to `data`, which reaches no operator, replace the values too."""
+        super().__setattr__(name, value)
+        if name == "data":
+            self.inner = value.inner
+
     def tolist(self) -> Any:
         return self.cpu().tolist()
 

@@ -27,6 +27,7 @@ from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn import loss
+from psyche_p2p.model.nn.feed_forward import FeedForward
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
 from psyche_p2p.model.nn.precision import Precision, is_bfloat16_fast
 from psyche_p2p.model.nn.transformer import recompute_activations
@@ -109,7 +110,7 @@ def survive_shrinking_memory(stage: Stage) -> None:
 
 
 def survive_shortage_in_a_pause(stage: Stage) -> None:
-    """A parked replay cannot return, or a second model is in the way of the peer's own round."""
+    """A parked replay cannot return, or the model cannot grow back after a slice's replay."""
     run, meter = built_in("muloco")(stage), stage.meter
     peer, train, capacity = Peer(stage, run), order_training(run[0], 0), meter.capacity_bytes
     work, other = _describe_work(peer), _describe_work(Peer(stage, run, 1, tier=1), peer)
@@ -121,11 +122,17 @@ def survive_shortage_in_a_pause(stage: Stage) -> None:
     with pytest.raises(ResourceError, match=r"^out of memory; close other programs"):
         peer.ask(Reexecute(work, math.inf, 2, is_resumed=True))
     meter.capacity_bytes = capacity
-    peer.ask(Reexecute(other, 0.0, 2))
-    meter.capacity_bytes = meter.held_bytes
-    with pytest.raises(ResourceError):
-        peer.ask(train)
-    assert meter.held_bytes <= weights_bytes
+    resize = FeedForward.resize
+
+    def resize_on_a_full_device(ffn: FeedForward, width: int, trained: int) -> None:
+        if width > ffn.width:
+            meter.capacity_bytes = meter.held_bytes
+        resize(ffn, width, trained)
+
+    with patch.object(FeedForward, "resize", resize_on_a_full_device), pytest.raises(ResourceError):
+        peer.ask(Reexecute(other, 0.0, 2))
+    meter.capacity_bytes = capacity
+    assert peer.train(train) == work.update
 
 
 def retry_smaller(stage: Stage) -> None:
@@ -337,18 +344,15 @@ def attend_in_the_planned_memory(stage: Stage) -> None:
 
 
 def audit_in_the_memory_of_training(stage: Stage) -> None:
-    """A second model goes on the GPU only if there is room beside the peer's own rounds."""
     for optimizer in ("adamw", "muloco"):
         run = built_in(optimizer)(stage)
         peer = Peer(stage, run)
-        own = _describe_work(peer)
-        other = _describe_work(Peer(stage, run, 1, tier=1, device="cpu"), peer)
         train = partial(peer.ask, order_training(run[0], 0))
         usual = _measure_peak(stage, train)
-        assert _measure_peak(stage, partial(peer.audit, own, train)) <= 1.1 * usual
-        assert _measure_peak(stage, partial(peer.audit, other, train)) > 1.1 * usual
-        with patch.object(stage.meter, "capacity_bytes", int(1.5 * peer.state.estimate_memory(2))):
-            assert _measure_peak(stage, partial(peer.audit, other, train)) <= usual
+        for options in ({}, {"tier": 1}, {"helper": Helper(50)}):
+            work = _describe_work(Peer(stage, run, 1, device="cpu", **options), peer)
+            peak = _measure_peak(stage, partial(peer.audit, work, train))
+            assert peak <= 1.01 * usual, (peak, usual)  # a paused replay keeps its token ids
         del peer, train
 
 
