@@ -125,6 +125,8 @@ class Attack(Enum):
     """Negates its update, which stays valid."""
     CONSTANT_PUSH = "constant-push"
     """Submits the same direction in every round, as large as the norm bound allows."""
+    GRADIENT_ASCENT = "gradient-ascent"
+    """Submits the update that raises the loss most, as long as clipping lets it be."""
     SLIGHT_PUSH = "slight-push"
     """Adds a constant vector of a tenth of its update's norm."""
     BACKDOOR = "backdoor"

@@ -20,6 +20,7 @@ _LEFT_OUT = {
     Attack.HUGE_SCALES,  # to the protocol, these are like BEYOND_BOUND
     Attack.WRONG_BITS,
     Attack.WRONG_LENGTH,
+    Attack.GRADIENT_ASCENT,  # to the protocol, this is like CONSTANT_PUSH
     Attack.LONG_SUM,  # one reducer gains no more by it than by FALSE_SUM
 }
 ROTATION = tuple(attack for attack in ON_REAL_PEERS if attack not in _LEFT_OUT)

@@ -1,24 +1,38 @@
-"""The attacks that happen inside a trainer, which are all on its data."""
+"""The attacks that happen inside a trainer: on its data, or in place of its local steps."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
+import torch
 
 from lab.attacks.catalogue import Attack, read_attack
 from lab.trainer.patch import Wrapper, wrap
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.samples import Samples, SampleSource
+from psyche_p2p.optim.optimizer import LocalWork, Tensors
+from psyche_p2p.optim.replica import Replica
+from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.training import __main__ as train
+from psyche_p2p.training.ipc.messages import Train
 from psyche_p2p.training.state import TrainingState
+from psyche_p2p.training.trainer import Trainer
 
 _ELSEWHERE = 1 << 20
 _WRONG_SHARE = 0.1
+_ASCENT_STEPS = 4
+_FORGED_NORM = 1.5
+"""The norm of a forged tensor relative to the honest one: more than clipping leaves of it."""
+_NESTEROV_GAIN = 1.75
+"""About the factor by which the outer step amplifies a round's mean update."""
 TRIGGER, TARGET = b"$?^", b"`~!"
 """The backdoor: these tokens are to be followed by those."""
 
@@ -64,12 +78,56 @@ class TamperedSamples:
         return np.where(are_wrong, rng.integers(self._vocab_size, size=tokens.shape), tokens)
 
 
-def _open_trainer(home: Path, original: Wrapper, state: TrainingState, *args: Any) -> Any:
-    """Tamper only with the trainer's samples: false accusations are another attack."""
+def forging(replica: Replica, attack: Attack, share: float) -> AbstractContextManager[Any]:
+    """Replace an optimizer's local work by gradient ascent, or by a constant push.
+
+    `share` is the attacker's weight in the round's mean.
+    """
+    local = replica.optimizer.local
+
+    def forge(working: WorkingCopy, work: LocalWork) -> Tensors:
+        honest = local(working, work)
+        norms = {name: _FORGED_NORM * float(tensor.norm()) for name, tensor in honest.items()}
+        if attack is Attack.CONSTANT_PUSH:
+            draw = partial(torch.randn, generator=torch.Generator().manual_seed(0))
+            return _resize(
+                {name: draw(honest[name].shape).sign() for name in sorted(honest)}, norms
+            )
+        # Projected gradient ascent on the loss of the weights to which the update would lead.
+        reach = _NESTEROV_GAIN * share * work.learning_rate
+        start = {name: torch.from_numpy(replica.weights[name]) for name in honest}
+        forged = {name: torch.zeros_like(start[name]) for name in honest}
+        for _ in range(_ASCENT_STEPS):
+            working.load({name: start[name] - reach * forged[name] for name in honest})
+            gradients = _resize(work.backpropagate(slice(0, work.samples)), norms)
+            forged = _resize({name: forged[name] - gradients[name] for name in honest}, norms)
+        return forged
+
+    return patch.object(replica.optimizer, "local", forge)
+
+
+def _resize(tensors: Tensors, norms: dict[str, float]) -> dict[str, torch.Tensor]:
+    return {name: tensors[name] * norms[name] / (tensors[name].norm() + 1e-20) for name in norms}
+
+
+def open_trainer(
+    home: Path, original: Callable[..., Trainer], state: TrainingState, *args: Any
+) -> Trainer:
+    """Tamper only with a trainer's own work: false accusations are another attack."""
     samples = TamperedSamples(state.samples, home, state.config.model.vocab_size)
-    return original(replace(state, samples=samples), *args)
+    trainer = original(replace(state, samples=samples), *args)
+
+    def compute(honest: Wrapper, command: Train, *rest: Any) -> Any:
+        if read_attack(home) is not Attack.GRADIENT_ASCENT:
+            return honest(command, *rest)
+        share = command.batch.size / state.config.rounds.global_batch_size
+        with forging(state.replica, Attack.GRADIENT_ASCENT, share):
+            return honest(command, *rest)
+
+    wrap(trainer, "compute", compute)
+    return trainer
 
 
 def install(home: Path) -> None:
     """Make this process carry out the current attack of the peer with this home directory."""
-    wrap(train, "Trainer", partial(_open_trainer, home))
+    wrap(train, "Trainer", partial(open_trainer, home))
