@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 
+import pytest
 from lab.attacks.catalogue import Attack
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import continue_on, lasting, order, start_run, tiny_run, until_rewound
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
+from psyche_p2p.node.jobs.evaluation import Evaluator
 from psyche_p2p.observe.summary import describe_verified
 from psyche_p2p.wire.messages import OwnerAction
 from tests.scenarios.test_audits import OFTEN, expect_ejection
@@ -69,3 +71,27 @@ def test_a_returning_stranger_undoes_nothing(world: World) -> None:
     world.pass_rounds(3)
     assert not founder.seen(events.Rewound)
     assert founder.seen(events.WorkKept, peer=stranger.id)
+
+
+def test_a_convicts_loss_spike_stops_no_honest_peer(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The narrow peer cannot audit the cheater, and sees only the loss."""
+    founder, narrow, cheater = world.add(), world.add(1), world.add()
+    founder.device.tokens_per_s *= 10
+    cheater.turn_byzantine()
+    world.start_run(tiny_run("checkpoint.every_rounds=1"))
+    world.until_round(4)
+    cheater.attack(Attack.GRADIENT_ASCENT)
+    world.pass_rounds(1)
+    watch = Evaluator._watch_heldout
+
+    def watch_spike(evaluator: Evaluator, loss: float, own: dict[int, float]) -> None:
+        """Add the spike, which a light cheater's clipped updates cannot cause in this model."""
+        watch(evaluator, loss + 10, {sample: value + 10 for sample, value in own.items()})
+
+    monkeypatch.setattr(Evaluator, "_watch_heldout", watch_spike)
+    expect_ejection(world, cheater)
+    world.pass_rounds(4)
+    world.until_training(founder, narrow)
+    assert not founder.seen(events.Rewound)
