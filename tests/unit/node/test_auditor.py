@@ -10,6 +10,7 @@ from dataclasses import replace
 from random import Random
 from typing import Any
 
+import numpy as np
 import pytest
 
 from psyche_p2p.common import events
@@ -361,6 +362,25 @@ async def test_failure_that_too_few_can_confirm_ends_the_auditor() -> None:
 # Teachers
 
 
+def make_suspect(harness: Harness, peer: PeerId, monkeypatch: pytest.MonkeyPatch) -> None:
+    deviations = {peer: np.full(3, 2.0)}
+    monkeypatch.setattr(harness, "store", None, raising=False)
+    monkeypatch.setattr("psyche_p2p.node.jobs.auditor.measure_round", lambda *_: deviations)
+
+
+async def test_alarm_during_a_decoys_audit_still_audits_the_round_that_deviated(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    harness = Harness()
+    make_suspect(harness, THIRD, monkeypatch)
+    closed = harness.state.closed_rounds[-2]
+    harness.auditor.add(AuditAtOnce(SECOND, work_of(SECOND, closed.round)))
+    await harness.auditor.watch(closed)
+    async with harness.running():
+        await asyncio.sleep(ROUND_S)
+    assert harness.verdicts == [work_of(SECOND, closed.round), work_of(THIRD, closed.round)]
+
+
 @pytest.mark.parametrize("teachers", [[], [SECOND]], ids=["tier 0", "named"])
 async def test_alarm_about_a_student_audits_its_teacher_unless_that_is_named(
     teachers: list[PeerId], monkeypatch: pytest.MonkeyPatch
@@ -369,9 +389,7 @@ async def test_alarm_about_a_student_audits_its_teacher_unless_that_is_named(
         tiers=(0, 0, 1, 0),
         distillation={"enabled": True, "targets_wait_s": 5.0, "teachers": teachers},
     )
-    monkeypatch.setattr(harness, "store", None, raising=False)
-    monkeypatch.setattr("psyche_p2p.node.jobs.auditor.measure_cosines", lambda *_: {THIRD: 0.0})
-    harness.auditor.suspicion.on_loss_jump()
+    make_suspect(harness, THIRD, monkeypatch)
     async with harness.running():
         await harness.auditor.watch(harness.state.closed_rounds[-1])
         await asyncio.sleep(ROUND_S)

@@ -1,17 +1,19 @@
-"""Suspicion: the cosines between updates, and whom they have audited next."""
+"""The alarm: how updates deviate from each other, and which one is audited next."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 
+import numpy as np
 import pytest
 
-from psyche_p2p.blobs import BlobError, BlobStore, read_layout
-from psyche_p2p.blobs.shards import read_index
+from psyche_p2p.blobs import BlobStore
+from psyche_p2p.codec import BLOCK, Quantized, Stripe, VectorLayout, cut_stripes, quantize
 from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
-from psyche_p2p.node.jobs.suspicion import Suspicion, measure_cosines
-from psyche_p2p.optim.aggregation import list_stripes
+from psyche_p2p.node.jobs.suspicion import Suspicion, measure_deviations, measure_round
 from psyche_p2p.wire import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound, Group
 from tests.support.blobs.builders import BITS, MODEL, ORIGIN, make_stripes, seal_stripes
@@ -19,6 +21,9 @@ from tests.support.coordinator.world import identity, make_config
 
 CONFIG = make_config().model_copy(update={"model": MODEL})
 ME, *OTHERS, SABOTEUR = (identity(index).peer_id for index in range(1, 5))
+DECOY = OTHERS[0]
+STRIPES = list(cut_stripes({0: VectorLayout({"table": (8 * 4096, 4)})}))
+SHAPE = (len(STRIPES), STRIPES[0].count_blocks(0), BLOCK)
 
 
 def store_round(store: BlobStore, shards: int, tier: int) -> ClosedRound:
@@ -46,56 +51,125 @@ def store_round(store: BlobStore, shards: int, tier: int) -> ClosedRound:
 
 
 @pytest.mark.parametrize(("shards", "tier"), [(1, 0), (1, 1), (2, 0), (2, 1)])
-def test_negated_update_opposes_the_others(tmp_path: Path, shards: int, tier: int) -> None:
+def test_negated_update_deviates(tmp_path: Path, shards: int, tier: int) -> None:
     store = BlobStore.open(tmp_path, 1 << 30)
     closed = store_round(store, shards, tier)
-    for index in range(4):  # each looks at another stripe
-        cosines = measure_cosines(CONFIG, store, replace(closed, round=RoundIndex(index)), ME)
-        assert cosines == pytest.approx({**dict.fromkeys((ME, *OTHERS), 1), SABOTEUR: -1})
+    deviations = measure_round(CONFIG, store, closed, closed, ME, Random(0))
+    assert deviations.pop(SABOTEUR)[0] == pytest.approx(2)
+    assert np.array([*deviations.values()]) == pytest.approx(0, abs=1e-4)
 
 
-def test_only_the_compared_stripe_is_read_and_it_is_verified(tmp_path: Path) -> None:
+def test_missing_update_does_not_hide_another_trainers_forgery(tmp_path: Path) -> None:
     store = BlobStore.open(tmp_path, 1 << 30)
     closed = store_round(store, 2, 0)
-    index = read_layout(store.read(closed.accepted[0].blob_hash))
-    path = store.folders.blob(read_index(index)[1].blob_hash)
-    data = bytearray(path.read_bytes())
-    data[-1] ^= 1  # in the last stripe of our shard
-    path.chmod(0o644)
-    path.write_bytes(data)
-    last = len(list_stripes(MODEL, 2)[1::2]) - 1
-    assert measure_cosines(CONFIG, store, replace(closed, round=RoundIndex(0)), ME)
-    with pytest.raises(BlobError, match=f"stripe {last} is not what the table's hash says"):
-        measure_cosines(CONFIG, store, replace(closed, round=RoundIndex(last)), ME)
+    store.folders.blob(closed.accepted[1].blob_hash).unlink()
+    assert measure_round(CONFIG, store, closed, None, ME, Random(0))[SABOTEUR][0] > 0.99
 
 
-def test_lone_update_and_peer_without_a_shard_have_no_cosines(tmp_path: Path) -> None:
+def test_lone_update_and_peer_without_a_shard_have_no_deviations(tmp_path: Path) -> None:
     store = BlobStore.open(tmp_path, 1 << 30)
     closed = store_round(store, 2, 0)
-    assert measure_cosines(CONFIG, store, replace(closed, accepted=closed.accepted[:1]), ME) == {}
-    assert measure_cosines(CONFIG, store, closed, identity(9).peer_id) == {}
+    lone = replace(closed, accepted=closed.accepted[:1])
+    assert measure_round(CONFIG, store, lone, None, ME, Random(0)) == {}
+    assert measure_round(CONFIG, store, closed, None, identity(9).peer_id, Random(0)) == {}
 
 
-def watch(suspicion: Suspicion, rounds: range, *cosines: float) -> dict[int, PeerId]:
-    """Return the suspects by round, while the saboteur's cosine cycles through these."""
-    seen = ({ME: 0.3, SABOTEUR: cosines[index % len(cosines)]} for index in rounds)
-    found = zip(rounds, map(suspicion.on_round, map(RoundIndex, rounds), seen), strict=True)
-    return {index: peer for index, peer in found if peer is not None}
+def draw_round(seed: int, batches: tuple[int, ...] = (4,) * 4) -> np.ndarray:
+    """Return honest updates: a direction that all rounds share, and each batch's noise."""
+    direction = np.random.default_rng(0).standard_normal(SHAPE, np.float32)
+    rng = np.random.default_rng(seed)
+    return np.stack(
+        [direction + rng.standard_normal(SHAPE, np.float32) * 4 / b**0.5 for b in batches]
+    )
 
 
-def test_only_persistent_opposition_is_suspect() -> None:
-    assert watch(Suspicion(), range(50), -0.9, -0.9, -0.9, -0.9, 0.01) == {}
-    assert watch(Suspicion(), range(10), -0.01) == {4: SABOTEUR}
+def measure(
+    now: np.ndarray, before: np.ndarray, batches: tuple[int, ...] = (4,) * 4, secret: int = 0
+) -> np.ndarray:
+    def make_reader(values: np.ndarray) -> Callable[[Stripe], Quantized]:
+        return lambda stripe: quantize(values[stripe.index], stripe.count_values(0), 2)
+
+    samples = dict(zip((ME, *OTHERS, SABOTEUR), batches, strict=True))
+    current = dict(zip(samples, map(make_reader, now), strict=True))
+    previous = dict(zip(samples, map(make_reader, before), strict=True))
+    deviations = measure_deviations(STRIPES, samples, current, previous, Random(secret))
+    return np.array([*deviations.values()])
 
 
-def test_false_alarms_double_the_rest_until_an_audit_fails() -> None:
+@pytest.mark.parametrize("batches", [(64, 1, 1, 1), (64, 64, 64, 1)])
+def test_unequal_batches_do_not_deviate(batches: tuple[int, ...]) -> None:
+    assert measure(draw_round(1, batches), draw_round(2, batches), batches).max() < 0.05
+
+
+def test_helper_does_not_deviate_for_the_neurons_that_it_leaves_out() -> None:
+    batches = (64,) * 4
+    now = draw_round(1, batches)
+    before = draw_round(2, batches)
+    now[-1, ..., 64:] = 0
+    before[-1, ..., :-64] = 0
+    assert measure(now, before, batches).max() < 0.1
+
+
+def test_push_beside_honest_work_repeats_the_previous_round() -> None:
+    now = draw_round(1)
+    before = draw_round(2)
+    push = np.random.default_rng(3).normal(0, 3, SHAPE)
+    now[-1] += push
+    before[-1] += push
+    deviations_ps = measure(now, before)
+    assert deviations_ps[:-1].max() < 0.05 < 0.1 < deviations_ps[-1, 1:].min()
+
+
+@pytest.mark.slow
+def test_no_stripe_is_safe_to_forge() -> None:
+    before = draw_round(2)
+    for stripe in STRIPES:
+        now = draw_round(1)
+        now[-1, stripe.index] *= -1
+        assert any(measure(now, before, secret=secret)[-1, 0] > 0.1 for secret in range(64))
+
+
+def watch(suspicion: Suspicion, rounds: range, odd: dict[PeerId, float]) -> dict[int, PeerId]:
+    """Return the suspects by the round of their alarm, while some trainers deviate steadily."""
+    deviations = {peer: np.array([odd.get(peer, 0), 0, 0]) for peer in (ME, *OTHERS, SABOTEUR)}
+    suspects = {}
+    for index in rounds:
+        suspicion.on_round(RoundIndex(index), deviations)
+        if found := suspicion.take_suspect(RoundIndex(index), deviations):
+            suspects[index] = found[0]
+    return suspects
+
+
+@pytest.fixture
+def calm() -> Suspicion:
+    """An alarm that has seen twenty honest rounds."""
     suspicion = Suspicion()
-    assert list(watch(suspicion, range(100), -0.5)) == [4, 12, 28, 60]
-    suspicion.on_confirmed()
-    assert list(watch(suspicion, range(100, 140), -0.5)) == [124, 132]
+    assert watch(suspicion, range(20), {}) == {}
+    return suspicion
 
 
-def test_loss_jump_has_the_least_agreeing_trainer_audited_once() -> None:
-    suspicion = Suspicion()
-    suspicion.on_loss_jump()
-    assert watch(suspicion, range(50), 0.2) == {0: SABOTEUR}
+@pytest.mark.parametrize(("deviation", "first"), [(0.4, 20), (0.11, 24), (0.04, None)])
+def test_grosser_forgery_is_noticed_sooner(
+    calm: Suspicion, deviation: float, first: int | None
+) -> None:
+    assert min(watch(calm, range(20, 60), {SABOTEUR: deviation}), default=None) == first
+
+
+def test_decoy_costs_few_audits_and_silences_no_alarm(calm: Suspicion) -> None:
+    assert len(watch(calm, range(20, 200), {DECOY: 0.18})) == 3
+    assert watch(calm, range(200, 202), {DECOY: 0.18, SABOTEUR: 0.18}) == {201: SABOTEUR}
+    assert watch(calm, range(202, 204), {DECOY: 0.4}) == {203: DECOY}
+
+
+def test_waiting_alarm_keeps_the_round_that_deviated(calm: Suspicion) -> None:
+    for index, deviation in enumerate((0.1, 0.4, *[0.0] * 20), start=20):
+        calm.on_round(RoundIndex(index), {SABOTEUR: np.full(3, deviation)})
+    assert calm.take_suspect(RoundIndex(41), [SABOTEUR]) == (SABOTEUR, 21)
+
+
+def test_loss_jumps_audit_the_most_deviating_trainer_ever_more_rarely(calm: Suspicion) -> None:
+    suspects = {}
+    for index in range(20, 100):
+        calm.on_loss_jump()
+        suspects |= watch(calm, range(index, index + 1), {SABOTEUR: 0.01})
+    assert suspects == dict.fromkeys((20, 28, 44, 76), SABOTEUR)
