@@ -109,8 +109,16 @@ class RoundHistory:
         return agreed is not None and place < agreed.certified
 
     def is_certified_after(self, param_round: int, place: int) -> bool:
-        """Return True if an honest voter signed root number `place` in each later agreement."""
-        return all(self.is_certified(index, place) for index in self._agreed if index > param_round)
+        """Return True if an honest voter signed root number `place` in each later agreement.
+
+        The newest would not do: a joiner or a recount that begins at a forgery confirms it.
+        """
+        restored = {rewind.round + 1 for rewind in self.rewinds}  # they repeat an earlier root
+        return all(
+            self.is_certified(index, place) or self.is_undone(index)
+            for index in self._agreed.keys() - restored
+            if index > param_round
+        )
 
     def find_doubtful(self, ours: Mapping[RoundIndex, Roots]) -> RoundIndex | None:
         """Return the round of our first mismatch, if the log's root there may be the false one."""
@@ -153,6 +161,19 @@ class RoundHistory:
         """Return the first round since the last rewind before this round, or the run's first."""
         starts = (RoundIndex(rewind.round + 1) for rewind in self.rewinds if rewind.round < index)
         return max(starts, default=self.start_round)
+
+    def find_due_rewind(self, applied: RoundIndex) -> RewindRound | None:
+        """Return the rewind that weights of `applied` rounds follow next; None to apply a round.
+
+        Weights from before a rewind's point must first reach that point.
+        """
+        goal = self.closed_count
+        for rewind in reversed(self.rewinds):
+            if applied <= rewind.round < goal:
+                if rewind.to_round <= applied:
+                    return rewind
+                goal = rewind.to_round
+        return None
 
     def is_undone(self, param_round: RoundIndex) -> bool:
         """Return True if a rewind has discarded the weights after `param_round` rounds."""
