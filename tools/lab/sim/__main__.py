@@ -40,6 +40,8 @@ from psyche_p2p.coordinator import max_faulty
 LIMIT_MS = 600_000
 _LONG_LIMIT_MS = 4 * 3_600_000
 PROGRESS_S = 2.0
+_COLLUDING_DIGITS = (2, 5, 8)
+"""The last digits of the seeds that are collusions, unless an option chooses the kind or size."""
 _KINDS = {
     "convictions": conviction_schedule,
     "collusions": collusion_schedule,
@@ -147,21 +149,26 @@ def simulate(
 
     The simulation uses a virtual clock, and is deterministic for a given seed. Runs are
     invitation-only. With --random, some are open or centralized, and seeds that end in 9 have
-    rounds of five minutes if their run has at most 8 peers. The exit code is 0 if all invariants
-    held, and 11 otherwise.
+    rounds of five minutes if their run has at most 8 peers. Seeds that end in 2, 5 or 8 are those
+    of --collusions, unless you choose another kind or a size. The exit code is 11 if an invariant
+    is violated or one of several --schedules is stuck, and 0 otherwise.
     """
     exits = click.get_current_context().exit
 
+    def choose_kind(seed: int) -> str:
+        is_mixed = not kind and peers is None and byzantine is None
+        return "collusions" if is_mixed and seed % 10 in _COLLUDING_DIGITS else kind or ""
+
     def draw(seed: int) -> Schedule:
-        if kind:
-            drawn = _KINDS[kind](seed, rounds or 4)
+        if chosen := choose_kind(seed):
+            drawn = _KINDS[chosen](seed, rounds or 4)
         else:
             drawn = random_schedule(seed, peers, byzantine, rounds or 4)
         is_long = seed % 10 == 9 and drawn.peers <= 8  # idle time costs the square of the peers
         return with_long_rounds(drawn) if is_long else drawn
 
     if is_random and schedules > 1:
-        exits(_search(range(seed, seed + schedules), draw, kind or ""))
+        exits(_search(range(seed, seed + schedules), draw, choose_kind))
     if is_random:
         schedule = reduce_schedule(draw(seed), without, honest, clean_links)
     else:
@@ -199,7 +206,9 @@ def _plain_schedule(
     )
 
 
-def _search(seeds: range, draw: Callable[[int], Schedule], kind: str) -> int:
+def _search(
+    seeds: range, draw: Callable[[int], Schedule], choose_kind: Callable[[int], str]
+) -> int:
     """Run random schedules until one fails, then shrink it and print its replay command."""
     printed_s, counts = time.monotonic(), Counter[str]()
     for seed in seeds:
@@ -209,10 +218,11 @@ def _search(seeds: range, draw: Callable[[int], Schedule], kind: str) -> int:
         if result.violations:
             smallest = shrink(schedule, _fails)
             click.echo(describe(smallest))
-            click.echo(f"again: {replay_command(smallest, schedule, kind)}")
+            click.echo(f"again: {replay_command(smallest, schedule, choose_kind(seed))}")
             return ExitCode.INVALID
         if not result.is_finished:
             cause = "a voter that it needs has lost its WAL" if world.is_quorum_lost() else "stuck"
+            counts["stuck"] += not world.is_quorum_lost()
             click.echo(f"seed {seed} did not finish: {cause}", err=True)
         if time.monotonic() - printed_s > PROGRESS_S:
             printed_s = time.monotonic()
@@ -220,7 +230,7 @@ def _search(seeds: range, draw: Callable[[int], Schedule], kind: str) -> int:
     click.echo(f"{len(seeds)} schedules, no violation")
     for feature, count in counts.items():
         click.echo(f"{count:8} {feature}")
-    return ExitCode.OK
+    return ExitCode.INVALID if counts["stuck"] else ExitCode.OK
 
 
 def _find_features(world: World, result: Result) -> dict[str, int]:
@@ -233,12 +243,21 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
     committees = {(each.round, each.committee) for state in states for each in state.open_rounds}
     voters = {voter.peer for state in states for voter in state.voters}
     first_voters = {voter.peer for voter in world.genesis.voters}
+    entering = {
+        member.peer
+        for before, after in pairwise(states)
+        for member in after.active_members
+        if all(member.peer != active.peer for active in before.active_members)
+    }
+    unsettled_rounds = max((state.closed_count - state.param_round for state in states), default=0)
     features = {
         "finished": result.is_finished,
         "invitation-only": not world.schedule.is_open,
         "with an owner that decides": world.schedule.owner_decides,
         "with a peer that joined and got a vote": voters - first_voters,
         "with long rounds": world.schedule.has_long_rounds,
+        "with a dispute of 64 rounds": unsettled_rounds >= 64,
+        "with an attacker that left and returned": (entering & first_voters) - monitor.honest,
         "with a conviction": monitor.convicts,
         "with several convictions": len(monitor.convicts) > 1,
         "with a rewind": rewinds,

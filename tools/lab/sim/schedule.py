@@ -228,6 +228,9 @@ _ROUND_MS = 600
 """About the duration of a round."""
 _RETURN_ROUNDS = 28
 """The fewest rounds of a `return_schedule`; a shorter run would often end before the return."""
+_DISPUTE_ROUNDS = 68
+"""Enough for a dispute to outlast two rewind points, and to end its epoch."""
+_COMEBACK_ROUNDS = 10
 _LONG_BATCH_MS = 300_000
 _TIERS: tuple[int | None, ...] = (0, 0, 1, 1, 2, None)
 
@@ -320,7 +323,8 @@ def collusion_schedule(seed: int, rounds: int = 4) -> Schedule:
     """Draw a schedule in which f attackers are at least half of the full model's holders.
 
     They sign one false root, or judge as one while the first of them cheats, or do both. One honest
-    holder has no fault, since the attackers would decide the root without it.
+    holder has no fault, since the attackers would decide the root without it. In some runs the
+    attackers leave and return, and some disputes are long.
     """
     rng = random.Random(f"collusions {seed}")
     count = rng.choice((4, 7, 7, 7, 10))
@@ -329,24 +333,46 @@ def collusion_schedule(seed: int, rounds: int = 4) -> Schedule:
     honest = [index for index in range(count) if index not in attackers]
     holders = attackers + honest[: rng.randint(1, len(attackers))]
     judging = rng.choice((Attack.FALSE_PASS, Attack.FALSE_ACCUSER))
+    if 0 in attackers:  # among so few judges, the owner's peer can convict an honest trainer
+        judging = Attack.FALSE_PASS
     shared = rng.choice(
         [(Attack.FALSE_FULL_MODEL,), (judging,), (Attack.FALSE_FULL_MODEL, judging)]
     )
     attacks = dict.fromkeys(attackers, shared)
     if judging in shared:
         attacks[attackers[0]] = (*shared, Attack.FALSE_WORK)
+    faults = [fault for fault in drawn.faults[:1] if honest[0] not in fault.peers]
+    course = random.Random(f"course {seed}")
+    if count < 10 and course.random() < _ABSENT_SHARE:  # more peers would take too long
+        rounds = max(rounds, _COMEBACK_ROUNDS)
+        for index in attackers:
+            faults += _draw_comebacks(course, index)
+    if judging not in shared and (count == 4 or (count == 7 and course.random() < _RARE)):
+        rounds = max(rounds, _DISPUTE_ROUNDS)
     return replace(
         drawn,
+        rounds=rounds,
         links=replace(drawn.links, loss=min(drawn.links.loss, 0.02)),
         byzantine=tuple(attacks.items()),
         newcomers=0,
-        faults=tuple(fault for fault in drawn.faults[:1] if honest[0] not in fault.peers),
+        faults=tuple(faults),
         tiers=tuple(0 if index in holders else rng.choice((1, 2, None)) for index in range(count)),
         checks_determinism=False,
         has_real_signatures=False,
         abstainers=(),
         audit_fraction=0.5,
     )
+
+
+def _draw_comebacks(rng: random.Random, peer: int) -> list[Fault]:
+    """Let a peer withdraw or vanish once or twice, each time for a few rounds."""
+    absences = []
+    back_ms = 0
+    for kind in rng.choices((FaultKind.WITHDRAW, FaultKind.CRASH), (2, 1), k=rng.randint(1, 2)):
+        absence = Fault(kind, back_ms + rng.randint(1000, 3500), rng.randint(500, 3000), (peer,))
+        back_ms = absence.at_ms + absence.duration_ms
+        absences.append(absence)
+    return absences
 
 
 def sharded_schedule(seed: int, rounds: int = 4) -> Schedule:
