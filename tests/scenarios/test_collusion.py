@@ -2,49 +2,45 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from lab.attacks.catalogue import Attack
+from lab.virtual.collusions import CLOSE_POINTS, PLOTS, forge_weights, play_collusion
 from lab.virtual.machine import Machine
 from lab.virtual.promises import require_final_model
-from lab.virtual.scenes import lasting, start_run, start_with_attacker, tiny_run, until_rewound
+from lab.virtual.scenes import (
+    lasting,
+    order,
+    start_run,
+    start_with_attacker,
+    tiny_run,
+    until_rewound,
+)
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
-from psyche_p2p.common.errors import Rejected, RootContradicted
+from psyche_p2p.common.errors import Rejected, RootContradicted, Unavailable
+from psyche_p2p.config import load_run_config
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
+from psyche_p2p.node.jobs.contributions import Contributions
+from psyche_p2p.node.options import RUN_FILE
 from psyche_p2p.node.storage.home import OWNER_KEY
+from psyche_p2p.wire.messages import OwnerAction
 from tests.support.cli.terminal import Terminal, find_command, until_trained
 
-_CLOSE_POINTS = (
-    "committee.audit_fraction=0.2",
-    "rounds.max_round_train_s=600",
-    "rounds.epoch_s=7200",
-)
-"""A rewind point every 8 rounds, in an epoch that only a dispute ends."""
 _OFTEN = "committee.audit_fraction=0.5"
-_TAMPERED = "model.layers.0.mlp.down_proj.weight"
 
 
 def forge_full_model(world: World, *holders: Machine) -> None:
-    """Have these machines change one weight that only tier 0 has, too little for any audit."""
-    rounds = world.last_round + 2
-
-    def tamper(machine: Machine, event: events.Event) -> None:
-        if machine in holders and isinstance(event, events.Applied) and event.param_round == rounds:
-            machine.replica.weights[_TAMPERED][0, -1] += 0.001
-
-    for holder in holders:
-        holder.is_honest = False
-    world.listeners.append(tamper)
-    world.until(lambda: all(m.seen(events.Applied, param_round=rounds) for m in holders))
-    world.listeners.remove(tamper)
+    world.until(forge_weights(world, *holders))
 
 
 @pytest.mark.ci_cases("restart")
 @pytest.mark.parametrize("restarts", [False, True], ids=["steady", "restart"])
 def test_dispute_that_outlasts_two_rewind_points_is_recounted(world: World, restarts: bool) -> None:
-    founder, *_, liar = start_with_attacker(world, (0, None, None, 0), *_CLOSE_POINTS, lasting(16))
+    founder, *_, liar = start_with_attacker(world, (0, None, None, 0), *CLOSE_POINTS, lasting(16))
     liar.attack(Attack.FALSE_PARAMETERS)
     world.until(lambda: founder.seen(events.Applied, param_round=16))
     liar.kill()  # so that only the founder can serve the last agreed weights
@@ -107,9 +103,78 @@ def forge_while_away(world: World, *changes: str) -> tuple[Machine, Machine]:
     founder, forger, *_ = start_run(world, (0, 0, 1, 1, 1), *changes)
     world.until_round(1)
     Terminal(world, founder).stop()
-    founder.is_honest = False  # the world would not let it contradict the log
+    world.may_log_forgery = True
     forge_full_model(world, forger)
     return founder, forger
+
+
+def until_contradicted(world: World, holder: Machine) -> Any:
+    """Pass time until a holder stops for a forged root, without a download; return its result."""
+    world.until(lambda: holder.seen(events.Resynced) or (holder.process and holder.process.done()))
+    assert not holder.seen(events.Resynced)
+    result = world.until_exit(holder)
+    assert isinstance(result.failure, RootContradicted)
+    return result
+
+
+def withhold_updates(monkeypatch: pytest.MonkeyPatch, victim: Machine) -> None:
+    """Fail a machine's downloads of accepted updates, as if only forgers answered it."""
+    fetch = Contributions.fetch
+
+    async def refuse(self: Contributions, blob: Any, *others: Any) -> None:
+        if victim.port.loop.is_running() and not self.store.has(blob):
+            raise Unavailable("no source has the update")
+        await fetch(self, blob, *others)
+
+    monkeypatch.setattr(Contributions, "fetch", refuse)
+
+
+def test_returning_holder_waits_for_withheld_updates_instead_of_downloading_a_forgery(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    founder, _ = forge_while_away(world)
+    for machine in world.machines:
+        machine.device.tokens_per_s /= 4  # so that the wait takes fewer rounds
+    world.pass_rounds(2)
+    with monkeypatch.context() as patch:
+        withhold_updates(patch, founder)
+        founder.start()
+        world.until(lambda: founder.seen(events.Resynced) or founder.has_logged("it has missed"))
+    until_contradicted(world, founder)
+
+
+@pytest.mark.nightly
+def test_returning_holder_downloads_the_weights_once_no_peer_must_keep_the_updates(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    founder, *_ = start_run(world, (0, 0, None, None), *CLOSE_POINTS)
+    world.until_round(1)
+    Terminal(world, founder).stop()
+    world.pass_rounds(3)
+    with monkeypatch.context() as patch:
+        withhold_updates(patch, founder)
+        founder.start()
+        world.until(lambda: founder.seen(events.Resynced))
+    assert world.last_round >= 32
+    world.until_training(founder)
+
+
+def test_rollback_to_forged_weights_does_not_hide_them_from_a_returning_holder(
+    world: World,
+) -> None:
+    founder, forger = forge_while_away(world, *CLOSE_POINTS)
+    world.until_round(9)
+    world.point_code_at(load_run_config(world.folder / RUN_FILE), forger)
+    order(world, OwnerAction.REWIND, round=9)
+    assert until_rewound(world, forger).to_round == 8
+    founder.start()
+    until_contradicted(world, founder)
+
+
+@pytest.mark.ci_cases("returning keys")
+@pytest.mark.parametrize("plot", PLOTS)
+def test_random_collusion_keeps_the_promises(world: World, plot: str) -> None:
+    play_collusion(world, plot)
 
 
 @pytest.mark.ci_cases("2")
@@ -121,12 +186,7 @@ def test_returning_holder_keeps_its_weights_against_a_forged_root(
     founder, forger = forge_while_away(world)
     world.pass_rounds(rounds_away)
     founder.start()
-    world.until(
-        lambda: founder.seen(events.Resynced) or (founder.process and founder.process.done())
-    )
-    assert not founder.seen(events.Resynced)
-    result = world.until_exit(founder)
-    assert isinstance(result.failure, RootContradicted)
+    result = until_contradicted(world, founder)
     saved = open_checkpoint(result.newest).manifest
     assert saved is not None
     roots, moments = founder.replica.compute_roots()

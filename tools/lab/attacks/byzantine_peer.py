@@ -95,8 +95,10 @@ class ByzantineDriver(Driver):
             found = message.verdict and replace(message.verdict, is_failed=False)
             message = replace(message, verdict=found)
         if self.attack is Attack.FALSE_PARAMETERS and isinstance(message, ParametersChanged):
-            false = {index: with_false_root(roots) for index, roots in message.roots.items()}
-            message = replace(message, roots=false)
+            # A lie about a settled root would only make this peer reload its weights for ever.
+            unsettled = (index for index in message.roots if index > self.state.param_round)
+            false = {index: with_false_root(message.roots[index]) for index in unsettled}
+            message = replace(message, roots={**message.roots, **false})
         if self.attack is Attack.FALSE_PARAMETERS and isinstance(message, ParametersRecounted):
             message = replace(message, roots=with_false_root(message.roots))
         if self.attack is Attack.FALSE_SUM and isinstance(message, ShardReduced) and message.sum:

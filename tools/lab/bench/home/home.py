@@ -43,8 +43,9 @@ def bench(
     """Measure how a run tolerates the faults of home machines and connections.
 
     \b
-    random    Run random fault scenarios on two to five virtual peers, starting
-              at --seed. Seeds that end in 9 have rounds that last minutes.
+    random    Run random fault scenarios on two to seven virtual peers, starting
+              at --seed. Seeds that end in 9 have rounds that last minutes,
+              and those that end in 2, 5 or 8 have colluding attackers.
     absences  Simulate how much time a run's owner loses when other machines
               are suspended, switch off or leave.
     recovery  Time two real peers' recovery from SIGSTOP, SIGKILL and a full disk.

@@ -6,6 +6,7 @@ import gc
 import math
 import multiprocessing
 import traceback
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
@@ -14,8 +15,13 @@ import click
 
 from lab.bench.figures import Figure
 from lab.virtual.absences import MOST_LOST_S, play_absence
+from lab.virtual.collusions import play_collusion
 from lab.virtual.homes import play_home
 from lab.virtual.world import World, open_world
+
+_COLLUDING_DIGITS = (2, 5, 8)
+"""The last digits of the seeds that have attackers."""
+_FAILED = "failed"
 
 
 def measure_absences(seed: int) -> Iterator[Figure]:
@@ -51,35 +57,41 @@ def _list_absences() -> Iterator[tuple[str, str, list[float]]]:
 def play_homes(first_seed: int, count: int, jobs: int) -> Iterator[Figure]:
     """Play homes in so many processes, and print each failure. A single home prints its logs."""
     seeds = range(first_seed, first_seed + count)
-    play = partial(_find_failure, prints_logs=count == 1)
-    failures = 0
+    play = partial(play_seed, prints_logs=count == 1)
+    counts = Counter[str]()
     with ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn")) as pool:
         outcomes = map(play, seeds) if min(jobs, count) == 1 else pool.map(play, seeds)
-        for done, failure in enumerate(outcomes, 1):
-            if failure is not None:
-                failures += 1
-                click.echo(failure, err=True)
+        for done, outcome in enumerate(outcomes, 1):
+            counts[outcome] += 1
             if done % 50 == 0:
-                click.echo(f"{done} of {count} scenarios, {failures} failed", err=True)
+                click.echo(f"{done} of {count} scenarios, {counts[_FAILED]} failed", err=True)
     yield Figure("scenarios", count)
-    yield Figure("failed", failures, most=0)
+    yield Figure(_FAILED, counts.pop(_FAILED, 0), most=0)
+    for outcome in sorted(counts):
+        yield Figure(outcome, counts[outcome])
 
 
-def _find_failure(seed: int, *, prints_logs: bool) -> str | None:
+def play_seed(seed: int, *, prints_logs: bool) -> str:
+    """Play one scenario, and return its outcome. A failure's cause is printed."""
     # Audits collect garbage. Spare them torch's objects, and those of earlier scenarios.
     gc.collect()
     gc.freeze()
+    gc.set_threshold(50_000)  # peers make many objects, and few cycles
     with open_world(seed) as world:
         try:
+            if seed % 10 in _COLLUDING_DIGITS:
+                return play_collusion(world)
             play_home(world, has_long_rounds=seed % 10 == 9)
         except Exception as error:  # noqa: BLE001 - every kind is a finding
             cause = traceback.format_exc() if prints_logs else f"{error!r:.300}"
             command = f"tools/bench home random --homes 1 --seed {seed}"
-            return f"seed {seed} failed after {world.now_s:.0f} s: {cause}\n  repeat it: {command}"
+            click.echo(f"seed {seed} failed after {world.now_s:.0f} s: {cause}", err=True)
+            click.echo(f"  repeat it: {command}", err=True)
+            return _FAILED
         finally:
             if prints_logs:
                 click.echo(_merge_logs(world), err=True)
-    return None
+    return "no attackers: finished"
 
 
 def _merge_logs(world: World) -> str:
