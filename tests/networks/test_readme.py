@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import torch
 from _environment import TOOLS
 from lab.localnet.peer import Peer, Tally
 from lab.wan.links import PathProfile
@@ -21,6 +22,7 @@ from lab.wan.network import Wan
 from psyche_p2p.common.events import Metrics
 from psyche_p2p.config import load_run_config
 from psyche_p2p.crypto.identity import load_key
+from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from psyche_p2p.observe.event_log import read_events
 from tests.support.model.pretrained_models import store_pretrained_model
 from tests.support.readme import (
@@ -62,6 +64,25 @@ def test_synergy_flags_alone_make_the_smaller_tier_distill(tmp_path: Path) -> No
     events = [line.event for line in read_events(tmp_path / "network" / "peer1" / "events.jsonl")]
     names = {name for event in events if isinstance(event, Metrics) for name in event.values}
     assert "distillation/term=kd_raw" in names
+
+
+@pytest.mark.nightly
+def test_full_peer_helper_and_slice_end_with_a_model_for_transformers(tmp_path: Path) -> None:
+    from transformers import AutoModelForCausalLM
+
+    run_localnet(tmp_path, "--tiers=0,0,1", "--helper-fractions=0,0.5,0", "--witnesses=0")
+    full, helper = (
+        max((tmp_path / "network" / peer).rglob("model.safetensors"), key=os.path.getmtime)
+        for peer in ("peer0", "peer1")
+    )
+    assert any("as a helper" in log.read_text() for log in tmp_path.rglob("*.log"))
+    exported = tmp_path / "exported"
+    export = ("checkpoint", "export", str(helper.parent), str(exported))
+    subprocess.run((sys.executable, "-m", "psyche_p2p.cli", *export), check=True)
+    tokens_bt = torch.arange(24).view(2, 12)
+    theirs = AutoModelForCausalLM.from_pretrained(exported)(tokens_bt).logits
+    ours = load_model(plan_load(open_checkpoint(full.parent)))(tokens_bt)
+    torch.testing.assert_close(theirs, ours, rtol=1e-4, atol=1e-4)
 
 
 def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:

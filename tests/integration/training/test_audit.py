@@ -14,7 +14,9 @@ from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_confi
 from psyche_p2p.common.ids import Helper
 from psyche_p2p.config import Quantization
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.config.optimizers import COARSE_BITS
 from psyche_p2p.model.nn import precision as precisions
+from psyche_p2p.model.nn.feed_forward import FeedForward
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.runs.creation.lora_defaults import with_quantization
 from psyche_p2p.training.audits import replay
@@ -45,6 +47,21 @@ def test_helpers(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> 
     helpers = (Participant(helper=Helper(percent)) for percent in (50, 25))
     machines = FP32, BF16, *helpers
     check(AuditedRun(tmp_path, make_config(name), machines), machines)
+
+
+@pytest.mark.parametrize("bits", [1, COARSE_BITS])
+def test_zeros_of_the_narrowest_helper_survive_coarse_grids(tmp_path: Path, bits: float) -> None:
+    machines = (Participant(helper=Helper(1)),)
+    config = make_config("adamw" if bits == 1 else "muloco")
+    check(AuditedRun(tmp_path, config, machines, bits=bits), machines, rounds=1)
+
+
+def test_helper_that_skips_the_frozen_neurons_it_is_paid_for_fails(tmp_path: Path) -> None:
+    run = AuditedRun(tmp_path, make_config("muloco"), (Participant(helper=Helper(50)),))
+    run.play(8)  # an untrained FFN adds almost nothing to the output
+    with patch.object(FeedForward, "run_prefix", lambda ffn, x_btd, _: ffn.run_all(x_btd)):
+        run.play()
+    assert run.audit().outcome == "fail"
 
 
 def test_helper_of_a_transformers_model_is_exact(tmp_path: Path) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import pytest
 import torch
@@ -54,7 +56,7 @@ def make_pair(config: ModelConfig) -> tuple[Transformer, Transformer, dict[str, 
 
 def backpropagate(model: Transformer) -> dict[str, Tensor]:
     model.zero_grad()
-    compute_loss(model, TOKENS_BT).backward()
+    compute_loss(model, TOKENS_BT).backward()  # type: ignore[no-untyped-call]
     return {name: p.grad for name, p in model.named_parameters() if p.grad is not None}
 
 
@@ -97,3 +99,16 @@ def test_helper_saves_the_flops_that_it_is_not_paid_for() -> None:
     rules = rules_of(make_config().model_copy(update={"model": MODEL}))
     saved = rules.count_flops(UNIVERSAL) - rules.count_flops(UNIVERSAL, QUARTER)
     assert counted[0] - counted[1] == saved * TOKENS_BT[:, 1:].numel()
+
+
+@pytest.mark.nightly
+def test_one_compiled_graph_serves_every_block() -> None:
+    _, helper, weights = make_pair(MODEL)
+    working = HelperCopy(helper, 1.0, partial(draw_neurons, MODEL, QUARTER, b"seed"))
+    ffn = partial(helper.get_submodule("model.layers.0.mlp"), view=helper.view_at(UNIVERSAL))
+    compiled = torch.compile(ffn, fullgraph=True, backend="aot_eager")
+    x_btd = torch.randn(2, 4, MODEL.hidden_size)
+    for index, stance in enumerate(("default", "fail_on_recompile")):
+        working.load(weights, index)
+        with torch.compiler.set_stance(stance), torch.autocast("cpu"):
+            torch.testing.assert_close(compiled(x_btd), ffn(x_btd))

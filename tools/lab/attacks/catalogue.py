@@ -121,6 +121,8 @@ class Attack(Enum):
     """Trains on its batch with 10% of the tokens replaced at random."""
     MASKED_BATCH = "masked-batch"
     """Predicts none of its batch's tokens, which gives the zero update of an honest trainer."""
+    OTHER_NEURONS = "other-neurons"
+    """As a helper, trains the block of neurons that was drawn for another round."""
     NEGATED = "negated"
     """Negates its update, which stays valid."""
     CONSTANT_PUSH = "constant-push"

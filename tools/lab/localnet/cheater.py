@@ -61,6 +61,7 @@ def _list_obstacles(plan: Plan, config: RunConfig) -> Iterator[tuple[str, str]]:
     # A local network has no owner whose peer could convict alone, and all of its peers vote.
     needed = max(2, max_faulty(plan.peers) + 1)
     judges = sum(tier <= CHEATER_TIER for tier in plan.tiers)
+    judges -= sum(0 < fraction < 0.5**CHEATER_TIER for fraction in plan.helper_fractions)
     if judges < needed:
         yield (
             (

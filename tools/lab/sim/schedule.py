@@ -11,6 +11,7 @@ from itertools import accumulate
 from lab.attacks.catalogue import SIMULATED, Attack
 from lab.sim.duties import BLOB_BYTES, TOKENS_PER_S, make_join
 from lab.sim.network import LinkModel
+from psyche_p2p.common.ids import Helper
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.wire.messages import Join, Ticket
 
@@ -105,6 +106,8 @@ class Schedule:
     clock_skews_ms: tuple[int, ...] = ()
     tiers: tuple[int | None, ...] = ()
     """Tier of each peer: None for a pure witness, 0 for peers beyond the tuple."""
+    helper_percents: tuple[int, ...] = ()
+    """What each peer trains as a helper, if it has tier 0 and the run does not distill; or 0."""
     newcomers: int = 0
     """Number of trailing peers that join after genesis."""
     is_open: bool = False
@@ -187,7 +190,12 @@ class Schedule:
             step_ms=self.step_ms_of(peer),
             update_parameters=self.parameters,
         )
-        return replace(join, capabilities=stated)
+        return replace(join, capabilities=stated, helper=self.helper_of(peer))
+
+    def helper_of(self, peer: int) -> Helper | None:
+        percent = self.helper_percents[peer] if peer < len(self.helper_percents) else 0
+        is_helper = percent and self.tier_of(peer) == 0 and not self.is_distilling
+        return Helper(percent) if is_helper else None
 
     def step_ms_of(self, peer: int) -> int:
         return self.steps_ms[peer] if self.steps_ms else 0
@@ -209,6 +217,7 @@ class Schedule:
 
 FAULTY_SPAN_MS = 20_000
 _UNIFORM_SHARE = 0.3
+_HELPED_SHARE = 0.4
 _FALSE_SHARE = 0.5
 _DISTILLING_SHARE = 0.5
 _STATEMENT_SHARE = 0.25
@@ -256,6 +265,7 @@ def random_schedule(
         clock_skews_ms=tuple(rng.randint(-150, 150) for _ in range(count)),
         has_real_signatures=count <= 4 and rng.random() < 0.1,
         tiers=_random_tiers(apart, count, others),
+        helper_percents=_random_helpers(random.Random(f"helpers {seed}"), count),
         checks_determinism=True,
     )
     distilling = _with_distillation(drawn, random.Random(f"teaching {seed}"))
@@ -310,6 +320,7 @@ def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
         faults=tuple(replace(fault, duration_ms=1 + fault.duration_ms // 10) for fault in faults),
         orders=tuple(sorted((*drawn.orders, *orders), key=lambda order: order[0])),
         tiers=tuple(tiers),
+        helper_percents=_among_attackers(drawn),
         checks_determinism=rng.random() < _RARE,
         is_distilling=False,
         has_real_signatures=False,
@@ -357,6 +368,7 @@ def collusion_schedule(seed: int, rounds: int = 4) -> Schedule:
         newcomers=0,
         faults=tuple(faults),
         tiers=tuple(0 if index in holders else rng.choice((1, 2, None)) for index in range(count)),
+        helper_percents=_among_attackers(drawn),
         checks_determinism=False,
         has_real_signatures=False,
         abstainers=(),
@@ -629,6 +641,16 @@ def _random_attacks(rng: random.Random, apart: random.Random) -> tuple[Attack, .
     if apart.random() < _FALSE_SHARE:
         attacks.append(Attack.FALSE_PARAMETERS)
     return tuple(sorted(attacks, key=lambda attack: attack.value))
+
+
+def _random_helpers(rng: random.Random, count: int) -> tuple[int, ...]:
+    return tuple(rng.choices((0, 50, 25), k=count)) if rng.random() < _HELPED_SHARE else ()
+
+
+def _among_attackers(schedule: Schedule) -> tuple[int, ...]:
+    """Keep only the Byzantine helpers, so that the honest peers of tier 0 can judge all work."""
+    percents = enumerate(schedule.helper_percents)
+    return tuple(percent if peer in schedule.byzantine_indices else 0 for peer, percent in percents)
 
 
 def _random_tiers(rng: random.Random, count: int, honest: list[int]) -> tuple[int | None, ...]:

@@ -25,6 +25,8 @@ def describe(schedule: Schedule) -> str:
         lines.append("the owner decides")
     if schedule.newcomers:
         lines.append(f"peers from {schedule.founders} on join after the genesis")
+    if any(helpers := [schedule.helper_of(peer) for peer in range(schedule.peers)]):
+        lines.append(f"helpers' percents: {[helper and helper.percent for helper in helpers]}")
     if schedule.tiers:
         tiers = ("none" if tier is None else str(tier) for tier in schedule.tiers)
         lines.append(f"tiers: {', '.join(tiers)}{', distilling' if schedule.is_distilling else ''}")

@@ -124,7 +124,13 @@ def open_trainer(
         with forging(state.replica, Attack.GRADIENT_ASCENT, share):
             return honest(command, *rest)
 
+    def load(honest: Wrapper, weights: Tensors, round_index: int = 0) -> None:
+        is_elsewhere = read_attack(home) is Attack.OTHER_NEURONS
+        honest(weights, round_index + _ELSEWHERE if is_elsewhere else round_index)
+
     wrap(trainer, "compute", compute)
+    if state.helper is not None:  # a replay has a working copy of its own
+        wrap(state.working, "load", load)
     return trainer
 
 
