@@ -45,9 +45,6 @@ ACTIVATIONS: dict[str, Activation] = {
 class FeedForward(nn.Module):
     """Gated FFN, `down(act(gate(x)) * up(x))`, over the neurons that this model holds."""
 
-    frozen_3fd: Tensor | None
-    """A helper's frozen neurons in `gate_proj`, `up_proj` and the transposed `down_proj`."""
-
     def __init__(self, hidden_size: int, width: int, activate: Activation, *, bias: bool) -> None:
         super().__init__()
         self.width = width
@@ -55,6 +52,8 @@ class FeedForward(nn.Module):
         self.up_proj = nn.Linear(hidden_size, width, bias=bias)
         self.down_proj = nn.Linear(width, hidden_size, bias=bias)
         self.register_buffer("frozen_3fd", None, persistent=False)
+        self.frozen_3fd: Tensor | None = None
+        """A helper's frozen neurons in `gate_proj`, `up_proj` and the transposed `down_proj`."""
         self._activate = activate
         self._has_bias = bias
 
