@@ -20,10 +20,14 @@ from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.port_mapping import find_gateway
 from psyche_p2p.net.streams.paths import Paths
 from psyche_p2p.net.streams.stream import STREAM_ERRORS
+from psyche_p2p.node.blocks.light_client import visit
+from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.joining.invite_code import addresses_of, parse_invite_code
 from psyche_p2p.node.storage.home_version import open_home
-from psyche_p2p.training.devices.memory import available_bytes
+from psyche_p2p.training.devices.memory import available_bytes, choose_helper, choose_placement
 from psyche_p2p.training.devices.select import choose_device, describe_driver, find_device_problem
+from psyche_p2p.training.ipc.formats import require_possible_size
+from psyche_p2p.wire.messages import InviteCode
 from psyche_p2p.wire.requests import Service
 
 _LOW_BYTES = 2e9
@@ -73,7 +77,7 @@ async def examine_upnp() -> Finding:
 
 
 async def examine_network(code: str) -> AsyncIterator[Finding]:
-    """Check the clock, the NAT and the path to each peer of an invite code's run."""
+    """Check the clock, the NAT, the memory and the paths to the peers of an invite code's run."""
     async with AsyncExitStack() as stack:
         try:
             invited = parse_invite_code(code)
@@ -89,8 +93,26 @@ async def examine_network(code: str) -> AsyncIterator[Finding]:
         yield await _examine_nat(discovery.paths)
         if not peers:
             yield Finding("run", "none of its peers is online", "ask its owner to start one")
+            return
+        yield await examine_work(invited)
         for peer in sorted(peers)[:_MAX_PEERS]:
             yield await _examine_path(discovery.paths, peer)
+
+
+async def examine_work(invited: InviteCode) -> Finding:
+    """Say what a peer would train in a run, with the memory that is free now."""
+    device = choose_device("auto")
+    try:
+        async with visit(addresses_of(invited), invited.run_id.hex(), SystemHost()) as client:
+            config = client.config
+        require_possible_size(config.model)
+        if config.model.lora.rank:
+            choose_placement(config, device)  # raises if nothing fits
+            return Finding("work", "this machine would train the LoRA adapters")
+        _, choice = choose_helper(config, device)
+    except PsycheError as error:
+        return Finding("work", error.cause, error.remedy)
+    return Finding("work", f"this machine would train {choice}")
 
 
 async def _examine_nat(paths: Paths) -> Finding:

@@ -83,6 +83,10 @@ class Workload(Protocol):
     def helper(self) -> Helper | None: ...
 
 
+def is_same_workload(one: Workload, other: Workload) -> bool:
+    return (one.tier, one.helper) == (other.tier, other.helper)
+
+
 def count_trained_percent(work: Workload) -> int:
     """Return the percentage of each FFN that a workload trains, rounded down."""
     return 100 >> work.tier if work.helper is None else work.helper.percent

@@ -28,10 +28,10 @@ from psyche_p2p.cli.network import home_option
 def doctor(code: str | None, home: Path, upnp: bool, gpu: bool, as_json: bool) -> None:
     """Check this machine's device, memory, disk and router, and suggest a fix for each problem.
 
-    With an invite code, the command also checks the clock, the NAT type and the connections to the
-    run's peers. Bandwidth is measured by echoing data, so the result is that of the slower
-    direction. The command does not join the run or change anything. The exit code is 0 even if it
-    finds problems.
+    With an invite code, the command also shows what this machine would train in that run, and
+    checks the clock, the NAT type and the connections to the run's peers. Bandwidth is measured by
+    echoing data, so the result is that of the slower direction. The command does not join the run
+    or change anything. The exit code is 0 even if it finds problems.
 
     With --gpu, the command trains for up to about two minutes. It compares the GPU's updates with
     the CPU's, the throughput with peft's, and the peak memory with the estimate. Include the output

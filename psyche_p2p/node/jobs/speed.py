@@ -65,7 +65,8 @@ class SpeedRecord:
 
     def _recall_created(self, setup: Setup, ready: Ready) -> Speed | None:
         """Return the speed that `run create` has measured, if the trainer is set up as it was."""
-        has_limits = setup.tier or setup.helper or setup.threads or setup.max_memory_bytes
+        is_reduced = setup.tier or ready.helper or ready.offloads_momentum
+        has_limits = is_reduced or setup.threads or setup.max_memory_bytes
         if has_limits or self._run_file is None or self._run_file.name != RUN_FILE:
             return None
         created = _read_speeds(self._run_file.with_name(SPEED_FILE))
@@ -118,7 +119,8 @@ def _describe_setup(setup: Setup, ready: Ready) -> str:
     """Return the key of a remembered speed: the settings that change it within one run."""
     return (
         f"tier {setup.tier}, {ready.device}, {ready.precision}, "
-        f"threads {setup.threads}, compile {setup.compile}, helper {setup.helper}"
+        f"threads {setup.threads}, compile {setup.compile}, helper {ready.helper}, "
+        f"offloaded momentum {ready.offloads_momentum}"
     )
 
 

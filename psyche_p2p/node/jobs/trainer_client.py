@@ -8,6 +8,7 @@ from asyncio.subprocess import Process
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 from typing import Any, Protocol
 
 from typing_extensions import Self
@@ -288,6 +289,8 @@ class TrainerClient:
             activation_checkpointing=ready.recomputes,
             seconds=round(ready.seconds, 1),
         )
+        if ready.choice is not None:
+            _log.info(f"this peer trains {ready.choice}")
         if ready.offloaded_layers:
             _log.info(
                 "the base model does not fit the device; some layers are offloaded to disk, and "
@@ -411,6 +414,8 @@ class TrainerClient:
                 self.ready = await process.ready()
             except TrainerFailed as error:
                 raise error.as_local_error() from error
+            # The run assigns this work from now on, whatever memory a later process finds free.
+            self._setup = replace(self._setup, helper=self.ready.helper, chooses_helper=False)
             undo.pop_all()
         self._process = process
         self._started_at = asyncio.get_running_loop().time()

@@ -4,7 +4,7 @@ The estimates are in `model/spec/memory.py`. To fit, a trainer first shrinks its
 checkpoints activations. It then offloads Muon's momentum to host memory, or a LoRA run's base model
 (`model/spec/placement.py`).
 
-A higher tier is a smaller model, so the remedy for a lack of memory is a higher `--tier`.
+If the full model still does not fit, a peer can be a helper, or train a higher (smaller) tier.
 `recomputes` means activation checkpointing.
 """
 
@@ -25,6 +25,7 @@ from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.common.heap import trim_heap
 from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import RunConfig
+from psyche_p2p.config.rules import find_helper_obstacle
 from psyche_p2p.model.nn.precision import is_bfloat16_fast, is_large
 from psyche_p2p.model.spec.lora import BasePrecision, without_adapter
 from psyche_p2p.model.spec.memory import (
@@ -62,6 +63,10 @@ shrink later if the allocator's fragments took the rest.
 """
 _SPARE_SHARE = 0.25
 """The fraction of the free RAM that one copy may take. The peer's next round needs the rest."""
+_HELPERS = (Helper(50), Helper(25))
+"""What a peer tries after the full model. A slice is only ever advised: one that joins late harms a
+model whose leading neurons were not trained to work alone.
+"""
 _SAMPLING_SHARE = 0.9
 """The fraction of a GPU's free memory that sampling uses. A KV cache's size is known exactly."""
 # The options of glibc's mallopt, from <malloc.h>.
@@ -134,32 +139,28 @@ def _overhead_bytes(config: RunConfig) -> int:
     return tensors * _TENSOR_BYTES + config.rounds.global_batch_size * sample
 
 
-def require_host_memory(
-    config: RunConfig,
-    tier: Tier,
-    device: torch.device | None,
-    *,
-    offloads_momentum: bool = False,
-    helper: Helper | None = None,
-) -> None:
+def require_host_memory(config: RunConfig, tier: Tier, device: torch.device | None) -> None:
     """Raise ResourceError if the host lacks what the checks of a training device do not cover.
 
     That is the run's overhead, and the replica beside a CUDA GPU. `device` is None for a peer that
     has no model here, and only applies rounds.
     """
-    need = estimate_process_bytes(config.model) + _overhead_bytes(config)
+    if cause := _find_host_shortage(config, tier, device):
+        raise ResourceError(f"this run {cause}", "use a machine with more memory")
+
+
+def _find_host_shortage(
+    config: RunConfig, tier: Tier, device: torch.device | None, momentum_bytes: int = 0
+) -> str | None:
+    need = estimate_process_bytes(config.model) + _overhead_bytes(config) + momentum_bytes
     if device is None or device.type == "cuda":
         need += estimate_host_bytes(config, tier)
     if device is None:
         need += count_working_bytes(config, tier)
-    elif offloads_momentum:
-        need += count_momentum_bytes(config, tier, plan_for(config, tier, device), helper)
-    if need > (have := available_bytes(_CPU)):
-        raise ResourceError(
-            f"this run needs at least {_gigabytes(need)} of host memory for its tensors and "
-            f"batches, and {_gigabytes(have)} are free",
-            "use a machine with more memory",
-        )
+    have = available_bytes(_CPU)
+    if need <= have:
+        return None
+    return f"needs at least {_gigabytes(need)} of host memory, the host has {_show_free(have)}"
 
 
 def available_bytes(device: torch.device) -> int:
@@ -224,6 +225,8 @@ def translate_out_of_memory(config: RunConfig, tier: Tier) -> Iterator[None]:
 def advise_on_memory(config: RunConfig, tier: Tier) -> str:
     """Return the remedy for a trainer that has run out of memory."""
     remedy = "close other programs that use the device"
+    if tier == UNIVERSAL and find_helper_obstacle(config) is None:
+        return f"{remedy}, or train less of each FFN with --helper-fraction"
     return f"{remedy}, or use --tier {tier + 1}" if tier < config.model.max_tier else remedy
 
 
@@ -238,34 +241,65 @@ def require_memory(
 ) -> None:
     """Raise ResourceError unless a micro-batch of one sample fits on the device.
 
-    The estimate assumes activation checkpointing and an offloaded momentum. The trainer has `ranks`
-    processes in all, of which `processes` share this device. The error names the largest model
-    (lowest tier) that would fit.
+    The trainer has `ranks` processes in all, of which `processes` share this device. The error
+    names a helper fraction or else the largest tier that would fit.
     """
-
-    def find_need(tier: Tier, helper: Helper | None = None) -> int:
-        kind = plan_for(config, tier, device)
-        return processes * estimate_bytes(
-            config,
-            tier,
-            1,
-            kind,
-            recomputes=True,
-            offloads_momentum=True,
-            ranks=ranks,
-            helper=helper,
-        )
-
-    need = find_need(tier, helper)
-    have = available_bytes(device)
-    if need <= have:
+    cause = _find_shortage(config, tier, device, helper, processes, ranks)
+    if cause is None:
         return
-    where = "this device" if processes == 1 else f"{device}, where it is shared,"
-    cause = f"tier {tier} needs about {_gigabytes(need)}, {where} has {_show_free(have)}"
+    if tier == UNIVERSAL and ranks == 1 and (fitting := _find_fitting_helper(config, device)):
+        raise ResourceError(cause, f"use --helper-fraction {fitting.percent / 100:g} instead")
     for other in map(Tier, range(tier + 1, config.model.max_tier + 1)):
-        if (less := find_need(other)) <= have:
-            raise ResourceError(cause, f"use --tier {other}, which needs {_gigabytes(less)}")
-    raise ResourceError(cause, _ask_for_more())
+        if _find_shortage(config, other, device, None, processes, ranks) is None:
+            raise ResourceError(cause, f"use --tier {other} instead")
+    raise ResourceError(cause, f"{_ask_for_more()}; to only verify, use `psyche-peer witness`")
+
+
+def choose_helper(config: RunConfig, device: torch.device) -> tuple[Helper | None, str]:
+    """Choose the full model (None) if it fits, or else a helper; also say what and why.
+
+    Raises:
+        ResourceError: Neither fits.
+    """
+    cause = _find_shortage(config, UNIVERSAL, device)
+    if cause is not None and (helper := _find_fitting_helper(config, device)):
+        return helper, f"{helper.percent}% of each FFN, as a helper, because {cause}"
+    require_memory(config, UNIVERSAL, device)
+    if choose_momentum_offload(config, UNIVERSAL, device):
+        return None, "the full model, which fits this GPU with the optimizer's momentum in RAM"
+    return None, "the full model, which fits this device"
+
+
+def _find_fitting_helper(config: RunConfig, device: torch.device) -> Helper | None:
+    if find_helper_obstacle(config) is not None:
+        return None
+    return next((h for h in _HELPERS if not _find_shortage(config, UNIVERSAL, device, h)), None)
+
+
+def _find_shortage(
+    config: RunConfig,
+    tier: Tier,
+    device: torch.device,
+    helper: Helper | None = None,
+    processes: int = 1,
+    ranks: int = 1,
+) -> str | None:
+    """Say what memory is lacking even with activation checkpointing and an offloaded momentum."""
+    work = f"tier {tier}" if helper is None else f"a {helper.percent}% helper"
+    kind = plan_for(config, tier, device)
+    need = processes * estimate_bytes(
+        config, tier, 1, kind, recomputes=True, offloads_momentum=True, ranks=ranks, helper=helper
+    )
+    if need > (have := available_bytes(device)):
+        where = "this device" if processes == 1 else f"{device}, where it is shared,"
+        free = _gigabytes(have) if device.type == "cuda" else _show_free(have)
+        return f"{work} needs about {_gigabytes(need)}, {where} has {free}"
+    if ranks > 1:  # only the first has a replica, and checks its host separately
+        return None
+    is_offloaded = choose_momentum_offload(config, tier, device, helper)
+    momentum_bytes = count_momentum_bytes(config, tier, kind, helper) if is_offloaded else 0
+    cause = _find_host_shortage(config, tier, device, momentum_bytes)
+    return None if cause is None else f"{work} {cause}"
 
 
 def _show_free(have: int) -> str:

@@ -14,6 +14,7 @@ PLAYED = (
     "idle-bus",
     "quantizing",
     "momentum",
+    "choice",
     "offloading",
     "attention-memory",
     "script",

@@ -36,6 +36,7 @@ def test_doctor_sees_its_nat_and_each_path(tmp_path: Path) -> None:
         "UPnP: no router answers",
         "port-preserving",
         "direct: ",
+        "would train the full model",
         "relayed; to its relay",
     ):
         assert words in screen

@@ -154,7 +154,7 @@ def test_run_that_exceeds_host_memory_is_refused(
 ) -> None:
     monkeypatch.setattr("psyche_p2p.training.devices.memory._free_on_machine", lambda: 530 << 20)
     setup = make_setup(tmp_path, make_config(**sections), 0, only_applies=only_applies)
-    with pytest.raises(ResourceError, match="of host memory for its tensors and batches"):
+    with pytest.raises(ResourceError, match="of host memory, the host has"):
         (open_replica_state if only_applies else open_training_state)(setup)
 
 

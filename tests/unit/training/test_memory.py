@@ -13,7 +13,7 @@ import torch
 from lab.trainer.commands import make_train
 
 from psyche_p2p.common.errors import ResourceError
-from psyche_p2p.common.ids import Tier
+from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import LoRAConfig, RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
@@ -28,6 +28,7 @@ from psyche_p2p.model.spec.memory import (
     estimate_sample_bytes,
 )
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.node.permission.footprint import estimate_peer_bytes
 from psyche_p2p.training.devices import memory
 from psyche_p2p.training.devices.memory import (
     choose_placement,
@@ -136,7 +137,7 @@ def test_too_little_memory_names_the_tier_that_fits(
 ) -> None:
     with_memory(monkeypatch, estimate_bytes(config, Tier(1), 1, recomputes=True))
     with pytest.raises(
-        ResourceError, match=r"tier 0 needs about \d\.\d GB.*; use --tier 1, which needs \d\.\d"
+        ResourceError, match=r"tier 0 needs about \d\.\d GB.*; use --tier 1 instead"
     ):
         require_memory(config, Tier(0), CPU)
     require_memory(config, Tier(1), CPU)
@@ -157,26 +158,63 @@ def have(monkeypatch: pytest.MonkeyPatch, gpu_gb: float, host_gb: float) -> None
     monkeypatch.setattr(memory, "available_bytes", lambda device: int(sizes[device.type] * 1e9))
 
 
-def test_16_gb_gpu_trains_1b_parameters_in_full(
-    config: RunConfig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def llama_1b(config: RunConfig) -> RunConfig:
     shape = LLAMA_8B | {"hidden_size": 2048, "intermediate_size": 8192, "num_layers": 16}
     model = config.model.model_copy(update=shape | {"tie_word_embeddings": True})
-    large = config.model_copy(update={"model": model})
-    have(monkeypatch, 24, 32)
-    require_memory(large, Tier(0), GPU)
-    assert choose_recomputation(large, Tier(0), GPU)
-    assert not memory.choose_momentum_offload(large, Tier(0), GPU)
-    have(monkeypatch, 15, 14)
-    require_memory(large, Tier(0), GPU)
-    assert memory.choose_momentum_offload(large, Tier(0), GPU)
-    with pytest.raises(ResourceError, match=r"at least 15\.\d GB of host memory"):
-        memory.require_host_memory(large, Tier(0), GPU, offloads_momentum=True)
-    have(monkeypatch, 12, 8)
-    with pytest.raises(ResourceError, match=r"at least 13\.\d GB of host memory"):
-        memory.require_host_memory(large, Tier(0), GPU)
-    with pytest.raises(ResourceError, match=r"has 12\.0 GB; use --tier 1, which needs 1\d\.\d GB"):
-        require_memory(large, Tier(0), GPU)
+    return config.model_copy(update={"model": model})
+
+
+@pytest.mark.parametrize(
+    ("gpu_gb", "host_gb", "helper", "reason"),
+    [
+        (24, 32, None, "fits this device"),
+        (15, 32, None, "momentum in RAM"),
+        (13, 32, Helper(50), "this device has 13.0 GB"),
+        (11, 32, Helper(25), "this device has 11.0 GB"),
+        (15, 14, Helper(50), "the host has 14.0 GB"),
+    ],
+)
+def test_peer_chooses_the_most_of_1b_parameters_that_fits(
+    llama_1b: RunConfig,
+    monkeypatch: pytest.MonkeyPatch,
+    gpu_gb: float,
+    host_gb: float,
+    helper: Helper | None,
+    reason: str,
+) -> None:
+    have(monkeypatch, gpu_gb, host_gb)
+    chosen, text = memory.choose_helper(llama_1b, GPU)
+    assert chosen == helper
+    assert reason in text
+    assert choose_recomputation(llama_1b, Tier(0), GPU, helper=helper)
+    consented_gb = estimate_peer_bytes(llama_1b, Tier(0)) / 1e9
+    have(monkeypatch, gpu_gb, consented_gb)
+    require_memory(llama_1b, Tier(0), GPU, helper=helper)
+
+
+@pytest.mark.parametrize(
+    ("gpu_gb", "host_gb", "distills", "error"),
+    [
+        (9.5, 32, False, r"about 1\d\.\d GB, this device has 9\.5 GB; use --tier 2"),
+        (13, 32, True, "use --tier 1"),
+        (24, 10, False, r"at least 13\.\d GB of host memory.*; use --tier 1"),
+        (4, 32, False, "psyche-peer witness"),
+        (24, 4, False, "psyche-peer witness"),
+    ],
+)
+def test_slice_is_advised_if_it_fits_but_never_chosen(
+    llama_1b: RunConfig,
+    monkeypatch: pytest.MonkeyPatch,
+    gpu_gb: float,
+    host_gb: float,
+    distills: bool,
+    error: str,
+) -> None:
+    distillation = llama_1b.distillation.model_copy(update={"enabled": distills})
+    have(monkeypatch, gpu_gb, host_gb)
+    with pytest.raises(ResourceError, match=error):
+        memory.choose_helper(llama_1b.model_copy(update={"distillation": distillation}), GPU)
 
 
 def test_eight_48_gb_gpus_shard_8b_parameters(
@@ -285,7 +323,7 @@ def test_memory_limit_checkpoints_activations_and_changes_no_update(
     assert len(payloads) == 1
     with pytest.raises(ResourceError, match="left by --max-memory; audit on a machine"):
         memory.choose_audit_device(config, Tier(0), CPU)
-    with pytest.raises(ResourceError, match="left by --max-memory; use --tier 1"):
+    with pytest.raises(ResourceError, match=r"left by --max-memory; use --helper-fraction 0\.5"):
         open_with(least - 1)
     with pytest.raises(ResourceError, match="; raise --max-memory"):
         open_with(1)

@@ -81,6 +81,7 @@ class StandIn:
             data_manifest=BlobHash(bytes.fromhex(config.data.manifest) or hash_bytes(b"")),
             roots=self._roots,
             memory_bytes=0,
+            helper=setup.helper,
             seconds=0.0,
         )
 

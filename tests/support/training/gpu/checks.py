@@ -31,6 +31,7 @@ from psyche_p2p.model.nn.feed_forward import FeedForward
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
 from psyche_p2p.model.nn.precision import Precision, is_bfloat16_fast
 from psyche_p2p.model.nn.transformer import recompute_activations
+from psyche_p2p.model.spec import memory as estimates
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.memory import Device, estimate_sample_bytes, estimate_table_step_bytes
 from psyche_p2p.model.spec.placement import Placement
@@ -301,6 +302,33 @@ def fit_helpers_between_tiers(stage: Stage) -> None:
     assert helper < 0.9 * full
 
 
+def choose_what_fits(stage: Stage) -> None:
+    """On ever smaller GPUs, a peer takes less of the model, and completes a round with it."""
+    run = built_in("muloco", 2, model={"intermediate_size": 4096, "num_layers": 8})(stage)
+    config = run[0]
+    need = partial(estimates.estimate_bytes, config, Tier(0), 1, Device("cuda", is_bfloat16=True))
+    cases = ((None, False), (None, True), (Helper(50), True), (Helper(25), True))
+    # The fixed allowance would hold this model several times, so it goes with the batches that it
+    # is for.
+    with (
+        patch.object(estimates, "_CUDA_BYTES", 0),
+        patch("psyche_p2p.training.quantizing._GPU_STRIPES", 1),
+        patch("psyche_p2p.optim.muon._AT_ONCE", 1 << 16),
+    ):
+        for helper, offloads in cases:
+            gc.collect()
+            free_bytes = 1.06 * need(recomputes=True, offloads_momentum=offloads, helper=helper)
+            stage.meter.capacity_bytes = stage.meter.held_bytes + round(free_bytes)
+            if helper is not None:
+                with pytest.raises(ResourceError, match=f"-fraction {helper.percent / 100} inst"):
+                    Peer(stage, run)
+            peer = Peer(stage, run, chooses_helper=True, micro_batch=0)
+            ready = peer.trainer.ready(0.0)
+            assert (ready.helper, ready.offloads_momentum) == (helper, offloads), ready.choice
+            peer.train(order_training(config, 0, samples=1))
+            del peer
+
+
 def offload_the_momentum(stage: Stage) -> None:
     """The update has the same bits, and the GPU holds two bytes less for each parameter."""
     run = built_in("muloco", 3)(stage)
@@ -465,6 +493,7 @@ USES: dict[str, Callable[[Stage], None]] = {
     "idle-bus": keep_the_bus_idle,
     "quantizing": quantize_as_the_host_does,
     "helper-memory": fit_helpers_between_tiers,
+    "choice": choose_what_fits,
     "momentum": offload_the_momentum,
     "table-memory": orthogonalize_tables_in_the_planned_memory,
     "attention-memory": attend_in_the_planned_memory,
