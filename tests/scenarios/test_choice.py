@@ -79,11 +79,15 @@ def test_doctor_shows_the_choice_and_a_refusal_names_what_works(
     world.until(lambda: friend.machine.seen(events.Attested))
 
 
-@pytest.mark.ci_cases("2")
-@pytest.mark.parametrize("trainers", [1, 2, 4])
-def test_crashed_peer_returns_with_other_memory(world: World, ram: Memory, trainers: int) -> None:
-    machines = start_run(world, (0,) * trainers, _WIDE)
-    machine = machines[-1]
+@pytest.mark.ci_cases("1-false", "2-false")
+@pytest.mark.parametrize(
+    ("trainers", "decides"), [(1, "false"), (2, "false"), (2, "true"), (4, "false")]
+)
+def test_crashed_peer_returns_with_other_memory(
+    world: World, ram: Memory, trainers: int, decides: str
+) -> None:
+    machines = start_run(world, (0,) * trainers, _WIDE, f"committee.owner_decides={decides}")
+    machine = machines[0 if decides == "true" else -1]
     train_twice(world, machine)
     machine.kill()
     ram.fit(50)

@@ -105,3 +105,12 @@ def test_a_colluder_cannot_become_the_only_judge_by_naming_wider_work(named: Hel
         record(world, [colluder], replace(make_verdict(cheater, 0), helper=named))
     record(world, [colluder], replace(make_verdict(cheater, 0), helper=HELPER))
     assert not account_of(world, cheater).is_proven
+
+
+def test_member_that_could_withdraw_cannot_end_the_epoch_by_asking_for_other_work() -> None:
+    world = start_with_helper()
+    world.wait(1)
+    world.decide(admit(identity(1), make_join(nonce=world.clock_ms), world.run_id))
+    world.run_until(Phase.TRAIN, rounds=5)
+    assert world.state.applicants
+    assert world.state.epoch == 0
