@@ -14,7 +14,6 @@ PLAYED = (
     "idle-bus",
     "quantizing",
     "momentum",
-    "choice",
     "offloading",
     "attention-memory",
     "script",

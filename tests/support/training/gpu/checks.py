@@ -304,6 +304,8 @@ def fit_helpers_between_tiers(stage: Stage) -> None:
 
 def choose_what_fits(stage: Stage) -> None:
     """On ever smaller GPUs, a peer takes less of the model, and completes a round with it."""
+    if stage.kind != "cuda":  # a Mac has one memory, and chooses as a CPU does
+        return
     run = built_in("muloco", 2, model={"intermediate_size": 4096, "num_layers": 8})(stage)
     config = run[0]
     need = partial(estimates.estimate_bytes, config, Tier(0), 1, Device("cuda", is_bfloat16=True))
