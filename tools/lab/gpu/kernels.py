@@ -47,7 +47,7 @@ class GpuTensor(_Untyped):  # type: ignore[misc]
         """Make an assignment to `data`, which reaches no operator, replace the values too."""
         super().__setattr__(name, value)
         if name == "data":
-            self.inner = value.inner
+            super().__setattr__("inner", value.inner)
 
     def tolist(self) -> Any:
         return self.cpu().tolist()

@@ -18,6 +18,7 @@ from torch import Tensor
 from lab.gpu.meter import Meter
 from lab.trainer.audited_run import make_config, make_setup
 from lab.trainer.commands import make_train
+from psyche_p2p.common.ids import Helper
 from psyche_p2p.config import LoRAConfig, ModelConfig, RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
@@ -41,6 +42,7 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.replica import Replica
+from psyche_p2p.optim.working import HelperCopy, WorkingCopy
 from psyche_p2p.runs.creation.lora_defaults import choose_quantization, with_quantization
 from psyche_p2p.training import lora_base, step
 from psyche_p2p.training import state as states
@@ -84,7 +86,7 @@ def make_run(name: str, optimizer: str, rank: int = 0, **sizes: int) -> RunConfi
 
 
 def open_traced(
-    config: RunConfig, folder: Path, host_bytes: int = 64 * 10**9
+    config: RunConfig, folder: Path, host_bytes: int = 64 * 10**9, helper: Helper | None = None
 ) -> states.TrainingState:
     """Open a trainer by its own memory plan, without reading or drawing any weight.
 
@@ -104,7 +106,7 @@ def open_traced(
     with ExitStack() as stack:
         for module, name, value in replaced:
             stack.enter_context(patch.object(module, name, value))
-        given = {"device": "cuda", "micro_batch": 0}
+        given = {"device": "cuda", "micro_batch": 0, "helper": helper}
         return states.open_training_state(make_setup(folder, config, 0, **given))
 
 
@@ -197,8 +199,10 @@ def trace_round(
     meter.reset_peak()
     began_s = meter.host_s
     make_batch = partial(BatchMaker(state, gradients).make, command)
-    with count_nf4_kernels(meter):
+    # A helper would widen its update in the host's real memory, and quantize it there.
+    with count_nf4_kernels(meter), patch.object(HelperCopy, "complete", WorkingCopy.complete):
         _, update = step.compute_update(state, command, gradients, make_batch)
     update = step.clip(state, command, update)
-    quantize_update(update, list_stripes(state.config.model), UNIVERSAL, _BITS, math.inf)
+    if state.helper is None:
+        quantize_update(update, list_stripes(state.config.model), UNIVERSAL, _BITS, math.inf)
     return Traced(meter.host_s - began_s, passes_s, meter.peak_bytes)

@@ -2,6 +2,7 @@
 
 \b
 memory    a trainer's planned memory on 24 GB, against its tensors' peak
+muloco    pre-training of a 1B model on small GPUs, as a full peer and as a helper
 offload   LoRA in NF4, and an audit, on GPUs that cannot hold the model
 passes    the forward and backward times that `tools/bench pace` simulates
 sampling  128 GRPO rollouts of 512 tokens with a 4B model
@@ -27,6 +28,7 @@ from lab.bench.report import check_option
 from lab.gpu.meter import Meter
 from lab.gpu.plug import plug_in, why_unavailable
 from psyche_p2p.common.errors import ExitCode, ResourceError
+from psyche_p2p.common.ids import Helper
 from psyche_p2p.config import Quantization
 from psyche_p2p.model.spec.placement import Placement, estimate_ram_bytes, estimate_transfer_s
 
@@ -48,14 +50,26 @@ _OFFLOADED = (
 """Model, the gigabytes of the card and of the host, and the least share of time in kernels."""
 _TAKEN_BYTES = 10**9
 """What a card's driver and desktop take of its GiB."""
+_MULOCO = (
+    ("full", None, 18.0, 17.0),
+    ("momentum_in_ram", None, 15.0, 15.0),
+    ("quarter_helper", Helper(25), ((12 << 30) - _TAKEN_BYTES) / 1e9, 12.0),
+)
+"""The case, its helper mode, the GPU's free GB, and the most GB that it may plan and use."""
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench gpu memory --check")
-@click.argument("part", type=click.Choice(("memory", "offload", "passes", "sampling")))
+@click.argument("part", type=click.Choice(("memory", "muloco", "offload", "passes", "sampling")))
 @click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON.")
 @check_option
 def bench(part: str, as_json: bool, check: bool) -> ExitCode:
-    parts = {"memory": _plan, "offload": _offload, "passes": _time_passes, "sampling": _sample}
+    parts = {
+        "memory": _plan,
+        "muloco": _fit_muloco,
+        "offload": _offload,
+        "passes": _time_passes,
+        "sampling": _sample,
+    }
     with TemporaryDirectory() as name:
         figures = parts[part](_plug_in(), Path(name))
         return print_figures(f"gpu.{part}", figures, as_json, check)
@@ -80,6 +94,26 @@ def _plan(meter: Meter, folder: Path) -> Iterator[Figure]:
             how += ", checkpointed"
         yield Figure(f"{case}.peak", peak / 1e9, how, most=_FREE_BYTES / 1e9)
         yield Figure(f"{case}.plan", state.estimate_memory(size) / peak, "times that", 1.0, 1.2)
+        del state
+        gc.collect()
+
+
+def _fit_muloco(meter: Meter, folder: Path) -> Iterator[Figure]:
+    from lab.gpu import trace
+    from psyche_p2p.model.nn.precision import Precision
+
+    for case, helper, free_gb, most_gb in _MULOCO:
+        meter.capacity_bytes = round(free_gb * 1e9)
+        state = trace.open_traced(trace.make_run("1B", "muloco"), folder, helper=helper)
+        size = state.micro_batch
+        place = "in RAM" if state.offloads_momentum else "on the GPU"
+        planned_gb = state.estimate_memory(size) / 1e9
+        yield Figure(f"{case}.plan", planned_gb, f"GB, momentum {place}", most=most_gb)
+        peak = trace.trace_round(state, meter, 2 * size, steps=2).peak_bytes
+        yield Figure(f"{case}.peak", peak / 1e9, "GB (estimated)", most=planned_gb)
+        state.working.dtype = Precision.FLOAT32.dtype
+        exact = trace.trace_round(state, meter, 2 * size, steps=2, precision=Precision.FLOAT32)
+        yield Figure(f"{case}.audit", exact.peak_bytes / 1e9, "GB (estimated), fp32", most=most_gb)
         del state
         gc.collect()
 
