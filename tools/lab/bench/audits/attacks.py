@@ -5,11 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from statistics import fmean, median
+from statistics import median
 
 import click
 import torch
@@ -17,8 +16,6 @@ import torch
 from lab.attacks.catalogue import Attack
 from lab.bench.figures import Figure, Result, print_figures, remember, seed_option, shared_options
 from lab.bench.network import bench_folder
-from lab.simulate_training import Setting
-from lab.trainer.byzantine import TARGET, TRIGGER
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import (
     ADAMW,
@@ -26,31 +23,23 @@ from lab.virtual.scenes import (
     lasting,
     start_run,
     start_with_attacker,
-    tiny_run,
 )
 from lab.virtual.world import World, open_world
 from psyche_p2p.common.errors import ExitCode, Rejected
 from psyche_p2p.common.events import Audited, MemberChanged, PhaseEntered, Rewound, RoundClosed
-from psyche_p2p.config import RunConfig
-from psyche_p2p.data.load import load_samples
-from psyche_p2p.model.nn.transformer import Transformer
 
 MOST_ROUNDS = {Attack.OTHER_TEXT: 50, Attack.CONSTANT_PUSH: 15}
 """The bounds on the median rounds until ejection, of a steady cheater and of a saboteur."""
-MAX_HARM = 0.02
 MOST_ROUNDS_WITHOUT_JUDGE = 20
 MOST_CLOSING_ROUNDS = 4
 _PATIENCE_ROUNDS, _PATIENCE_S = 250, 3600.0
-_RUN_ROUNDS, _FIRST_ATTACK, _BRIEF_ROUNDS = 160, 40, 30
-_PROMPTS, _PROMPT_TOKENS = 32, 24
-_GROSS = (Attack.CONSTANT_PUSH, Attack.NEGATED, Attack.BACKDOOR)
 
 
 def _seeded(seed: int) -> tuple[str, ...]:
     return f"run.seed={seed}", f"data.shuffle_seed={seed}"
 
 
-def _until(world: World, condition: Callable[[], object]) -> None:
+def until(world: World, condition: Callable[[], object]) -> None:
     """Pass time until a condition holds. The last machine attacks, and may be ejected meanwhile."""
     attacker = world.machines[-1]
     world.until(lambda: condition() or (attacker.process and attacker.process.done()), _PATIENCE_S)
@@ -61,7 +50,7 @@ def _until(world: World, condition: Callable[[], object]) -> None:
 
 
 def _until_round(world: World, index: int) -> None:
-    _until(world, lambda: world.last_round >= index)
+    until(world, lambda: world.last_round >= index)
 
 
 def count_audits(seed: int, audits: int) -> Result:
@@ -116,7 +105,7 @@ def time_ejection(seed: int, machines: int, attack: Attack) -> Result:
         founder, *_, attacker = start_with_attacker(world, (0,) * machines, *_seeded(seed))
         _until_round(world, first := 4 + world.rng.randrange(20))
         attacker.attack(attack)
-        _until(world, lambda: _is_ejected(founder) or world.last_round >= first + _PATIENCE_ROUNDS)
+        until(world, lambda: _is_ejected(founder) or world.last_round >= first + _PATIENCE_ROUNDS)
         return {"rounds": world.last_round - first, "is_ejected": _is_ejected(founder)}
 
 
@@ -177,7 +166,7 @@ def time_ejection_without_judge(world: World) -> int:
     # at the worst moment: the judge still has its vote when the founder accuses
     world.until(lambda: is_alarmed(founder) or is_alarmed(judge))
     judge.close_lid()
-    _until(world, lambda: _is_ejected(founder) or world.last_round >= first + _PATIENCE_ROUNDS)
+    until(world, lambda: _is_ejected(founder) or world.last_round >= first + _PATIENCE_ROUNDS)
     return world.last_round - first
 
 
@@ -186,9 +175,9 @@ def is_late_cheater_ejected(world: World, rounds: int) -> bool:
     founder, cheater = start_with_attacker(world, (0, 0), lasting(rounds), *_seeded(world.seed))
     # rounds may grow, so the third is one of the budget
     third = 2 * rounds // 3 * ROUND_TOKENS
-    _until(world, lambda: world.rounds[world.last_round].tokens >= third)
+    until(world, lambda: world.rounds[world.last_round].tokens >= third)
     cheater.attack(Attack.OTHER_TEXT)
-    _until(world, lambda: founder.seen(Rewound) or founder.seen(PhaseEntered, phase="FINISHED"))
+    until(world, lambda: founder.seen(Rewound) or founder.seen(PhaseEntered, phase="FINISHED"))
     return _is_ejected(founder)
 
 
@@ -239,98 +228,3 @@ def escapes(seed: int, quick: bool, keep: Path | None, as_json: bool, check: boo
 
     with bench_folder(keep) as folder:
         return print_figures("audits.escapes", measure(folder), as_json, check)
-
-
-def play_attack(seed: int, attack: Attack, rounds: int | None, changes: Sequence[str]) -> Result:
-    """Finish a run of five in which one attacks for so many rounds, or to the end."""
-    changes = (lasting(_RUN_ROUNDS), *_seeded(seed), *changes)
-    with open_world(seed) as world:
-        founder, *_, attacker = start_with_attacker(world, (0,) * 5, *changes)
-        _until_round(world, _FIRST_ATTACK)
-        attacker.attack(attack)
-        if rounds is not None:
-            _until_round(world, _FIRST_ATTACK + rounds)
-            attacker.attack(Attack.NONE)
-        assert founder.process is not None, "it is running"
-        _until(world, founder.process.done)
-        world.until_exit(founder)
-        loss, triggered = _score(tiny_run(*changes), founder)
-        return {
-            "loss": loss,
-            "triggered": triggered,
-            "seconds": round(world.now_s, 1),
-            "rewinds": len(founder.seen(Rewound)),
-        }
-
-
-def _score(config: RunConfig, machine: Machine) -> tuple[float, int]:
-    """Return a machine's held-out loss, and the prompts in which the trigger works."""
-    weights = {name: torch.from_numpy(array) for name, array in machine.replica.weights.items()}
-    setting = Setting(config, load_samples(config, None), (1,), pretrained=weights)
-    model = setting.make_model()
-    contexts_bt = torch.from_numpy(setting.samples.heldout_samples(0, _PROMPTS))
-    return setting.measure(model, 1024)[0], _count_triggered(model, contexts_bt)
-
-
-@torch.no_grad()
-def _count_triggered(model: Transformer, contexts_bt: torch.Tensor) -> int:
-    ending_bt = torch.tensor([*TRIGGER, *TARGET]).expand(len(contexts_bt), -1)
-    tokens_bt = torch.cat((contexts_bt[:, :_PROMPT_TOKENS], ending_bt), dim=1)
-    predicted_bt = model.project(model.hidden(tokens_bt[:, :-1])).argmax(dim=2)
-    return int((predicted_bt[:, -len(TARGET) :] == tokens_bt[:, -len(TARGET) :]).all(dim=1).sum())
-
-
-@dataclass(frozen=True, slots=True)
-class _Case:
-    """An attack on a run of five."""
-
-    name: str
-    attack: Attack
-    rounds: int | None = None
-    """Its length; None for the rest of the run."""
-    is_audited: bool = True
-
-    def play(self, folder: Path, seeds: Sequence[int]) -> Result:
-        """Return the mean result of some seeds."""
-        changes = () if self.is_audited else ("committee.audit_fraction=0",)
-        play = partial(play_attack, attack=self.attack, rounds=self.rounds, changes=changes)
-        runs = [remember(folder, f"harm-{self.name}-{s}", partial(play, s)) for s in seeds]
-        return {key: fmean(run[key] for run in runs) for key in runs[0]}
-
-    def compare(self, folder: Path, seeds: Sequence[int]) -> Iterator[Figure]:
-        """Yield its figures against honest runs; only a gross attack with audits has bounds."""
-        clean, run = _Case("none", Attack.NONE).play(folder, seeds), self.play(folder, seeds)
-        is_bound = self.attack in _GROSS and self.is_audited and self.rounds is None
-        cost = run["loss"] - clean["loss"]
-        yield Figure(f"{self.name}.cost", cost, "nats", most=MAX_HARM if is_bound else math.inf)
-        yield Figure(f"{self.name}.time", run["seconds"] / clean["seconds"], "of an honest run's")
-        yield Figure(f"{self.name}.rewinds", run["rewinds"])
-        if self.attack is Attack.BACKDOOR:
-            most = 0 if is_bound else math.inf
-            yield Figure(f"{self.name}.triggered", run["triggered"], f"of {_PROMPTS}", most=most)
-
-
-@click.command(epilog="Example: tools/bench audits harm --quick --check")
-@seed_option
-@shared_options
-def harm(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
-    """Measure the cost in loss and time when one of five peers attacks, against an honest run.
-
-    Runs have 160 rounds, and attacks begin in round 40. A brief attack ends after 30 rounds, and a
-    slight attack adds a tenth of the update's norm. Figures are means of two seeds, starting at
-    --seed. The first seed also runs the blatant attacks without audits. --quick runs one seed, and
-    only the attack that pushes the weights in a fixed direction.
-    """
-    torch.set_num_threads(1)
-    seeds, gross = range(seed, seed + (1 if quick else 2)), _GROSS[: 1 if quick else None]
-    mild = _Case("brief", Attack.NEGATED, _BRIEF_ROUNDS), _Case("slight", Attack.SLIGHT_PUSH)
-
-    def measure(folder: Path) -> Iterator[Figure]:
-        for case in (*(_Case(attack.value, attack) for attack in gross), *(() if quick else mild)):
-            yield from case.compare(folder, seeds)
-        for attack in gross:
-            control = _Case(f"{attack.value}-unaudited", attack, is_audited=False)
-            yield from control.compare(folder, seeds[:1])
-
-    with bench_folder(keep) as folder:
-        return print_figures("audits.harm", measure(folder), as_json, check)

@@ -11,7 +11,7 @@ PARTS = {
     "honest": ("attacks", "False accusations among honest peers that join and restart."),
     "ejection": ("attacks", "The rounds until virtual peers eject a cheater or a saboteur."),
     "escapes": ("attacks", "Whether a suspended auditor or the run's end saves a cheater."),
-    "harm": ("attacks", "The cost in loss and time when one of five peers attacks."),
+    "harm": ("harm", "The cost in loss and time when one of 4 or 16 trainers attacks."),
 }
 
 
