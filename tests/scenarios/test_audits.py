@@ -27,6 +27,7 @@ from lab.virtual.world import World
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import AuditFailed, Rejected
 from psyche_p2p.coordinator.planner import MIN_ROUNDS
+from psyche_p2p.node.jobs.auditor import Auditor
 from psyche_p2p.wire.commands import RecordVerdict
 
 OFTEN = "committee.audit_fraction=0.5"
@@ -217,6 +218,19 @@ def test_a_trainer_that_no_member_can_audit_finishes_and_is_named(world: World) 
     result = world.until_exit(founder)
     assert result.is_finished
     assert result.unaudited == result.left_out == (founder.id,)
+
+
+def test_an_auditor_passes_an_earlier_round_to_shorten_the_rollback(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """There is a rewind point every 8 rounds, and no routine audit draws the cheater."""
+    monkeypatch.setattr(Auditor, "on_round", lambda *_: None)
+    founder, cheater = start_with_attacker(world, (0, 0), OFTEN, "rounds.max_round_train_s=400")
+    world.until_round(15)
+    cheater.attack(Attack.CONSTANT_PUSH)
+    expect_ejection(world, cheater)
+    assert [audit.verdict for audit in founder.seen(events.Audited)] == ["fail", "pass"]
+    assert until_rewound(world, founder).to_round == 8
 
 
 # Ways past the audits
