@@ -85,6 +85,17 @@ def test_passes_by_more_than_f_voters_end_probation() -> None:
     assert points_of(world, blob.trainer) > 0
 
 
+def test_voter_without_an_invitation_has_no_say_in_clipping() -> None:
+    world = start()
+    world.wait(1000)
+    world.run_until(Phase.WARMUP)
+    world.run_until(Phase.TRAIN)
+    closed = train(world, 1)[0]
+    assert NEWCOMER not in closed.untrusted
+    assert NEWCOMER in closed.uninvited
+    assert identity(1).peer_id not in closed.uninvited
+
+
 def test_work_on_probation_can_pass_after_its_epoch_has_ended() -> None:
     world = start()
     world.cheats = {NEWCOMER}

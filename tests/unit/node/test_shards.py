@@ -29,7 +29,7 @@ from psyche_p2p.codec import Quantized, Stripe
 from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.common.events import Event, Received, Reduced
 from psyche_p2p.common.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
-from psyche_p2p.config import run_id
+from psyche_p2p.config import OptimizerConfig, run_id
 from psyche_p2p.member.effects import CheckSums, FetchPiece, FetchSum, ReduceShard
 from psyche_p2p.member.inputs import Input, PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.model.spec.schema import model_schema, schema_hash
@@ -207,6 +207,17 @@ def test_sum_is_the_rounded_mean_and_a_void_shard_has_none(published: Round, tie
     for stripe, mean_n in means.items():
         expected_n = exact.compute(stripe, tier)
         assert np.linalg.norm(mean_n - expected_n) < 0.1 * np.linalg.norm(expected_n)
+
+
+@pytest.mark.slow
+def test_log_names_what_clipping_needs(published: Round) -> None:
+    first, *others = published.closed.accepted
+    closed = replace(published.closed, local_steps=1000, uninvited=(first.trainer,))
+    muloco = CONFIG.model_copy(update={"optimizer": OptimizerConfig(name="muloco")})
+    updates = open_contributions(muloco, published.store, closed)
+    assert [update.is_invited for update in updates] == [False] + [True] * len(others)
+    assert updates[0].local_steps == first.batch.size
+    assert open_contributions(CONFIG, published.store, closed)[0].local_steps is None
 
 
 @pytest.mark.slow
