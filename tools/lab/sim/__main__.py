@@ -110,7 +110,7 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
     "--collusions",
     "kind",
     flag_value="collusions",
-    help="With --random: runs of 4 to 10 peers in which holders and judges of tier 0 collude.",
+    help="With --random: runs of 4 to 13 peers in which holders and judges of tier 0 collude.",
 )
 @click.option(
     "--shards",

@@ -353,6 +353,11 @@ def collusion_schedule(seed: int, rounds: int = 4) -> Schedule:
     if judging in shared:
         attacks[attackers[0]] = (*shared, Attack.FALSE_WORK)
     faults = [fault for fault in drawn.faults[:1] if honest[0] not in fault.peers]
+    # An honest peer that fails can lose its vote. Further witnesses keep f from falling with that.
+    # One attacker needs none, since convicting and certifying always take two voters.
+    failing = {index for fault in faults for index in fault.peers if index in honest}
+    spares = min(len(failing), len(attackers)) if len(attackers) > 1 else 0
+    tiers = [0 if index in holders else rng.choice((1, 2, None)) for index in range(count)]
     course = random.Random(f"course {seed}")
     if count < 10 and course.random() < _ABSENT_SHARE:  # more peers would take too long
         rounds = max(rounds, _COMEBACK_ROUNDS)
@@ -362,12 +367,14 @@ def collusion_schedule(seed: int, rounds: int = 4) -> Schedule:
         rounds = max(rounds, _DISPUTE_ROUNDS)
     return replace(
         drawn,
+        peers=count + spares,
         rounds=rounds,
         links=replace(drawn.links, loss=min(drawn.links.loss, 0.02)),
         byzantine=tuple(attacks.items()),
         newcomers=0,
         faults=tuple(faults),
-        tiers=tuple(0 if index in holders else rng.choice((1, 2, None)) for index in range(count)),
+        tiers=(*tiers, *[None] * spares),
+        speeds=drawn.speeds + drawn.speeds[:spares],
         helper_percents=_among_attackers(drawn),
         checks_determinism=False,
         has_real_signatures=False,

@@ -236,12 +236,13 @@ def _forge_while_away(home: _Collusion) -> Story:
 
 
 def _restart_bystander(home: _Collusion) -> Story:
-    """In half of the runs, take an honest peer other than the founder away for some seconds."""
+    """In some runs, take an honest peer other than the founder away for some seconds."""
     world = home.world
     yield lambda: world.last_round >= 0
     yield from await_moment(home, home.rounds)
     victims = [m for m in home.list_healthy()[1:] if m not in home.attackers]
-    if victims and world.rng.random() < 0.5:
+    # If it lost its vote meanwhile, two attackers would be more than f of the other six voters.
+    if victims and len(home.attackers) == 1 and world.rng.random() < 0.5:
         victim = world.rng.choice(victims)
         # One that withdrew would leave too few voters for so many attackers.
         home.strike(victim, world.rng.choice(("kill", "sleep", "partition")))
