@@ -1,11 +1,14 @@
-"""Real English for benchmarks: the State of the Union addresses, as bytes or as BPE tokens."""
+"""Real English for benchmarks: the State of the Union addresses, and the GCIDE dictionary."""
 
 from __future__ import annotations
 
+import gzip
 import random
 import subprocess
 from importlib.metadata import files
+from itertools import chain
 from pathlib import Path
+from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -19,6 +22,8 @@ from psyche_p2p.data.manifest import make_manifest
 from psyche_p2p.data.samples import TokenSamples
 
 ALL_YEARS = range(10_000)
+DICTIONARY = Path("/usr/share/dictd/gcide.dict.dz")
+_DICTIONARY_CHARACTERS = 18_000_000
 _EXCHANGES = (1, 1, 2, 4)
 _MEDIAN_CHARACTERS = {"user": 120, "assistant": 550}
 _LOG_DEVIATION = 0.8
@@ -34,6 +39,13 @@ def list_speeches(years: range = ALL_YEARS) -> list[bytes]:
 def read_speeches(years: range = ALL_YEARS) -> bytes:
     """Return the addresses of these years as one text."""
     return b"\n".join(list_speeches(years))
+
+
+def read_dictionary() -> str:
+    """Return the text of GCIDE, or raise LocalError if it is not installed."""
+    if not DICTIONARY.exists():
+        raise LocalError(f"{DICTIONARY} is missing", "run: apt-get install dict-gcide")
+    return gzip.decompress(DICTIONARY.read_bytes()).decode("ascii", errors="ignore")
 
 
 def make_chats(count: int, seed: int = 0) -> list[list[dict[str, str]]]:
@@ -67,6 +79,25 @@ def tokenize_speeches(vocab_size: int, cache: Path) -> npt.NDArray[np.uint16]:
     return np.fromfile(path, "<u2")
 
 
+def tokenize_like_dictionary(
+    corpus: Literal["dictionary", "speeches"], vocab_size: int, cache: Path
+) -> npt.NDArray[np.uint16]:
+    """Return a corpus in a BPE vocabulary that was trained on the dictionary's first half.
+
+    The alphabet has only the dictionary's characters, so even 256 tokens leave room for merges.
+    """
+    path = cache / f"{corpus}-like-dictionary-{vocab_size}.bin"
+    if not path.exists():
+        words = read_dictionary()[:_DICTIONARY_CHARACTERS].split()
+        tokenizer = _train_tokenizer([" ".join(words[::16])], vocab_size, has_all_bytes=False)
+        if corpus == "speeches":
+            words = read_speeches().decode("ascii", errors="ignore").split()
+        encoded = {word: tokenizer.encode(word).ids for word in set(words)}
+        tokens = np.fromiter(chain.from_iterable(encoded[word] for word in words), "<u2")
+        write_atomically(path, tokens.tobytes())
+    return np.fromfile(path, "<u2")
+
+
 def prepare_speeches(vocab_size: int, cache: Path) -> Path:
     """Return a peer's --data-dir: the addresses, in a BPE vocabulary trained on all of them.
 
@@ -91,12 +122,12 @@ def _list_texts() -> list[str]:
     return [" ".join(speech.decode().split()) for speech in list_speeches()]
 
 
-def _train_tokenizer(texts: list[str], vocab_size: int) -> Tokenizer:
+def _train_tokenizer(texts: list[str], vocab_size: int, *, has_all_bytes: bool = True) -> Tokenizer:
     """Train a byte-level BPE, as GPT-2's."""
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel()
     tokenizer.decoder = decoders.ByteLevel()
-    alphabet = pre_tokenizers.ByteLevel.alphabet()
+    alphabet = pre_tokenizers.ByteLevel.alphabet() if has_all_bytes else []
     trainer = trainers.BpeTrainer(
         vocab_size=vocab_size, show_progress=False, initial_alphabet=alphabet
     )

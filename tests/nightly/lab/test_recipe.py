@@ -12,7 +12,7 @@ from psyche_p2p.common.child import module_command
 
 
 def test_both_sides_learn_the_format_and_train_on_pairs() -> None:
-    from lab.bench.recipe.corpora import DICTIONARY
+    from lab.text import DICTIONARY
 
     if not DICTIONARY.exists():
         pytest.skip("dict-gcide is not installed")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 import json
 import random
 import re
@@ -13,9 +12,8 @@ from typing import Any, NamedTuple
 from lab.bench.recipe.pythia import ReducedPythia, write_reduced_model
 from lab.bench.recipe.tasks import Data, Task
 from lab.bench.speedup.first_task import read_short_chats
-from psyche_p2p.common.errors import LocalError
+from lab.text import read_dictionary
 
-DICTIONARY = Path("/usr/share/dictd/gcide.dict.dz")
 _SUBJECTS = {
     "Anat.": "body",
     "Bot.": "plant",
@@ -102,10 +100,7 @@ def draw_rows(task: Task, corpus: list[Row], seed: int) -> tuple[list[Row], list
 
 def _read_definitions() -> list[tuple[str, str]]:
     """Return the first words of definitions in GCIDE, each with the subject that labels it."""
-    if not DICTIONARY.exists():
-        raise LocalError(f"{DICTIONARY} is missing", "run: apt-get install dict-gcide")
-    text = gzip.decompress(DICTIONARY.read_bytes()).decode("ascii", errors="ignore")
-    text = text.replace('["o]', "o")  # the dictionary spells "Zool." with a diaeresis
+    text = read_dictionary().replace('["o]', "o")  # the dictionary spells "Zool." with a diaeresis
     labels = {}
     for label, definition in re.findall(r"\((\w+\.?)\)\s+([A-Z][^[{]+)", text):
         words = definition.split()
