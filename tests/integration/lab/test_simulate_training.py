@@ -9,10 +9,11 @@ import pytest
 import torch
 from click.testing import CliRunner
 from lab.bench.speedup.contest import make_config
-from lab.bench.training.synergy import make_setting
+from lab.bench.training.synergy import FULL, HALVES, HELPERS, SLICES, Experiment
 from lab.simulate_training import Setting, Simulation, simulate_training
-from lab.text import make_samples
+from lab.text import DICTIONARY, make_samples
 
+from psyche_p2p.config.load import with_changes
 from tests.support.model.configs import tiny_config
 
 
@@ -41,9 +42,28 @@ def test_invalid_options_are_refused(arguments: str) -> None:
     assert "Invalid value for" in result.output
 
 
+@pytest.fixture(scope="module")
+def experiment(tmp_path_factory: pytest.TempPathFactory) -> Experiment:
+    if not DICTIONARY.exists():
+        pytest.skip("needs Debian's package dict-gcide")
+    return Experiment(tmp_path_factory.mktemp("synergy"), seed=0)
+
+
 @pytest.mark.nightly
-def test_a_round_of_a_helper_moves_its_share_of_the_neurons() -> None:
-    setting = replace(make_setting("0", "scratch", 0, 2), helper_percents=(25,))
+def test_equal_flops_give_slices_more_samples_than_helpers(experiment: Experiment) -> None:
+    full, helpers, slices = (
+        experiment.make_setting(HALVES, replace(arm, has_equal_flops=True)).batches
+        for arm in (FULL, HELPERS, SLICES)
+    )
+    # Half of the FFN is 30% of the weights, and a frozen weight saves a third of its FLOPs.
+    assert full == (128, 128, 128, 128)
+    assert helpers == (128, 142, 142, 142)
+    assert slices == (128, 183, 183, 183)
+
+
+@pytest.mark.nightly
+def test_a_round_of_a_helper_moves_its_share_of_the_neurons(experiment: Experiment) -> None:
+    setting = experiment.make_setting(replace(HALVES, halvings=(2,)), HELPERS)
     name = "model.layers.0.mlp.up_proj.weight"
     simulation = Simulation(setting)
     next(simulation.train_rounds())
@@ -53,8 +73,11 @@ def test_a_round_of_a_helper_moves_its_share_of_the_neurons() -> None:
 
 
 @pytest.mark.nightly
-def test_distillation_changes_what_students_learn() -> None:
-    settings = (make_setting(arm, "scratch", 0, 4) for arm in ("0,1", "0,1+kd"))
+def test_distillation_changes_what_students_learn(experiment: Experiment) -> None:
+    mix = replace(HALVES, halvings=(0, 1), batch=8, rounds=8)
+    taught = experiment.make_setting(mix, replace(SLICES, is_taught=True))
+    untaught = with_changes(taught.config, {"distillation.enabled": False})
+    settings = (taught, replace(taught, config=untaught))
     assert len({setting.measure(Simulation(setting).run(), 16)[1] for setting in settings}) > 1
 
 

@@ -30,7 +30,7 @@ BENCHMARKS = {
     "ram": "The RAM of auditing peers at 100M parameters, extrapolated to 1B.",
     "recipe": "Compare the quality of the default fine-tuning with tuned TRL trainers.",
     "speedup": "Time to equal held-out loss against one machine, DDP and DiLoCo.",
-    "synergy": "Held-out loss of tier mixes with the suffix gate, distillation and helper mode.",
+    "synergy": "How much slices and helpers improve the full model.",
     "scale": "Simulated traffic and round time against the number of peers.",
     "utilization": "Simulated GPU utilization of pre-training on 3 to 32 home connections.",
 }

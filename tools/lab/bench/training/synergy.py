@@ -1,35 +1,42 @@
-"""Compare tier mixes with and without the suffix gate, distillation and helper mode.
+"""Measure how much peers with little memory improve the full model, as slices and as helpers.
 
-Peers run in one process, with `muloco`, on the State of the Union addresses since
-1946. They start from scratch, or from a model pretrained on the earlier addresses. Arms are paired
-by seed: those of three peers read the same batches. Runs that are already in FOLDER are skipped,
-so an interrupted comparison resumes.
+A Llama of 41k parameters, 60% of them in the FFNs, learns a dictionary in one process, with the
+package's model, optimizer and codec. It sees 51 tokens per parameter, so its width matters. The mix
+`pretrained` continues such a model on the State of the Union addresses.
+
+A share is the part of the gain in held-out loss that the same peers would give as full peers.
+Figures are the mean of three seeds. Learning rates were chosen on seed 0.
+
+This takes about a CPU hour, and needs Debian's package dict-gcide. --quick runs only the pretrained
+mix, on one seed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
-from functools import partial
-from itertools import product
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
-from statistics import mean, stdev
-from typing import Any
+from statistics import fmean
+from typing import Any, Literal
 
 import click
-import numpy as np
 import torch
 from torch import Tensor
 
-from lab.bench.figures import Result, remember
-from lab.bench.report import report
+from lab.bench.figures import Figure, Result, print_figures, remember, shared_options
+from lab.bench.network import bench_folder
 from lab.bench.speedup.contest import make_config
 from lab.simulate_training import Setting, Simulation, train_dense
-from lab.text import make_samples, read_speeches
-from psyche_p2p.cli.options import PATH
+from lab.text import make_samples, tokenize_like_dictionary
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import ModelConfig
+from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.model.checkpoint.pretrained import sort_ffn_by_importance
+from psyche_p2p.model.spec.tiers import UNIVERSAL
 
+_LENGTH = 32
 _MODEL = ModelConfig(
     vocab_size=256,
     hidden_size=32,
@@ -37,120 +44,179 @@ _MODEL = ModelConfig(
     num_layers=2,
     num_attention_heads=2,
     num_key_value_heads=2,
-    max_seq_len=64,
+    max_seq_len=_LENGTH,
+    tie_word_embeddings=True,
     max_tier=2,
 )
-_EARLIER, _LATER = range(1946), range(1946, 10_000)
-_LEARNING_RATES = {"scratch": 1.2e-2, "pretrained": 3e-3}
-_BATCH, _PRETRAINING_STEPS_A_ROUND = 32, 20
-_PHASE_A_SHARE, _RAMP_SHARE = 0.2, 0.3
-_OPTIONS = ("", "+gate", "+kd", "+gate+kd", "+helper")
-ARMS = (
-    "0",
-    "0,0,0",
-    *(mix + option for mix in ("0,1,1", "0,2,2") for option in _OPTIONS),
-    "0,1,1+gate+scalar",
+_LOCAL_STEPS = 4
+_HELDOUT_SAMPLES = 2048
+_SEEDS = 3
+_PHASE_A_SHARE, _RAMP_SHARE = 0.15, 0.25
+_PRETRAINING_STEPS, _PRETRAINING_BATCH, _PRETRAINING_RATE = 1024, 64, 0.02
+
+
+@dataclass(frozen=True, slots=True)
+class Arm:
+    """What the peers with little memory do."""
+
+    name: str
+    work: Literal["nothing", "full", "slice", "helper"]
+    has_equal_flops: bool = False
+    """Whether they spend the FLOPs that they save on more samples."""
+    is_taught: bool = False
+    """Whether the run has the suffix gate and distillation."""
+
+
+ALONE = Arm("alone", "nothing")
+FULL = Arm("full", "full")
+SLICES = Arm("slices", "slice")
+HELPERS = Arm("helpers", "helper")
+_FURTHER_ARMS = (
+    Arm("slices_taught", "slice", is_taught=True),
+    Arm("slices_equal_flops", "slice", has_equal_flops=True),
+    Arm("helpers_equal_flops", "helper", has_equal_flops=True),
 )
 
 
-def make_setting(arm: str, start: str, seed: int, rounds: int) -> Setting:
-    """Build the settings of an arm: its peers' tiers, and options after plus signs."""
-    mix, *options = arm.split("+")
-    tiers = tuple(map(int, mix.split(",")))
-    changes = {
-        "schedule.learning_rate": _LEARNING_RATES[start],
-        "model.learned_gate_tier": max(tiers) if "scalar" in options else 0,
-        "distillation.enabled": "kd" in options,
-        "distillation.suffix_gate.enabled": "gate" in options,
-        "distillation.suffix_gate.prefix_tier": max(1, *tiers),
-    }
-    if {"kd", "gate"} & set(options):
-        changes["distillation.synergy.phase_a_rounds"] = round(rounds * _PHASE_A_SHARE)
-        changes["distillation.synergy.ramp_rounds"] = round(rounds * _RAMP_SHARE)
-    setting = _make_run(_LATER, len(tiers), rounds, seed, changes)
-    if "helper" in options:
-        return replace(setting, helper_percents=tuple(100 >> tier if tier else 0 for tier in tiers))
-    return replace(setting, tiers=tiers)
+@dataclass(frozen=True, slots=True)
+class Mix:
+    """The peers of a comparison."""
+
+    name: str
+    halvings: tuple[int, ...]
+    """For each peer, how often the FFN must be halved to fit it."""
+    batch: int
+    """Each peer's samples in a round."""
+    least_share: float
+    """The aim for helpers."""
+    arms: tuple[Arm, ...] = (SLICES, HELPERS)
+    rounds: int = 128
+    learning_rate: float = 0.045
+    alone_rate: float = 0.025
+    """The learning rate of the full peers by themselves."""
+    is_pretrained: bool = False
 
 
-def _make_run(years: range, peers: int, rounds: int, seed: int, changes: dict[str, Any]) -> Setting:
-    changes = {"data.heldout_fraction": 0.05, **changes}
-    config = make_config(_MODEL, _MODEL.max_seq_len, rounds * peers * _BATCH, seed, changes)
-    samples = make_samples(np.frombuffer(read_speeches(years), np.uint8), config.data)
-    return Setting(config, samples, (_BATCH,) * peers)
+HALVES = Mix("halves", (0, 1, 1, 1), 128, 0.8, arms=(SLICES, HELPERS, *_FURTHER_ARMS))
+QUARTERS = Mix("quarters", (0, 0, 1, 1, 1, 2, 2, 2), 64, 0.75)
+PRETRAINED = Mix(
+    "pretrained",
+    HALVES.halvings,
+    batch=64,
+    least_share=0.7,
+    rounds=64,
+    learning_rate=0.03,
+    alone_rate=0.015,
+    is_pretrained=True,
+)
+MIXES = (HALVES, QUARTERS, PRETRAINED)
 
 
-def _pretrain(folder: Path, steps: int) -> dict[str, Tensor]:
-    """Train with dense Muon and sort the FFN neurons, as `run create --from` does; cached."""
-    path = folder / f"pretrained-{steps}.pt"
-    if not path.exists():
-        model = train_dense(setting := _make_run(_EARLIER, 1, steps, 0, {}))
-        sort_ffn_by_importance(model, torch.from_numpy(setting.samples.heldout_samples(0, 64)))
-        torch.save(model.state_dict(), path.with_suffix(".part"))
-        path.with_suffix(".part").replace(path)
-    return dict(torch.load(path))
+@dataclass(frozen=True)
+class Experiment:
+    """The runs of one seed, each of which is trained once and saved in `folder`."""
 
+    folder: Path
+    seed: int
 
-def _train(folder: Path, arm: str, start: str, seed: int, rounds: int) -> Result:
-    setting = make_setting(arm, start, seed, rounds)
-    if start == "pretrained":
-        setting = replace(
-            setting, pretrained=_pretrain(folder, _PRETRAINING_STEPS_A_ROUND * rounds)
+    def train(self, mix: Mix, arm: Arm) -> Result:
+        """Return the held-out losses of the full model and of its first half."""
+
+        def compute() -> Result:
+            setting = self.make_setting(mix, arm)
+            losses = setting.measure(Simulation(setting).run(), _HELDOUT_SAMPLES)
+            return {"loss": losses[0], "tier1_loss": losses[1]}
+
+        return remember(self.folder, f"synergy-{mix.name}-{arm.name}-{self.seed}", compute)
+
+    def make_setting(self, mix: Mix, arm: Arm) -> Setting:
+        peers = _list_peers(mix, arm)
+        batches = [mix.batch] * len(peers)
+        if arm.has_equal_flops:
+            rules = rules_of(self.make_setting(mix, FULL).config)
+            flops = mix.batch * rules.count_flops(UNIVERSAL)
+            batches = [round(flops / rules.count_flops(*peer)) for peer in peers]
+        changes: dict[str, Any] = {
+            "schedule.learning_rate": mix.alone_rate if arm is ALONE else mix.learning_rate
+        }
+        if arm.is_taught:
+            changes |= {
+                "distillation.enabled": True,
+                "distillation.suffix_gate.enabled": True,
+                "distillation.synergy.phase_a_rounds": round(mix.rounds * _PHASE_A_SHARE),
+                "distillation.synergy.ramp_rounds": round(mix.rounds * _RAMP_SHARE),
+            }
+        return replace(
+            self._make_run(
+                "speeches" if mix.is_pretrained else "dictionary", mix.rounds, batches, changes
+            ),
+            tiers=tuple(tier for tier, _ in peers),
+            helper_percents=tuple(helper.percent if helper else 0 for _, helper in peers),
+            pretrained=self._pretrained if mix.is_pretrained else None,
         )
-    losses = setting.measure(Simulation(setting).run(), 1024)
-    return {f"tier{tier}": loss for tier, loss in enumerate(losses)}
+
+    @cached_property
+    def _pretrained(self) -> dict[str, Tensor]:
+        """A single machine's model, with its neurons sorted as by `run create --from`."""
+        changes = {"schedule.learning_rate": _PRETRAINING_RATE}
+        setting = self._make_run("dictionary", _PRETRAINING_STEPS, [_PRETRAINING_BATCH], changes)
+        model = train_dense(setting)
+        sort_ffn_by_importance(model, torch.from_numpy(setting.samples.heldout_samples(0, 256)))
+        return model.state_dict()
+
+    def _make_run(
+        self,
+        corpus: Literal["dictionary", "speeches"],
+        rounds: int,
+        batches: Sequence[int],
+        changes: dict[str, Any],
+    ) -> Setting:
+        common = {
+            "optimizer.local_steps": _LOCAL_STEPS,
+            "schedule.kind": "linear",
+            "schedule.final_ratio": 0.0,
+        }
+        config = make_config(_MODEL, _LENGTH, rounds * sum(batches), self.seed, common | changes)
+        tokens = tokenize_like_dictionary(corpus, _MODEL.vocab_size, self.folder)
+        return Setting(config, make_samples(tokens, config.data), tuple(batches))
 
 
-def _run_once(folder: Path, *run: Any) -> Result:
-    return remember(folder, "-".join(map(str, run)), partial(_train, folder, *run))
+def _list_peers(mix: Mix, arm: Arm) -> list[tuple[Tier, Helper | None]]:
+    peers: list[tuple[Tier, Helper | None]] = []
+    for halvings in mix.halvings:
+        if halvings == 0 or arm.work == "full":
+            peers.append((UNIVERSAL, None))
+        elif arm.work == "slice":
+            peers.append((Tier(halvings), None))
+        elif arm.work == "helper":
+            peers.append((UNIVERSAL, Helper(100 >> halvings)))
+    return peers
 
 
-def _summarize(values: Sequence[float]) -> tuple[float, float]:
-    """Return the mean and the standard deviation over seeds."""
-    return round(mean(values), 4), round(stdev(values), 4) if len(values) > 1 else 0.0
+def compare_arms(experiments: Sequence[Experiment], mix: Mix) -> Iterator[Figure]:
+    """Yield each arm's loss, and its share of the gain from full peers."""
+    losses = {}
+    for arm in (ALONE, FULL, *mix.arms):
+        losses[arm] = fmean(each.train(mix, arm)["loss"] for each in experiments)
+        yield Figure(f"{mix.name}.{arm.name}.loss", losses[arm], "nats")
+    for arm in mix.arms:
+        share = (losses[ALONE] - losses[arm]) / (losses[ALONE] - losses[FULL])
+        figure = Figure(f"{mix.name}.{arm.name}.share", share)
+        yield replace(figure, least=mix.least_share) if arm is HELPERS else figure
+    for arm in (SLICES, HELPERS):
+        loss = fmean(each.train(mix, arm)["tier1_loss"] for each in experiments)
+        yield Figure(f"{mix.name}.{arm.name}.tier1_loss", loss, "nats")
 
 
-@click.command(help=__doc__, epilog="Example: tools/bench synergy results --arm 0,1,1+gate")
-@click.argument("folder", type=PATH)
+@click.command(help=__doc__, epilog="Example: tools/bench synergy --quick --check")
 @click.option(
-    "--arm",
-    "arms",
-    multiple=True,
-    type=click.Choice(ARMS),
-    help="A variant to train.  [default: all]",
+    "--seed", type=click.IntRange(0), default=1, show_default=True, help="The first of three seeds."
 )
-@click.option(
-    "--start",
-    "starts",
-    multiple=True,
-    type=click.Choice(list(_LEARNING_RATES)),
-    help="The weights to start from.",
-)
-@click.option(
-    "--seeds", type=click.IntRange(1), default=3, show_default=True, help="The number of seeds."
-)
-@click.option(
-    "--rounds", type=click.IntRange(4), default=80, show_default=True, help="The number of rounds."
-)
-def bench(
-    folder: Path, arms: tuple[str, ...], starts: tuple[str, ...], seeds: int, rounds: int
-) -> None:
+@shared_options
+def bench(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
     torch.set_num_threads(1)
-    folder.mkdir(parents=True, exist_ok=True)
-    for start, arm in product(starts or _LEARNING_RATES, arms or ARMS):
-        own, plain = (
-            [_run_once(folder, name, start, seed, rounds) for seed in range(seeds)]
-            for name in (arm, arm.partition("+")[0])
-        )
-        for tier in own[0]:
-            losses, against = ([run[tier] for run in runs] for runs in (own, plain))
-            loss, spread = _summarize(losses)
-            report(
-                f"synergy.{tier}",
-                loss,
-                "nats",
-                spread=spread,
-                start=start,
-                arm=arm,
-                against_plain=_summarize(np.subtract(losses, against).tolist()),
-            )
+    with bench_folder(keep) as folder:
+        experiments = [Experiment(folder, seed + each) for each in range(1 if quick else _SEEDS)]
+        mixes = (PRETRAINED,) if quick else MIXES
+        figures = (figure for mix in mixes for figure in compare_arms(experiments, mix))
+        return print_figures("synergy", figures, as_json, check)
