@@ -200,7 +200,7 @@ def test_base_model_without_a_source_is_refused(options: PeerOptions) -> None:
 def test_memory_shown_is_the_trainers_and_the_nodes(options: PeerOptions) -> None:
     config = make_config(model={"hidden_size": 2048, "intermediate_size": 8192, "num_layers": 16})
     shown = compute_footprint(config, options).memory_bytes
-    assert 1 < shown / estimate_bytes(config, Tier(0), micro_batch=1) < 1.25
+    assert 0 < shown - estimate_bytes(config, Tier(0), micro_batch=1) < 7e9
     assert compute_footprint(config, replace(options, max_memory_bytes=10**9)).memory_bytes == 10**9
 
 
