@@ -231,7 +231,7 @@ def _open_pretrained(request: Request, progress: Progress) -> Checkpoint | None:
         name = ""  # peers cannot download this model from the hub
     revision = find_revision(folder) if name else ""
     pretrained = base.config.pretrained.model_copy(update={"name": name, "revision": revision})
-    # A peer that trains a sub-model adds nothing to a pretrained model. So the model has tiers only
+    # Helpers improve a pretrained model more than slices, which can harm it. So it has tiers only
     # if the owner asks for them, or if it has a learned gate, which is defined by a tier.
     changes = {"pretrained": pretrained, "max_tier": base.config.learned_gate_tier}
     return replace(base, config=base.config.model_copy(update=changes))
