@@ -168,7 +168,7 @@ def test_waiting_alarm_keeps_the_round_that_deviated(calm: Suspicion) -> None:
 
 
 def test_loss_jumps_audit_the_most_deviating_trainer_ever_more_rarely(calm: Suspicion) -> None:
-    suspects = {}
+    suspects: dict[int, PeerId] = {}
     for index in range(20, 100):
         calm.on_loss_jump()
         suspects |= watch(calm, range(index, index + 1), {SABOTEUR: 0.01})

@@ -68,7 +68,7 @@ def test_tensors_that_step_together_get_the_weights_of_separate_steps() -> None:
     torch.testing.assert_close(together, apart, rtol=0, atol=0)
 
 
-class OperationCounter(TorchDispatchMode):
+class OperationCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Counts the torch operations that would launch a kernel."""
 
     count = 0
