@@ -245,6 +245,10 @@ class Suspicion:
         del self._evidence[peer]
         return peer, worst_round
 
+    def get_evidence(self, peer: PeerId) -> float:
+        """Return the evidence against a trainer, in standard deviations."""
+        return float(self._evidence[peer].sums_s.max()) if peer in self._evidence else 0.0
+
     def on_confirmed(self) -> None:
         """Begin again after a failed audit: a cheater also makes honest students deviate."""
         self._evidence.clear()
