@@ -5,12 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 from lab.trainer.patch import Wrapper, wrap
 from psyche_p2p.objectives import gradients
 from psyche_p2p.optim import working
 from psyche_p2p.optim.adamw import AdamW
+from psyche_p2p.training import trainer
 
 
 @contextmanager
@@ -37,6 +39,14 @@ def install(sample_s: float, step_s: float) -> None:
         with pace(step_s):  # in place of the replicated step, which a trainer does not time
             return gradient
 
+    def measure_speed(original: Wrapper, state: Any, *args: Any) -> Any:
+        measured = original(state, *args)
+        if state.config.optimizer.traits.has_local_steps:
+            return measured
+        with pace(step_s):  # the measurement does not call `take_gradient`
+            return replace(measured, step_s=step_s)
+
+    wrap(trainer, "measure_speed", measure_speed)
     wrap(AdamW, "local", take_gradient)
     wrap(gradients, "backpropagate", backpropagate)
     wrap(working, "muon_step_", step)
