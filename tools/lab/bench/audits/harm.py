@@ -126,14 +126,12 @@ class Replays(Simulation):
         self._load_honest(left_round)
         return self._finish(left_round, _ROUNDS)
 
-    def play_attack(self, case: Case, seen: Result) -> Result:
-        """Return the final loss of an attacked run that takes as long as its baseline."""
-        kept = int(case.first_round + seen["forged"] - seen["undone"])
+    def play_attack(self, case: Case, kept: int, end: int) -> Result:
+        """Return the final loss of a run of `end` rounds, the first `kept` with the cheater."""
         self._load_honest(min(kept, case.first_round))
         for index in range(case.first_round, kept):
             self._play_round(self._whole, index, case.attack)
-        idle_rounds = max(0, round(seen["idle"] * (self._trainers - 1) / self._trainers))
-        return self._finish(kept, _ROUNDS - int(seen["undone"]) - idle_rounds)
+        return self._finish(kept, end)
 
     @contextmanager
     def skip(self, rounds: int) -> Iterator[RunConfig]:
@@ -241,10 +239,15 @@ def measure(folder: Path, trainers: int, seeds: Sequence[int]) -> Iterator[Figur
 
     def compare(case: Case, seen: Result, seed: int) -> float:
         ejected = case.first_round + int(seen["forged"])
+        kept = ejected - int(seen["undone"])
+        # The attacked run ends at the same time as its baseline.
+        idle_rounds = max(0, round(seen["idle"] * (trainers - 1) / trainers))
+        end = _ROUNDS - int(seen["undone"]) - idle_rounds
+        name = case.name if kept > case.first_round else trainers  # undone attacks are all alike
         leave = partial(replays[seed].play_baseline, ejected)
-        attack = partial(replays[seed].play_attack, case, seen)
+        attack = partial(replays[seed].play_attack, case, kept, end)
         baseline = remember(folder, f"baseline-{trainers}.{ejected}-{seed}", leave)
-        attacked = remember(folder, f"attacked-{case.name}-{seeds[0]}-{seed}", attack)
+        attacked = remember(folder, f"attacked-{name}.{kept}.{end}-{seed}", attack)
         return attacked["loss"] - baseline["loss"]
 
     for case in (Case(trainers, attack, first) for first in (_LATE, _EARLY) for attack in _ATTACKS):
