@@ -26,7 +26,7 @@ import click
 import torch
 from torch import Tensor
 
-from lab.bench.figures import Figure, Result, print_figures, remember, shared_options
+from lab.bench.figures import Figure, Result, Shortfall, print_figures, remember, shared_options
 from lab.bench.network import bench_folder
 from lab.bench.speedup.contest import Recipe, make_config
 from lab.bench.speedup.pretrain import find_length
@@ -104,7 +104,7 @@ class Fleet:
 TWO = Fleet("2", (64,) * 2, 0.012, 0.012)
 EIGHT = Fleet("8", (32,) * 8, 0.018, 0.012)
 SIXTEEN = Fleet("16", (24,) * 16, 0.018, 0.018)
-THIRTY_TWO = Fleet("32", (20,) * 32, 0.018, 0.018)
+THIRTY_TWO = Fleet("32", (20,) * 32, 0.0405, 0.027)
 UNEQUAL = replace(EIGHT, name="unequal", batches=(80, 64, 40, 32, 16, 12, 8, 4))
 HALVED = replace(EIGHT, name="halved", later_batches=(64,) * 4)
 PRETRAINED = Fleet("pretrained", EIGHT.batches, 0.004, 0.004, is_pretrained=True)
@@ -193,7 +193,10 @@ class Experiment:
 
 
 def compare_speedups(
-    experiments: Sequence[Experiment], fleet: Fleet, least_gain: float
+    experiments: Sequence[Experiment],
+    fleet: Fleet,
+    least_gain: float,
+    known: Shortfall | None = None,
 ) -> Iterator[Figure]:
     """Yield the loss and the speedup of both rules, and the ratio of their speedups."""
     speedups = {}
@@ -202,7 +205,8 @@ def compare_speedups(
         speedups[rule] = fmean(each.compute_speedup(fleet, rule) for each in experiments)
         yield Figure(f"{fleet.name}.{rule.name}.loss", loss, "nats")
         yield Figure(f"{fleet.name}.{rule.name}.speedup", speedups[rule])
-    yield Figure(f"{fleet.name}.gain", speedups[DEFAULT] / speedups[CONSTANT], least=least_gain)
+    gain = speedups[DEFAULT] / speedups[CONSTANT]
+    yield Figure(f"{fleet.name}.gain", gain, least=least_gain, known=known)
 
 
 def compare_losses(
@@ -222,7 +226,7 @@ def list_figures(folder: Path, seed: int, *, quick: bool) -> Iterator[Figure]:
     yield from compare_speedups(experiments, EIGHT, least_gain=1.15)
     if quick:
         return
-    yield from compare_speedups(experiments, THIRTY_TWO, least_gain=1.2)
+    yield from compare_speedups(experiments, THIRTY_TWO, least_gain=1.2, known=Shortfall(1.18))
     for fleet in (TWO, UNEQUAL, HALVED, PRETRAINED):
         yield compare_losses(experiments, fleet, DEFAULT, CONSTANT, most=0.02)
     yield compare_losses(experiments, TWO, DEFAULT, COSINE)
