@@ -7,8 +7,8 @@ package's model, optimizer and codec. It sees 51 tokens per parameter, so its wi
 A share is the part of the gain in held-out loss that the same peers would give as full peers.
 Figures are the mean of three seeds. Learning rates were chosen on seed 0.
 
-This takes about a CPU hour, and needs Debian's package dict-gcide. --quick runs only the pretrained
-mix, on one seed.
+This takes about 80 CPU minutes, and needs Debian's package dict-gcide. --quick runs only the
+pretrained mix, on one seed.
 """
 
 from __future__ import annotations
