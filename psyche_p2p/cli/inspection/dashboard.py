@@ -8,15 +8,17 @@ from pathlib import Path
 
 import click
 
+from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import StorageError
-from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS
+from psyche_p2p.node.storage.home import EVENTS
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.observe.dashboard import Dashboard, write_report
 
 
 @click.command(epilog="Example: psyche-peer dashboard --report report.html")
-@click.argument("place", metavar="[HOME]", type=PATH, default=DEFAULT_HOME)
+@click.argument("place", metavar="[PATH]", type=PATH, required=False)
+@home_option("Without PATH: the state directory whose last run is shown.")
 @click.option(
     "--dashboard-port",
     "port",
@@ -28,23 +30,22 @@ from psyche_p2p.observe.dashboard import Dashboard, write_report
 @click.option(
     "--report", type=PATH, metavar="FILE", help="Write the page as one HTML file, and exit."
 )
-def dashboard(place: Path, port: int, report: Path | None) -> None:
+def dashboard(place: Path | None, home: Path, port: int, report: Path | None) -> None:
     """Serve the dashboard of a peer's last run until Ctrl-C. The peer need not be running.
 
-    HOME is the peer's state directory (default: ~/.psyche-p2p), an event log, or the directory of
-    `tools/localnet --keep`.
+    PATH is a peer's state directory, an event log, or the directory of `tools/localnet --keep`.
 
-    Exit codes: 3: HOME was written by another release. 5: there is no event log. 10: the port is in
+    Exit codes: 3: PATH was written by another release. 5: there is no event log. 10: the port is in
     use.
     """
-    place = open_home(place).path
+    place = open_home(place or home).path
     paths = [path for path in (place, place / EVENTS) if path.is_file()]
     # A local network's directory holds one home for each peer.
     paths = paths or sorted(place.glob(f"*/{EVENTS}"))
     if not paths:
         raise StorageError(
             f"there is no {EVENTS} in {str(place)!r}",
-            "name the state directory of a peer that has run: psyche-peer dashboard HOME",
+            "name the state directory of a peer that has run: psyche-peer dashboard --home DIR",
         )
     if report is not None:
         write_report(paths, report)
