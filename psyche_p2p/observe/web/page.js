@@ -5,6 +5,7 @@ import { drawChart } from "./chart.js";
 
 const PAUSE_MS = 2000;
 const MOST_ROWS = 32;
+const FEWEST_ZOOMED_POINTS = 10;
 const TIMES = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200, 86400, 172800, 604800];
 
 const byId = (id) => document.getElementById(id);
@@ -78,6 +79,19 @@ function showSamples({ samples, can_sample }) {
     element("pre", {}, element("span", { textContent: prompt }), text))));
 }
 
+// The first steep fall of a loss would flatten the rest, where the tiers differ. If the first fifth
+// of the curves takes over half of the height, return the highest later value, and otherwise null.
+function findCeiling(series) {
+  const points = series.flatMap((curve) => curve.points);
+  const xs = points.map(([x]) => x);
+  const ys = points.map(([, y]) => y);
+  const start = 0.8 * Math.min(...xs) + 0.2 * Math.max(...xs);
+  const later = points.filter(([x]) => x >= start).map(([, y]) => y);
+  const ceiling = Math.max(...later);
+  const middle = (Math.min(...ys) + Math.max(...ys)) / 2;
+  return later.length >= FEWEST_ZOOMED_POINTS && ceiling < middle ? ceiling : null;
+}
+
 function showCurves() {
   const { training, heldout, units: { measure, work } } = summary;
   byId("measure").textContent = measure[0].toUpperCase() + measure.slice(1);
@@ -89,11 +103,14 @@ function showCurves() {
   const series = curves.map((curve) => ({
     ...curve, points: curve.points.map((point) => [toX(point), point.at(-1)]),
   }));
+  const ceiling = isLog || measure !== "loss" ? null : findCeiling(series);
+  byId("zoomed").hidden = ceiling === null;
   drawChart(byId("chart"), series, {
     formatX: axis === "time" ? duration : count,
     units: axis === "time" ? TIMES : [],
     formatY: rounded,
     isLog,
+    ceiling,
     label: `Curves of the ${measure}`,
   });
   byId("chart").append(series.some(({ points }) => points.length)

@@ -298,7 +298,7 @@ def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events:
     write(events, MemberChanged(ME, "admitted", "epoch 1"), CheckpointWritten(20, "/home/anna"))
     write(events, Stopped("cannot write /home/anna", 5))
     report = tmp_path / "report.html"
-    run_dashboard = CliRunner().invoke(dashboard, [str(tmp_path), "--report", str(report)])
+    run_dashboard = CliRunner().invoke(dashboard, [f"--home={tmp_path}", f"--report={report}"])
     assert run_dashboard.exit_code == 0, run_dashboard.output
     assert not re.search("psyche:secret|/home/anna", report.read_text())
 
@@ -321,9 +321,11 @@ def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events:
         lines = "[...document.querySelectorAll('#charts polyline')]"
         rises = chromium.evaluate(f"{lines}.map(({{points}}) => points[3].y < points[0].y)")
         assert rises == [True, False]
-        assert "0.1" not in texts("#chart text")
+        assert texts("#chart text")[:4] == ["0", "2", "4", "0 "], "the axis omits the first loss"
+        assert texts("#zoomed:not([hidden])")
         chromium.evaluate("document.getElementById('log').click()")
         assert texts("#chart text")[:5] == ["0.01", "0.1", "1", "10", "100"]
+        assert texts("#zoomed[hidden]")
         assert chromium.evaluate("performance.getEntriesByType('resource').length") == 0
         assert chromium.evaluate("document.images.length") == 0
         assert chromium.complaints == []

@@ -103,12 +103,12 @@ def test_panel_shows_the_backlog_until_this_peer_is_a_member_again() -> None:
 def test_stopped_peer_claims_no_phase_and_no_time_left() -> None:
     summary = summarize_at(history_of(Stopped("in order", 0), history=after(40)))
     assert summary.phase == ""
-    assert [figure.label for figure in summary.figures] == ["training loss", "speed", "throughput"]
+    assert [figure.label for figure in summary.figures] == ["training loss", "speed"]
 
 
 def test_throughput_is_compared_with_the_fastest_trainer_of_the_whole_model() -> None:
     history = after(40)
-    figure = Fact("throughput", "1.7 times", "the fastest single machine", "good")
+    figure = Fact("speed", "1.54k", "tokens/s in total, 1.7 times the fastest machine's")
     assert figure in summarize([history], 0, is_report=True).figures
     history_of(ALONE, history=history)
     assert history.run_history.speedup == ROUND_TOKENS / 900, "peers leave at the run's end"
