@@ -154,6 +154,19 @@ def test_saturated_links_with_a_queue_of_3_s_get_no_one_dropped(
     assert not any(member.strikes for member in run.states[-1].members)
 
 
+@pytest.mark.ci_cases("2")
+@pytest.mark.parametrize("peers", [2, 4])
+def test_peer_that_reconnects_within_seconds_keeps_its_update(run: LongRun, peers: int) -> None:
+    """Its streams end like those of a killed peer, so a closed stream must not end the wait."""
+    *others, friend = run.start(peers)
+    friend.device.tokens_per_s *= 0.7  # so that the round waits only for it
+    run.until_trained(others[0])
+    run.world.wait(2 * MOST_LOST_S)
+    run.world.reset_connections(friend, down_s=12)
+    run.world.until_round(0)
+    assert friend.id in run.world.rounds[0].trainers
+
+
 def test_download_of_minutes_is_neither_aborted_nor_taken_for_silence(run: LongRun) -> None:
     founder, friend = run.start(2)
     friend.link.mbit = 1.0
