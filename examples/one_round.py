@@ -24,7 +24,7 @@ from psyche_p2p.training.ipc.messages import Train, Work
 
 config = load_run_config(Path("nano"))  # a Llama of 1.1M parameters, with built-in text
 run = run_id(config)  # the configuration's hash
-epoch = 0  # a membership epoch is a range of rounds with the same voters
+epoch = 0  # the membership period: a range of rounds with the same voters
 directory = TemporaryDirectory()
 
 # Tier 0 is the full model. Each further tier keeps the first half of every feed-forward layer.

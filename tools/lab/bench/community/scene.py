@@ -40,7 +40,7 @@ _SMALL = {
     "schedule.learning_rate": 0.012,  # the schema's default; the preset's suits a wider model
 }
 _PAUSES = ("members.waiting_for_members_extra_s", "rounds.cooldown_s")
-"""The preset's pauses between membership epochs, which shrink with its passes and transfers."""
+"""The preset's pauses between membership periods, which shrink with its passes and transfers."""
 
 Act = Literal["joins", "crashes", "restarts", "sleeps", "wakes", "leaves"]
 
