@@ -264,7 +264,7 @@ def _summary_line(path: Path, head: LogHead, state: State) -> str:
         f"{path}: {state.height} blocks of run {head.config.run.name} are valid; "
         f"{state.phase.name}, period {state.epoch}, {state.closed_count} rounds settled, "
         f"state root {short_id(state_root(state))}, "
-        f"param root {short_id(state.param_root)} after {state.param_round}"
+        f"parameter root {short_id(state.param_root)} after {state.param_round}"
     )
 
 

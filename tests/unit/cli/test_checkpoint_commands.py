@@ -69,7 +69,8 @@ def test_info_reports_the_held_tier(shell: Shell, nano: Path) -> None:
     assert (whole["tier"], whole["ffn_width"], whole["parameters"]) == (0, 512, 1_115_264)
     assert (part["tier"], part["ffn_width"], part["base_ffn_width"]) == (1, 256, 512)
     assert part["schema_hash"] == whole["schema_hash"]
-    assert "param_root" in shell("inspect", "model", nano)
+    assert whole["parameter_root"] is None, "no run has confirmed these weights"
+    assert '"quantization": "none"' in shell("inspect", "model", nano)
 
 
 @pytest.mark.slow
@@ -78,8 +79,8 @@ def test_verify_proves_a_slice_against_the_full_model(
 ) -> None:
     whole = shell.json("inspect", "model", "--verify", nano)
     part = shell.json("inspect", "model", "--verify", f"{nano}-t1", "--against", nano)
-    assert part["full_param_root"] == part["part_of"] == whole["param_root"]
-    assert part["param_root"] != whole["param_root"]
+    assert part["full_weights_hash"] == part["part_of"] == whole["weights_hash"]
+    assert part["weights_hash"] != whole["weights_hash"]
     other = tmp_path / "other"
     write_initial(NANO, 9, other)
     shell("inspect", "model", "--verify", f"{nano}-t1", "--against", other, code=8)
@@ -91,7 +92,8 @@ def test_a_slice_of_a_slice_still_proves_its_root(shell: Shell, nano: Path, tmp_
     shell("checkpoint", "export", "--slice", "--tier", 2, f"{nano}-t1", tmp_path / "t2")
     shown = shell.json("inspect", "model", "--verify", tmp_path / "t2")
     assert (
-        shown["full_param_root"] == shell.json("inspect", "model", "--verify", nano)["param_root"]
+        shown["full_weights_hash"]
+        == shell.json("inspect", "model", "--verify", nano)["weights_hash"]
     )
 
 
@@ -100,7 +102,7 @@ def test_run_directory_stands_for_its_result(shell: Shell, nano: Path, tmp_path:
     shutil.copytree(nano, tmp_path / "model")
     shell("checkpoint", "export", "--slice", "--tier", 1, tmp_path, tmp_path / "slice")
     part = shell.json("inspect", "model", "--verify", tmp_path / "slice")
-    assert part["full_param_root"] == shell.json("inspect", "model", tmp_path)["param_root"]
+    assert part["full_weights_hash"] == shell.json("inspect", "model", tmp_path)["weights_hash"]
 
 
 def test_unmerged_adapter_is_not_exported_as_a_model(shell: Shell, tmp_path: Path) -> None:
@@ -114,7 +116,7 @@ def test_unmerged_adapter_is_not_exported_as_a_model(shell: Shell, tmp_path: Pat
 
 def test_merging_a_slice_back_gives_the_same_root(shell: Shell, nano: Path, tmp_path: Path) -> None:
     out = shell("checkpoint", "merge", f"{nano}-t1", nano, tmp_path / "merged")
-    assert out.strip().endswith(shell.json("inspect", "model", nano)["param_root"])
+    assert out.strip().endswith(shell.json("inspect", "model", nano)["weights_hash"])
 
 
 @pytest.mark.parametrize(
@@ -149,7 +151,7 @@ def test_an_existing_checkpoint_is_only_replaced_on_request(
     shell(*arguments, 1)
     shell(*arguments, 2, code=5)
     assert "exists already; choose another name, or --replace" in shell.error
-    assert "param root" in shell(*arguments, 2, "--replace")
+    assert "weights hash" in shell(*arguments, 2, "--replace")
 
 
 def test_the_schema_hash_is_the_same_for_every_tier(shell: Shell, nano: Path) -> None:

@@ -53,7 +53,7 @@ def test_intact_log_is_valid(tmp_path: Path) -> None:
     roots = {str(tier): state.param_root_of(Tier(tier)).hex() for tier in range(3)}
     assert values["param_roots"] == roots
     assert values["param_root"] == roots["0"]
-    assert f"param root {short_id(state.param_root)} after 3" in result.output
+    assert f"parameter root {short_id(state.param_root)} after 3" in result.output
 
 
 def test_show_names_every_block(tmp_path: Path) -> None:
