@@ -120,8 +120,8 @@ _TABLE = {
         r"!! \1 chat/tokenizer.json",
     ),
     "quantized tier": Advice(
-        f"{_GENERATE} chat --prompt a --base-precision nf4 --matformer-tier 1",
-        "omit --matformer-tier",
+        f"{_GENERATE} chat --prompt a --base-precision nf4 --tier 1",
+        "omit --tier",
         f"{_GENERATE} chat --prompt a --base-precision nf4",
     ),
     "no card": Advice(

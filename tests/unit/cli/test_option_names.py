@@ -30,6 +30,7 @@ _MEANINGS = {
     "--json": "JSON",
     "--learning-rate": "peak learning rate",
     "--listen": "listen|0.0.0.0",
+    "--load-strategy": "slice",
     "--machines": "number of machines that the first (round|step) waits for",
     "--megatron": "Megatron's format",
     "--minutes": "budget",
