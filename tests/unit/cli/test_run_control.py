@@ -191,6 +191,18 @@ def test_report_names_a_lost_full_model_and_prints_no_placeholder_root() -> None
     assert UNHELD.hex()[:16] not in str(rows)
 
 
+def test_report_tells_namesakes_apart_and_shows_their_tiers() -> None:
+    config = make_config()
+    report = report_run(config, World.start(config, 3).state, {})
+    for tier, row in enumerate(report["members"]):
+        row.update(name="vm", status="active", tier=tier)
+    report["members"][2]["roles"] = ["witness"]
+    names = [f"vm {short_id(row['peer'])}" for row in report["members"]]
+    facts, machines = run_sheets(report)
+    assert ("machines", f"3: {', '.join(names)}") in facts.rows
+    assert [row[1] for row in machines.rows] == ["tier 0", "tier 1", "witness"]
+
+
 def test_report_before_genesis_has_no_members() -> None:
     report = report_run(make_config(), None, {})
     assert report["phase"] == "NOT_BEGUN"
