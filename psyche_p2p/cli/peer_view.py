@@ -52,6 +52,8 @@ from psyche_p2p.observe.summary import (
 
 QUIET_S = 3.5
 """The seconds without a log line after which a status line is logged, if no live panel shows."""
+_STALLED_QUIET_S = 60.0
+"""The same for a stalled run, whose line is long and may stay the same for days."""
 _TICK_S = 0.5
 _MAX_WIDTH = 80
 """The panel's greatest width, in columns. A wider panel would wrap, and leave lines behind, when
@@ -152,9 +154,18 @@ class PeerView(logging.Handler):
             if self._is_live:
                 self._draw(self._read_history())
             elif time.monotonic() - self._logged_s >= QUIET_S and not self._asking.locked():
-                self._logged_s = time.monotonic()
-                if self._logger.isEnabledFor(logging.INFO):
-                    log_status(self._read_history(), current_activity())
+                self._break_silence()
+
+    def _break_silence(self) -> None:
+        if not self._logger.isEnabledFor(logging.INFO):
+            return
+        history = self._read_history()
+        activity = current_activity()
+        stall = history.run_history.stall
+        is_stalled = stall is not None and stall.kind != "wait" and activity is None
+        if not is_stalled or time.monotonic() - self._logged_s >= _STALLED_QUIET_S:
+            self._logged_s = time.monotonic()
+            log_status(history, activity)
 
     def _read_history(self) -> PeerHistory:
         (history,) = self._watcher.read(list)  # no other thread uses this watcher
