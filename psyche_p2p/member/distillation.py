@@ -119,7 +119,9 @@ class DistillationDuties:
         teacher = train.slot.teacher
         self._failures.append(teacher)
         if len(self._failures) == 1:  # a streak of such rounds is reported once
-            cause = f"{short_id(teacher) if teacher else 'no teacher'} was to send valid ones"
+            cause = "the round had no teacher"
+            if teacher:
+                cause = f"the teacher {short_id(teacher)} sent no valid targets in time"
             self._actions.do(Report(events.Idle(index, "no targets", cause, "")))
         self._train_in_order()
 
