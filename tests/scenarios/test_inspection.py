@@ -88,5 +88,8 @@ def test_commands_find_their_subject_in_a_home(world: World, capsys: Output) -> 
     state = json.loads(inspect(capsys, home, "log", "--verify", "--json"))
     assert json.loads(inspect(capsys, home, "run", "--json"))["run_id"] == state["run_id"]
     assert inspect(capsys, home, "key").strip() == founder.id
-    assert Path(json.loads(inspect(capsys, home, "model", "--json"))["folder"]).is_relative_to(home)
+    model = json.loads(inspect(capsys, home, "model", "--json"))
+    assert Path(model["folder"]).is_relative_to(home)
+    assert model["parameter_root"] == state["param_root"] != model["weights_hash"]
+    assert state["param_root"] in inspect(capsys, home, "model", "--verify")
     assert inspect(capsys, home, "data") == inspect(capsys, home, "data", founder.options.run_file)

@@ -10,6 +10,7 @@ import queue
 import select
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from logging.handlers import QueueHandler
 from pathlib import Path
@@ -20,7 +21,15 @@ from rich.console import Console
 
 from psyche_p2p.cli import peer_view
 from psyche_p2p.cli.peer_view import PeerView, render_status
-from psyche_p2p.common.events import Evaluated, Event, MembersListed, Recorded, Restarted, Sampled
+from psyche_p2p.common.events import (
+    Evaluated,
+    Event,
+    MembersListed,
+    Recorded,
+    Restarted,
+    Sampled,
+    Stalled,
+)
 from psyche_p2p.common.log import PROGRESS_LOGGER, ROOT_LOGGER, Activity, activity, get_logger
 from psyche_p2p.node.permission.consent import confirm
 from psyche_p2p.observe.run_history import PeerHistory
@@ -113,6 +122,19 @@ def test_pipe_gets_a_status_line_while_the_peer_is_blocked(
             record = records.get(timeout=HANG_S)
     fields = vars(record)["fields"]
     assert (record.getMessage(), fields["MB"], fields["rounds"]) == ("downloading", "12/541", 20)
+
+
+def test_stalled_run_repeats_its_status_once_a_minute(events: Path) -> None:
+    stall = Stalled("waiting for the full model", "start it", "full model away")
+    events.write_bytes(to_lines([*run_events(20), Recorded(20_000, stall)]))
+    records: queue.Queue[logging.LogRecord] = queue.Queue()
+    logging.getLogger(ROOT_LOGGER).addHandler(QueueHandler(records))
+    view = PeerView(events)
+    with closing(view._watcher):
+        for _ in range(6):
+            view._logged_s -= 20
+            view._break_silence()
+    assert [record.getMessage() for record in records.queue] == [stall.cause] * 2
 
 
 def test_terminal_gets_the_panel_which_gives_way_to_a_question(
