@@ -45,6 +45,82 @@ _API_ORDER = (
 """The exported names in the order in which a user meets them. Any other comes last."""
 _BUILDING_BLOCKS = {*("order", "submit", "ask", "load_key", "find_folder", "find_finished")}
 """The methods of `Run` that are public only for the command line."""
+_EVENT_FIELDS = {
+    "accepted": "The number of accepted updates.",
+    "addresses": "The peer's libp2p multiaddrs.",
+    "auditor": "The id of the peer that replayed the work.",
+    "auditor_environment": "The auditor's device and library versions.",
+    "batch_end": "The index after the batch's last sample.",
+    "batch_start": "The index of the batch's first sample.",
+    "bytes": "The size of the download.",
+    "cause": "The cause, in words.",
+    "check_s": "The mean time to validate an update, in seconds.",
+    "chunks_here": "The chunks that this peer has.",
+    "chunks_total": "The chunks of the whole download.",
+    "commit": "The commit on the Hub.",
+    "convicted": "The trainers that audits have convicted.",
+    "description": "The owner's description of the run.",
+    "detail": "The reason, in words.",
+    "devices": "Each member's device, as it states it.",
+    "direct": "The peers with a direct connection.",
+    "distance": "The relative distance between the work and its replay.",
+    "ejected": "The banned peers.",
+    "ejected_names": "The display name of each banned peer.",
+    "epoch": "The number of the membership period.",
+    "exit_code": "The process's [exit code](exit-codes.md).",
+    "fetch_s": "The mean time to download an update, in seconds.",
+    "folder": "The checkpoint's directory.",
+    "height": "The height of the block in the block log.",
+    "held": "The number of attested updates.",
+    "holders": "The last holders of the full model.",
+    "invitation": "The invite code.",
+    "kept_rounds": "The first suspect round of each of `kept_peers`.",
+    "learning_rate": "The learning rate: a round's own, or else the peak of the schedule.",
+    "local_steps": "The optimizer steps that a trainer takes in a round.",
+    "loss": "The mean loss.",
+    "missed": "The trainers that had samples, but no update in the closed round.",
+    "name": "The display name.",
+    "ours": "This peer's root.",
+    "param_round": "The number of rounds that have been applied to the weights.",
+    "peer": "The id of the peer that the event is about.",
+    "peers": "The peers' ids.",
+    "phase": "The name of the phase.",
+    "points": "The contribution points earned so far.",
+    "prompt": "The text that the model was given.",
+    "reason": "Why it happened.",
+    "received_bytes": "The bytes received.",
+    "relayed": "The peers that are reached through a hub.",
+    "remedy": "What the operator can do, in words.",
+    "rewound_to": "The round to which each rollback returned.",
+    "role": "Whether the peer trains, or only verifies.",
+    "roots": "The parameter roots in hexadecimal, from the narrowest model to the widest.",
+    "round": "The round's number, counted from 0.",
+    "rounds": "The number of closed rounds.",
+    "rounds_behind": "The closed rounds that this peer has yet to apply.",
+    "run_id": "The hash of the run's configuration.",
+    "samples": "The samples of a round, over all trainers.",
+    "schema_hash": "The hash of the full model's architecture.",
+    "seconds": "How long the work took.",
+    "sent_bytes": "The bytes sent.",
+    "shard": "The shard's index.",
+    "shards": "The number of shards; 1 without sharded aggregation.",
+    "size_bytes": "The size of the result.",
+    "slots": "The number of updates that the round asked for.",
+    "sources": "The peers that sent parts of the download.",
+    "text": "The model's continuation.",
+    "theirs": "The root in the block log.",
+    "tier": "The tier; 0 is the full model.",
+    "tokens": "The tokens that the update was trained on.",
+    "tokens_per_s": "Each member's training speed.",
+    "total_tokens": "The run's budget.",
+    "trainers": "The trainers whose updates were accepted.",
+    "trend": "Whether the backlog has recently shrunk, in rounds or in bytes.",
+    "unaudited": "The number of trainers whose work has not passed enough audits.",
+    "updates": "The number of updates in the sum.",
+    "what": "Which of these cases applies.",
+    "work": "What was replayed: a trainer's update, or a teacher's targets.",
+}
+"""The meaning of a field in all events that give it no docstring."""
 _API_OPENING = """\
 The `psyche_p2p` package lets you create, train and administer runs from a script or a notebook, \
 as `psyche-peer` does from a shell. To distribute [your own training script]\
@@ -213,9 +289,9 @@ def _describe_events() -> Iterator[str]:
         "of peers sums."
     )
     for name, event in EVENTS.items():
-        docs = read_field_docs(event)
+        docs = _EVENT_FIELDS | read_field_docs(event)
         rows = [
-            (f"`{field.name}`", f"`{field.type}`", docs.get(field.name, ""))
+            (f"`{field.name}`", f"`{field.type}`", docs[field.name])
             for field in dataclasses.fields(event)
         ]
         yield f"## `{name}`"
