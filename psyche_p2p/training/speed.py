@@ -8,6 +8,7 @@ from functools import partial
 
 import torch
 
+from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.training.batches import BatchMaker
 from psyche_p2p.training.gradients import GradientAccumulator, wait_for_device
 from psyche_p2p.training.ipc.messages import Measured
@@ -38,11 +39,6 @@ def measure_speed(
         batch, samples = batches.make_timed(count)
         gradients.compute(0, batch)
 
-    def step() -> None:
-        if state.config.optimizer.traits.has_local_steps:  # with the last timed pass's gradients
-            state.working.descend(gradients.read(), state.token_counts_v, learning_rate=0.0)
-        wait_for_device(state.device)
-
     count = len(state.devices)  # a sample for each rank
     if state.count_offloaded_layers():  # each pass reads them, however few samples it has
         count = gradients.micro_batch
@@ -55,11 +51,21 @@ def measure_speed(
         while seconds < _SATURATED_S and count < most:
             count = min(_GROWTH * count, most)
             seconds = _time_fastest(partial(compute, count))
-    if state.config.optimizer.traits.has_local_steps:
-        # They are counted only once. Within the timed step, that would skew the first shares.
-        _ = state.token_counts_v
-    with torch.no_grad():
-        return Measured(samples * state.config.data.sequence_length / seconds, _time_fastest(step))
+    has_local_steps = state.config.optimizer.traits.has_local_steps
+    step_s = measure_local_step(state, gradients.read()) if has_local_steps else 0.0
+    return Measured(samples * state.config.data.sequence_length / seconds, step_s)
+
+
+@torch.no_grad()
+def measure_local_step(state: TrainingState, gradients: Tensors) -> float:
+    """Return the seconds of a local step on the working copy. The gradients are overwritten."""
+    counts_v = state.token_counts_v  # counted at their first use, which must not be timed
+
+    def step() -> None:
+        state.working.descend(gradients, counts_v, learning_rate=0.0)
+        wait_for_device(state.device)
+
+    return _time_fastest(step)
 
 
 def _time_fastest(action: Callable[[], None]) -> float:

@@ -117,6 +117,7 @@ _UPDATE_MARGIN = 2
 """The least size limit for an update, as a multiple of its estimated size. The true size varies
 with the update's entropy.
 """
+_ANY_SPEED = Measurement(device="any", is_on_cpu=True, sample_s=1.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,6 +316,9 @@ def _plan(
     config = request.choices.fill(config, {"network.max_blob_bytes": blob_bytes})
     if request.lora_rank is not None and not request.choices.is_given(QUANTIZATION_KEY):
         config = with_quantization(config, choose_quantization(config))
+    if request.choices.tokens or request.choices.epochs:
+        # Such a budget is too small at any speed, so a trial plan refuses it before the benchmark.
+        origin.plan(Planner(config, samples, _ANY_SPEED, request.choices))
     scorer = open_scorer(config, request.reward_source)
     measured = measure_model(config, samples, base, progress, scorer)
     planner = origin.complete_data(Planner(config, samples, measured, request.choices), progress)
@@ -397,7 +401,7 @@ def _pin_tokenizer_files(config: RunConfig, tokenizer_files: TokenizerFiles) -> 
 
 def _write_speed(out: Path, config: RunConfig, measured: Measurement) -> None:
     """Spare this machine's peer a measurement of its own."""
-    speed = Measured(config.data.sequence_length / measured.sample_s, measured.step_s)
+    speed = Measured(config.data.sequence_length / measured.sample_s, measured.find_step_s(config))
     record_created_speed(out, str(choose_device("auto")), speed)
 
 

@@ -1,36 +1,32 @@
-"""The sample efficiency of MuLoCo: a mean of local steps is worth less than their sum (pure).
+"""The sample efficiency of pre-training with local steps, from published runs (pure).
 
-To reach the same loss in r rounds, n equal machines need more tokens than a single machine:
+It is the tokens that one tuned machine needs for a loss, divided by those that a run needs. For n
+equal machines, N billion parameters and S optimizer steps:
 
-    extra tokens = 0.18 * (n - 1)^0.9 * (64 / r)^0.3, as a fraction of that machine's tokens
+    efficiency = 1 / ((1 + 0.035 (n - 1) N^-0.15) (1 + (2400 / S)^1.6))
 
-This is fitted to runs of 2 to 32 peers and 48 to 256 rounds, on models of at most 262k parameters
-(docs/benchmarks/pre-training.md, "Larger rounds").
-It ignores a real model's critical batch size, beyond which
-larger rounds cost more.
+This fits 27 MuLoCo runs of 178M to 3.1B parameters within 7% (arXiv 2505.23725 and 2610.19064).
+Their trainers keep Muon's momentum between rounds and ours do not, so it is an upper estimate.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
-_EXTRA_TOKENS = 0.18
-"""The extra tokens of two machines in a run of `_REFERENCE_ROUNDS`."""
-_REFERENCE_ROUNDS = 64
-_MACHINES_EXPONENT = 0.9
-_ROUNDS_EXPONENT = 0.3
-_MAX_FITTED_ROUNDS = 256
-"""More rounds earn no further credit: trainers reset their momentum however often they average."""
-_MAX_GAIN = 0.7
-"""The most that a further machine adds. Two peers reached 1.74 in 96 rounds, and no more in 330."""
+from psyche_p2p.config import ModelConfig
+from psyche_p2p.model.spec.schema import count_parameters
+
+_MIN_PARAMETERS = 100_000_000
 
 
-def estimate_speedup_on_free_links(machines: float, rounds: float) -> float:
-    """Estimate the speedup at equal loss of a run of so many rounds, if no trainer ever waits.
-
-    `machines` is the sum of the machines' speeds, divided by the fastest one's.
-    """
-    by_machines = math.pow(machines - 1, _MACHINES_EXPONENT)
-    by_rounds = math.pow(_REFERENCE_ROUNDS / min(rounds, _MAX_FITTED_ROUNDS), _ROUNDS_EXPONENT)
-    speedup = machines / (1 + _EXTRA_TOKENS * by_machines * by_rounds)
-    return min(speedup, 1 + _MAX_GAIN * (machines - 1))
+def estimate_efficiency(model: ModelConfig, speeds: Sequence[float], steps: float) -> float | None:
+    """Estimate the sample efficiency; None for fine-tuning and small models, which it misjudges."""
+    parameters = count_parameters(model)
+    if model.pretrained.config or model.lora.rank or parameters < _MIN_PARAMETERS:
+        return None
+    # Updates are weighted by their samples, so their mean is like that of so many equal machines.
+    machines = sum(speeds) ** 2 / sum(speed**2 for speed in speeds)
+    by_machines = 1 + 0.035 * (machines - 1) * math.pow(parameters / 1e9, -0.15)
+    by_steps = 1 + math.pow(2400 / steps, 1.6)
+    return 1 / (by_machines * by_steps)

@@ -53,6 +53,7 @@ from psyche_p2p.training.ipc.rounds import open_means
 from psyche_p2p.training.options import TrainingOptions
 from psyche_p2p.training.rollouts import measure_groups, sample_groups, show_rollouts
 from psyche_p2p.training.scoring import RolloutGroup, Scorer
+from psyche_p2p.training.speed import measure_local_step
 from psyche_p2p.training.state import TrainingState, make_replica
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob
@@ -85,24 +86,28 @@ class Measurement:
     device: str
     is_on_cpu: bool
     """True if the passes take the very cores that handle the updates."""
-    load_s: float
     sample_s: float
     """The forward and backward pass of one sample."""
-    step_s: float
-    """One local step; 0 for an optimizer that takes none."""
-    encode_s: float
+    load_s: float = 0.0
+    step_s: float = 0.0
+    """One local step; 0 unless the run takes them, or trains LoRA and may be planned to."""
+    encode_s: float = 0.0
     """What stands between two gradients: quantizing, looking ahead, and loading the weights."""
-    store_s: float
+    store_s: float = 0.0
     """Compressing, hashing and writing an update."""
-    apply_s: float
+    apply_s: float = 0.0
     """A round of one update: decoding it, the optimizer's step, and the roots."""
-    receive_s: float
+    receive_s: float = 0.0
     """Each further update: validating it, and adding it to the mean."""
-    evaluate_s: float
+    evaluate_s: float = 0.0
     """One held-out sample, at every tier."""
-    save_s: float
+    save_s: float = 0.0
     measuring_s: float = 0.0
     """Taking this measurement, which a plain script does not."""
+
+    def find_step_s(self, config: RunConfig) -> float:
+        """Return the time that a run's optimizer adds to each step on the device."""
+        return self.step_s if config.optimizer.traits.has_local_steps else 0.0
 
     def scale(self, computed: float, trained: float) -> Measurement:
         """Extrapolate to another model.
@@ -241,7 +246,8 @@ def _measure(state: TrainingState, whole: ModelConfig, load_s: float, scratch: P
     trainer = Trainer(state, lambda _: None)
     time_parts = _time_rounds if state.scorer is None else _time_without_sampling
     best = time_parts(trainer, state)
-    step_s = trainer.measure().step_s if state.config.optimizer.traits.has_local_steps else 0.0
+    has_local_steps = state.config.optimizer.traits.has_local_steps
+    step_s = _time_local_step(state) if has_local_steps or part.lora.rank else 0.0
     _, save_s = _time(lambda: trainer.save(Save(str(scratch / "checkpoint"))))
     measured = Measurement(
         device=_name_device(state.device),
@@ -249,7 +255,7 @@ def _measure(state: TrainingState, whole: ModelConfig, load_s: float, scratch: P
         load_s=load_s,
         sample_s=best.sample_s,
         step_s=step_s,
-        encode_s=max(0.0, best.rest_s - step_s),
+        encode_s=max(0.0, best.rest_s - step_s if has_local_steps else best.rest_s),
         store_s=best.store_s,
         apply_s=best.apply_s,
         receive_s=_DECODINGS * best.decode_s,
@@ -258,6 +264,12 @@ def _measure(state: TrainingState, whole: ModelConfig, load_s: float, scratch: P
     )
     computed = count_multiplied(whole) / count_multiplied(part)
     return measured.scale(computed, count_parameters(whole) / count_parameters(part))
+
+
+def _time_local_step(state: TrainingState) -> float:
+    # A step takes as long for any values, so it needs no further backward pass.
+    gradients = {name: torch.ones_like(p) for name, p in state.model.named_parameters()}
+    return measure_local_step(state, gradients)
 
 
 def _name_device(device: torch.device) -> str:

@@ -13,6 +13,7 @@ from functools import partial
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
+from psyche_p2p.runs.creation.local_steps import plan_local_steps
 from psyche_p2p.runs.creation.plan import (
     ENOUGH_STEPS,
     MAX_BATCH,
@@ -61,7 +62,7 @@ def plan_recipe(planner: Planner, sample_rows: float) -> RunConfig:
     spare = 1 if is_given else count_steps(config) // AMPLE_STEPS
     config = choices.fill(config, {GROWTH_KEY: choose_max_growth(config, spare)})
     config = choices.fill(config, {RATE_KEY: limit_rate(config, config.schedule.learning_rate)})
-    return with_late_decay(config, choices)
+    return with_late_decay(plan_local_steps(planner, config), choices)
 
 
 def limit_rate(config: RunConfig, rate: float) -> float:

@@ -62,8 +62,7 @@ def test_create_reports_the_traffic_and_the_disk_requirement(tmp_path: Path) -> 
     output = create("--out", str(tmp_path / "run"), "--no-checkpoint", *named).stdout
     assert "with 3 machines of speeds 4:1:1 at 0.01 Mbit/s" in output
     assert "each machine sends and receives 0.6 MB per round (2-bit updates)" in output
-    assert "more machines will not help" in output
-    assert "up to 17 GB of updates and weights" in output
+    assert "a limit of 17 GB for updates and weights" in output
     assert "0.013 GB of checkpoints" in output
 
 
@@ -164,3 +163,13 @@ def test_start_names_the_remedy_for_a_directory_without_a_run(tmp_path: Path) ->
     result = CliRunner().invoke(start, [str(tmp_path), "--home", str(tmp_path / "home")])
     assert "it has no run.toml; make one with `psyche-peer run create`" in str(result.exception)
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("budget", [("--tokens", "100"), ("--epochs", "0.0001")])
+def test_too_small_budget_fails_before_the_benchmark(
+    budget: tuple[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr("psyche_p2p.runs.creation.create.measure_model")
+    result = create("--out", str(tmp_path / "run"), *budget)
+    assert "the budget is too small for one round" in str(result.exception)

@@ -14,6 +14,7 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import shipped_names, with_changes
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.planner import find_max_growth
+from psyche_p2p.runs.creation.measure import Measurement
 from psyche_p2p.runs.creation.plan import Planner
 from psyche_p2p.runs.creation.summary import summarize
 
@@ -86,16 +87,32 @@ def test_timeout_follows_the_update_unless_it_is_given(
     assert rounds.epoch_s > rounds.max_round_train_s
 
 
-def test_plan_names_the_limits_of_many_peers() -> None:
-    text = describe(make_planner(JOBS["100M"], 32))
-    assert "rounds: about 98, each of" in text
-    assert "grows from 262k to 4.19M tokens, which may exceed the critical batch size" in text
-    assert "extrapolated from small models" in text
-    assert "machines like this add little at 20 Mbit/s" in text
+def test_large_pretraining_gets_an_upper_estimate_at_equal_loss() -> None:
+    text = describe(make_planner(JOBS["100M"], 8))
+    assert re.search(r"rounds: about 98, each of \d+ min and 32 local steps of 4,096 samples", text)
+    (percent,) = re.findall(r"compute (\d+)% of the time", text)
+    (speedup,) = re.findall(r"up to (\S+) times as fast .* at equal loss \(an upper estimate", text)
+    # The formula gives 3.6 for eight machines that never wait.
+    assert float(speedup) == pytest.approx(3.6 * int(percent) / 100, rel=0.05)
     assert "warning" not in text
-    assert "--set rounds.max_batch_growth=4 prevents it" in text
-    limited = given(make_planner(JOBS["100M"], 32), {"rounds.max_batch_growth": 4})
-    assert "critical" not in describe(limited)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("minutes", [None, 5])
+def test_plan_of_the_readme_agrees_with_itself(minutes: int | None) -> None:
+    planner = given(plan_for_gpus("nano", 3, None), {"members.init_min_members": 3})
+    cpu = Measurement("cpu", is_on_cpu=True, sample_s=0.08, step_s=0.05, apply_s=0.1)
+    choices = replace(planner.choices, minutes=minutes, speeds=())
+    planner = replace(planner, measured=cpu, choices=choices)
+    summary = summarize(planner.plan_preset(), planner)
+    predicted = summary.prediction
+    assert predicted.growth > 1
+    assert 0 < summary.duration_s - predicted.rounds * predicted.round_s < 60
+    if minutes:
+        assert summary.duration_s == pytest.approx(60 * minutes, rel=0.05)
+    text = " ".join(summary.lines)
+    assert f"rounds:  about {predicted.rounds}," in text
+    assert not re.search(r"\d rounds|speedup|will not help|warning", text)
 
 
 @pytest.mark.parametrize(
@@ -113,7 +130,7 @@ def test_link_that_cannot_carry_the_model_gets_a_warning_with_one_that_can(
     (needed_mbit,) = re.findall(r"an uplink of about (\d+) Mbit/s", text)
     advised = given(make_planner(JOBS["1.2B"], 8, int(needed_mbit)), changes)
     assert "too slow" not in describe(advised)
-    assert advised.predict(advised.plan_preset()).speedup > 1
+    assert advised.predict(advised.plan_preset()).token_speedup > 1
 
 
 @pytest.mark.parametrize(

@@ -15,19 +15,7 @@ from psyche_p2p.runs.creation.summary import summarize
 from tests.unit.config.test_families import make_run
 from tests.unit.runs.test_plan import make_planner
 
-IDEAL = Measurement(
-    "cuda",
-    is_on_cpu=False,
-    load_s=0,
-    sample_s=1,
-    step_s=0,
-    encode_s=0,
-    store_s=0,
-    apply_s=0,
-    receive_s=0,
-    evaluate_s=0,
-    save_s=0,
-)
+IDEAL = Measurement("cuda", is_on_cpu=False, sample_s=1)
 """Only samples take time: a round of 48 takes two machines 24 s. An update of 4 bits is 70 MB."""
 RUN = {
     "run.total_tokens": 10**9,
@@ -71,7 +59,7 @@ def test_creating_a_run_and_evaluating_it_are_not_charged_to_the_script() -> Non
     planner = make_planner(link_mbit=1e6)
     config = planner.plan_fine_tuning()
     for measured in (replace(IDEAL, measuring_s=2000), replace(IDEAL, evaluate_s=100)):
-        assert replace(planner, measured=measured).predict(config).speedup < 0.5
+        assert replace(planner, measured=measured).predict(config).token_speedup < 0.5
 
 
 def test_audits_and_every_received_update_cost_time() -> None:
@@ -109,8 +97,8 @@ def test_gpu_waits_only_for_a_slower_host_and_for_the_work_between_gradients(
         (3, {"rounds.max_batch_growth": 16}, 2, 4, 2),
         (3, {"rounds.max_batch_growth": 16, "run.total_tokens": 128 * 48 * 1024}, 2, 2, 1),
         (25, {"optimizer.bits": 8, "optimizer.overlap": False}, 8, 1, 48 / (24 + 44)),
-        (1000, MULOCO, 4, 1, 1.7 * 0.98),
-        (13, MULOCO, 2, 6, 1.7 * 144 / (144 + 22)),
+        (1000, MULOCO, 4, 1, 2 * 0.98),
+        (13, MULOCO, 2, 6, 2 * 144 / (144 + 22)),
     ],
 )
 def test_slow_link_gets_fewer_bits_and_then_larger_rounds(
@@ -118,7 +106,7 @@ def test_slow_link_gets_fewer_bits_and_then_larger_rounds(
 ) -> None:
     predicted = predict("2", link_mbit, **changes)
     assert (predicted.bits, predicted.growth) == (bits, growth)
-    assert predicted.speedup == pytest.approx(speedup, rel=0.02)
+    assert predicted.token_speedup == pytest.approx(speedup, rel=0.02)
 
 
 def test_short_rounds_on_a_full_link_gain_nothing() -> None:
@@ -157,17 +145,11 @@ def test_summary_says_when_a_second_machine_will_not_help_and_what_would() -> No
 
 
 @pytest.mark.slow
-def test_summary_warns_of_too_few_rounds_for_local_steps() -> None:
-    assert "muloco needs 64 rounds" in advise(epochs=2, changes=MULOCO)
-    assert "warning" not in advise(epochs=3, changes=MULOCO) + advise(epochs=2)
-
-
-@pytest.mark.slow
 def test_summary_has_the_time_on_the_chosen_machines() -> None:
-    """4,800 samples of one second each are divided among four machines."""
+    """4,800 samples of one second each are divided among four machines, after their start."""
     run = {"changes": RUN_OF_48, "link_mbit": 1e6, "tokens": 4800 * 1024}
-    assert "about 20 min of training on 4 machines" in advise(**run, speeds=(1.0,) * 4)
-    assert "of training on" not in advise(**run)
+    assert "about 21 min for the same tokens on 4 machines" in advise(**run, speeds=(1.0,) * 4)
+    assert "for the same tokens" not in advise(**run)
 
 
 @pytest.mark.slow
@@ -178,11 +160,12 @@ def test_summary_warns_of_an_open_run(is_open: bool) -> None:
 
 
 def test_summary_states_the_writes_of_a_day_only_above_100_gb() -> None:
-    def describe_disk(sample_s: float) -> str:
-        planner = make_planner(changes=RUN_OF_48, link_mbit=1e6, tokens=100 * 48 * 1024)
+    def describe_disk(sample_s: float, rounds: int) -> str:
+        planner = make_planner(changes=RUN_OF_48, link_mbit=1e6, tokens=rounds * 48 * 1024)
         planner = replace(planner, measured=replace(IDEAL, sample_s=sample_s))
         return "\n".join(summarize(planner.plan_fine_tuning(), planner).lines)
 
     # A round writes two updates of 70 MB, a 16th of a snapshot of 1.6 GB, and a tenth of 540 MB.
-    assert "each of 2 machines writes up to 110 GB per day (29 GB in total)" in describe_disk(9.6)
-    assert describe_disk(11).splitlines()[-1].startswith("disk:")
+    assert describe_disk(9.6, 100).endswith("each of 2 machines writes about 29 GB in total")
+    assert describe_disk(8, 1000).endswith("GB in total, at 110 GB per day")
+    assert describe_disk(11, 1000).endswith("GB in total")

@@ -57,7 +57,7 @@ class NarrowRun:
         predicted = predict_speedup(
             config, paced, (1.0, 1.0), link_mbit or _LOOPBACK_MBIT, Overheads()
         )
-        return Plan(predicted.speedup, estimate_written_bytes(config, 2, predicted.bits))
+        return Plan(predicted.token_speedup, estimate_written_bytes(config, 2, predicted.bits))
 
 
 def describe_base(adapter: Adapter) -> dict[str, int]:

@@ -36,7 +36,7 @@ from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
 from psyche_p2p.data.samples import NoSamples
 from psyche_p2p.member.effects import Train
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.runs.creation.efficiency import estimate_speedup_on_free_links
+from psyche_p2p.runs.creation.efficiency import estimate_efficiency
 from psyche_p2p.runs.creation.measure import Measurement
 from psyche_p2p.runs.creation.plan import Planner
 from psyche_p2p.runs.creation.request import Choices
@@ -267,6 +267,9 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     percent = 100 * utilization
     error = _MAX_PREDICTION_ERROR * percent
     settling = 100 * _measure_settling_s(states) / run_s
+    steps = rounds * last.closed_rounds[-1].local_steps
+    efficiency = estimate_efficiency(config.model, (1.0,) * peers, steps)
+    assert efficiency is not None, "both models are large enough"
     figures = (
         Figure("utilization", percent, "%", least=CELLS[cell] or -math.inf),
         Figure("predicted", predicted, "%", least=percent - error, most=percent + error),
@@ -275,7 +278,7 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
         Figure("round time", run_s / rounds, "s"),
         Figure("local steps", last.closed_rounds[-1].local_steps, most=MAX_AUDITED_STEPS),
         Figure("time to settle", settling, "%", most=_MAX_SETTLING_PERCENT),
-        Figure("estimated speedup", utilization * estimate_speedup_on_free_links(peers, rounds)),
+        Figure("estimated speedup", utilization * peers * efficiency),
     )
     return [replace(each, name=f"{cell}: {each.name}") for each in figures]
 

@@ -23,7 +23,7 @@ from typing import Any
 import click
 import torch
 
-from lab.bench.figures import Figure, Result, Shortfall, print_figures, remember, shared_options
+from lab.bench.figures import Figure, Result, print_figures, remember, shared_options
 from lab.bench.network import bench_folder
 from lab.bench.speedup.contest import MODEL, Recipe, make_config
 from lab.bench.speedup.pretrain import find_length
@@ -31,7 +31,6 @@ from lab.dense import RIVAL_MUON
 from lab.simulate_training import Setting, Simulation, train_dense
 from lab.text import make_samples, tokenize_speeches
 from psyche_p2p.common.errors import ExitCode
-from psyche_p2p.runs.creation.efficiency import estimate_speedup_on_free_links
 
 SAMPLES = 12_544
 LEARNING_RATE = 0.012
@@ -48,9 +47,6 @@ _HELDOUT_SAMPLES = 1024
 _GROUP_SIZE = 4
 _ROUNDS_DIVISOR = 2
 _STEPS_DIVISOR = 8
-_MAX_OPTIMISM = 1.15
-"""The factor by which the estimate of `run create` may exceed a measured speedup."""
-_OPTIMISM_SHORTFALLS = {"2.steps": Shortfall(1.49), "32.steps": Shortfall(1.31)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,20 +119,12 @@ class Experiment:
 
 
 def describe_plan(experiment: Experiment, plan: Plan, kind: str) -> Iterator[Figure]:
-    """Yield a plan's loss and speedups, and what `run create` estimates for as many rounds."""
+    """Yield a plan's loss and speedups."""
     name = f"{plan.peers}.{kind}"
     result = experiment.train_peers(plan)
     on_free_links = experiment.compute_speedup(result)
-    estimate = estimate_speedup_on_free_links(plan.peers, plan.rounds / _ROUNDS_DIVISOR)
     yield Figure(f"{name}.loss", result["loss"], "nats")
     yield Figure(f"{name}.free_links", on_free_links)
-    yield Figure(f"{name}.free_links.estimate", estimate)
-    yield Figure(
-        f"{name}.estimate_over_measured",
-        estimate / on_free_links,
-        most=_MAX_OPTIMISM,
-        known=_OPTIMISM_SHORTFALLS.get(name),
-    )
     yield Figure(f"{name}.speedup", on_free_links * plan.utilization)
 
 
