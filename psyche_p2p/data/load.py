@@ -96,11 +96,12 @@ def describe_tokens(
         "bos_token_id": bos_token_id,
         "truncated": dataset.is_truncated,
         "serve_to_peers": is_served,
-        "heldout_fraction": _choose_heldout(dataset.tokens // slot_length),
+        "heldout_fraction": choose_heldout_fraction(dataset.tokens // slot_length),
+        "heldout_tail": dataset.heldout_tail,
     }
 
 
-def _choose_heldout(samples: int) -> float:
+def choose_heldout_fraction(samples: int) -> float:
     """Choose a held-out fraction that can reveal overfitting even on a small dataset."""
     usual: float = DataConfig.model_fields["heldout_fraction"].default
     return round(min(MAX_HELDOUT_FRACTION, max(usual, _HELDOUT_SAMPLES / max(1, samples))), 3)

@@ -1,7 +1,7 @@
 """Sample sources: the deterministic mapping from a sample index to tokens.
 
 A corpus is cut into slots of `data.slot_length` tokens. A sample is a slot plus the next token, so
-that every position has a target. A seeded permutation of the slots puts the held-out ones last.
+that every position has a target. The held-out slots are a seeded random choice, or the last ones.
 Training indices are unbounded: each pass over the training slots has its own order, which is
 computed and never stored.
 
@@ -41,6 +41,11 @@ _FEISTEL_ROUNDS = 6
 def without_prediction(tokens: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
     """Mask tokens from the loss by mapping them to `~token`; this is its own inverse."""
     return ~tokens
+
+
+def count_heldout(count: int, fraction: float) -> int:
+    """Return how many of `count` samples or rows are held out."""
+    return max(1, int(count * fraction)) if fraction > 0 else 0
 
 
 class SampleSource(Protocol):
@@ -83,8 +88,7 @@ class SlotSamples(ABC):
         self, manifest: Manifest, slots: int, config: DataConfig, too_few: DataError
     ) -> None:
         """`too_few` is raised if no slot would be left to train on."""
-        share = config.heldout_fraction
-        self.heldout_count = max(1, int(slots * share)) if share > 0 else 0
+        self.heldout_count = config.heldout_tail or count_heldout(slots, config.heldout_fraction)
         self.train_count = slots - self.heldout_count
         if self.train_count < 1:
             raise too_few
@@ -92,7 +96,8 @@ class SlotSamples(ABC):
         self.slot_length = config.slot_length
         self._shuffle_seed = config.shuffle_seed
         # The first `train_count` places of this order are trained on, and the rest is held out.
-        self._slots = Permutation(slots, config.shuffle_seed, "slots")
+        shuffled = Permutation(slots, config.shuffle_seed, "slots")
+        self._slots = range(slots) if config.heldout_tail else shuffled
         self._pass_order = lru_cache(maxsize=2)(self._make_pass_order)
 
     def train_samples(self, batch: BatchInterval) -> Samples:

@@ -230,20 +230,22 @@ class DatasetInfo:
     """
     is_truncated: bool = False
     """Whether reading stopped before the input's end, because there were enough tokens."""
+    longest_row: int = 0
+    """The sample length with which no chat or pair would be truncated or skipped."""
+    heldout_tail: int = 0
+    """The number of samples at the end that contain the held-out rows; 0 if any samples will do."""
+    loss_tokens: dict[str, int] = field(default_factory=dict)
+    """For packed chats: the tokens of each input file that count in the loss."""
 
 
-def describe_skipped(skipped: Skipped, length_remedy: str | None = None) -> Iterator[str]:
-    """Yield one line for each reason why rows were skipped or cut.
-
-    `length_remedy` ends the lines about rows that a longer sample would have kept.
-    """
+def describe_skipped(skipped: Skipped) -> Iterator[str]:
+    """Yield one line for each reason why rows were skipped or cut."""
     for reason, (count, first) in skipped.items():
         what = f"skipped {count} rows {reason}"
         if reason == CUT:
             rows = "1 row that exceeds" if count == 1 else f"{count} rows that exceed"
             what = f"truncated {rows} the sequence length"
-        remedy = f"; {length_remedy}" if length_remedy and reason in (CUT, TOO_LONG) else ""
-        yield f"{what}, the first is {first}{remedy}"
+        yield f"{what}, the first is {first}"
 
 
 def write_corpus(folder: Path, manifest: Manifest, info: DatasetInfo) -> None:

@@ -6,8 +6,6 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
-from psyche_p2p.data.tokens import Skipped, describe_skipped
-
 Tracker = AbstractContextManager[Callable[[int], None]]
 """A context that spans one task and yields the function that receives its progress."""
 
@@ -42,13 +40,6 @@ class Progress:
             names.setdefault(reason, []).append(name)
         for reason, alike in names.items():
             self.on_message(f"skipped {', '.join(alike)}: {reason}")
-
-    def report_lost_rows(self, skipped: Skipped) -> None:
-        """Count the rows that were skipped or cut."""
-        # The command is named, since `run continue` has no such option.
-        remedy = "to keep more, raise run create --sequence-length"
-        for line in describe_skipped(skipped, length_remedy=remedy):
-            self.on_message(line)
 
 
 SILENT = Progress()

@@ -14,6 +14,7 @@ from __future__ import annotations
 import io
 import json
 import lzma
+import os
 import sys
 import zlib
 from codecs import BOM_UTF8
@@ -38,7 +39,6 @@ from psyche_p2p.common.log import get_logger
 from psyche_p2p.common.text import make_printable, redact_url
 from psyche_p2p.data.parquet import parquet_errors
 from psyche_p2p.data.prepare.formats import (
-    LAUNCH,
     MAX_RECORD_BYTES,
     UTF8,
     InputError,
@@ -227,7 +227,7 @@ def find_sources(
             reasons = other_splits | _find_unwanted(files, endings)
         wanted = [source for source in files if source not in reasons]
         if not wanted:
-            remedy = f"files in a directory must end in {' '.join(endings)}; for others, {LAUNCH}"
+            remedy = f"files in a directory must end in {' '.join(endings)}; convert the data"
             raise DataError(f"{redact_url(place)!r} contains no supported files", remedy)
         if folder is not None and tries_files:
             reasons |= _find_unusable(wanted, field)
@@ -238,6 +238,13 @@ def find_sources(
             else:
                 listing.sources.append(source)
     return listing
+
+
+def name_sources(sources: Sequence[InputFile]) -> list[str]:
+    """Name files by their paths below the directory that they share."""
+    paths = [f"/{redact_url(source.path)}" for source in sources]
+    shared = os.path.commonpath([PurePosixPath(path).parent for path in paths])
+    return [make_printable(os.path.relpath(path, shared)) for path in paths]
 
 
 def read_pieces(sources: Sequence[InputFile], start: Cursor, field: str | None) -> Iterator[Piece]:

@@ -13,6 +13,7 @@ import numpy.typing as npt
 
 from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.data.samples import PADDING
+from psyche_p2p.model.spec.packing import find_begins
 
 OPEN_SAMPLES = 32
 """The samples among which a chat looks for room. With one, a quarter of all tokens are padding."""
@@ -43,7 +44,7 @@ def pack_first_fit(chats: Iterable[Ids], open_samples: list[Ids], length: int) -
 
 
 def count_packed_samples(chats: Sequence[Ids], length: int, seed: int) -> int:
-    """Count the samples of this length into which `prepare` would pack the chats."""
+    """Count the samples of this length into which `prepare` would pack rows of one chat."""
     kept = truncate_chats(chats, length)
     shuffled = (kept[index] for index in draw_order(len(kept), seed))
     open_samples: list[Ids] = []
@@ -54,6 +55,17 @@ def count_packed_samples(chats: Sequence[Ids], length: int, seed: int) -> int:
 def truncate_chats(chats: Sequence[Ids], length: int) -> list[Ids]:
     """Truncate chats to a length, and drop those of which no answer is left."""
     return [ids[:length] for ids in chats if has_target(ids[:length])]
+
+
+def measure_row(chats: Sequence[Ids]) -> int:
+    """Return the sample length that keeps a row whole; 0 if the row has no answer."""
+    return max(map(len, filter(has_target, chats)), default=0)
+
+
+def split_rows(rows: Iterable[Ids]) -> Iterator[Ids]:
+    """Yield the chats of which each row consists."""
+    for row in rows:
+        yield from np.split(row, np.flatnonzero(find_begins(row))[1:])
 
 
 def has_target(ids: Ids) -> bool:

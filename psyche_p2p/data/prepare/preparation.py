@@ -30,25 +30,25 @@ from psyche_p2p.common.clock import Clock, SystemClock
 from psyche_p2p.common.errors import DataError, StorageError
 from psyche_p2p.common.files import storage_error, write_atomically
 from psyche_p2p.crypto.hashing import hash_parts
-from psyche_p2p.data.manifest import (
-    Manifest,
-    ManifestEntry,
-)
+from psyche_p2p.data.load import choose_heldout_fraction
+from psyche_p2p.data.manifest import Manifest, ManifestEntry
 from psyche_p2p.data.prepare.documents import (
     Cursor,
     InputFile,
     Piece,
     SourceListing,
     find_sources,
+    name_sources,
     read_first,
     read_pieces,
 )
 from psyche_p2p.data.prepare.encoders import Encoder, Ids, TokenizerEncoder
 from psyche_p2p.data.prepare.first_fit import (
     OPEN_SAMPLES,
-    has_target,
+    measure_row,
     pack_first_fit,
     pad,
+    split_rows,
     truncate_chats,
 )
 from psyche_p2p.data.prepare.formats import InputError
@@ -57,7 +57,7 @@ from psyche_p2p.data.prepare.records import TEXT_FIELD, Content
 from psyche_p2p.data.prepare.slices import slice_rows
 from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.data.prepare.writers import AGAIN, SPOOL, ChatSpool, SpoolEnd, TokenFileWriter
-from psyche_p2p.data.samples import PADDING, without_prediction
+from psyche_p2p.data.samples import PADDING, count_heldout, without_prediction
 from psyche_p2p.data.tokens import (
     BIN_TYPES,
     CUT,
@@ -118,7 +118,7 @@ class EncodingBatch:
 
     pieces: list[Piece]
     tokens: list[Ids]
-    """One array per chat, or a single array for all the text."""
+    """One array per row, or a single array for all the text."""
     after: Cursor
     skipped: Sequence[tuple[str, str]] = ()
     """The reason and location of each skipped row."""
@@ -159,6 +159,10 @@ class Preparation:
     """The seed of the order in which chats and pairs are packed."""
     encoded_rows: Mapping[Cursor, EncodedRows] = dataclasses.field(default_factory=dict)
     """The batches that are encoded already, by the cursor at which each begins."""
+    heldout_fraction: float | None = None
+    """The share of rows to hold out if the template splits rows; None chooses it by their size."""
+    context_tokens: int | None = None
+    """The context length of the run's model; None outside a run."""
 
     @property
     def is_shuffled(self) -> bool:
@@ -173,6 +177,16 @@ class Preparation:
     def is_enough(self, tokens: int) -> bool:
         """Return whether reading stops once so many tokens are kept."""
         return self.enough_tokens is not None and tokens >= self.enough_tokens
+
+    def advise_length(self, longest_row: int) -> str:
+        """Say how to keep the rows that exceed a sample."""
+        need = f"the longest row needs {longest_row:,} tokens"
+        if self.context_tokens is not None and longest_row > self.context_tokens:
+            limit = f"the model's context limits --sequence-length to {self.context_tokens}"
+            return f"{need}, but {limit}: shorten such rows, or choose another model"
+        # The command is named, since `run continue` has no such option.
+        option = "run create --sequence-length" if self.context_tokens else "--sample-tokens"
+        return f"{need}; to keep all rows, at the cost of memory, use {option} {longest_row}"
 
     @property
     def objective(self) -> str:
@@ -204,7 +218,7 @@ class Preparation:
         if self.sample_tokens:
             settings.append(f"{self.sample_tokens}/{OPEN_SAMPLES}".encode())
         if self.is_shuffled:
-            settings.append(f"seed {self.shuffle_seed}".encode())
+            settings.append(f"seed {self.shuffle_seed}, held out {self.heldout_fraction}".encode())
         # Only SYNTH has its own batcher. It labels each row with a reasoning effort, by the third
         # of all reasoning lengths that the row falls into.
         if self.make_batches:
@@ -264,6 +278,11 @@ class PrepareCheckpoint:
     open_samples: list[Ids] = field(default_factory=list)
     """The samples that may still take a chat, oldest first. They are not written or counted yet."""
     spool_end: SpoolEnd = field(default_factory=SpoolEnd)
+    has_split_rows: bool = False
+    """Whether the chat template has made several chats of any row."""
+    longest_row: int = 0
+    heldout_tail: int = 0
+    loss_tokens: dict[str, int] = field(default_factory=dict)
 
 
 def prepare(
@@ -327,6 +346,7 @@ def _write_all(
     """Encode and write everything after the cursor of `progress`, which is updated and saved."""
     # `before[i]` is the total size in bytes of the inputs before input number i.
     before = [0, *accumulate(source.selected_bytes for source in plan.sources)]
+    names = name_sources(plan.sources) if plan.is_shuffled else []
     spool = ChatSpool(folder, progress.spool_end)
     if plan.is_shuffled:
         spool.resume()
@@ -336,6 +356,7 @@ def _write_all(
         if plan.is_shuffled:
             spool.append(batch.tokens)
             progress.spool_end = spool.end
+            _count_rows(batch, names, progress)
         elif plan.sample_tokens:
             _write_packed(plan, batch.tokens, progress, writer)
         else:
@@ -358,11 +379,52 @@ def _write_all(
     if plan.is_shuffled:
         _save(folder, progress, writer)
         _remove(folder, _TOKEN_FILES)  # left by a second pass that was interrupted
-        _write_packed(plan, spool.read_shuffled(plan.shuffle_seed), progress, writer)
-    if progress.open_samples:
-        last = [pad(sample, plan.sample_tokens) for sample in progress.open_samples]
+        rows = spool.read_shuffled(plan.shuffle_seed)
+        if progress.has_split_rows:
+            _write_split_rows(plan, rows, progress, writer)
+        else:
+            _write_packed(plan, rows, progress, writer)
+    _close_samples(plan, progress, writer)
+    if plan.sample_tokens and progress.tokens:
         # A sample is read together with the token that follows it, so the last needs one more.
-        _write_tokens(plan, [*last, np.array([PADDING])], progress, writer)
+        _write_tokens(plan, [np.array([PADDING])], progress, writer)
+
+
+def _count_rows(batch: EncodingBatch, names: list[str], progress: PrepareCheckpoint) -> None:
+    assert batch.untruncated is not None, "the batch has chats or pairs"
+    for chats in batch.untruncated.chats:
+        progress.has_split_rows |= len(chats) > 1
+        progress.longest_row = max(progress.longest_row, measure_row(chats))
+    for piece, row in zip(batch.pieces, batch.tokens, strict=True):
+        assert piece.after is not None, "reading can resume after every row"
+        if piece.content is Content.CHAT:  # DPO's loss is a mean over pairs, not over tokens
+            name = names[piece.after.input]
+            progress.loss_tokens[name] = progress.loss_tokens.get(name, 0) + int((row >= 0).sum())
+
+
+def _write_split_rows(
+    plan: Preparation, rows: Iterator[Ids], progress: PrepareCheckpoint, writer: TokenFileWriter
+) -> None:
+    """Pack the rows to train on, and then the held-out rows into samples of their own.
+
+    A row's later chats repeat its earlier replies, so holding out random samples would leak them.
+    """
+    fraction = plan.heldout_fraction
+    if fraction is None:
+        fraction = choose_heldout_fraction(progress.encoded_tokens // plan.sample_tokens)
+    trained_rows = max(1, progress.documents - count_heldout(progress.documents, fraction))
+    _write_packed(plan, split_rows(islice(rows, trained_rows)), progress, writer)
+    _close_samples(plan, progress, writer)
+    trained_tokens = progress.tokens
+    _write_packed(plan, split_rows(rows), progress, writer)
+    _close_samples(plan, progress, writer)
+    progress.heldout_tail = (progress.tokens - trained_tokens) // plan.sample_tokens
+
+
+def _close_samples(plan: Preparation, progress: PrepareCheckpoint, writer: TokenFileWriter) -> None:
+    samples = [pad(sample, plan.sample_tokens) for sample in progress.open_samples]
+    _write_tokens(plan, samples, progress, writer)
+    progress.open_samples.clear()
 
 
 def _count_done_bytes(plan: Preparation, before: Sequence[int], cursor: Cursor) -> int:
@@ -482,16 +544,15 @@ def _fit_chats(rows: EncodedRows, length: int) -> EncodingBatch:
     kept = []
     tokens = []
     losses = []
-    for piece, parts in zip(rows.pieces, rows.chats, strict=True):
-        chats = [ids for ids in parts if has_target(ids)]
-        is_long = any(len(ids) > length for ids in chats)
+    for piece, chats in zip(rows.pieces, rows.chats, strict=True):
+        is_long = measure_row(chats) > length
         cut = truncate_chats(chats, length)
         # A pair is never cut: that would shorten or remove only its rejected reply.
         if not cut or (is_long and piece.content is Content.PAIR):
             losses.append((TOO_LONG if is_long else _NO_ANSWER, piece.place))
             continue
         kept.append(piece)
-        tokens += cut
+        tokens.append(np.concatenate(cut))
         if is_long:
             losses.append((CUT, piece.place))
     return EncodingBatch(kept, tokens, rows.after, losses, rows)
@@ -533,6 +594,8 @@ def _finish(
         cause = "; ".join(
             ["the input contains no usable text", *describe_skipped(progress.skipped)]
         )
+        if progress.longest_row > plan.sample_tokens:
+            raise InputError(cause, plan.advise_length(progress.longest_row))
         raise InputError(cause, "check the files, and --field")
     manifest = Manifest(encoding_of(plan.token_bytes), tuple(entries))
     has_input_left = progress.cursor.input < len(plan.sources)
@@ -549,6 +612,9 @@ def _finish(
         skipped=progress.skipped,
         sample_tokens=plan.sample_tokens,
         is_truncated=has_input_left and plan.is_enough(progress.encoded_tokens),
+        longest_row=progress.longest_row,
+        heldout_tail=progress.heldout_tail,
+        loss_tokens=progress.loss_tokens,
     )
     if plan.encoder.source:
         write_atomically(folder / TOKENIZER, plan.encoder.source)

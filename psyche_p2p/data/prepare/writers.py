@@ -133,7 +133,7 @@ class SpoolEnd(NamedTuple):
 
 
 class ChatSpool:
-    """A temporary file of tokenized chats or pairs, each preceded by its size in bytes.
+    """A temporary file of tokenized rows, each preceded by its size in bytes.
 
     With the chats on disk, a dataset of any size is shuffled as a whole. Shuffling within windows
     would leave a large sorted file sorted, and could put appended rows in a window of their own.
@@ -167,7 +167,7 @@ class ChatSpool:
         self.end = SpoolEnd(self.end.size_bytes + len(data), zlib.crc32(data, self.end.checksum))
 
     def read_shuffled(self, seed: int) -> Iterator[Ids]:
-        """Yield every chat once, in the order that the seed determines."""
+        """Yield every row once, in the order that the seed determines."""
         with self._open() as file:
             offsets = array("q", [file.seek(0)])
             while header := file.read(_HEADER_BYTES):

@@ -324,7 +324,7 @@ def _plan(
     planner = origin.complete_data(Planner(config, samples, measured, request.choices), progress)
     # A planned value can contradict a given one: the budget may be shorter than the warm-up.
     planned = check_run_config(origin.plan(planner).model_dump(), origin.label)
-    summary = summarize(planned, planner, rows=origin.count_rows(), why_full=origin.method.reason)
+    summary = summarize(planned, planner, dataset=origin.read_info(), why_full=origin.method.reason)
     return planned, planner.samples, summary
 
 

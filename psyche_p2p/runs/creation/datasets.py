@@ -18,7 +18,7 @@ from psyche_p2p.data.prepare.encoders import Encoder
 from psyche_p2p.data.prepare.preparation import Preparation, plan_preparation, plan_prompts, prepare
 from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.samples import Permutation
-from psyche_p2p.data.tokens import DatasetInfo, read_dataset_info
+from psyche_p2p.data.tokens import DatasetInfo, describe_skipped, read_dataset_info
 from psyche_p2p.runs.creation.request import Dataset
 from psyche_p2p.runs.progress import Progress
 
@@ -65,7 +65,8 @@ def is_large(plan: Preparation) -> bool:
 
 
 def limit_to_budget(plan: Preparation, budget_tokens: int | None, config: RunConfig) -> Preparation:
-    """Plan to read of a large dataset only what a budget needs; without one, all of it."""
+    """Give a plan the run's limits: the model's context, and for a large dataset any budget."""
+    plan = replace(plan, context_tokens=config.model.max_seq_len)
     if budget_tokens is None or not is_large(plan):
         return plan
     # Files are often sorted by source or date, so the first ones would be a biased part. A
@@ -97,7 +98,10 @@ def tokenize_dataset(
     with progress.track_bytes("preparing", plan.size_bytes) as on_done:
         prepare(plan, folder, on_done=on_done)
     dataset = read_dataset_info(folder)
-    progress.report_lost_rows(dataset.skipped)
+    for line in describe_skipped(dataset.skipped):
+        progress.on_message(line)
+    if dataset.longest_row > plan.sample_tokens:
+        progress.on_message(plan.advise_length(dataset.longest_row))
     if dataset.is_truncated:
         progress.on_message(
             f"stopped reading after {dataset.text_bytes / 1e6:,.1f} MB of text, which covers twice "

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from psyche_p2p.config import ModelConfig, Quantization, RunConfig
 from psyche_p2p.config.families import resolve_pretrained
 from psyche_p2p.model.spec.lora import is_experts, is_token_table, without_adapter
-from psyche_p2p.model.spec.memory import Device
+from psyche_p2p.model.spec.memory import Device, estimate_bytes
 from psyche_p2p.model.spec.placement import (
     Placement,
     count_quantized_bytes,
@@ -24,10 +24,13 @@ from psyche_p2p.model.spec.placement import (
     plan_placement,
 )
 from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.permission.footprint import estimate_node_bytes
 
 _CARDS_GB = (4, 6, 8, 12, 16, 24, 32, 48, 80)
 """The sizes in which GPUs are sold, which count in GiB."""
+_COMMON_CARD_GB = 12
+"""The GPU for which the default quantization and sequence length are chosen."""
 _TAKEN_BYTES = 10**9
 """What the driver and the desktop take of a card."""
 _RAMS_GB = (8, 16, 32, 64, 128, 256, 512)
@@ -102,6 +105,15 @@ def fit_card(config: RunConfig, card_gb: int) -> CardFit | None:
     slowdown = tuple(round(1 + transfer_s * speed / flops, 1) for speed in _FLOPS)
     offloaded_layers = placement.form.count_offloaded_layers(config.model)
     return CardFit(card_gb, offloaded_layers, ram_bytes, slowdown)
+
+
+def fits_common_card(config: RunConfig) -> bool:
+    """Return whether a GPU of 12 GB can train a run, of LoRA or not, without offloading."""
+    if not config.model.lora.rank:
+        need = estimate_bytes(config, UNIVERSAL, 1, _GPU, recomputes=True)
+        return need <= (_COMMON_CARD_GB << 30) - _TAKEN_BYTES
+    card = fit_card(config, _COMMON_CARD_GB)
+    return card is not None and not card.offloaded_layers
 
 
 def count_multiplied(model: ModelConfig) -> int:

@@ -20,7 +20,7 @@ from psyche_p2p.model.spec.hf_names import has_other_names
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.memory import CPU
 from psyche_p2p.model.spec.placement import estimate_least_bytes, imagine_run
-from psyche_p2p.runs.creation.fit import fit_card
+from psyche_p2p.runs.creation.fit import fits_common_card
 from psyche_p2p.runs.creation.request import RANK_KEY, Request
 from psyche_p2p.training.ipc.formats import require_possible_size
 
@@ -28,8 +28,6 @@ DEFAULT_RANK = 8
 LORA_OPTIONS = f"--lora-rank {DEFAULT_RANK} without --full"
 """What turns a run of all weights into a LoRA run, whether or not it has asked for them."""
 _TYPICAL_SEQUENCE_LENGTH = 1024
-_COMMON_CARD_GB = 12
-"""The memory of the card on which a run's base model stays resident by default, if it can."""
 
 
 class Method(NamedTuple):
@@ -116,8 +114,7 @@ def with_quantization(config: RunConfig, quantization: Quantization) -> RunConfi
 
 def choose_quantization(config: RunConfig) -> Quantization:
     """Return NF4 if the checkpoint's own values would not stay resident on a card of 12 GB."""
-    card = fit_card(with_quantization(config, Quantization.NONE), _COMMON_CARD_GB)
-    is_resident = card is not None and not card.offloaded_layers
+    is_resident = fits_common_card(with_quantization(config, Quantization.NONE))
     return Quantization.NONE if is_resident else Quantization.NF4
 
 

@@ -38,7 +38,7 @@ from psyche_p2p.data.prepare.prompts import read_prompts
 from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.prepare.splits import find_hub_name
 from psyche_p2p.data.samples import SampleSource, SlotSamples
-from psyche_p2p.data.tokens import TOKENIZER, read_dataset_info
+from psyche_p2p.data.tokens import TOKENIZER, DatasetInfo, read_dataset_info
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.spec.tokenizer_files import (
     TokenizerFiles,
@@ -109,8 +109,8 @@ class Origin(Protocol):
     def complete_data(self, planner: Planner, progress: Progress, /) -> Planner:
         """Return the planner with all the run's data, if its amount depends on the speed."""
 
-    def count_rows(self) -> int | None:
-        """Count the chats or pairs of the completed data; None for other data."""
+    def read_info(self) -> DatasetInfo | None:
+        """Return the statistics of the completed chats or pairs; None for other data."""
 
     def plan(self, planner: Planner) -> RunConfig:
         """Return the run with its budget, and whatever else is planned for this origin."""
@@ -231,7 +231,7 @@ class _FromFile:
     def complete_data(self, planner: Planner, _progress: Progress) -> Planner:
         return planner
 
-    def count_rows(self) -> int | None:
+    def read_info(self) -> DatasetInfo | None:
         return None
 
     def plan(self, planner: Planner) -> RunConfig:
@@ -345,6 +345,8 @@ class _FromDataset:
         """Tokenize what a budget needs into `folder`, and fill in the keys that follow from it."""
         tokenizer = self.base.folder / TOKENIZER
         plan = limit_to_budget(self.preparation, budget_tokens, config)
+        if choices.is_given("data.heldout_fraction"):
+            plan = replace(plan, heldout_fraction=config.data.heldout_fraction)
         if plan.content is Content.PROMPT:
             length, row_bytes = measure_prompts(plan, config, config.data.sequence_length)
             config = choices.fill(config, {LENGTH_KEY: length, "data.row_bytes": row_bytes})
@@ -372,13 +374,14 @@ class _FromDataset:
             progress.on_message(render_sample(tokenizer, first_t))
         return config, samples
 
-    def count_rows(self) -> int | None:
+    def read_info(self) -> DatasetInfo | None:
         if self.preparation.content not in (Content.CHAT, Content.PAIR):
             return None
-        return read_dataset_info(self.request.out / TOKENS_FOLDER).documents
+        return read_dataset_info(self.request.out / TOKENS_FOLDER)
 
     def plan(self, planner: Planner) -> RunConfig:
-        config = self._plan_training(planner, self.count_rows())
+        info = self.read_info()
+        config = self._plan_training(planner, rows=None if info is None else info.documents)
         # By the run's model, not by the base: a LoRA run's checkpoints hold only the adapter.
         kept = choose_kept_checkpoints(config.model)
         return self.request.choices.fill(config, {"checkpoint.keep": kept})

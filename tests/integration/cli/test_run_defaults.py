@@ -108,18 +108,15 @@ def test_larger_batch_is_not_cancelled_by_shorter_samples(tmp_path: Path, model:
     assert given.round_tokens == 4 * planned.round_tokens
 
 
-@pytest.mark.parametrize(
-    ("long_rows", "given", "option"),
-    [(10, "", "--batch-size"), (0, f"--sequence-length {LONGEST}", "--sequence-length")],
-)
+@pytest.mark.parametrize(("long_rows", "given"), [(10, ""), (0, f"--sequence-length {LONGEST}")])
 def test_steps_of_many_rows_get_a_warning_whose_option_gives_more_steps(
-    tmp_path: Path, model: Path, long_rows: int, given: str, option: str
+    tmp_path: Path, model: Path, long_rows: int, given: str
 ) -> None:
     rows = [SHORT] * 600 + [LONG] * long_rows
     plan = Plan(tmp_path, model, rows, given)
     assert not plan.lost_rows
-    (advice,) = re.findall(f"for smaller steps.* pass ({option} .*)", plan.output)
-    advised = Plan(tmp_path / "again", model, rows, advice)
+    (advice,) = re.findall("for smaller steps.* pass (.*)", plan.output)
+    advised = Plan(tmp_path / "again", model, rows, f"{given} {advice}")
     assert advised.steps == pytest.approx(3 * len(rows) / 8, rel=0.35)
     assert "smaller steps" not in advised.output
 
@@ -147,7 +144,8 @@ def test_rows_that_are_read_to_choose_the_length_are_tokenized_once(
 ) -> None:
     monkeypatch.setattr(preparation, "_BATCH_BYTES", 2000)
     if not is_fully_surveyed:
-        monkeypatch.setattr(sample_length, "AMPLE_STEPS", 1)
+        monkeypatch.setattr(sample_length, "_SURVEYED_TOKENS", 1000)
+        monkeypatch.setattr(sample_length, "_CACHED_TOKENS", 1000)
     encode = create_autospec(
         TokenizerEncoder.encode_chats, side_effect=TokenizerEncoder.encode_chats
     )
@@ -183,7 +181,7 @@ def test_given_schedule_stays(tmp_path: Path, model: Path) -> None:
 def test_one_chat_in_a_hundred_is_cut_and_reported(tmp_path: Path, model: Path) -> None:
     plan = Plan(tmp_path, model, [SHORT] * 198 + [LONG] * 2, "--epochs 2")
     assert plan.steps >= 40
-    assert re.search("truncated 2 rows .*--sequence-length", plan.output)
+    assert re.search("truncated 2 rows .*\n.*--sequence-length", plan.output)
     assert "200 rows, packed into" in plan.output
 
 

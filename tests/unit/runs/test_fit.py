@@ -16,6 +16,7 @@ from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.runs.creation.fit import CardFit, fit_base, fit_card
 from psyche_p2p.runs.creation.lora_defaults import choose_quantization
+from psyche_p2p.runs.creation.sample_length import _extend_length
 from psyche_p2p.runs.creation.summary import summarize
 from tests.unit.runs.test_plan import make_planner
 
@@ -59,6 +60,16 @@ def list_table() -> Iterator[str]:
 def describe_gpus(config: RunConfig) -> str:
     lines = "\n".join(summarize(config, make_planner()).lines)
     return lines[lines.index("GPUs:") :].partition("\nwarning")[0]
+
+
+def test_samples_grow_only_as_far_as_a_card_of_12_gb_holds_them() -> None:
+    config = with_changes(make_lora_run("8B", "nf4"), {"model.max_seq_len": 100_000})
+    length = _extend_length(config, 1024, row_lengths=[100_000])
+    for tokens, offloads in ((length, False), (length + 32, True)):
+        card = fit_card(with_changes(config, {"data.sequence_length": tokens}), 12)
+        assert card is not None
+        assert bool(card.offloaded_layers) == offloads
+    assert _extend_length(make_run("8B", "adamw"), 1024, row_lengths=[2000]) == 1024
 
 
 def test_docs_have_the_computed_table_and_plan() -> None:

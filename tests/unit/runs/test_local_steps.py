@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from psyche_p2p.config import LoRAConfig, RunConfig
+from psyche_p2p.data.tokens import DatasetInfo
 from psyche_p2p.runs.creation.local_steps import MAX_LOCAL_STEPS
 from psyche_p2p.runs.creation.measure import Measurement
 from psyche_p2p.runs.creation.plan import Planner, count_rounds, count_steps
@@ -31,6 +32,10 @@ GPU = Measurement(
     receive_s=0.045,
 )
 ADAMW = {"optimizer.name": "adamw"}
+
+
+def make_info(rows: int) -> DatasetInfo:
+    return DatasetInfo(0, rows, 0, 4, 0, 0, separator="", encoder="", fingerprint="")
 
 
 def make_planner(
@@ -107,7 +112,7 @@ def test_dpo_and_a_slow_muon_step_keep_adamw() -> None:
 
 def test_plan_states_the_choice_and_claims_no_speedup_at_equal_loss() -> None:
     planner = make_planner()
-    text = "\n".join(summarize(plan(planner), planner, rows=400).lines)
+    text = "\n".join(summarize(plan(planner), planner, dataset=make_info(400)).lines)
     assert f"{MAX_LOCAL_STEPS} local steps of 8 samples (about 8 rows)" in text
     assert "--set optimizer.name=adamw turns them off" in text
     assert "for the same tokens on 2 machines" in text
@@ -117,5 +122,5 @@ def test_plan_states_the_choice_and_claims_no_speedup_at_equal_loss() -> None:
 
 def test_advised_batch_size_is_that_of_a_step() -> None:
     planner = make_planner()
-    text = "\n".join(summarize(plan(planner), planner, rows=1600).lines)
+    text = "\n".join(summarize(plan(planner), planner, dataset=make_info(1600)).lines)
     assert text.endswith("pass --batch-size 2")
