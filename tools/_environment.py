@@ -149,15 +149,14 @@ def install_profile(environment: Environment, profile: str) -> None:
 
 
 def _compile_bytecode(environment: Environment) -> None:
-    """Compile the installed modules ahead of their first import.
+    """Compile the modules that peers import, ahead of their first import.
 
     Otherwise peers that start together would each compile torch, and with PYTHONDONTWRITEBYTECODE
     `psyche-peer` would do so at every start.
     """
-    _say("compiling the installed packages to bytecode")
-    packages = str(environment.folder / "lib")
-    command = [str(environment.python), "-I", "-m", "compileall", "-qq", packages]
-    # Like pip, ignore failures: some packages ship modules for other versions of Python.
+    _say("compiling the modules that peers import")
+    command = [str(environment.python), "-I", str(environment.root / "tools" / "_precompile.py")]
+    # A failure costs only time, and a peer reports a broken import in its proper context.
     subprocess.run(command, capture_output=True, check=False)
 
 

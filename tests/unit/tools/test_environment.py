@@ -250,17 +250,22 @@ def test_pip_gets_the_users_settings_and_compiles_no_bytecode(
     assert environment.python.with_suffix(".seen").read_text().split() == [OWN, "false"]
 
 
-@pytest.mark.slow
-def test_bytecode_is_compiled_despite_a_module_for_another_python(tmp_path: Path) -> None:
+def test_bytecode_is_compiled_even_if_the_shell_disables_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
     environment = Environment(project(tmp_path), counting_install)
     environment.python.parent.mkdir(parents=True)
     environment.python.symlink_to(sys.executable)
-    packages = environment.folder / "lib" / "site-packages"
-    packages.mkdir(parents=True)
-    (packages / "ancient.py").write_text("print 'Python 2'\n")
-    (packages / "current.py").touch()
+    packages = environment.folder / "lib"
+    packages.mkdir()
+    (packages / "imported.py").touch()
+    (packages / "unused.py").touch()
+    script = tmp_path / "tools" / "_precompile.py"
+    script.parent.mkdir()
+    script.write_text(f"import sys; sys.path.append({str(packages)!r}); import imported, broken")
     _environment._compile_bytecode(environment)
-    assert [path.name.partition(".")[0] for path in packages.rglob("*.pyc")] == ["current"]
+    assert [path.name.partition(".")[0] for path in packages.rglob("*.pyc")] == ["imported"]
 
 
 def test_tools_cache_bytecode_even_if_the_shell_disables_it(

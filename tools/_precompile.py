@@ -1,0 +1,40 @@
+"""Import what peers import, so that Python caches the bytecode of just those modules.
+
+Most of the installed modules belong to models and backends that no peer ever loads.
+"""
+
+from __future__ import annotations
+
+import gc
+import pkgutil
+from contextlib import suppress
+from importlib import import_module
+
+import psyche_p2p
+
+_DEFERRED = (
+    "datasets",
+    "huggingface_hub._snapshot_download",
+    "pyarrow.compute",
+    "pyarrow.parquet",
+    "tokenizers",
+    "transformers.models.auto.modeling_auto",
+    # Every other model family adds only a few modules of its own to those of Llama.
+    "transformers.models.llama.modeling_llama",
+    "transformers.utils.chat_template_utils",
+)
+"""The libraries that the package imports inside functions, above all for fine-tuning."""
+
+
+def main() -> None:
+    gc.disable()  # imports make many objects, and hardly any garbage
+    modules = pkgutil.walk_packages(psyche_p2p.__path__, "psyche_p2p.")
+    # `launch` runs users' scripts, which have imports of their own.
+    names = [module.name for module in modules if not module.name.startswith("psyche_p2p.launch")]
+    for name in (*names, *_DEFERRED):
+        with suppress(ImportError):  # it needs an extra that is not installed
+            import_module(name)
+
+
+if __name__ == "__main__":
+    main()
