@@ -96,14 +96,13 @@ def _generate_sample(state: TrainingState, limit_s: float) -> Generated:
     return Generated(start[-_MAX_CHARACTERS:], whole[len(start) :][:_MAX_CHARACTERS])
 
 
-def continue_bytes(model: Transformer, prompt: str) -> str:
-    """Return a small byte-level model's continuation of a prompt."""
+def continue_tokens(model: Transformer, prompt: list[int]) -> list[int]:
+    """Return a small model's continuation of a prompt."""
+    count = _NEW_BYTES if is_byte_level(model.config) else _NEW_TOKENS
     tokens: list[int] = []
     with torch.no_grad():
-        _generate_uncached(
-            model, [*prompt.encode()], _SAMPLING, _NEW_BYTES, frozenset(), tokens.append
-        )
-    return _decode_bytes(tokens)
+        _generate_uncached(model, prompt, _SAMPLING, count, frozenset(), tokens.append)
+    return tokens
 
 
 def choose_prompt(sample_t: Samples) -> list[int]:

@@ -90,6 +90,7 @@ def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:
     assert "distillation    off; --distill turns it on" in summary
     assert re.search(r"attested +[1-9]\d* updates", summary)
     assert re.search(r"witness +peer 2 validated \d+ updates, and rejected 0", summary)
+    assert "  | The people of the" in summary  # so the trained checkpoint has the tokenizer
 
 
 @pytest.mark.nightly

@@ -73,7 +73,7 @@ def tokenize_speeches(vocab_size: int, cache: Path) -> npt.NDArray[np.uint16]:
     path = cache / f"speeches-{vocab_size}.bin"
     if not path.exists():
         texts = _list_texts()
-        tokenizer = _train_tokenizer(texts[::8], vocab_size)
+        tokenizer = train_tokenizer(texts[::8], vocab_size)
         tokens = np.concatenate([encoded.ids for encoded in tokenizer.encode_batch_fast(texts)])
         write_atomically(path, tokens.astype("<u2").tobytes())
     return np.fromfile(path, "<u2")
@@ -89,7 +89,7 @@ def tokenize_like_dictionary(
     path = cache / f"{corpus}-like-dictionary-{vocab_size}.bin"
     if not path.exists():
         words = read_dictionary()[:_DICTIONARY_CHARACTERS].split()
-        tokenizer = _train_tokenizer([" ".join(words[::16])], vocab_size, has_all_bytes=False)
+        tokenizer = train_tokenizer([" ".join(words[::16])], vocab_size, has_all_bytes=False)
         if corpus == "speeches":
             words = read_speeches().decode("ascii", errors="ignore").split()
         encoded = {word: tokenizer.encode(word).ids for word in set(words)}
@@ -109,7 +109,7 @@ def prepare_speeches(vocab_size: int, cache: Path) -> Path:
         texts = _list_texts()
         folder.mkdir(exist_ok=True)
         write_atomically(text, "\n".join(texts).encode())
-        write_atomically(tokenizer, _train_tokenizer(texts, vocab_size).to_str().encode())
+        write_atomically(tokenizer, train_tokenizer(texts, vocab_size).to_str().encode())
     command = [*module_command("psyche_p2p.cli"), "data", "prepare", str(text), "--separator", ""]
     command += ["--tokenizer", str(tokenizer), "--out", str(tokens)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -122,7 +122,7 @@ def _list_texts() -> list[str]:
     return [" ".join(speech.decode().split()) for speech in list_speeches()]
 
 
-def _train_tokenizer(texts: list[str], vocab_size: int, *, has_all_bytes: bool = True) -> Tokenizer:
+def train_tokenizer(texts: list[str], vocab_size: int, *, has_all_bytes: bool = True) -> Tokenizer:
     """Train a byte-level BPE, as GPT-2's."""
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel()

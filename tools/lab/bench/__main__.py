@@ -13,7 +13,7 @@ BENCHMARKS = {
     "competitors": "Pre-training against torchft and hivemind, with low bandwidth and a crash.",
     "community": "Sixteen unequal virtual peers on home connections, against fewer machines.",
     "curve": "Loss curves and loss spikes of the presets.",
-    "demo": "Held-out loss and text of the README's tools/localnet.",
+    "demo": "Time, held-out loss and text of the README's tools/localnet.",
     "distill": "Three-stage distillation of tiny models, against training only on the data.",
     "endurance": "Growth of memory, open files, round time and disk over 20,000 rounds.",
     "fleet": "Consistency, loss and traffic with 32 real peers, or with 100M parameters.",

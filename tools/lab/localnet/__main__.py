@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import gc
+
+if __name__ == "__main__":
+    gc.disable()  # while torch is imported, as in the shipped trainer
+
 import shlex
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -12,6 +17,7 @@ import click
 
 from lab.attacks.catalogue import Attack
 from lab.localnet.cheater import ATTACKS, require_convictable
+from lab.localnet.demo import DEMO_RUN, prepare_demo
 from lab.localnet.display import make_display
 from lab.localnet.network import LocalNetwork, Supervisor
 from lab.localnet.options import (
@@ -45,14 +51,13 @@ from lab.localnet.summary import (
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.files import storage_error
-from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.config import load_run_config
 from psyche_p2p.model.spec.tokenizer_files import is_byte_level
 from psyche_p2p.observe.dashboard import Dashboard
 
-_DEMO_RUN = Path(__file__).with_name("demo.toml")
 _MODEL = "localnet-model"
 """The name of the kept model, in the system's temporary directory."""
-_PROMPT = "The people of the "
+_PROMPT = "The people of the"
 
 
 @click.command(epilog="Example: tools/localnet --tiers 0,1,1 --cheater negated")
@@ -130,8 +135,8 @@ _PROMPT = "The people of the "
     "--exit-after-rounds",
     type=click.IntRange(1),
     help="The token budget, in rounds of the configured batch size. If updates are missed, the "
-    f"run takes more rounds.  [default: {DEFAULT_STEPS} local steps, unless --exit-after-s is "
-    "given]",
+    f"run takes more rounds.  [default: 20; with --config, {DEFAULT_STEPS} local steps unless "
+    "--exit-after-s is given]",
 )
 @click.option(
     "--exit-after-s", type=SECONDS, help="Stop after this many seconds, including start-up."
@@ -166,8 +171,8 @@ def localnet(
 ) -> int:
     """Start a complete network of peers on this machine, train, and check the outcome.
 
-    Without --config, a model of 1.1M parameters learns English from the State of the Union
-    addresses.
+    Without --config, a model of 0.26M parameters learns English from the State of the Union
+    addresses, in under a minute on two idle cores.
 
     Each peer is a separate process with its own state directory. The first gets the run file; the
     others find the run by the first peer's address and the run's name. All peers stop when this
@@ -186,8 +191,11 @@ def localnet(
       130  interrupted
     """
     stop_on_signals()
-    base = load_run_config(path or _DEMO_RUN)
+    base = load_run_config(path or DEMO_RUN)
     plan = Plan(cheater=None if cheater is None else Attack(cheater), **options)
+    is_demo = path is None
+    if is_demo and (plan.data_dir or plan.checkpoint or plan.base):
+        raise click.UsageError("--data-dir, --checkpoint and --base need their run's --config")
     if distill:
         require_students(plan)
         changes = ("distillation.enabled=true", *changes)
@@ -195,13 +203,18 @@ def localnet(
     changes = (*synergy, *changes)  # --set comes last, so it can switch one of the two off again
     require_tiers(plan.tiers, base)
     if exit_after_rounds is None and plan.exit_after_s is None:
-        exit_after_rounds = -(-DEFAULT_STEPS // base.optimizer.steps_per_round)
+        if is_demo:
+            exit_after_rounds = base.run.total_tokens // base.round_tokens
+        else:
+            exit_after_rounds = -(-DEFAULT_STEPS // base.optimizer.steps_per_round)
     config = make_run_config(base, plan, exit_after_rounds, changes)
     require_helpers(plan, config)
     require_convictable(plan, config)
     with emulated_links(wan, plan.peers, plan.seed) as links, work_folder(keep) as work:
         click.echo(f"run {config.run.name}, seed {plan.seed}\n{config.run.description}")
         click.echo(f"{_describe_peers(plan)}\nstate directories: {work.path}")
+        if is_demo:
+            plan, config = prepare_demo(plan, config, work.path)
         display = make_display(headless, config.run.total_tokens)
         network = LocalNetwork(plan, config, work.path, links)
         network.assemble()
@@ -220,8 +233,10 @@ def localnet(
     ]
     if not outcome.problems:
         lines += describe_learning(network.honest, config.model)
+        if is_demo and len(set(plan.tiers)) > 1:
+            lines.append("model width     matters only in long runs: see docs/benchmarks/tiers.md")
     if model is not None:
-        lines += _describe_trial(model, config)
+        lines += _describe_trial(model, has_sample=is_demo or is_byte_level(config.model))
     return conclude(outcome, [*lines, "", *describe_verification(outcome, network)], json_path)
 
 
@@ -259,11 +274,11 @@ def _keep_model(checkpoint: Path, former: Path) -> Path | None:
         return None
 
 
-def _describe_trial(model: Path, config: RunConfig) -> Iterator[str]:
+def _describe_trial(model: Path, *, has_sample: bool) -> Iterator[str]:
     from psyche_p2p.node.status.reporting import format_generate_command  # slow to import
 
     command = format_generate_command(model)
-    if is_byte_level(config.model):
+    if has_sample:
         if (model / "config.json").is_file():  # a whole model, not an adapter
             yield from describe_sample(model, _PROMPT)
         command = shlex.join(["psyche-peer", "generate", str(model), "--prompt", _PROMPT])
@@ -281,4 +296,6 @@ def _synergy(**rounds: int | None) -> tuple[str, ...]:
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
     run_command(localnet, prog_name="tools/localnet")

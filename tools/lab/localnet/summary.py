@@ -8,6 +8,9 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
+import torch
+from tokenizers import Tokenizer
+
 from lab.localnet.cheater import describe_conviction
 from lab.localnet.network import LocalNetwork
 from lab.localnet.outcome import Outcome
@@ -19,7 +22,10 @@ from psyche_p2p.common.events import (
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.common.text import make_printable
 from psyche_p2p.config import DistillationConfig, ModelConfig
+from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE
+from psyche_p2p.training.sampling import continue_tokens
 
 _HASH_DIGITS = 16
 _SAMPLE_LINES = 8
@@ -78,11 +84,12 @@ def describe_learning(peers: Sequence[Peer], model: ModelConfig) -> list[str]:
 
 
 def describe_sample(checkpoint: Path, prompt: str) -> list[str]:
-    """Let a byte-level model continue a prompt, here and not in a peer."""
-    from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
-    from psyche_p2p.training.sampling import continue_bytes  # torch takes seconds to import
-
-    text = prompt + continue_bytes(load_model(plan_load(open_checkpoint(checkpoint))), prompt)
+    """Let a small model continue a prompt, here and not in a peer."""
+    torch.set_num_threads(1)  # on a busy machine, more threads mostly wait for each other
+    model = load_model(plan_load(open_checkpoint(checkpoint)))
+    tokenizer = Tokenizer.from_file(str(checkpoint / TOKENIZER_FILE))
+    tokens = tokenizer.encode(prompt).ids
+    text = tokenizer.decode(tokens + continue_tokens(model, tokens))
     lines = (f"  | {part}" for part in islice(_wrap(text), _SAMPLE_LINES))
     return ["", f"the trained model continues {prompt!r}:", *lines, ""]
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
+import click
 import pytest
 from lab.localnet.__main__ import localnet as localnet_command
 from lab.localnet.plan import identity_of
@@ -109,6 +110,13 @@ def test_the_largest_model_is_kept_where_the_last_one_was(tmp_path: Path) -> Non
 def test_usage_names_the_launcher() -> None:
     usage = subprocess.check_output([*LOCALNET, "--help"], text=True)
     assert usage.startswith("Usage: tools/localnet ")
+
+
+@pytest.mark.parametrize("option", ["--data-dir", "--checkpoint", "--base"])
+def test_files_of_another_run_need_its_config(monkeypatch: pytest.MonkeyPatch, option: str) -> None:
+    monkeypatch.setattr(signal, "signal", lambda *_: None)  # its handlers would outlive the test
+    with pytest.raises(click.UsageError, match="need their run's --config"):
+        localnet_command.main([*PROGRAM, option, "."], standalone_mode=False)
 
 
 def test_cheater_that_is_never_caught_fails_the_run(tmp_path: Path) -> None:
@@ -371,6 +379,8 @@ def test_unsuitable_setup_is_refused_and_its_remedy_is_accepted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: str, cause: str
 ) -> None:
     monkeypatch.setattr(signal, "signal", lambda *_: None)  # its handlers would outlive the test
+    # No peer will read the tokens, which take seconds to prepare.
+    monkeypatch.setattr("lab.localnet.__main__.prepare_demo", lambda plan, run, _: (plan, run))
     words = [*arguments.split(), "--program", "/no/such/peer", "--keep", str(tmp_path / "work")]
     with pytest.raises(ConfigError, match=cause) as refusal:
         localnet_command.main(words, standalone_mode=False)
