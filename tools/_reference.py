@@ -34,7 +34,7 @@ _RECORDS = (
     *("run.protocol_version", "run.founder", "run.nonce", "run.signature"),
     *("resume", "network.max_blob_bytes"),
     *("model.pretrained", "model.lora.files", "model.lora.multimodal"),
-    *("data.title", "data.manifest", "data.size_bytes", "data.bos_token_id"),
+    *("data.title", "data.manifest", "data.size_bytes", "data.bos_token_id", "data.hub.files"),
     *("objective.reward_hash", "objective.stop_tokens"),
 )
 """The keys and sections that commands write into a run file, and that users need not set."""

@@ -6,7 +6,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,7 +15,7 @@ from psyche_p2p.api.discovery import find_lan_run
 from psyche_p2p.common.errors import ConfigError, ExitCode, PsycheError
 from psyche_p2p.common.events import Event, Restarted, Stopped
 from psyche_p2p.common.log import activity, get_logger
-from psyche_p2p.data.hosts import host_of
+from psyche_p2p.data.hosts import find_hub
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.joining.invite_code import addresses_of, parse_invite_code, trusted_block_of
@@ -40,8 +40,6 @@ _log = get_logger(__name__)
 def with_environment(options: PeerOptions) -> PeerOptions:
     """Add this machine's name, and the Hugging Face hub that its environment selects.
 
-    The host of HF_ENDPOINT is the operator's own choice, so it joins the allowed hosts.
-
     Raises:
         VersionError: The home belongs to another release.
     """
@@ -51,14 +49,8 @@ def with_environment(options: PeerOptions) -> PeerOptions:
     options = replace(options, name=options.name or find_host_name())
     if os.environ.get("HF_HUB_OFFLINE", "").upper() in ("1", "ON", "YES", "TRUE"):
         return options
-    endpoint = os.environ.get("HF_ENDPOINT", "").rstrip("/")
-    if not endpoint:
-        return replace(options, hub="https://huggingface.co")
-    if endpoint.startswith(("http://", "https://")):
-        with suppress(ValueError):
-            allowed = (*options.allowed_hosts, host_of(endpoint))
-            return replace(options, hub=endpoint, allowed_hosts=allowed)
-    raise ConfigError(f"HF_ENDPOINT={endpoint!r} is not an HTTP URL", "correct or unset it")
+    hub, allowed_hosts = find_hub(options.allowed_hosts)
+    return replace(options, hub=hub, allowed_hosts=allowed_hosts)
 
 
 def with_directory(options: PeerOptions, directory: Path) -> PeerOptions:

@@ -103,3 +103,7 @@ FileLine = Annotated[str, Field(pattern=rf"^({_TOKENIZER_FILE}) [1-9][0-9]{{0,8}
 """Restricted to known tokenizer file names, because joining peers write these files to disk."""
 _BASE_FILE = r"config\.json|model[A-Za-z0-9.-]{0,64}\.safetensors"
 BaseFileLine = Annotated[str, Field(pattern=rf"^({_BASE_FILE}) [1-9][0-9]{{0,15}} [0-9a-f]{{64}}$")]
+_WORD = r"[A-Za-z0-9][A-Za-z0-9._-]{0,95}"
+HubName = Annotated[str, Field(pattern=rf"^({_WORD}(/|$)){{0,2}}$")]
+HubRevision = Annotated[str, Field(pattern=rf"^{_WORD}$")]
+HubFileLine = Annotated[str, Field(pattern=rf"^{_WORD}\.bin [1-9][0-9]{{0,9}} [0-9a-f]{{64}}$")]

@@ -11,6 +11,7 @@ are ignored, because a proxy would resolve the name again.
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Iterable
 from contextlib import suppress
@@ -18,6 +19,9 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address
 from urllib.parse import urlsplit
 
+from psyche_p2p.common.errors import ConfigError
+
+HUB = "https://huggingface.co"
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _CDN_DOMAINS = {"huggingface.co": ("huggingface.co", "hf.co")}
 """For each host, the domains to whose changing subdomains it redirects its downloads."""
@@ -81,6 +85,20 @@ class HostPolicy:
             with suppress(OSError):
                 return socket.create_connection((address, port), timeout_s)
         return socket.create_connection((addresses[-1], port), timeout_s)
+
+
+def find_hub(allowed: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
+    """Return the URL of the Hugging Face Hub that the environment selects, and the allowed hosts.
+
+    The host of HF_ENDPOINT is the operator's own choice, so it joins those that are `allowed`.
+    """
+    endpoint = os.environ.get("HF_ENDPOINT", "").rstrip("/")
+    if not endpoint:
+        return HUB, allowed
+    if endpoint.startswith(("http://", "https://")):
+        with suppress(ValueError):
+            return endpoint, (*allowed, host_of(endpoint))
+    raise ConfigError(f"HF_ENDPOINT={endpoint!r} is not an HTTP URL", "correct or unset it")
 
 
 def host_of(url: str) -> str:

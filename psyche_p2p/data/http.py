@@ -13,6 +13,7 @@ from __future__ import annotations
 import http.client
 import io
 import math
+import os
 import re
 import ssl
 import threading
@@ -21,15 +22,20 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import cache
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urljoin, urlsplit
 
 from psyche_p2p.common.errors import DataError, PsycheError, Unavailable
+from psyche_p2p.common.files import storage_error
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.data.hosts import HostPolicy, HostRefused
 
 CONNECT_TIMEOUT_S = 10.0
 RESPONSE_TIMEOUT_S = 20.0
+HUB_PIECE_BYTES = 32 << 20  # large, since hubs limit the rate of requests
+HUB_TIMEOUT_S = 300.0
+_RATE_WINDOW_S = 300  # the Hub's, and the longest that one response makes us wait
 _MAX_REDIRECTS = 4
 _NAMED_MIRRORS = 4  # in an error message
 _RETRYABLE_STATUSES = frozenset({408, 425, 429})
@@ -43,18 +49,19 @@ leave the work to a slower mirror for good.
 _RETRY_TIMEOUT_S = 60.0  # no retry after this long: the round would be over
 _EMA_WEIGHT = 0.2
 """The weight of the newest response time in a mirror's moving average."""
+_ASK_FOUNDER = "ask the run's founder for the right files and mirrors"
 _log = get_logger(__name__)
 
 
 class MirrorFailed(Exception):
     """A request to a mirror failed. `is_lasting` means that a retry would not help."""
 
-    def __init__(self, reason: str, *, is_lasting: bool, status: int | None = None) -> None:
+    def __init__(self, reason: str, *, is_lasting: bool, wait_s: float | None = None) -> None:
         super().__init__(reason)
         self.reason = reason
         self.is_lasting = is_lasting
-        self.status = status
-        """The HTTP status, if that is the failure."""
+        self.wait_s = wait_s
+        """The time after which to ask again, if the mirror is only busy."""
 
 
 class Mirror:
@@ -179,16 +186,16 @@ class Mirrors:
         pause: Callable[[float], None] = time.sleep,
         first: int = 0,
         *,
-        waits_if_early: bool = False,
+        is_patient: bool = False,
     ) -> None:
         """`first` rotates the addresses, so that peers do not all begin with the same one.
 
-        With `waits_if_early`, retries go on for as long as a mirror answers "425 Too Early".
+        With `is_patient`, retries go on for as long as a mirror is not ready, or throttles us.
         """
         rotated = [addresses[(first + i) % len(addresses)] for i in range(len(addresses))]
         self._records = [_Record(Mirror(address, policy, timeout_s)) for address in rotated]
         self._pause = pause
-        self._waits_if_early = waits_if_early
+        self._is_patient = is_patient
         self._lock = threading.Lock()
 
     def get_range(self, name: str, start: int, size: int, file_bytes: int, check: Check) -> bytes:
@@ -198,9 +205,36 @@ class Mirrors:
             name, what, lambda mirror: mirror.get_range(name, start, size, file_bytes), check
         )
 
-    def get_file(self, name: str, max_bytes: int, check: Check) -> bytes:
+    def get_file(self, name: str, max_bytes: int, check: Check = lambda _: None) -> bytes:
         """Download a file from the first mirror whose response passes `check`."""
         return self._get(name, name, lambda mirror: mirror.get_file(name, max_bytes), check)
+
+    def download(
+        self, path: Path, size: int, piece_bytes: int, is_intact: Callable[[Path], bool]
+    ) -> None:
+        """Download or resume a whole file. It gets its name only once its hash is verified."""
+        partial = path.with_name(f"{path.name}.partial")
+        is_resumed = partial.exists() and partial.stat().st_size > 0
+        try:
+            path.parent.mkdir(exist_ok=True)
+            with partial.open("ab") as file:
+                while (start := file.tell()) < size:
+                    # A resumed download first completes its piece, and is aligned from then on.
+                    length = min(piece_bytes - start % piece_bytes, size - start)
+                    # The check reports no problem with any range: only the whole file has a hash.
+                    file.write(self.get_range(path.name, start, length, size, lambda _: None))
+                os.fsync(file.fileno())
+            if is_intact(partial):
+                partial.replace(path)
+                return
+            partial.unlink()
+        except OSError as error:
+            raise storage_error("cannot store the download in", partial, error) from error
+        _log.warning("a downloaded file has the wrong hash", file=path.name)
+        if not is_resumed:
+            raise DataError(f"{path.name} does not have the hash that the run pins", _ASK_FOUNDER)
+        # A crash or another mirror may have spoiled the first part.
+        self.download(path, size, piece_bytes, is_intact)
 
     def close(self) -> None:
         for record in self._records:
@@ -219,9 +253,9 @@ class Mirrors:
                 except MirrorFailed as failure:  # noqa: PERF203 - beside a download
                     reasons[record.mirror.address] = failure.reason
                     self._note_failure(record, name, what, failure)
-                    if self._waits_if_early and failure.status == http.client.TOO_EARLY:
-                        give_up_s = time.monotonic() + _RETRY_TIMEOUT_S
-                        pauses_s = list(_PAUSES_S[1:])
+                    if self._is_patient and failure.wait_s is not None:
+                        give_up_s = time.monotonic() + failure.wait_s + _RETRY_TIMEOUT_S
+                        pauses_s = [failure.wait_s, *_PAUSES_S[2:]]
             if not self._candidates(name) or time.monotonic() > give_up_s:
                 break
         raise self._exhausted_error(name, what, reasons)
@@ -272,7 +306,7 @@ class Mirrors:
             listed += f"; and {len(reasons) - len(named)} more"
         cause = f"no mirror could serve {what} ({listed})"
         if all_refused:
-            return DataError(cause, "ask the run's founder for the right files and mirrors")
+            return DataError(cause, _ASK_FOUNDER)
         return Unavailable(cause, "check the network, and that the mirrors are up")
 
 
@@ -417,7 +451,7 @@ def _redirected(url: str, response: _Response) -> str:
     if not 300 <= response.status < 400 or not target:
         is_lasting = 400 <= response.status < 500 and response.status not in _RETRYABLE_STATUSES
         reason = f"status {response.status}"
-        raise MirrorFailed(reason, is_lasting=is_lasting, status=response.status)
+        raise MirrorFailed(reason, is_lasting=is_lasting, wait_s=_find_wait_s(response))
     target = urljoin(url, target)
     # A redirect may leave plain HTTP for TLS, but never the other way.
     schemes = ("https",) if urlsplit(url).scheme == "https" else ("http", "https")
@@ -425,6 +459,20 @@ def _redirected(url: str, response: _Response) -> str:
         shown = "".join(c if c.isprintable() else "?" for c in target[:80])
         raise MirrorFailed(f"it redirects to {shown}", is_lasting=True)
     return target
+
+
+def _find_wait_s(response: _Response) -> float | None:
+    """Return the time for which a busy server asks us to wait; None for any other failure."""
+    if response.status == http.client.TOO_EARLY:
+        return _PAUSES_S[1]
+    if response.status != http.client.TOO_MANY_REQUESTS:
+        return None
+    # The Hub sends `RateLimit: "resolvers";r=0;t=55`, where t counts the seconds until the reset.
+    stated = re.fullmatch(r"(\d{1,9})", response.header("Retry-After"))
+    stated = stated or re.search(r";\s*t=(\d{1,9})", response.header("RateLimit"))
+    wait_s = min(int(stated[1]) + 1, _RATE_WINDOW_S) if stated else _RETRY_TIMEOUT_S
+    _log.info("a server limits the rate of our downloads", seconds=wait_s)
+    return wait_s
 
 
 def _require_range(header: str, start: int, size: int, file_bytes: int) -> None:

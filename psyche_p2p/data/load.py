@@ -15,8 +15,9 @@ from typing import Any
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig
 from psyche_p2p.data.builtin import load_builtin_samples
-from psyche_p2p.data.hosts import HostPolicy
-from psyche_p2p.data.http import Mirrors
+from psyche_p2p.data.hosts import HostPolicy, find_hub
+from psyche_p2p.data.http import HUB_TIMEOUT_S, Mirrors
+from psyche_p2p.data.hub import HubFile, HubSamples, pin_files
 from psyche_p2p.data.manifest import require_manifest
 from psyche_p2p.data.parquet import RowSamples, open_parquet_files
 from psyche_p2p.data.remote_tokens import open_remote_tokens
@@ -58,6 +59,15 @@ class Downloads:
     """The operator's --allow-host."""
     peers: tuple[str, ...] = ()
     """URLs of the peer's own loopback mirror, if token files come from the run's peers."""
+    hub: str | None = None
+    """The URL of the Hub that the operator accepted; None for that of the environment."""
+
+    def open_hub(self, directory: str = "") -> Mirrors:
+        """Return a directory of the Hub, whose rate limits are waited out."""
+        endpoint, allowed_hosts = find_hub(self.allowed_hosts)
+        urls = [f"{self.hub or endpoint}/{directory}"]
+        policy = HostPolicy.for_urls(urls, allowed_hosts)
+        return Mirrors(urls, policy, HUB_TIMEOUT_S, is_patient=True)
 
 
 def load_samples(
@@ -105,6 +115,12 @@ def choose_heldout_fraction(samples: int) -> float:
     """Choose a held-out fraction that can reveal overfitting even on a small dataset."""
     usual: float = DataConfig.model_fields["heldout_fraction"].default
     return round(min(MAX_HELDOUT_FRACTION, max(usual, _HELDOUT_SAMPLES / max(1, samples))), 3)
+
+
+def pin_hub_files(config: RunConfig, downloads: Downloads) -> RunConfig:
+    """Return the configuration with the commit and the files of `data.hub` set."""
+    hub = pin_files(config.data.hub, downloads.open_hub())
+    return config.model_copy(update={"data": config.data.model_copy(update={"hub": hub})})
 
 
 def pin_data(config: RunConfig, samples: SampleSource) -> RunConfig:
@@ -175,6 +191,8 @@ class _Loader:
                 return self._load_tokens(place)
             case "parquet":
                 return self._load_parquet(place)
+            case "http" if self.data.hub.dataset:
+                return self._load_hub()
             case "http":
                 policy = HostPolicy.for_urls(place.mirrors, self.downloads.allowed_hosts)
                 return self._load_remote(place, place.mirrors, policy)
@@ -209,13 +227,10 @@ class _Loader:
         self, place: DataConfig | DataPartConfig, urls: Sequence[str], policy: HostPolicy
     ) -> SampleSource:
         with ExitStack() as cleanup:
-            folder = self.downloads.directory
-            if folder is None:
-                folder = Path(tempfile.mkdtemp(prefix="psyche-data-"))
-                cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
+            folder = self._open_download_folder(cleanup)
             first = os.getpid()  # peers begin with different mirrors
             is_from_peers = urls == self.downloads.peers
-            mirrors = Mirrors(urls, policy, first=first, waits_if_early=is_from_peers)
+            mirrors = Mirrors(urls, policy, first=first, is_patient=is_from_peers)
             cleanup.callback(mirrors.close)
             manifest, tokens = open_remote_tokens(folder, mirrors, place, self.vocab_size)
             # From here on the connections and a temporary directory live as long as the tokens.
@@ -223,6 +238,26 @@ class _Loader:
         if self.downloads.peers and manifest.size_bytes <= _ALL_BYTES:
             tokens.fetch_rest()
         return TokenSamples(manifest, tokens, self.data, downloader=tokens)
+
+    def _load_hub(self) -> SampleSource:
+        data = self.data
+        hub = self.downloads.open_hub(f"datasets/{data.hub.dataset}/resolve/{data.hub.revision}")
+        with ExitStack() as cleanup:
+            folder = self._open_download_folder(cleanup)
+            files = [HubFile(pin, folder, hub, self.vocab_size) for pin in data.hub.files]
+            # The operator has accepted a download of `size_bytes`.
+            if not files or 0 < data.size_bytes < sum(file.entry.size_bytes for file in files):
+                raise DataError("data.hub is not pinned", "make the run with `run create`")
+            samples = HubSamples(files, data)
+            weakref.finalize(samples, cleanup.pop_all().close)
+        return samples
+
+    def _open_download_folder(self, cleanup: ExitStack) -> Path:
+        folder = self.downloads.directory
+        if folder is None:
+            folder = Path(tempfile.mkdtemp(prefix="psyche-data-"))
+            cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
+        return folder
 
     def _require_folder(self, kind: str) -> Path:
         if self.data_dir is None:

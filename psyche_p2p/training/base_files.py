@@ -15,7 +15,6 @@ hash, separated by spaces.
 from __future__ import annotations
 
 import math
-import os
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -23,11 +22,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from psyche_p2p.common.errors import DataError, ModelError, Unavailable
-from psyche_p2p.common.files import storage_error
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.data.hosts import HostPolicy
-from psyche_p2p.data.http import Mirror, MirrorFailed, Mirrors
+from psyche_p2p.data.http import HUB_PIECE_BYTES, HUB_TIMEOUT_S, Mirror, MirrorFailed, Mirrors
 from psyche_p2p.data.serving import PIECE_BYTES
 from psyche_p2p.model.checkpoint.manifest import FileDigest, digest_file
 from psyche_p2p.model.checkpoint.safetensors import SINGLE_FILE, write_index
@@ -39,8 +37,6 @@ _PROBE_BYTES = 64 << 10
 """The most bytes that are requested from a peer to time it."""
 _FIRST_PAUSE_S = 1.0
 _LONGEST_PAUSE_S = 30.0
-_HUB_PIECE_BYTES = 32 << 20  # large, since hubs limit the rate of requests
-_HUB_TIMEOUT_S = 300.0
 _log = get_logger(__name__)
 
 
@@ -51,10 +47,10 @@ def download_base(folder: Path, model: ModelConfig, url: str, allowed_hosts: Seq
         ModelError: The hub is unreachable, or does not have the pinned files.
     """
     policy = HostPolicy.for_urls([url], allowed_hosts)
-    with closing(Mirrors([url], policy, _HUB_TIMEOUT_S)) as hub:
+    with closing(Mirrors([url], policy, HUB_TIMEOUT_S)) as hub:
         try:
             for line in model.lora.files:
-                _download_file(folder, line, hub, _HUB_PIECE_BYTES)
+                _download_file(folder, line, hub, HUB_PIECE_BYTES)
         except (DataError, Unavailable) as error:
             pinned = model.pretrained.revision
             wanted = model.pretrained.name + (f" --revision {pinned}" if pinned else "")
@@ -64,7 +60,7 @@ def download_base(folder: Path, model: ModelConfig, url: str, allowed_hosts: Seq
             ) from error
         for line in model.pretrained.files:
             with suppress(DataError, Unavailable):  # training works without the tokenizer
-                _download_file(folder, line, hub, _HUB_PIECE_BYTES)
+                _download_file(folder, line, hub, HUB_PIECE_BYTES)
 
 
 def fetch_base(
@@ -137,29 +133,11 @@ class _PeerDownloader:
 
 
 def _download_file(folder: Path, line: str, source: Mirrors, piece_bytes: int) -> None:
-    """Download a pinned file unless it exists. It gets its name only once its hash is verified."""
-    name, size_text, digest = line.split()
-    size = int(size_text)
-    path = folder / name
-    partial = folder / f"{name}.partial"
-    if path.exists():
-        return
-    try:
-        folder.mkdir(exist_ok=True)
-        with partial.open("ab") as file:
-            while (start := file.tell()) < size:
-                # A resumed download first completes its piece, and is aligned from then on.
-                length = min(piece_bytes - start % piece_bytes, size - start)
-                # The check reports no problem with any range: only the whole file has a hash.
-                file.write(source.get_range(name, start, length, size, lambda _: None))
-            os.fsync(file.fileno())
-        if digest_file(partial) != FileDigest(size, bytes.fromhex(digest)):
-            _log.warning("a downloaded base model file has the wrong hash", file=name)
-            partial.unlink()
-            raise DataError(f"{name} does not have the hash that the run pins")
-        partial.replace(path)
-    except OSError as error:
-        raise storage_error("cannot store the download in", partial, error) from error
+    """Download a pinned file unless it exists."""
+    name, size, digest = line.split()
+    pinned = FileDigest(int(size), bytes.fromhex(digest))
+    if not (folder / name).exists():
+        source.download(folder / name, int(size), piece_bytes, lambda at: digest_file(at) == pinned)
 
 
 def write_file_index(folder: Path, model: ModelConfig) -> None:

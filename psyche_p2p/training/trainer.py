@@ -306,8 +306,9 @@ class Trainer(Replicator):
     def _make_batch(self, command: Train) -> RoundBatch:
         self.has_begun.set()  # the step asks for its batch once it has loaded the start weights
         batch = self._batches.make(command)
-        if command.upcoming is not None:  # only now, so as not to slow this batch's own download
-            self._state.samples.prefetch(command.upcoming)
+        # Only now, so as not to slow this batch's own download. Whole files are fetched well beyond
+        # the given batch, so they need no prediction.
+        self._state.samples.prefetch(command.upcoming or command.batch)
         self._milestones = _list_milestones(command, len(batch.samples), self.gradients.micro_batch)
         return batch
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,6 +15,8 @@ from psyche_p2p.common.errors import StorageError
 from psyche_p2p.node.storage.home import EVENTS
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.observe.dashboard import Dashboard, write_report
+
+_REWRITE_S = 60.0
 
 
 @click.command(epilog="Example: psyche-peer dashboard --report report.html")
@@ -30,7 +33,8 @@ from psyche_p2p.observe.dashboard import Dashboard, write_report
 @click.option(
     "--report", type=PATH, metavar="FILE", help="Write the page as one HTML file, and exit."
 )
-def dashboard(place: Path | None, home: Path, port: int, report: Path | None) -> None:
+@click.option("--follow", is_flag=True, help="With --report, rewrite it every minute until Ctrl-C.")
+def dashboard(place: Path | None, home: Path, port: int, report: Path | None, follow: bool) -> None:
     """Serve the dashboard of a peer's last run until Ctrl-C. The peer need not be running.
 
     PATH is a peer's state directory, an event log, or the directory of `tools/localnet --keep`.
@@ -50,6 +54,10 @@ def dashboard(place: Path | None, home: Path, port: int, report: Path | None) ->
     if report is not None:
         write_report(paths, report)
         click.echo(f"wrote {report}")
+        with suppress(KeyboardInterrupt):
+            while follow:
+                time.sleep(_REWRITE_S)
+                write_report(paths, report)
         return
     with Dashboard(paths, port) as served, suppress(KeyboardInterrupt):
         click.echo(f"dashboard: {served.address} (Ctrl-C ends it)")

@@ -340,6 +340,7 @@ class TrainerClient:
                 event = await self._process.receive()
             except TrainerFailed as failed:
                 self._require_same_base()
+                self._require_valid_data(failed)
                 self._resolve(failed.command, failed)
             except Unavailable as death:
                 self._require_same_base()  # truncating a mapped file kills with SIGBUS
@@ -348,6 +349,13 @@ class TrainerClient:
             else:
                 self._require_same_base()
                 self._on_event(event)
+
+    def _require_valid_data(self, failed: TrainerFailed) -> None:
+        """Stop for a bad file on the Hub. Unlike a peer's bad chunk, no attacker can cause one."""
+        assert self._setup is not None, "set up"
+        reads_hub = self._setup.data_hub is not None and failed.command != "Generate"
+        if reads_hub and failed.exit_code is ExitCode.DATA:
+            raise failed.as_local_error() from failed
 
     def _require_same_base(self) -> None:
         """Raise ModelError if a file of the base model has changed since it was hashed.

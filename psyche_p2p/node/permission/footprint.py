@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from psyche_p2p.common.errors import ConfigError, ModelError
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig
-from psyche_p2p.data.hosts import HostPolicy
+from psyche_p2p.data.hosts import HUB, HostPolicy
 from psyche_p2p.data.load import list_places
 from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
 from psyche_p2p.model.spec.lora import BaseForm
@@ -61,6 +61,8 @@ class Footprint:
     data_bytes: int = 0
     """The training data to download."""
     data_from_peers: bool = False
+    data_hub: str | None = None
+    """The URL of the Hub, if the training data comes from there."""
     base_bytes: int = 0
     """The LoRA base model to download."""
     quantized_bytes: int = 0
@@ -122,8 +124,8 @@ def compute_footprint(
     missing = [pin for pin in model.lora.files + model.pretrained.files if pin not in cached_pins]
     is_downloaded = needs_base and cached_base is None
     urls = [url for place in places for url in place.mirrors]
-    if base_url is not None:
-        urls.append(base_url)
+    data_hub = (options.hub or HUB) if data.hub.dataset else None
+    urls += [url for url in (base_url, data_hub) if url is not None]
     kept = config.checkpoint.keep
     kept_weights_bytes = kept * _FLOAT_BYTES * count_parameters(model, options.tier)
     tokenizers_bytes = (kept + _FURTHER_COPIES) * _sum_sizes(bundled_files(model))
@@ -133,6 +135,7 @@ def compute_footprint(
         local_patterns=tuple(pattern for place in local for pattern in place.files),
         data_bytes=sum(place.size_bytes for place in downloaded),
         data_from_peers=data_from_peers,
+        data_hub=data_hub,
         base_bytes=_sum_sizes(missing) if needs_base else 0,
         quantized_bytes=count_quantized_bytes(model),
         base_url=base_url,

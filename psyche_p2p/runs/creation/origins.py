@@ -17,12 +17,14 @@ from psyche_p2p.common.text import is_printable, redact_url
 from psyche_p2p.config import ModelConfig, OptimizerConfig, RunConfig
 from psyche_p2p.config.fields import MAX_INTEGER
 from psyche_p2p.config.load import is_built_in, read_run_values
+from psyche_p2p.data.hub import GPT2, HubSamples
 from psyche_p2p.data.load import (
     PREPARED_TOKENS,
     Downloads,
     describe_tokens,
     load_samples,
     pin_data,
+    pin_hub_files,
     unpin_data,
 )
 from psyche_p2p.data.prepare.documents import read_first
@@ -39,6 +41,7 @@ from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.prepare.splits import find_hub_name
 from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.data.tokens import TOKENIZER, DatasetInfo, read_dataset_info
+from psyche_p2p.model.checkpoint.pretrained import find_files
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.spec.tokenizer_files import (
     TokenizerFiles,
@@ -225,8 +228,14 @@ class _FromFile:
 
     def load_data(self, config: RunConfig, progress: Progress) -> tuple[RunConfig, SampleSource]:
         downloads = Downloads(allowed_hosts=self.file.allowed_hosts)
+        if config.data.hub.dataset:
+            config = pin_hub_files(config, downloads)
         with progress.track_reading() as on_progress:
-            return config, load_samples(config, self.file.data_dir, on_progress, downloads)
+            samples = load_samples(config, self.file.data_dir, on_progress, downloads)
+        if isinstance(samples, HubSamples):
+            progress.on_step("downloading two of the token files")
+            samples.require_first_files()
+        return config, samples
 
     def complete_data(self, planner: Planner, _progress: Progress) -> Planner:
         return planner
@@ -238,10 +247,13 @@ class _FromFile:
         return planner.plan_preset() if is_built_in(self.file.path) else planner.plan_budget()
 
     def find_tokenizer(self, config: RunConfig) -> TokenizerFiles:
-        """Return the model's own tokenizer, or else the one that prepared the local data."""
+        """Return the model's own tokenizer, or else the one that prepared the data."""
         files = (
             {} if self.base is None else sanitize_settings(read_tokenizer_files(self.base.folder))
         )
+        if config.data.hub.dataset and TOKENIZER not in files:
+            tokenizer = find_files(GPT2, [TOKENIZER]) / TOKENIZER
+            return {**files, **make_tokenizer_files(tokenizer.read_bytes(), "<|endoftext|>")}
         folder = self.file.data_dir
         if TOKENIZER in files or folder is None or config.data.provider != "tokens":
             return files

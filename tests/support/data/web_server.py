@@ -49,7 +49,8 @@ class Request:
         for name, value in headers.items():
             handler.send_header(name.replace("_", "-"), value)
         handler.end_headers()
-        handler.wfile.write(body)
+        if handler.command != "HEAD":
+            handler.wfile.write(body)
         if length is not None and 0 <= length != len(body):
             handler.close_connection = True
 
@@ -104,6 +105,8 @@ class WebServer:
                 request = Request(self, folder, served._over)
                 served.asked.append(request.name)
                 served.behaviour(request)
+
+            do_HEAD = do_GET  # noqa: N815
 
             def log_message(self, *_: object) -> None:
                 pass

@@ -102,7 +102,7 @@ class LoadingPeer:
 async def download_from_loading(known: Sequence[PeerId]) -> bytes:
     async with mirroring(LoadingPeer(), known) as mirror:
         policy = HostPolicy.trusting(mirror.address)
-        mirrors = Mirrors([mirror.address], policy, pause=lambda _: None, waits_if_early=True)
+        mirrors = Mirrors([mirror.address], policy, pause=lambda _: None, is_patient=True)
         return await asyncio.to_thread(mirrors.get_file, "manifest.txt", 4, lambda _: None)
 
 

@@ -14,7 +14,7 @@ from typing import cast
 import pytest
 from typing_extensions import Self
 
-from psyche_p2p.common.errors import ModelError, ResourceError
+from psyche_p2p.common.errors import DataError, ExitCode, ModelError, ResourceError
 from psyche_p2p.common.files import FileStamp, stamp_file
 from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.common.log import current_activity
@@ -23,6 +23,7 @@ from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.node.jobs import trainer_client as trainer_module
 from psyche_p2p.node.jobs.trainer_client import (
     TrainerClient,
+    TrainerFailed,
     TrainerLost,
     TrainerProcess,
 )
@@ -31,6 +32,7 @@ from psyche_p2p.training.ipc.messages import (
     Evaluate,
     Evaluated,
     Event,
+    Failed,
     Progressed,
     Ready,
     Reexecute,
@@ -246,3 +248,29 @@ async def test_no_verdict_is_delivered_once_a_base_file_has_changed(
         for _ in range(2):
             with pytest.raises(ModelError, match=r"model.safetensors' was changed or removed"):
                 await trainer.ask(audit)
+
+
+class _Failing(_Answering):
+    async def receive(self) -> Event:
+        failed = await super().receive()
+        assert isinstance(failed, Failed)
+        raise TrainerFailed(failed)
+
+
+@pytest.mark.parametrize(
+    ("hub", "code", "expected"),
+    [
+        ("https://huggingface.co", ExitCode.DATA, DataError),
+        ("https://huggingface.co", ExitCode.NETWORK, TrainerFailed),
+        (None, ExitCode.DATA, TrainerFailed),  # a Byzantine peer may have served the data
+    ],
+)
+async def test_a_bad_file_of_the_hub_ends_an_audit_and_the_peer(
+    tmp_path: Path, hub: str | None, code: ExitCode, expected: type[Exception]
+) -> None:
+    failed = Failed(command="Reexecute", cause="a.bin is bad", remedy="", exit_code=code)
+    setup = replace(setup_in(tmp_path), data_hub=hub)
+    async with TrainerClient(partial(_Failing, stamp_file(STAND_IN), failed), setup) as trainer:
+        await trainer.started()
+        with pytest.raises(expected, match="is bad"):
+            await trainer.ask(Reexecute(cast("Work", None), 1.0, 1))

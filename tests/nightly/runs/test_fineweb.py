@@ -1,0 +1,131 @@
+"""The commands of the organizer's guide on real peers, against a stand-in for the Hub."""
+
+from __future__ import annotations
+
+import json
+import lzma
+import re
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import numpy as np
+import pytest
+from lab.localnet.outcome import find_differences
+from lab.localnet.peer import Tally
+from tokenizers import Tokenizer
+
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.config import load_run_config
+from psyche_p2p.data.hub import GPT2
+from psyche_p2p.model.checkpoint.pretrained import find_files
+from psyche_p2p.model.spec.schema import count_parameters
+from tests.networks.test_readme import watch
+from tests.support.data.fineweb_hub import VALIDATION, FineWebHub, name_file, write_tokens
+from tests.support.paths import ROOT
+from tests.support.readme import Machine, read_command, wait_for_line
+
+_GUIDE = "docs/how-to/community.md"
+_LENGTH = 128  # as in the rehearsal
+_ROWS = 48  # in each file: three rounds of the rehearsal, and more than `eval` scores elsewhere
+
+
+@pytest.fixture
+def hub(tmp_path: Path) -> Iterator[FineWebHub]:
+    """Serve the built-in text in GPT-2's tokens, with a rate limit that every command exceeds."""
+    with closing(FineWebHub(tmp_path / "hub")) as served:
+        served.quota = 1
+        served.window_s = 1
+        path = shutil.copy(find_files(GPT2, ["tokenizer.json"]) / "tokenizer.json", served.folder)
+        text = lzma.decompress((ROOT / "psyche_p2p/data/speeches.txt.xz").read_bytes()).decode()
+        tokens = Tokenizer.from_file(path).encode(text[:400_000]).ids
+        for number, part in enumerate(np.resize(tokens, (9, _ROWS * _LENGTH + 1))):
+            write_tokens(served.folder / name_file(number), part)
+        yield served
+
+
+class Community:
+    """An organizer and a volunteer. Only the real Hub's CDN needs no --allow-host."""
+
+    def __init__(self, hub: FineWebHub) -> None:
+        programs = Path(sys.executable).parent
+        self.organizer = Machine((), hub.folder.with_name("first"), programs)
+        self.volunteer = Machine((), hub.folder.with_name("second"), programs)
+        self._allow = f"--allow-host {hub.cdn.host}"
+        for machine in (self.organizer, self.volunteer):
+            del machine.environment["HF_HUB_OFFLINE"]
+            machine.environment |= {"HF_ENDPOINT": hub.site.address[:-1], "PYTHONPATH": str(ROOT)}
+
+    def do(self, line: str) -> str:
+        return self.organizer.do(f"{line} {self._allow}")
+
+    def train(self, exit_code: int = 0) -> list[Tally]:
+        """Run both peers until they exit, and compare their roots."""
+        options = f"{self._allow} --yes --threads 1"
+        with ExitStack() as stack:
+            enter = stack.enter_context
+            founder = enter(self.organizer.doing(f"{read_command('start', _GUIDE)} {options}"))
+            code = wait_for_line(self.organizer, founder, r"psyche-peer join (psyche:\S{20,})")
+            join = read_command("join", _GUIDE).replace("psyche:...", code)
+            joiner = enter(self.volunteer.doing(f"{join} {options}"))
+            assert joiner.wait() == exit_code, self.volunteer.output.read_text()
+            assert founder.wait() == exit_code, self.organizer.output.read_text()
+            peers = [watch(0, self.organizer, "organizer"), watch(1, self.volunteer, "volunteer")]
+            for peer in peers:
+                enter(closing(peer)).update()
+        tallies = [peer.tally for peer in peers]
+        assert tallies[0].roots.keys() & tallies[1].roots.keys()
+        assert find_differences(tallies) == []
+        return tallies
+
+    def count_volunteers_vocabulary(self) -> int:
+        (saved,) = self.volunteer.home.glob("volunteer/runs/*/model/tokenizer.json")
+        return len(json.loads(saved.read_bytes())["model"]["vocab"])
+
+    def evaluate(self, options: str = "") -> tuple[float, int]:
+        """Return the result's loss, and the number of tokens that were scored."""
+        output = self.do(f"psyche-peer eval rehearsal {options}")
+        ((loss, tokens),) = re.findall(r": +loss (\S+), .*\((\d+) tokens\)", output)
+        return float(loss), int(tokens)
+
+
+def test_the_rehearsal_ends_with_a_model_and_its_tokenizer(hub: FineWebHub) -> None:
+    community = Community(hub)
+    community.do(f"{read_command('run create', _GUIDE)} --tokens {3 * 16 * _LENGTH}")
+    community.train()
+    loss, tokens = community.evaluate()
+    assert loss < 10.7
+    assert tokens == _ROWS * _LENGTH
+    assert hub.throttled
+    assert community.count_volunteers_vocabulary() == 50257
+
+
+def test_a_changed_file_stops_the_peers_that_reach_it(hub: FineWebHub) -> None:
+    community = Community(hub)
+    community.do(read_command("run create", _GUIDE).replace("000001", "00000[12]"))
+    write_tokens(hub.folder / name_file(2), np.arange(_ROWS * _LENGTH + 1))
+    tallies = community.train(ExitCode.DATA)
+    for machine in (community.organizer, community.volunteer):
+        assert f"error: {name_file(2)} does not have the hash" in machine.output.read_text()
+    assert not any(tally.accepted.get(_ROWS // 16) for tally in tallies)
+
+
+def test_the_preset_at_its_real_size_trains_two_rounds_on_two_peers(hub: FineWebHub) -> None:
+    """Each peer takes one local step per round, on one short sample."""
+    community = Community(hub)
+    community.do(
+        "psyche-peer run create fineweb-124m --out rehearsal --machines 2 "
+        f"--set members.min_members=2 --sequence-length {_LENGTH} --batch-size 2 "
+        f"--set optimizer.local_steps=1 --tokens {4 * _LENGTH} --set checkpoint.eval_samples=2"
+    )
+    assert hub.downloads == [name_file(1), VALIDATION]
+    config = load_run_config(community.organizer.home / "rehearsal" / "run.toml")
+    assert round(count_parameters(config.model) / 1e6) == 124
+    first, second = community.train()
+    assert [len(first.accepted[index]) for index in range(2)] == [2, 2]
+    assert first.roots[2] == second.roots[2] != first.roots[1]
+    assert set(hub.downloads) == set(map(name_file, range(5))), "one window was prefetched"
+    assert community.count_volunteers_vocabulary() == 50257
+    assert community.evaluate("--samples 4")[0] < 10.7

@@ -1,0 +1,114 @@
+"""A stand-in for the Hugging Face Hub that serves llm.c's token files and GPT-2's tokenizer.
+
+Like the Hub, it redirects each download to a signed URL on another host, and limits the rate of
+requests in fixed windows (https://huggingface.co/docs/hub/rate-limits).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+import secrets
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+
+from tests.support.data.web_server import Request, WebServer
+
+COMMIT = "f1e2" * 10
+VALIDATION = "fineweb_val_000000.bin"
+_DATASET = "datasets/kjj0/fineweb10B-gpt2"
+_GPT2 = "openai-community/gpt2"
+
+
+def name_file(number: int) -> str:
+    return f"fineweb_train_{number:06d}.bin" if number else VALIDATION
+
+
+def write_tokens(path: Path, tokens: npt.ArrayLike, header: tuple[int, ...] = ()) -> None:
+    body = np.asarray(tokens, "<u2")
+    head = np.array(header or (20240520, 1, len(body)), "<i4")
+    path.write_bytes(head.tobytes().ljust(1024, b"\0") + body.tobytes())
+
+
+class FineWebHub:
+    """Serves the `.bin` files of a directory as the dataset, and its tokenizer.json as GPT-2's."""
+
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir()
+        self.folder = folder
+        self.quota = 3000
+        self.window_s = 300
+        self.now_s: Callable[[], float] = time.monotonic
+        self.throttled = 0
+        self.downloads: list[str] = []
+        """The file of each request that the CDN has served."""
+        self._used = 0
+        self._reset_s = -math.inf
+        self._signed: set[str] = set()
+        self.site = WebServer(folder, self._route)
+        self.cdn = WebServer(folder, self._serve_signed)
+
+    def close(self) -> None:
+        self.site.close()
+        self.cdn.close()
+
+    def _route(self, request: Request) -> None:
+        path = request.name.partition("?")[0]
+        directory, _, name = path.rpartition("/")
+        if directory == f"{_GPT2}/resolve/{COMMIT}":
+            data = (self.folder / name).read_bytes()
+            request.answer(data, X_Repo_Commit=COMMIT, ETag=hashlib.sha1(data).hexdigest())
+        elif path.startswith(f"api/models/{_GPT2}"):
+            self._list(request, "tokenizer.json")
+        elif wait_s := self._count_request():
+            self.throttled += 1
+            request.answer(b"{}", 429, RateLimit=f'"resolvers";r=0;t={math.floor(wait_s)}')
+        elif directory in (f"api/{_DATASET}/revision", f"api/{_DATASET}/tree"):
+            self._list(request, "*.bin")
+        elif directory == f"{_DATASET}/resolve/{COMMIT}":
+            signed = f"{name}?Signature={secrets.token_hex()}"
+            self._signed.add(signed)
+            request.answer(b"Found", 302, Location=self.cdn.address + signed)
+        else:
+            request.answer(b"{}", 401)  # the Hub does not tell a missing from a private repository
+
+    def _count_request(self) -> float:
+        """Return the seconds until the window ends if its quota is used up, and otherwise 0."""
+        now_s = self.now_s()
+        if now_s >= self._reset_s:
+            self._reset_s = now_s + self.window_s
+            self._used = 0
+        self._used += 1
+        return self._reset_s - now_s if self._used > self.quota else 0.0
+
+    def _list(self, request: Request, pattern: str) -> None:
+        paths = sorted(self.folder.glob(pattern))
+        siblings = [{"rfilename": path.name} for path in paths]
+        about = {"id": "a/b", "sha": COMMIT, "siblings": siblings}
+        listing = list(map(_describe, paths)) if "/tree/" in request.name else about
+        request.answer(json.dumps(listing).encode())
+
+    def _serve_signed(self, request: Request) -> None:
+        if request.name not in self._signed:
+            request.answer(b"", 403)
+            return
+        self._signed.remove(request.name)  # a signature expires
+        name = request.name.partition("?")[0]
+        self.downloads.append(name)
+        request.data = (self.folder / name).read_bytes()
+        request.answer_honestly()
+
+
+def _describe(path: Path) -> dict[str, object]:
+    data = path.read_bytes()
+    oid = hashlib.sha1(data).hexdigest()
+    entry: dict[str, object] = {"type": "file", "oid": oid, "size": len(data), "path": path.name}
+    if path.suffix == ".bin":
+        digest = hashlib.sha256(data).hexdigest()
+        entry["lfs"] = {"oid": digest, "size": len(data), "pointerSize": 134}
+    return entry

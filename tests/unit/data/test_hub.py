@@ -1,0 +1,228 @@
+"""The preset's token files, on a local server with the Hub's layout, redirects and rate limits."""
+
+from __future__ import annotations
+
+import hashlib
+import threading
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from psyche_p2p.common.errors import ConfigError, DataError, Unavailable
+from psyche_p2p.common.ids import BatchInterval
+from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.data.hosts import HUB
+from psyche_p2p.data.http import Mirrors
+from psyche_p2p.data.load import Downloads, load_samples, pin_data, pin_hub_files
+from psyche_p2p.data.samples import SampleSource
+from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.permission.consent import describe_footprint
+from psyche_p2p.node.permission.footprint import compute_footprint
+from tests.support.data.fineweb_hub import COMMIT, VALIDATION, FineWebHub, name_file, write_tokens
+from tests.support.data.web_server import Request
+
+FILES = 9
+ROWS = 10  # in each file
+FIRST = name_file(1)
+
+
+@pytest.fixture
+def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    taken: list[float] = []
+    monkeypatch.setattr("psyche_p2p.data.load.Mirrors", partial(Mirrors, pause=taken.append))
+    return taken
+
+
+@pytest.fixture
+def hub(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pauses: list[float]
+) -> Iterator[FineWebHub]:
+    """Token i of file n is 1000 n + i. Time passes only while the client pauses."""
+    with closing(FineWebHub(tmp_path / "hub")) as served:
+        served.now_s = lambda: sum(pauses)
+        for number in range(FILES + 1):
+            write_tokens(served.folder / name_file(number), 1000 * number + np.arange(8 * ROWS + 3))
+        monkeypatch.setenv("HF_ENDPOINT", served.site.address)
+        yield served
+
+
+def pin(changes: dict[str, Any] | None = None) -> RunConfig:
+    preset = load_run_config(Path("fineweb-124m"))
+    config = with_changes(preset, {"data.sequence_length": 8, **(changes or {})})
+    config = pin_hub_files(config, Downloads())
+    return pin_data(config, load_samples(config))
+
+
+def load(hub: FineWebHub, config: RunConfig) -> SampleSource:
+    return load_samples(config, downloads=Downloads(hub.folder.with_name("own"), (hub.cdn.host,)))
+
+
+def read(samples: SampleSource, start: int = 0, end: int = ROWS) -> list[int]:
+    """Return the first token of each sample."""
+    rows = samples.train_samples(BatchInterval(start, end))
+    assert (np.diff(rows) == 1).all()
+    return [int(row[0]) for row in rows]
+
+
+def test_pinning_records_the_commit_and_the_hashes_and_downloads_nothing(hub: FineWebHub) -> None:
+    pinned = pin().data.hub
+    data = (hub.folder / FIRST).read_bytes()
+    assert pinned.revision == COMMIT
+    assert pinned.files[0] == f"{FIRST} {len(data)} {hashlib.sha256(data).hexdigest()}"
+    assert len(pinned.files) == FILES + 1
+    assert hub.downloads == []
+
+
+def test_each_pass_has_every_training_sample_once_shuffled_within_windows(hub: FineWebHub) -> None:
+    samples = load(hub, pin({"data.hub.train": "*.bin"}))
+    first = read(samples, 0, FILES * ROWS)
+    second = read(samples, FILES * ROWS, 2 * FILES * ROWS)
+    expected = [1000 * number + 8 * row for number in range(1, FILES + 1) for row in range(ROWS)]
+    assert sorted(first) == sorted(second) == expected
+    assert first != second
+    assert {token // 1000 for token in first[ROWS : 2 * ROWS]} == {2, 3, 4}
+    assert first[8:10] + first[12:14] == [1000, 1032, 2072, 2040], "the order is part of the protocol"
+    assert sorted(hub.downloads) == [name_file(number) for number in range(1, FILES + 1)]
+
+
+def test_heldout_samples_are_the_tokens_that_llm_c_scores(hub: FineWebHub) -> None:
+    tokens = np.resize(np.arange(50257, dtype=np.uint16), 10_500_000)
+    write_tokens(hub.folder / VALIDATION, tokens)
+    write_tokens(hub.folder / FIRST, tokens[:2000])
+    samples = load(hub, pin({"data.sequence_length": 1024, "data.hub.train": FIRST}))
+    assert samples.heldout_count * 1024 == 10_485_760
+    assert np.array_equal(samples.heldout_samples(0, 1), [tokens[:1025]])
+    assert np.array_equal(samples.heldout_samples(10_239, 5), [tokens[10_484_736:10_485_761]])
+    assert hub.downloads == [VALIDATION]
+
+
+def test_a_late_joiner_gets_the_first_file_its_window_and_the_next(hub: FineWebHub) -> None:
+    samples = load(hub, pin())
+    read(samples)
+    samples.prefetch(BatchInterval(4 * ROWS, 4 * ROWS + 1))
+    for thread in threading.enumerate():
+        if thread.name == "prefetch":
+            thread.join()
+    assert hub.downloads == [name_file(number) for number in (1, 5, 6, 7, 8, 9)]
+
+
+@pytest.mark.parametrize(
+    ("header", "token", "problem"),
+    [
+        ((20240801, 1, 99), 0, "lacks the header"),
+        ((20240520, 7, 99), 0, "lacks the header"),
+        ((20240520, 1, 98), 0, "declares 98 tokens"),
+        ((), 50257, "has token 50257"),
+    ],
+)
+def test_an_invalid_file_is_refused_by_name(
+    hub: FineWebHub, header: tuple[int, ...], token: int, problem: str
+) -> None:
+    write_tokens(hub.folder / FIRST, [token] * 99, header)
+    samples = load(hub, pin())
+    for _ in range(2):
+        with pytest.raises(DataError, match=f"{FIRST} {problem}"):
+            read(samples)
+
+
+@pytest.mark.usefixtures("hub")
+@pytest.mark.parametrize(
+    ("key", "value", "problem"),
+    [
+        ("data.hub.dataset", "no/such", "status 401.*must be public"),
+        ("data.hub.validation", "other.bin", "lists no 'other.bin'"),
+        ("data.hub.train", "other*", "no file matches"),
+        ("data.sequence_length", 100, f"{FIRST} is too short"),
+        ("data.size_bytes", 100, "not pinned"),
+        ("data.hub.files", [f"../a.bin 2000 {'0' * 64}"], "data.hub.files"),
+        ("data.token_bytes", 4, "2-byte tokens"),
+    ],
+)
+def test_wrong_settings_are_refused(key: str, value: object, problem: str) -> None:
+    with pytest.raises((DataError, ConfigError), match=problem):
+        pin({key: value})
+
+
+def test_throttling_costs_only_time(
+    hub: FineWebHub, pauses: list[float], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("psyche_p2p.data.hub.HUB_PIECE_BYTES", 500)
+    hub.quota = 1
+    hub.window_s = 200
+    read(load(hub, pin()))
+    assert hub.downloads == [FIRST] * 3
+    assert pauses == [201] * 4
+
+
+@pytest.mark.parametrize(("stated", "wait_s"), [("7", 8), ("999999", 300), ("soon", 60)])
+def test_a_throttled_peer_does_not_give_up(
+    hub: FineWebHub, pauses: list[float], stated: str, wait_s: float
+) -> None:
+    serve = hub.cdn.behaviour
+
+    def throttle(request: Request) -> None:
+        if len(pauses) < 10:
+            request.answer(b"", 429, Retry_After=stated)
+        else:
+            serve(request)
+
+    hub.cdn.behaviour = throttle
+    read(load(hub, pin()))
+    assert pauses == [wait_s] * 10
+
+
+def test_an_outage_is_no_data_error_and_ends(hub: FineWebHub) -> None:
+    samples = load(hub, pin())
+    serve = hub.cdn.behaviour
+    hub.cdn.behaviour = lambda request: request.answer(b"", 503)
+    with pytest.raises(Unavailable):
+        read(samples)
+    hub.cdn.behaviour = serve
+    read(samples)
+
+
+@pytest.mark.parametrize("count", [8 * ROWS + 3, 200])
+def test_a_file_that_changed_on_the_hub_is_refused(hub: FineWebHub, count: int) -> None:
+    samples = load(hub, pin())
+    write_tokens(hub.folder / FIRST, np.arange(count))
+    with pytest.raises(DataError, match=FIRST):
+        read(samples)
+
+
+def test_a_file_that_changed_on_disk_is_refused_and_a_restart_replaces_it(hub: FineWebHub) -> None:
+    config = pin()
+    samples = load(hub, config)
+    expected = read(samples)
+    own = hub.folder.with_name("own")
+    write_tokens(own / FIRST, np.arange(200))
+    with pytest.raises(DataError, match=f"{FIRST}' was changed.*restart"):
+        read(samples)
+    (own / f"{FIRST}.partial").write_bytes(b"spoiled by a crash")
+    assert read(load(hub, config)) == expected
+    hub.downloads.clear()
+    assert read(load(hub, config)) == expected
+    assert hub.downloads == []
+
+
+def test_a_redirect_to_another_host_is_not_followed(hub: FineWebHub) -> None:
+    with pytest.raises(DataError, match=f"{FIRST}.*--allow-host {hub.cdn.host}"):
+        read(load_samples(pin()))
+    assert hub.cdn.asked == []
+
+
+def test_the_prompt_shows_the_whole_download_the_traffic_and_the_cdn(hub: FineWebHub) -> None:
+    config = pin()
+    options = PeerOptions(hub=HUB)
+    footprint = compute_footprint(config, options)
+    assert footprint.data_bytes == sum(path.stat().st_size for path in hub.folder.iterdir())
+    assert footprint.hosts.permits("https://cas-bridge.xethub.hf.co/a?Signature=b")
+    assert not footprint.hosts.permits("http://cas-bridge.xethub.hf.co/a")
+    shown = "\n".join(describe_footprint(config, options, footprint))
+    assert "huggingface.co; redirects may lead to *.huggingface.co, *.hf.co" in shown
+    assert "MB each way per round, with 4 trainers" in shown
