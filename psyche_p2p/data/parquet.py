@@ -32,7 +32,6 @@ from psyche_p2p.data.manifest import BlockHasher, Manifest, ManifestEntry, diges
 from psyche_p2p.data.samples import PADDING, Samples, SlotSamples, without_prediction
 from psyche_p2p.data.tokens import Progress, find_files, require_in_vocabulary
 
-SUFFIXES = (".parquet",)
 ENCODING = "parquet-rows"
 _IGNORED = -100
 """The label of a token without a loss, as in transformers."""
@@ -97,7 +96,7 @@ def open_parquet_files(
         _Spool(np.dtype(np.int64), scratch) as starts,
     ):
         starts.append(np.zeros(1, dtype=np.int64))
-        for name, path in find_files(folder, patterns, SUFFIXES):
+        for name, path in find_files(folder, patterns, ".parquet"):
             mapped = _map(path)
             entries.append(ManifestEntry(name, len(mapped), _digest(mapped, on_progress)))
             for sequence in _all_sequences(mapped, name, vocab_size, sequence_length):

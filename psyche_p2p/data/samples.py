@@ -202,7 +202,7 @@ class MixedSamples:
     def __init__(self, parts: Sequence[Part], shuffle_seed: int) -> None:
         self.parts = parts
         self._mixing = Mixing([part.weight for part in parts], shuffle_seed)
-        self._manifest = _join([(part.name, part.samples.manifest) for part in parts])
+        self.manifest = _join([(part.name, part.samples.manifest) for part in parts])
         held = [part for part in parts if part.heldout]
         self._heldout_parts = held
         # Shorten the cycle as far as possible: a part with few held-out samples cannot fill a long
@@ -210,15 +210,7 @@ class MixedSamples:
         unit = math.gcd(*(part.weight for part in held))
         self._heldout_mixing = Mixing([part.weight // unit for part in held], shuffle_seed)
         counts = [part.samples.heldout_count for part in held]
-        self._heldout_count = self._heldout_mixing.longest_prefix(counts)
-
-    @property
-    def manifest(self) -> Manifest:
-        return self._manifest
-
-    @property
-    def heldout_count(self) -> int:
-        return self._heldout_count
+        self.heldout_count = self._heldout_mixing.longest_prefix(counts)
 
     def train_samples(self, batch: BatchInterval) -> Samples:
         """Return the training samples of a batch."""

@@ -1,6 +1,6 @@
 """Token files: discovery in a canonical order, validation and memory mapping.
 
-A file is `.bin` (raw integers) or `.npy`, little-endian. Files are concatenated in the byte order
+A file ends in `.bin`, and holds little-endian integers. Files are concatenated in the byte order
 of their names, which is the same on every file system; the manifest hashes names, sizes and
 contents. A file is opened once and the mapped bytes are the ones that were hashed, so replacing the
 path later changes nothing.
@@ -21,20 +21,17 @@ token, bits 24 to 29 hold the token's weight in the loss (`model/spec/packing.py
 from __future__ import annotations
 
 import json
-import mmap
-import os
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import accumulate
 from pathlib import Path
-from typing import BinaryIO
 
 import numpy as np
 import numpy.typing as npt
 
 from psyche_p2p.common.errors import DataError
-from psyche_p2p.common.files import open_regular_file, storage_error, write_atomically
+from psyche_p2p.common.files import map_file, storage_error, write_atomically
 from psyche_p2p.common.text import is_printable
 from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.data.manifest import (
@@ -63,7 +60,6 @@ TOO_LONG = "that exceed the sequence length"
 BIN_TYPES: dict[int, np.dtype[np.integer]] = {2: np.dtype("<u2"), 4: np.dtype("<u4")}
 READ_ONLY = 1 << 31
 """The loss-mask bit of a 4-byte token: set if the token is an input but not a target."""
-SUFFIXES = (".bin", ".npy")
 MANIFEST = "manifest.txt"
 DATASET_INFO = "about.json"
 TOKENIZER = "tokenizer.json"
@@ -71,7 +67,6 @@ MAX_MANIFEST_BYTES = 64 << 20
 _CHECKED_AT_ONCE = 16 << 20  # bytes
 _PROBED_TOKENS = 1 << 20
 """Number of leading tokens inspected to detect a wrong token width."""
-_MAX_NPY_HEADER_BYTES = 10_000
 
 
 @dataclass(frozen=True)
@@ -121,7 +116,7 @@ def open_token_files(
     """Hash, validate and map the files that match the patterns; return manifest and tokens."""
     files: list[TokenFile] = [
         open_token_file(path, name, token_bytes, vocab_size, on_progress)
-        for name, path in find_files(folder, patterns, SUFFIXES)
+        for name, path in find_files(folder, patterns, ".bin")
     ]
     tokens = JoinedTokens([file.tokens for file in files])
     if token_bytes == 2:
@@ -129,9 +124,7 @@ def open_token_files(
     return Manifest(encoding_of(token_bytes), tuple(file.entry for file in files)), tokens
 
 
-def find_files(
-    folder: Path, patterns: Sequence[str], suffixes: tuple[str, ...]
-) -> list[tuple[str, Path]]:
+def find_files(folder: Path, patterns: Sequence[str], suffix: str) -> list[tuple[str, Path]]:
     """Return (manifest name, path) of the files that match the patterns, in manifest order."""
     if not folder.is_dir():
         raise DataError(f"the data directory {str(folder)!r} does not exist", "correct --data-dir")
@@ -140,7 +133,7 @@ def find_files(
     root = folder.resolve()
     files: dict[str, Path] = {}
     for pattern in patterns:
-        matches = dict(_matches(folder, root, pattern, suffixes))
+        matches = dict(_matches(folder, root, pattern, suffix))
         if not matches:
             cause = f"no file below {str(folder)!r} matches {pattern!r}"
             raise DataError(cause, "correct --data-dir, or data.files in the run's file")
@@ -153,15 +146,13 @@ def open_token_file(
 ) -> TokenFile:
     """Map a file, hash it, and validate its layout and that all tokens are below `vocab_size`."""
     try:
-        with open_regular_file(path) as file:
-            size_bytes = os.fstat(file.fileno()).st_size
-            dtype, offset, count = _layout(file, name, size_bytes, token_bytes)
-            mapped = memoryview(mmap.mmap(file.fileno(), size_bytes, access=mmap.ACCESS_READ))
+        mapped = map_file(path)
     except OSError as error:
         raise storage_error("cannot read the token file", path, error) from error
-    tokens = np.frombuffer(mapped, dtype=dtype, count=count, offset=offset)
-    digest = _check(mapped, name, tokens, vocab_size, on_progress)
-    return TokenFile(ManifestEntry(name, size_bytes, digest), tokens)
+    _require_whole_tokens(name, len(mapped), token_bytes)
+    tokens = np.frombuffer(mapped, dtype=BIN_TYPES[token_bytes])
+    digest = _check(name, tokens, vocab_size, on_progress)
+    return TokenFile(ManifestEntry(name, len(mapped), digest), tokens)
 
 
 def require_in_vocabulary(name: str, block: Tokens, start: int, vocab_size: int) -> None:
@@ -296,9 +287,7 @@ def are_hashes_of(hashes: bytes, entry: ManifestEntry) -> bool:
     return len(hashes) == expected_bytes and digest_of_blocks(hashes) == entry.digest
 
 
-def _matches(
-    folder: Path, root: Path, pattern: str, suffixes: tuple[str, ...]
-) -> Iterator[tuple[str, Path]]:
+def _matches(folder: Path, root: Path, pattern: str, suffix: str) -> Iterator[tuple[str, Path]]:
     """Yield the files that match a pattern; symbolic links must stay inside the directory.
 
     The run's founder writes the pattern, and must not reach the operator's other files with it.
@@ -318,11 +307,8 @@ def _matches(
         target = _resolve_inside(folder, root, path)
         if not is_printable(name):  # not UTF-8, or with a line break in it
             raise DataError(f"the file name {name!r} cannot be printed", "rename the file")
-        if not name.endswith(suffixes):
-            kinds = (
-                "neither " + " nor ".join(suffixes) if len(suffixes) > 1 else f"not {suffixes[0]}"
-            )
-            cause = f"{pattern!r} also matches {name}, which is {kinds}"
+        if not name.endswith(suffix):
+            cause = f"{pattern!r} also matches {name}, which is not {suffix}"
             raise DataError(cause, "use a narrower pattern in data.files")
         if not target.is_file():
             raise DataError(f"{name} is not a regular file", "give the data files themselves")
@@ -351,62 +337,19 @@ def _name_bytes(item: tuple[str, Path]) -> bytes:
     return item[0].encode()
 
 
-def _layout(
-    file: BinaryIO, name: str, size_bytes: int, token_bytes: int
-) -> tuple[np.dtype[np.integer], int, int]:
-    """Return the dtype, byte offset and count of a file's tokens."""
-    if name.endswith(".npy"):
-        dtype, offset, count = _read_npy_header(file, name, token_bytes)
-    else:
-        dtype = BIN_TYPES[token_bytes]
-        offset = 0
-        count = size_bytes // token_bytes
-    if count == 0:
+def _require_whole_tokens(name: str, size_bytes: int, token_bytes: int) -> None:
+    if size_bytes < token_bytes:
         raise DataError(f"{name} contains no tokens", "remove it, or write it again")
-    expected_bytes = offset + count * token_bytes
-    if size_bytes != expected_bytes:
-        raise _wrong_size(name, size_bytes, expected_bytes, token_bytes)
-    return dtype, offset, count
+    if size_bytes % token_bytes:
+        raise DataError(
+            f"{name} has {size_bytes} bytes, not a multiple of {token_bytes}",
+            "it is truncated or damaged: copy it again, or check data.token_bytes",
+        )
 
 
-def _read_npy_header(
-    file: BinaryIO, name: str, token_bytes: int
-) -> tuple[np.dtype[np.integer], int, int]:
-    """Return the layout that a .npy header declares; nothing is unpickled."""
-    try:
-        version = np.lib.format.read_magic(file)
-        read = {
-            (1, 0): np.lib.format.read_array_header_1_0,
-            (2, 0): np.lib.format.read_array_header_2_0,
-        }[version]
-        shape, _, dtype = read(file, max_header_size=_MAX_NPY_HEADER_BYTES)
-    except (ValueError, KeyError, EOFError) as error:
-        raise DataError(f"{name} is not a .npy file", "write it with numpy.save") from error
-    little = dtype.newbyteorder("<")
-    if dtype.kind not in "iu" or dtype.itemsize != token_bytes or dtype != little:
-        cause = f"{name} holds {dtype.str}, the run's tokens are {token_bytes}-byte little-endian"
-        raise DataError(cause, "convert it, or correct data.token_bytes")
-    if len(shape) != 1:
-        raise DataError(f"{name} has {len(shape)} dimensions, not one", "flatten it")
-    return np.dtype(dtype.str), file.tell(), shape[0]
-
-
-def _wrong_size(name: str, size_bytes: int, expected_bytes: int, token_bytes: int) -> DataError:
-    if name.endswith(".npy"):
-        cause = f"{name} has {size_bytes} bytes, its header declares {expected_bytes}"
-    else:
-        cause = f"{name} has {size_bytes} bytes, not a multiple of {token_bytes}"
-    return DataError(cause, "it is truncated or damaged: copy it again, or check data.token_bytes")
-
-
-def _check(
-    mapped: memoryview, name: str, tokens: Tokens, vocab_size: int, on_progress: Progress
-) -> bytes:
+def _check(name: str, tokens: Tokens, vocab_size: int, on_progress: Progress) -> bytes:
     """Return a file's digest. Raises DataError at the first out-of-vocabulary token."""
-    header_bytes = len(mapped) - tokens.nbytes
     hasher = BlockHasher()
-    hasher.update(mapped[:header_bytes])
-    on_progress(header_bytes)
     per_block = _CHECKED_AT_ONCE // tokens.itemsize
     for start in range(0, len(tokens), per_block):
         block = tokens[start : start + per_block]

@@ -63,21 +63,21 @@ def test_files_follow_each_other_in_the_order_of_their_names(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(("dtype", "token_bytes"), [("<u2", 2), ("<u4", 4), ("<i4", 4), ("<i2", 2)])
-def test_both_formats_hold_the_same_tokens(tmp_path: Path, dtype: str, token_bytes: int) -> None:
+def test_both_widths_hold_the_same_tokens(tmp_path: Path, dtype: str, token_bytes: int) -> None:
     write_bin(tmp_path / "a.bin", [1, 2, 255], dtype)
-    np.save(tmp_path / "b.npy", np.array([0, 7], dtype=dtype))
+    write_bin(tmp_path / "b.bin", [0, 7], dtype)
     _, tokens = opened(tmp_path, "*", token_bytes=token_bytes)
     assert tokens == [1, 2, 255, 0, 7]
 
 
 def test_manifest_hashes_every_byte(tmp_path: Path) -> None:
     data = write_bin(tmp_path / "a.bin", list(range(200)) * 500)
-    np.save(tmp_path / "b.npy", np.arange(200, dtype="<u2"))
+    write_bin(tmp_path / "b.bin", list(range(200)))
     manifest, _ = open_token_files(tmp_path, ["*"], 2, VOCAB)
     assert manifest.encoding == "uint16-le"
     assert [entry.digest for entry in manifest.entries] == [
         digest_of(data),
-        digest_of((tmp_path / "b.npy").read_bytes()),
+        digest_of((tmp_path / "b.bin").read_bytes()),
     ]
 
 
@@ -115,11 +115,6 @@ def test_token_beyond_the_vocabulary_is_found_wherever_it_is(
         write_bin(tmp_path / "a.bin", tokens)
         with pytest.raises(DataError, match=f"a.bin has token 256 at position {position}, the"):
             opened(tmp_path, "*.bin")
-    write_bin(tmp_path / "a.bin", [5, -1], "<i4")
-    (tmp_path / "a.bin").rename(tmp_path / "a.raw")
-    np.save(tmp_path / "a.npy", np.array([5, -1], dtype="<i4"))
-    with pytest.raises(DataError, match="token -1 at position 1"):
-        opened(tmp_path, "*.npy", token_bytes=4)
 
 
 @pytest.mark.parametrize("vocab_size", [256, 151_936])
@@ -160,16 +155,6 @@ def make_dangling(folder: Path) -> None:
     (folder / "a.bin").symlink_to("nowhere.bin")
 
 
-def make_truncated(folder: Path) -> None:
-    np.save(folder / "a.npy", np.arange(100, dtype="<u2"))
-    data = (folder / "a.npy").read_bytes()
-    (folder / "a.npy").write_bytes(data[:-2])
-
-
-def save(array: np.ndarray) -> Callable[[Path], None]:
-    return lambda folder: np.save(folder / "a.npy", array, allow_pickle=True)
-
-
 def write(name: str, data: bytes) -> Callable[[Path], None]:
     def make(folder: Path) -> None:
         (folder / name).write_bytes(data)
@@ -190,16 +175,7 @@ def write(name: str, data: bytes) -> Callable[[Path], None]:
             "a.bin has 3 bytes, not a multiple of 2; it is truncated",
         ),
         (write("a.bin", b""), "*.bin", "a.bin contains no tokens"),
-        (write("a.txt", b"ab"), "*", "matches a.txt, which is neither .bin nor .npy"),
-        (write("a.npy", b"\x93NUMPY\x01\x00\xff\xff{"), "*.npy", "a.npy is not a .npy file"),
-        (write("a.npy", b"\x93NUMPY\x09\x00" + bytes(99)), "*.npy", "a.npy is not a .npy file"),
-        (write("a.npy", b"ab"), "*.npy", "a.npy is not a .npy file"),
-        (make_truncated, "*.npy", "a.npy has 326 bytes, its header declares 328"),
-        (save(np.arange(4, dtype="<u4")), "*.npy", "holds <u4, the run's tokens are 2-byte"),
-        (save(np.arange(4, dtype=">u2")), "*.npy", "holds >u2"),
-        (save(np.arange(4, dtype="<f2")), "*.npy", "holds <f2"),
-        (save(np.array([{"a": 1}], dtype=object)), "*.npy", r"holds \|O"),
-        (save(np.zeros((2, 2), dtype="<u2")), "*.npy", "has 2 dimensions"),
+        (write("a.txt", b"ab"), "*", "matches a.txt, which is not .bin"),
         (make_escape, "*.bin", "a.bin is a link to .* outside the data directory; copy the file"),
         (make_folder_escape, "sub/*.bin", "sub is a link to .* outside the data directory"),
         (make_circle, "*.bin", "a.bin' is a broken link"),
