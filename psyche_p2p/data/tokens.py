@@ -138,7 +138,7 @@ def find_files(folder: Path, patterns: Sequence[str], suffix: str) -> list[tuple
             cause = f"no file below {str(folder)!r} matches {pattern!r}"
             raise DataError(cause, "correct --data-dir, or data.files in the run's file")
         files |= matches
-    return sorted(files.items(), key=_name_bytes)
+    return sorted(files.items(), key=lambda item: item[0].encode())
 
 
 def open_token_file(
@@ -331,10 +331,6 @@ def _resolve(path: Path) -> Path:
     except (OSError, RuntimeError) as error:  # a link loop raises either, by Python version
         cause = f"{str(path)!r} is a broken link"
         raise DataError(cause, "fix or remove the link") from error
-
-
-def _name_bytes(item: tuple[str, Path]) -> bytes:
-    return item[0].encode()
 
 
 def _require_whole_tokens(name: str, size_bytes: int, token_bytes: int) -> None:

@@ -87,9 +87,8 @@ def test_each_pass_has_every_training_sample_once_shuffled_within_windows(hub: F
     assert sorted(first) == sorted(second) == expected
     assert first != second
     assert {token // 1000 for token in first[ROWS : 2 * ROWS]} == {2, 3, 4}
-    assert first[8:10] + first[12:14] == [1000, 1032, 2072, 2040], (
-        "the order is part of the protocol"
-    )
+    # The order is part of the protocol.
+    assert first[8:10] + first[12:14] == [1000, 1032, 2072, 2040]
     assert sorted(hub.downloads) == [name_file(number) for number in range(1, FILES + 1)]
 
 

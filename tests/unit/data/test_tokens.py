@@ -261,4 +261,4 @@ def test_linked_directory_outside_is_refused_before_it_is_listed(
         (tmp_path / name).mkdir()
     (tmp_path / "data" / "linked").symlink_to(tmp_path / "private")
     with pytest.raises(DataError, match=r"^linked is a link to .* outside the data directory"):
-        find_files(tmp_path / "data", [pattern], (".bin",))
+        find_files(tmp_path / "data", [pattern], ".bin")

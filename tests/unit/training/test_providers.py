@@ -16,7 +16,7 @@ from lab.trainer.commands import make_apply, make_train
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
-from psyche_p2p.config.load import check_run_config
+from psyche_p2p.config.load import check_run_config, with_changes
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder
@@ -159,3 +159,29 @@ def test_trainer_does_not_wait_for_the_samples_that_it_expected(
         assert not server.asked
         trainer.train(make_train(0, 112, 116, BITS))
         assert server.asked, "other samples are still missing"
+
+
+@pytest.mark.slow
+def test_trainer_without_a_prediction_prefetches_beyond_its_own_batch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state = open_training_state(make_setup(tmp_path, run_config({}), tier=2, micro_batch=4))
+    asked: list[BatchInterval] = []
+    monkeypatch.setattr(state.samples, "prefetch", asked.append)
+    Trainer(state, lambda _: None).train(make_train(0, 100, 104, BITS))
+    assert asked == [BatchInterval(100, 104)]
+
+
+@pytest.mark.slow
+def test_joiner_of_a_run_from_scratch_must_download_the_weights_with_its_tokenizer(
+    tmp_path: Path,
+) -> None:
+    def compute_root(config: RunConfig) -> str:
+        state = open_training_state(make_setup(tmp_path, config, tier=0, micro_batch=4))
+        return state.replica.compute_roots()[0][-1].hex()
+
+    root = compute_root(run_config({}))
+    pinned = with_changes(run_config({}), {"resume.param_root": root})
+    assert compute_root(pinned) == root
+    files = {"model.pretrained.files": [f"generation_config.json 2 {'0' * 64}"]}
+    assert compute_root(with_changes(pinned, files)) != root
