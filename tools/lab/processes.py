@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections import defaultdict
-from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
@@ -29,21 +27,6 @@ class Sample:
     """RSS, open files and threads are those of the node process only."""
     files: int
     threads: int
-
-
-@dataclass(frozen=True, slots=True)
-class Usage:
-    """The CPU seconds and the disk writes of some peers' processes."""
-
-    trainer_s: float
-    node_s: float
-    daemon_s: float
-    written_bytes: float
-
-    def average_since(self, earlier: Usage, count: int) -> Usage:
-        """Return the increase since an earlier reading, divided by `count`."""
-        pairs = zip(astuple(self), astuple(earlier), strict=True)
-        return Usage(*((now - before) / count for now, before in pairs))
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,18 +56,6 @@ def list_descendants(pid: int) -> dict[int, Role]:
     for child in below:
         found |= list_descendants(child)
     return found
-
-
-def measure_usage(pids: Iterable[int]) -> Usage:
-    """Add up what these peers' live processes have used since their start."""
-    cpu_s = defaultdict[Role, float](float)
-    written_bytes = 0
-    for root in pids:
-        for pid, role in list_descendants(root).items():
-            with suppress(OSError):  # it has exited
-                cpu_s[role] += _cpu_s(pid)
-                written_bytes += _field((_PROC / f"{pid}/io").read_text(), "write_bytes")
-    return Usage(cpu_s["trainer"], cpu_s["node"], cpu_s["daemon"], written_bytes)
 
 
 def children(pid: int) -> dict[str, int]:

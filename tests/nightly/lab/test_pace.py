@@ -1,4 +1,4 @@
-"""`tools/bench pace` still fits the trainer that it patches, and its peers end with one root."""
+"""`tools/bench pace` still fits the trainer that it patches."""
 
 from __future__ import annotations
 
@@ -14,5 +14,5 @@ def run_pace(*flags: str) -> str:
     return done.stdout
 
 
-def test_quick_size_measures_a_run() -> None:
-    assert "| 1B, 0.4 s | loopback | **" in run_pace("--quick")
+def test_single_peer_trains_the_default_plan() -> None:
+    assert "single: speedup" in run_pace("--workload", "single")

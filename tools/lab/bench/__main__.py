@@ -75,7 +75,7 @@ _HARNESSES = {
         for name, text in BENCHMARKS.items()
     }
     | _HARNESSES,
-    epilog="Example: tools/bench pace --quick",
+    epilog="Example: tools/bench pace --workload single",
 )
 def bench() -> None:
     """Run a benchmark.

@@ -1,1 +1,1 @@
-"""`tools/bench pace`: two real peers whose passes take as long as a GPU's."""
+"""`tools/bench pace`: real peers whose passes take as long as a GPU's."""

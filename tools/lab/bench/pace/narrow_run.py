@@ -7,22 +7,18 @@ that the adapter has as many tensors and parameters, and is cut into about as ma
 from __future__ import annotations
 
 import json
-import shutil
-from dataclasses import asdict, dataclass, replace
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
 import torch
 
-from lab.bench.pace.workloads import BATCH, ROUNDS, Adapter, Workload
+from lab.bench.pace.workloads import ADAPTER, LINKS, MUON_STEP_S, STEP_SAMPLES, Adapter, Workload
 from lab.text import read_speeches
-from psyche_p2p.common.files import write_atomically
-from psyche_p2p.config import load_run_config
-from psyche_p2p.node.options import RUN_FILE
-from psyche_p2p.node.storage.capacity import estimate_written_bytes
-from psyche_p2p.runs.creation.create import make_run
-from psyche_p2p.runs.creation.measure import Measurement
-from psyche_p2p.runs.creation.request import BATCH_KEY, LENGTH_KEY, Choices, Dataset, Request
-from psyche_p2p.runs.creation.speedup import Overheads, predict_speedup
+from psyche_p2p.runs.creation import create
+from psyche_p2p.runs.creation.measure import Measurement, measure_model
+from psyche_p2p.runs.creation.request import LENGTH_KEY, Choices, Dataset, Request
 
 RANK = 16
 _HIDDEN_SIZE = 16
@@ -31,33 +27,6 @@ _HELDOUT_FRACTION = 0.0002
 """A few samples. Evaluations are not paced, and the usual number would take the CPU 20 s."""
 _END = "<|endoftext|>"
 _LOOPBACK_MBIT = 100_000.0
-
-
-@dataclass(frozen=True, slots=True)
-class Plan:
-    """What `run create` predicts for two machines."""
-
-    speedup: float
-    written_bytes: int
-    """By each of them in a round."""
-
-
-@dataclass(frozen=True, slots=True)
-class NarrowRun:
-    """A run that has not been founded, and what `run create` has measured for its plan."""
-
-    folder: Path
-    base: Path
-    measured: Measurement
-
-    def predict(self, workload: Workload, link_mbit: float | None) -> Plan:
-        """Return the plan's prediction for the rounds of two machines with the workload's pace."""
-        config = load_run_config(self.folder / RUN_FILE)
-        paced = replace(self.measured, sample_s=workload.sample_s, is_on_cpu=False)
-        predicted = predict_speedup(
-            config, paced, (1.0, 1.0), link_mbit or _LOOPBACK_MBIT, Overheads()
-        )
-        return Plan(predicted.token_speedup, estimate_written_bytes(config, 2, predicted.bits))
 
 
 def describe_base(adapter: Adapter) -> dict[str, int]:
@@ -73,28 +42,34 @@ def describe_base(adapter: Adapter) -> dict[str, int]:
     }
 
 
-def create_run(adapter: Adapter, seed: int, work: Path) -> NarrowRun:
-    """Create a run in `work`, unless that holds one already."""
-    folder = work / "run"
-    base = work / "base"
-    noted = work / "measured.json"
-    if not noted.exists():
-        shutil.rmtree(work, ignore_errors=True)
-        _write_base(adapter, seed, base)
-        text = work / "speeches.txt"
-        text.write_bytes(read_speeches(range(2010, 2021)))
-        # A given batch size never grows, so a round stays one step of the rivals.
-        changes: dict[str, float] = {BATCH_KEY: BATCH, LENGTH_KEY: _LENGTH, "run.seed": seed}
-        changes["data.heldout_fraction"] = _HELDOUT_FRACTION
-        request = Request(
-            out=folder,
-            source=Dataset(str(text)),
-            pretrained=str(base),
-            lora_rank=RANK,
-            choices=Choices(tokens=ROUNDS * BATCH * _LENGTH, changes=changes),
-        )
-        write_atomically(noted, json.dumps(asdict(make_run(request).summary.measured)).encode())
-    return NarrowRun(folder, base, Measurement(**json.loads(noted.read_text())))
+def create_run(workload: Workload, seed: int, work: Path) -> create.CreatedRun:
+    """Create the default run in `work`, for a GPU of the workload's pace beside this CPU."""
+    _write_base(ADAPTER, seed, work / "base")
+    text = work / "speeches.txt"
+    text.write_bytes(read_speeches(range(2010, 2021)))
+    choices = Choices(
+        tokens=workload.steps * STEP_SAMPLES * _LENGTH,
+        changes={LENGTH_KEY: _LENGTH, "run.seed": seed, "data.heldout_fraction": _HELDOUT_FRACTION},
+        link_mbit=LINKS[workload.link] or _LOOPBACK_MBIT,
+    )
+    request = Request(
+        out=work / "run",
+        source=Dataset(str(text)),
+        pretrained=str(work / "base"),
+        lora_rank=RANK,
+        trainers=workload.machines,
+        choices=choices,
+    )
+
+    def measure(*arguments: Any) -> Measurement:
+        host = measure_model(*arguments)
+        return replace(host, is_on_cpu=False, sample_s=workload.sample_s, step_s=MUON_STEP_S)
+
+    with patch.object(create, "measure_model", measure):
+        run = create.make_run(request)
+    steps = run.config.optimizer.steps_per_round
+    assert run.config.rounds.global_batch_size == steps * STEP_SAMPLES, "the pace is a step's"
+    return run
 
 
 def _write_base(adapter: Adapter, seed: int, folder: Path) -> None:

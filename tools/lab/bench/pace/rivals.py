@@ -9,8 +9,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from lab.bench.pace.workloads import LINKS, Adapter, Machine, Workload
-from lab.wan.cable import limit_rate
+from lab.bench.pace.workloads import ADAPTER, Adapter, Machine, Workload
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import LocalError
 
@@ -26,16 +25,11 @@ class Rivals:
         self._stack = stack
         self._processes: list[subprocess.Popen[str]] = []
 
-    def time_alone(self, workload: Workload) -> float:
-        return self._ask(workload, machines=1)
-
-    def time_ddp(self, workload: Workload, link: str) -> float:
-        limit_rate([machine.plug for machine in self._machines], LINKS[link])
-        return self._ask(workload, machines=2)
-
-    def _ask(self, workload: Workload, machines: int) -> float:
+    def measure_ddp_speedup(self, workload: Workload) -> float:
+        """Return the speedup of DDP on two machines, over the same loop on one."""
         steps = math.ceil(_TIMED_S / workload.passes_s)
-        return self.time_step(workload.adapter, [workload.passes_s / machines] * machines, steps)
+        single_s = self.time_step(ADAPTER, [workload.passes_s], steps)
+        return single_s / self.time_step(ADAPTER, [workload.passes_s / 2] * 2, steps)
 
     def time_step(self, adapter: Adapter, shares_s: Sequence[float], steps: int) -> float:
         """Return the seconds of a step, given those of the passes on one machine or on each."""

@@ -11,11 +11,13 @@ from lab.wan.cable import Plug
 from psyche_p2p.common.errors import LocalError
 
 BATCH = 16
-"""The samples of a round, on all machines together."""
+"""The samples of a step in the benchmarks of `launch`."""
+STEP_SAMPLES = 8
+"""The samples of a step on all machines together, as `run create` plans it for plain text."""
+MUON_STEP_S = 0.003
+"""A GPU's assumed time for a local step on the adapter: 206 operations of about 15 us."""
 MICRO_BATCH = 4
 """What a trainer chooses on 24 GB for both models (`tools/bench gpu memory`)."""
-ROUNDS = 1000
-"""The length of a run. The benchmark stops it long before."""
 LINKS = {"loopback": None, "1000": 1000.0, "100": 100.0, "20": 20.0}
 """The Mbit/s of each machine, fastest first."""
 
@@ -49,37 +51,32 @@ class Adapter:
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """An adapter, and the pace of its passes."""
+    """A run on the adapter of a 1B model, its machines, and the pace of its passes."""
 
-    adapter: Adapter
+    machines: int
     passes_s: float
-    """One machine's forward and backward passes over a whole batch (`tools/bench gpu passes`)."""
-    steady_rounds: int
-    """The rounds that are measured on each link: a multiple of four, which have one audit turn."""
-    links: tuple[str, ...]
-    """The links on which it is measured by default."""
-
-    @property
-    def name(self) -> str:
-        return f"{self.adapter.name}-{self.passes_s:g}"
+    """One machine's forward and backward passes of a whole step."""
+    link: str
+    steps: int
+    least_speedup: float = 0.0
 
     @property
     def sample_s(self) -> float:
-        return self.passes_s / BATCH
+        return self.passes_s / STEP_SAMPLES
 
 
 _LLAMA_1B = Adapter("1b", layers=16, hidden_size=2048, intermediate_size=8192, key_value_size=512)
 _LLAMA_8B = Adapter("8b", layers=32, hidden_size=4096, intermediate_size=14336, key_value_size=1024)
 _AS_LARGE_AS_BERT = replace(_LLAMA_1B, name="110m", rank=156, idle_layers=15)
 ADAPTERS = {adapter.name: adapter for adapter in (_LLAMA_1B, _LLAMA_8B, _AS_LARGE_AS_BERT)}
+ADAPTER = _LLAMA_1B
 WORKLOADS = {
-    workload.name: workload
-    for workload in (  # the paces are those that `tools/bench gpu passes` computes
-        Workload(_LLAMA_1B, 0.4, steady_rounds=32, links=("loopback", "1000")),
-        Workload(_LLAMA_1B, 1.3, steady_rounds=16, links=tuple(LINKS)),
-        Workload(_LLAMA_8B, 8.2, steady_rounds=8, links=("loopback", "1000")),
-    )
+    "single": Workload(1, 0.05, "loopback", steps=960, least_speedup=0.8),
+    "lan": Workload(2, 0.4, "1000", steps=320, least_speedup=1.6),
+    "home": Workload(2, 1.3, "20", steps=256, least_speedup=1.6),
+    "short": Workload(2, 1.3, "1000", steps=40),  # too short for local steps
 }
+"""The paces of two machines are those that `tools/bench gpu passes` computes."""
 
 
 @dataclass(frozen=True, slots=True)
