@@ -51,7 +51,7 @@ _RATE_STEPS = 128
 
 
 class MuLoCo:
-    """The `Optimizer` for pre-training."""
+    """The `Optimizer` that takes local steps."""
 
     moment_names = ("momentum_buffer",)
 
