@@ -32,7 +32,8 @@ def main() -> None:
     # `launch` runs users' scripts, which have imports of their own.
     names = [module.name for module in modules if not module.name.startswith("psyche_p2p.launch")]
     for name in (*names, *_DEFERRED):
-        with suppress(ImportError):  # it needs an extra that is not installed
+        # An extra may be missing, and the observer's libp2p cannot share a process with hivemind.
+        with suppress(Exception):
             import_module(name)
 
 
