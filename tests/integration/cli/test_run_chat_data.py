@@ -110,9 +110,10 @@ def test_all_turns_of_a_row_are_on_one_side_of_the_split(
     tmp_path: Path, model: Path, fraction: float | None, heldout_rows: int
 ) -> None:
     reply = {"role": "assistant", "content": "Yes.", "reasoning": "Hm."}
-    rows = [{"messages": [*turn("user", f"#{number}?"), reply] * 3} for number in range(60)]
+    rows = [{"messages": [*turn("user", f"#{number}?"), reply] * 4} for number in range(60)]
     options = "" if fraction is None else f"--set data.heldout_fraction={fraction}"
-    config = Plan(tmp_path, model, rows, options).config
+    # A row must span several samples, or holding out random samples would pass too.
+    config = Plan(tmp_path, model, rows, f"--sequence-length 160 {options}").config
     samples = load_samples(config, tmp_path / "run" / "tokens")
     assert isinstance(samples, SlotSamples)
     tokenizer = Tokenizer.from_file(str(model / "tokenizer.json"))
@@ -120,7 +121,7 @@ def test_all_turns_of_a_row_are_on_one_side_of_the_split(
     def find_rows(tokens_bt: Samples) -> set[str]:
         text = tokenizer.decode(to_ids(tokens_bt).ravel().tolist())
         found = set(re.findall(r"#\d+", text))
-        assert text.count("Hm.") == 3 * len(found), "a row has all of its turns here"
+        assert text.count("Hm.") == 4 * len(found), "a row has all of its turns here"
         return found
 
     trained = find_rows(samples.train_samples(BatchInterval(0, samples.train_count)))

@@ -63,7 +63,7 @@ def describe_gpus(config: RunConfig) -> str:
 
 
 def test_samples_grow_only_as_far_as_a_card_of_12_gb_holds_them() -> None:
-    config = with_changes(make_lora_run("8B", "nf4"), {"model.max_seq_len": 100_000})
+    config = make_lora_run("8B", "nf4")
     length = _extend_length(config, 1024, row_lengths=[100_000])
     for tokens, offloads in ((length, False), (length + 32, True)):
         card = fit_card(with_changes(config, {"data.sequence_length": tokens}), 12)
