@@ -19,7 +19,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.files import translate_os_errors
 from psyche_p2p.common.sandbox import Worker, WorkerEnded, serve
 from psyche_p2p.common.text import make_printable
 
@@ -134,10 +134,8 @@ def read_reward_file(path: Path | None) -> bytes:
     """Return the source of an operator's reward; empty if there is none."""
     if path is None:
         return b""
-    try:
+    with translate_os_errors("cannot read the reward", path):
         return path.read_bytes()
-    except OSError as error:
-        raise storage_error("cannot read the reward", path, error) from error
 
 
 @cache

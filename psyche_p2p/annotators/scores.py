@@ -21,7 +21,7 @@ import numpy.typing as npt
 
 from psyche_p2p.annotators.teachers import Ids, Reply, Teacher
 from psyche_p2p.common.errors import DataError
-from psyche_p2p.common.files import storage_error, write_atomically
+from psyche_p2p.common.files import storage_error, translate_os_errors, write_atomically
 from psyche_p2p.config import DataConfig
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.prepare.conversations import Conversations
@@ -91,10 +91,8 @@ def score_conversations(
         cause = f"{str(folder)!r} was scored with other data, --teacher, --share or --longest"
         raise DataError(cause, "choose another --out")
     if stored is None or not stored.digest:
-        try:
+        with translate_os_errors("cannot write", folder / _SCORES):
             _write_scores(conversations, teacher, scoring, folder, on_done)
-        except OSError as error:
-            raise storage_error("cannot write", folder / _SCORES, error) from error
         _write_metadata(folder, _finalize(Scores(scoring, conversations, _map(folder))))
     return open_scores(folder, conversations)
 
@@ -131,22 +129,19 @@ def write_weighted(scores: Scores, data: DataConfig, path: Path) -> None:
         )
         raise DataError("too few conversations are scored", remedy)
     means = scores.scoring.reasoning_mean, scores.scoring.answer_mean
-    try:
-        with path.open("wb") as file:
-            for slot in slots:
-                span = slice(slot * length, (slot + 1) * length)
-                tokens_t = conversations.tokens[span].astype(np.int64)
-                logprobs_t = scores.logprobs[span]
-                is_answer_t = _find_answers(tokens_t, conversations.dialect.answer_token)
-                # The last sample may reach beyond the scores. An unscored token gets weight 1.
-                excess_t = logprobs_t - np.array(means)[is_answer_t[: len(logprobs_t)].astype(int)]
-                steps_t = np.nan_to_num(excess_t / np.log(2) * STEPS_PER_DOUBLING).round()
-                steps_t = steps_t.clip(-MAX_WEIGHT_STEPS, MAX_WEIGHT_STEPS).astype(np.int64)
-                tokens_t[: len(steps_t)] = mark_weights(tokens_t[: len(steps_t)], steps_t)
-                file.write(tokens_t.astype("<u4").tobytes())
-            file.write(READ_ONLY.to_bytes(4, "little"))  # a sample needs one token more
-    except OSError as error:
-        raise storage_error("cannot write", path, error) from error
+    with translate_os_errors("cannot write", path), path.open("wb") as file:
+        for slot in slots:
+            span = slice(slot * length, (slot + 1) * length)
+            tokens_t = conversations.tokens[span].astype(np.int64)
+            logprobs_t = scores.logprobs[span]
+            is_answer_t = _find_answers(tokens_t, conversations.dialect.answer_token)
+            # The last sample may reach beyond the scores. An unscored token gets weight 1.
+            excess_t = logprobs_t - np.array(means)[is_answer_t[: len(logprobs_t)].astype(int)]
+            steps_t = np.nan_to_num(excess_t / np.log(2) * STEPS_PER_DOUBLING).round()
+            steps_t = steps_t.clip(-MAX_WEIGHT_STEPS, MAX_WEIGHT_STEPS).astype(np.int64)
+            tokens_t[: len(steps_t)] = mark_weights(tokens_t[: len(steps_t)], steps_t)
+            file.write(tokens_t.astype("<u4").tobytes())
+        file.write(READ_ONLY.to_bytes(4, "little"))  # a sample needs one token more
 
 
 def _find_answers(stored_t: Ids, answer_token: int) -> npt.NDArray[np.bool_]:

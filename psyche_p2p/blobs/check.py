@@ -10,7 +10,7 @@ from psyche_p2p.blobs.folders import hold_lock
 from psyche_p2p.blobs.manifest import CHUNK_BYTES, compute_blob_hash, compute_manifest
 from psyche_p2p.blobs.partial import PartialBlob, count_bitmap_bytes, open_partial
 from psyche_p2p.blobs.store import BlobStore, read_manifest, remove_blob
-from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.files import translate_os_errors
 from psyche_p2p.common.ids import BlobHash, short_id
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.wire import ChunkManifest
@@ -52,10 +52,8 @@ def _demote_to_partial(store: BlobStore, manifest: ChunkManifest) -> None:
     blob_hash = compute_blob_hash(manifest)
     partial = open_partial(store.folders.partial(blob_hash), manifest, wait=True)
     with partial:
-        try:
+        with translate_os_errors("cannot take apart", partial.folder):
             is_ours = _move_into(store, partial)
-        except OSError as error:
-            raise storage_error("cannot take apart", partial.folder, error) from error
         if not is_ours:
             partial.abandon()
 

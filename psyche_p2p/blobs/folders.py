@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.files import translate_os_errors
 from psyche_p2p.common.ids import BlobHash, RoundIndex
 from psyche_p2p.crypto.hashing import DIGEST_BYTES
 
@@ -41,11 +41,9 @@ class StoreFolders:
 
     def create(self) -> None:
         """Create missing directories, or raise StorageError."""
-        try:
+        with translate_os_errors("cannot make a blob store in", self.root):
             for folder in (self.blobs, self.partials, self.pins):
                 folder.mkdir(parents=True, exist_ok=True)
-        except OSError as error:
-            raise storage_error("cannot make a blob store in", self.root, error) from error
 
     def blob(self, blob_hash: BlobHash) -> Path:
         name = _file_name(blob_hash)
@@ -107,10 +105,8 @@ def hold_lock(path: Path) -> Iterator[int]:
 
     Even SIGKILL releases the lock.
     """
-    try:
+    with translate_os_errors("cannot lock", path):
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o644)
-    except OSError as error:
-        raise storage_error("cannot lock", path, error) from error
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield descriptor

@@ -26,7 +26,7 @@ from psyche_p2p.blobs.manifest import (
     split_chunks,
 )
 from psyche_p2p.common.errors import StorageError, Unavailable
-from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.files import translate_os_errors
 from psyche_p2p.common.ids import BlobHash, short_id
 from psyche_p2p.wire import ChunkManifest, encode
 
@@ -74,28 +74,24 @@ class PartialBlob:
                 self._store_chunk(index, data)
 
     def _store_chunk(self, index: int, data: Buffer) -> None:
-        try:
-            with self._writing:  # also keeps `close` from handing our descriptor to another file
-                _write_at(self._data, memoryview(data).cast("B"), index * CHUNK_BYTES)
-                self._mark(index)
-        except OSError as error:
-            raise storage_error("cannot write", self.data_path, error) from error
+        # The lock also keeps `close` from handing our descriptor to another file.
+        with translate_os_errors("cannot write", self.data_path), self._writing:
+            _write_at(self._data, memoryview(data).cast("B"), index * CHUNK_BYTES)
+            self._mark(index)
 
     def reserve(self) -> None:
         """Open or create the data file at full size, which counts against the store's budget."""
-        try:
+        with translate_os_errors("cannot make", self.data_path):
             self._data = os.open(self.data_path, _OPEN_FLAGS, _WRITABLE)
             if os.fstat(self._data).st_size != self.manifest.size_bytes:
                 os.ftruncate(self._data, self.manifest.size_bytes)
-        except OSError as error:
-            raise storage_error("cannot make", self.data_path, error) from error
 
     def resume(self) -> None:
         """Write the manifest, load the bitmap, and unmark every chunk that fails verification.
 
         Call this after `reserve`, also for a blob that has no chunks yet.
         """
-        try:
+        with translate_os_errors("cannot resume", self.folder):
             self._write_manifest()
             self._bits = os.open(self.folder / "have", _OPEN_FLAGS, _WRITABLE)
             marked = os.pread(self._bits, len(self._have) + 1, 0)
@@ -107,8 +103,6 @@ class PartialBlob:
                     self._have[byte] &= ~(1 << bit)
             _write_at(self._bits, memoryview(self._have), 0)
             os.ftruncate(self._bits, len(self._have))
-        except OSError as error:
-            raise storage_error("cannot resume", self.folder, error) from error
 
     def map(self) -> mmap.mmap:
         """Map the data for writing. Raises OSError."""
@@ -124,10 +118,8 @@ class PartialBlob:
                 f"blob {short_id(self.blob_hash)} still lacks {len(self.missing())} chunks",
                 "fetch them first",
             )
-        try:
+        with translate_os_errors("cannot write", self.data_path):
             os.fsync(self._data)
-        except OSError as error:
-            raise storage_error("cannot write", self.data_path, error) from error
 
     def remove(self) -> None:
         """Delete the directory; call with the lock held."""
@@ -199,10 +191,8 @@ def open_partial(folder: Path, manifest: ChunkManifest, *, wait: bool) -> Partia
 
     The files are not touched before `reserve` and `resume`.
     """
-    try:
+    with translate_os_errors("cannot lock", folder):
         lock = lock_folder(folder, wait=wait)
-    except OSError as error:
-        raise storage_error("cannot lock", folder, error) from error
     if lock is None:
         raise Unavailable(f"another process is fetching blob {folder.name}")
     return PartialBlob(folder, lock, manifest)
@@ -210,7 +200,7 @@ def open_partial(folder: Path, manifest: ChunkManifest, *, wait: bool) -> Partia
 
 def try_remove_partial(folder: Path) -> bool:
     """Delete a partial blob unless it is locked; return whether it was deleted."""
-    try:
+    with translate_os_errors("cannot remove", folder):
         lock = lock_folder(folder, wait=False)
         if lock is None:
             return False
@@ -218,8 +208,6 @@ def try_remove_partial(folder: Path) -> bool:
             remove_partial_files(folder)
         finally:
             unlock(lock)
-    except OSError as error:
-        raise storage_error("cannot remove", folder, error) from error
     return True
 
 

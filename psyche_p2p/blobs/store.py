@@ -32,7 +32,12 @@ from psyche_p2p.blobs.manifest import (
 )
 from psyche_p2p.blobs.partial import PartialBlob, open_partial, try_remove_partial
 from psyche_p2p.common.errors import StorageError
-from psyche_p2p.common.files import storage_error, sync_folder, write_atomically
+from psyche_p2p.common.files import (
+    storage_error,
+    sync_folder,
+    translate_os_errors,
+    write_atomically,
+)
 from psyche_p2p.common.ids import BlobHash, RoundIndex, short_id
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.crypto.hashing import DIGEST_BYTES
@@ -115,17 +120,14 @@ class BlobStore:
         blob_hash = partial.blob_hash
         target = self._folders.blob(blob_hash)
         partial.seal()
-        try:
-            with hold_lock(self._folders.lock_file):
-                target.parent.mkdir(exist_ok=True)
-                # The data goes last: its file is what makes the blob count as stored.
-                (partial.folder / "manifest").replace(self._folders.manifest(blob_hash))
-                partial.data_path.replace(target)
-                target.chmod(_READ_ONLY)
-                sync_folder(target.parent)
-                partial.remove()
-        except OSError as error:
-            raise storage_error("cannot store", target, error) from error
+        with translate_os_errors("cannot store", target), hold_lock(self._folders.lock_file):
+            target.parent.mkdir(exist_ok=True)
+            # The data goes last: its file is what makes the blob count as stored.
+            (partial.folder / "manifest").replace(self._folders.manifest(blob_hash))
+            partial.data_path.replace(target)
+            target.chmod(_READ_ONLY)
+            sync_folder(target.parent)
+            partial.remove()
         return blob_hash
 
     def read(self, blob_hash: BlobHash) -> memoryview:
@@ -182,33 +184,28 @@ class BlobStore:
         a crash.
         """
         path = self._folders.pin(blob_hash, round_index)
-        try:
-            with hold_lock(self._folders.lock_file):
-                path.parent.mkdir(exist_ok=True)
-                path.touch()
-                return self.has(blob_hash)
-        except OSError as error:
-            raise storage_error("cannot pin", path, error) from error
+        with translate_os_errors("cannot pin", path), hold_lock(self._folders.lock_file):
+            path.parent.mkdir(exist_ok=True)
+            path.touch()
+            return self.has(blob_hash)
 
     def unpin(self, blob_hash: BlobHash, round_index: RoundIndex) -> None:
         """Remove one pin; the blob stays until space is needed."""
         path = self._folders.pin(blob_hash, round_index)
-        try:
+        with translate_os_errors("cannot unpin", path):
             path.unlink(missing_ok=True)
-        except OSError as error:
-            raise storage_error("cannot unpin", path, error) from error
 
     def release_rounds(self, before: RoundIndex) -> None:
         """Remove the pins of all rounds before `before`."""
-        try:
-            with hold_lock(self._folders.lock_file):
-                for round_index, folder in list(self._folders.list_pins()):
-                    if round_index < before:
-                        for path in folder.iterdir():
-                            path.unlink(missing_ok=True)
-                        folder.rmdir()
-        except OSError as error:
-            raise storage_error("cannot release rounds in", self._folders.pins, error) from error
+        with (
+            translate_os_errors("cannot release rounds in", self._folders.pins),
+            hold_lock(self._folders.lock_file),
+        ):
+            for round_index, folder in list(self._folders.list_pins()):
+                if round_index < before:
+                    for path in folder.iterdir():
+                        path.unlink(missing_ok=True)
+                    folder.rmdir()
 
     def remove(self, blob_hash: BlobHash) -> None:
         """Delete a complete blob, even if it is pinned."""
@@ -252,13 +249,11 @@ class BlobStore:
         add to one count in the file `lock`, and only a count beyond the budget causes a scan.
         Removals are not subtracted, which can only make that scan come early.
         """
-        try:
+        with translate_os_errors("cannot write", self._folders.lock_file):
             held_bytes = int.from_bytes(os.pread(lock, _COUNT_BYTES, 0), "big")
             if not self._has_scanned or held_bytes + wanted > self.max_bytes:
                 held_bytes = _make_room(self._folders, wanted, self.max_bytes, max_bytes, keep)
             os.pwrite(lock, (held_bytes + wanted).to_bytes(_COUNT_BYTES, "big"), 0)
-        except OSError as error:
-            raise storage_error("cannot write", self._folders.lock_file, error) from error
         self._has_scanned = True
 
     def _rebuild_manifest(self, blob_hash: BlobHash) -> ChunkManifest:
@@ -376,7 +371,7 @@ def _evict(folders: StoreFolders, stored: _StoredBlob) -> bool:
 
 
 def _list_stored(folders: StoreFolders) -> list[_StoredBlob]:
-    try:
+    with translate_os_errors("cannot list", folders.root):
         pinned = folders.pinned()
         complete = [
             _StoredBlob(
@@ -398,8 +393,6 @@ def _list_stored(folders: StoreFolders) -> list[_StoredBlob]:
             )
             for blob_hash, status in folders.list_partials()
         ]
-    except OSError as error:
-        raise storage_error("cannot list", folders.root, error) from error
     return complete + partial
 
 

@@ -59,10 +59,8 @@ class FileStamp:
 
 def stamp_file(path: Path) -> FileStamp:
     """Return the stamp that a file has now. Raises StorageError."""
-    try:
+    with translate_os_errors("cannot read", path):
         status = path.stat()
-    except OSError as error:
-        raise storage_error("cannot read", path, error) from error
     return FileStamp(str(path), status.st_size, status.st_mtime_ns)
 
 
@@ -115,24 +113,21 @@ def new_folder(target: Path, *, replace: bool = False) -> Iterator[Path]:
     if target.exists() and not replace:
         raise StorageError(f"{str(target)!r} exists already", "choose another name, or --replace")
     partial = _name_partial(target)
-    try:
-        with _claim(target):
-            is_placed = False
-            try:
-                yield partial
-                _sync_files(partial)
-                if target.exists():
-                    _replace(partial, target)
-                else:
-                    partial.rename(target)
-                is_placed = True
-                sync_folder(target.parent)
-            finally:
-                if not is_placed:  # from then on the partial name may be another writer's
-                    restore_folder(target)
-                    shutil.rmtree(partial, ignore_errors=True)
-    except OSError as error:
-        raise storage_error("cannot write", target, error) from error
+    with translate_os_errors("cannot write", target), _claim(target):
+        is_placed = False
+        try:
+            yield partial
+            _sync_files(partial)
+            if target.exists():
+                _replace(partial, target)
+            else:
+                partial.rename(target)
+            is_placed = True
+            sync_folder(target.parent)
+        finally:
+            if not is_placed:  # from then on the partial name may be another writer's
+                restore_folder(target)
+                shutil.rmtree(partial, ignore_errors=True)
 
 
 def restore_folder(target: Path) -> None:
@@ -156,12 +151,9 @@ def remove_folder(target: Path) -> None:
     if not target.exists():
         return
     partial = _name_partial(target)
-    try:
-        with _claim(target):
-            target.rename(partial / target.name)
-            shutil.rmtree(partial, ignore_errors=True)
-    except OSError as error:
-        raise storage_error("cannot remove", target, error) from error
+    with translate_os_errors("cannot remove", target), _claim(target):
+        target.rename(partial / target.name)
+        shutil.rmtree(partial, ignore_errors=True)
 
 
 def find_folder(parent: Path, names: Iterable[str]) -> Path | None:
@@ -171,10 +163,8 @@ def find_folder(parent: Path, names: Iterable[str]) -> Path | None:
 
 def make_folder(folder: Path, mode: int = 0o777) -> None:
     """Create a directory and its parents, unless it exists. Raises StorageError."""
-    try:
+    with translate_os_errors("cannot create", folder):
         folder.mkdir(mode, parents=True, exist_ok=True)
-    except OSError as error:
-        raise storage_error("cannot create", folder, error) from error
 
 
 def link_or_copy(source: Path, target: Path) -> None:
@@ -228,6 +218,15 @@ def allow_open_files() -> None:
     if soft != resource.RLIM_INFINITY and soft < most:
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+
+
+@contextmanager
+def translate_os_errors(action: str, path: Path) -> Iterator[None]:
+    """Raise any OSError of the block as a StorageError, such as "cannot read PATH: ..."."""
+    try:
+        yield
+    except OSError as error:
+        raise storage_error(action, path, error) from error
 
 
 def storage_error(action: str, path: Path, error: OSError | ValueError) -> StorageError:

@@ -25,7 +25,7 @@ import numpy.typing as npt
 from typing_extensions import Self
 
 from psyche_p2p.common.errors import DataError
-from psyche_p2p.common.files import map_file, storage_error
+from psyche_p2p.common.files import map_file, storage_error, translate_os_errors
 from psyche_p2p.common.text import redact_url
 from psyche_p2p.config import DataConfig
 from psyche_p2p.data.manifest import BlockHasher, Manifest, ManifestEntry, digest_of_blocks
@@ -211,10 +211,8 @@ def _all_sequences(
 
 
 def _map(path: Path) -> memoryview:
-    try:
+    with translate_os_errors("cannot read", path):
         mapped = map_file(path)
-    except OSError as error:
-        raise storage_error("cannot read", path, error) from error
     if not mapped:
         raise DataError(f"{path.name} is empty", "copy or write it again")
     return mapped

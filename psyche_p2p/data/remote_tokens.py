@@ -22,7 +22,13 @@ from pathlib import Path, PurePosixPath
 import numpy as np
 
 from psyche_p2p.common.errors import DataError, PsycheError
-from psyche_p2p.common.files import make_folder, map_file, storage_error, write_atomically
+from psyche_p2p.common.files import (
+    make_folder,
+    map_file,
+    storage_error,
+    translate_os_errors,
+    write_atomically,
+)
 from psyche_p2p.config.fields import MAX_INTEGER
 from psyche_p2p.config.schema import DataPlace
 from psyche_p2p.crypto.hashing import DIGEST_BYTES
@@ -132,11 +138,11 @@ class RemoteFile:
         return hashes
 
     def _write(self, start: int, data: bytes) -> None:
-        try:
-            with self._path.open("r+b") as file:
-                os.pwrite(file.fileno(), data, start)
-        except OSError as error:
-            raise storage_error("cannot store downloaded data in", self._path, error) from error
+        with (
+            translate_os_errors("cannot store downloaded data in", self._path),
+            self._path.open("r+b") as file,
+        ):
+            os.pwrite(file.fileno(), data, start)
 
 
 class RemoteTokens:
@@ -313,14 +319,12 @@ def _require_token_files(manifest: Manifest, token_bytes: int) -> None:
 
 def _map(path: Path, entry: ManifestEntry) -> memoryview:
     """Memory-map a file, creating it as a sparse file if it is missing."""
-    try:
+    with translate_os_errors("cannot store downloaded data in", path):
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("ab") as file:
             if file.tell() < entry.size_bytes:
                 file.truncate(entry.size_bytes)
         mapped = map_file(path)
-    except OSError as error:
-        raise storage_error("cannot store downloaded data in", path, error) from error
     if len(mapped) != entry.size_bytes:
         cause = f"{str(path)!r} has {len(mapped)} bytes, the manifest says {entry.size_bytes}"
         raise DataError(cause, "move or delete it")

@@ -14,7 +14,7 @@ from pathlib import Path
 from blake3 import blake3
 
 from psyche_p2p.common.errors import DataError
-from psyche_p2p.common.files import open_regular_file, storage_error
+from psyche_p2p.common.files import open_regular_file, translate_os_errors
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.manifest import (
     BLOCK_BYTES,
@@ -136,8 +136,5 @@ class DataServer:
 
 
 def _read_part(path: Path, start: int, size: int) -> bytes:
-    try:
-        with open_regular_file(path) as file:
-            return os.pread(file.fileno(), size, start)
-    except OSError as error:
-        raise storage_error("cannot read", path, error) from error
+    with translate_os_errors("cannot read", path), open_regular_file(path) as file:
+        return os.pread(file.fileno(), size, start)

@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from psyche_p2p.common.errors import StorageError
-from psyche_p2p.common.files import storage_error, write_atomically
+from psyche_p2p.common.files import translate_os_errors, write_atomically
 from psyche_p2p.config import RunConfig, load_run_config, toml_lines
 from psyche_p2p.node.options import (
     BASE_FOLDER,
@@ -32,10 +32,8 @@ def require_free_name(out: Path) -> None:
 def make_run_folder(out: Path) -> None:
     """Create the run directory. Raise StorageError if it already exists."""
     require_free_name(out)
-    try:
+    with translate_os_errors("cannot create", out):
         out.mkdir(parents=True)
-    except OSError as error:
-        raise storage_error("cannot create", out, error) from error
 
 
 def write_run_file(folder: Path, config: RunConfig) -> Path:
@@ -47,10 +45,8 @@ def write_run_file(folder: Path, config: RunConfig) -> Path:
 
 def link_beside(folder: Path, name: str, source: Path) -> None:
     """Link a model, dataset or key beside the run file, where `start` finds it by this name."""
-    try:
+    with translate_os_errors("cannot create", folder / name):
         (folder / name).symlink_to(source.resolve())
-    except OSError as error:
-        raise storage_error("cannot create", folder / name, error) from error
 
 
 def add_files_beside(options: PeerOptions, run_file: Path) -> PeerOptions:

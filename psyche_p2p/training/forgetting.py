@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 
 from psyche_p2p.common.errors import DataError
-from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.files import translate_os_errors
 from psyche_p2p.data.prepare.tokenizer_sandbox import SafeTokenizer
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE, is_byte_level
 from psyche_p2p.objectives.evaluation import evaluate
@@ -43,11 +43,8 @@ def read_canary(path: Path | None) -> str | None:
     """Return the beginning of the operator's own general text; None if there is none."""
     if path is None:
         return None
-    try:
-        with path.open(errors="replace") as file:
-            text = file.read(_CANARY_CHARACTERS)
-    except OSError as error:
-        raise storage_error("cannot read the canary", path, error) from error
+    with translate_os_errors("cannot read the canary", path), path.open(errors="replace") as file:
+        text = file.read(_CANARY_CHARACTERS)
     if not text.strip():
         raise DataError(f"there is no text in {str(path)!r}", "give --canary a text file")
     return text

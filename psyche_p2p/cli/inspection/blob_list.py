@@ -16,7 +16,7 @@ from psyche_p2p.blobs.manifest import BlobError
 from psyche_p2p.cli.inspection.acceptance import UpdateHistory
 from psyche_p2p.cli.inspection.blob_report import Report
 from psyche_p2p.cli.terminal import Sheet, format_plain, name_peer
-from psyche_p2p.common.files import map_file, storage_error
+from psyche_p2p.common.files import map_file, translate_os_errors
 from psyche_p2p.common.ids import BlobHash, short_id
 from psyche_p2p.common.text import show_bytes
 from psyche_p2p.wire import BlobHeader, BlobKind
@@ -37,10 +37,8 @@ class ListedBlob:
 
 def scan_store(folders: StoreFolders) -> Iterator[ListedBlob]:
     """Yield the complete blobs of a store, each checked against its hash."""
-    try:
+    with translate_os_errors("cannot list", folders.root):
         files = list(folders.list_blobs())
-    except OSError as error:
-        raise storage_error("cannot list", folders.root, error) from error
     for blob_hash, status in files:
         blob = _check_blob(folders, blob_hash, status.st_size)
         if blob is not None:

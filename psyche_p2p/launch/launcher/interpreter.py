@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from psyche_p2p.common.errors import ConfigError
-from psyche_p2p.common.files import make_folder, storage_error, write_atomically
+from psyche_p2p.common.files import make_folder, translate_os_errors, write_atomically
 from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.launch.launcher.admission import make_launch_folder
 from psyche_p2p.launch.script.environment import LAUNCHER_PYTHON_FILE
@@ -85,9 +85,7 @@ def prepare_injection(home: Path) -> Path:
     if not link.exists():
         make_folder(folder)
         write_atomically(folder / LAUNCHER_PYTHON_FILE, python)
-        try:
-            with suppress(FileExistsError):  # another launcher was faster
-                link.symlink_to(package)
-        except OSError as error:
-            raise storage_error("cannot create", link, error) from error
+        # The link exists if another launcher was faster.
+        with translate_os_errors("cannot create", link), suppress(FileExistsError):
+            link.symlink_to(package)
     return folder

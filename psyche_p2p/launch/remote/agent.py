@@ -24,7 +24,7 @@ import psutil
 
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import ConfigError, DiskFull, PsycheError, Unavailable
-from psyche_p2p.common.files import storage_error, write_atomically
+from psyche_p2p.common.files import translate_os_errors, write_atomically
 from psyche_p2p.common.text import show_bytes
 from psyche_p2p.launch.remote import messages
 from psyche_p2p.launch.remote.folder import WorkerFolder
@@ -131,13 +131,11 @@ class _Agent:
 
     def run(self) -> int:
         """Run the worker, and return its exit code. None of its processes outlasts this call."""
-        try:
+        with translate_os_errors("cannot use", self._folder.root):
             self._check_machine()
             self._take_folder()
             self._get_files()
             return self._run_worker()
-        except OSError as error:
-            raise storage_error("cannot use", self._folder.root, error) from error
 
     def _check_machine(self) -> None:
         for path in self._job.required:

@@ -16,7 +16,7 @@ from typing import Any
 from blake3 import blake3
 
 from psyche_p2p.common.errors import ConfigError, ModelError, VersionError
-from psyche_p2p.common.files import open_regular_file, storage_error
+from psyche_p2p.common.files import open_regular_file, translate_os_errors
 from psyche_p2p.common.ids import (
     BlobHash,
     BlockHash,
@@ -123,13 +123,10 @@ def digest_file(path: Path) -> FileDigest:
     """Return the size and BLAKE3 hash of a file, in constant memory."""
     hasher = blake3()
     size = 0
-    try:
-        with open_regular_file(path) as file:
-            while piece := file.read(_READ_BYTES):
-                hasher.update(piece)
-                size += len(piece)
-    except OSError as error:
-        raise storage_error("cannot read", path, error) from error
+    with translate_os_errors("cannot read", path), open_regular_file(path) as file:
+        while piece := file.read(_READ_BYTES):
+            hasher.update(piece)
+            size += len(piece)
     return FileDigest(size, hasher.digest())
 
 

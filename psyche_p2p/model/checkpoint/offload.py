@@ -34,7 +34,7 @@ from psyche_p2p.common.files import (
     make_folder,
     map_file,
     stamp_file,
-    storage_error,
+    translate_os_errors,
     write_atomically,
 )
 from psyche_p2p.common.log import activity, get_logger
@@ -258,10 +258,8 @@ def _count_experts(shape: Shape) -> int:
 
 
 def _map(path: Path) -> memoryview:
-    try:
+    with translate_os_errors("cannot read", path):
         return map_file(path)
-    except OSError as error:
-        raise storage_error("cannot read", path, error) from error
 
 
 def _view(data: memoryview, start: int, array: _Array) -> Tensor:

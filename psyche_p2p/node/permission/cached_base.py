@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from psyche_p2p.common.errors import StorageError
-from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.files import translate_os_errors
 from psyche_p2p.common.log import activity
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.model.checkpoint.manifest import FileDigest, digest_file
@@ -63,7 +63,7 @@ def link_cached_base(cached: CachedBase | None, downloads: Path) -> None:
 
     Links from an earlier start or a predecessor are removed, as they would be served as downloads.
     """
-    try:
+    with translate_os_errors("cannot link the cached base model into", downloads):
         for path in downloads.glob("*"):
             # The cache's own links are relative, and stay if a user has linked a snapshot here.
             if path.is_symlink() and path.readlink().is_absolute():
@@ -75,8 +75,6 @@ def link_cached_base(cached: CachedBase | None, downloads: Path) -> None:
             if not (downloads / name).exists():
                 (downloads / name).symlink_to((cached.snapshot / name).resolve())
             (downloads / f"{name}.partial").unlink(missing_ok=True)  # an interrupted download
-    except OSError as error:
-        raise storage_error("cannot link the cached base model into", downloads, error) from error
 
 
 def _list_snapshots(name: str, revision: str) -> list[Path]:

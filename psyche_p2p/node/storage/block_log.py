@@ -30,7 +30,7 @@ from typing import NamedTuple
 from typing_extensions import Self
 
 from psyche_p2p.common.errors import DiskFull, StorageError, WireError
-from psyche_p2p.common.files import storage_error, sync_data, write_atomically
+from psyche_p2p.common.files import storage_error, sync_data, translate_os_errors, write_atomically
 from psyche_p2p.common.ids import BlockHash, Height
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus.anchors import AnchorBuilder, find_first_needed_round
@@ -150,12 +150,10 @@ class BlockLog:
         if not follows:
             raise StorageError(f"block {entry.block.height} does not follow {self.height}")
         frame = encode_log_entry(entry)
-        try:
+        with translate_os_errors("cannot write", self.path):
             if os.pwrite(self._descriptor, frame, self._index.end) != len(frame):
                 raise DiskFull(f"cannot write {str(self.path)!r}", "free some space")
             sync_data(self._descriptor)
-        except OSError as error:
-            raise storage_error("cannot write", self.path, error) from error
         self._index.add(len(frame), span)
 
     def back_up(self, state: State) -> None:
@@ -309,12 +307,9 @@ def read_log_head(path: Path) -> LogHead:
     """Read the head of a log that a running peer may be writing."""
     if (backup := read_backup(path)) is not None:
         return backup.head
-    try:
-        with path.open("rb") as file:
-            frames = _list_frames(file.fileno(), 0, os.fstat(file.fileno()).st_size)
-            return decode_log_head(frame for _, frame in frames)
-    except OSError as error:
-        raise storage_error("cannot read", path, error) from error
+    with translate_os_errors("cannot read", path), path.open("rb") as file:
+        frames = _list_frames(file.fileno(), 0, os.fstat(file.fileno()).st_size)
+        return decode_log_head(frame for _, frame in frames)
 
 
 def read_config_frame(path: Path) -> bytes:
@@ -332,13 +327,11 @@ def read_config_frame(path: Path) -> bytes:
 def _open(path: Path, head: LogHead) -> tuple[int, _Index]:
     """Open a log's file, mend its head, cut off what is not intact, and index the rest."""
     encoded_head = encode_log_head(head)
-    try:
+    with translate_os_errors("cannot open", path):
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-    except OSError as error:
-        raise storage_error("cannot open", path, error) from error
     with ExitStack() as undo:
         undo.callback(os.close, descriptor)
-        try:
+        with translate_os_errors("cannot read", path):
             if os.pread(descriptor, len(encoded_head), 0) != encoded_head:
                 _log.warning("the block log's head was damaged, and is restored")
                 os.pwrite(descriptor, encoded_head, 0)
@@ -346,8 +339,6 @@ def _open(path: Path, head: LogHead) -> tuple[int, _Index]:
             if index.end < os.fstat(descriptor).st_size:
                 _copy_rest_aside(path, index)
             os.ftruncate(descriptor, index.end)
-        except OSError as error:
-            raise storage_error("cannot read", path, error) from error
         undo.pop_all()
     return descriptor, index
 

@@ -20,7 +20,13 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from psyche_p2p.common.errors import StorageError, WireError
-from psyche_p2p.common.files import storage_error, sync_data, sync_folder, write_atomically
+from psyche_p2p.common.files import (
+    storage_error,
+    sync_data,
+    sync_folder,
+    translate_os_errors,
+    write_atomically,
+)
 from psyche_p2p.common.ids import Height, RunId
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus.effects import WalRecord
@@ -68,23 +74,18 @@ class FileWal:
         """Mark the WAL as complete: no missing record binds this peer any more."""
         if self.is_whole:
             return
-        try:
+        with translate_os_errors("cannot remove", self._incomplete_marker):
             self._incomplete_marker.unlink()
             sync_folder(self._incomplete_marker.parent)
-        except OSError as error:
-            raise storage_error("cannot remove", self._incomplete_marker, error) from error
 
     def append(self, record: WalRecord) -> None:
         """Append a record and fsync it."""
         body = encode_record(record)
-        try:
-            with self._path.open("r+b") as file:
-                file.seek(0, os.SEEK_END)
-                file.write(_frame(body))
-                file.flush()
-                os.fsync(file.fileno())
-        except OSError as error:
-            raise storage_error("cannot write", self._path, error) from error
+        with translate_os_errors("cannot write", self._path), self._path.open("r+b") as file:
+            file.seek(0, os.SEEK_END)
+            file.write(_frame(body))
+            file.flush()
+            os.fsync(file.fileno())
         if self._records is not None:
             self._records.append(record)
 
@@ -95,16 +96,16 @@ class FileWal:
         """
         data = self._read()
         records, end = self._parse(data)
-        try:
-            with self._path.open("r+b", buffering=0) as file:
-                file.truncate(end)  # also works on a full disk, a cause of torn writes
-                if records and not data.endswith(_END_MARK, 0, end):
-                    # The write was torn within the end mark. The body is whole, so it is kept.
-                    os.pwrite(file.fileno(), _END_MARK, end - len(_END_MARK))
-                # A killed process may have left its last record unsynced, and this one may send it.
-                sync_data(file.fileno())
-        except OSError as error:
-            raise storage_error("cannot write", self._path, error) from error
+        with (
+            translate_os_errors("cannot write", self._path),
+            self._path.open("r+b", buffering=0) as file,
+        ):
+            file.truncate(end)  # also works on a full disk, a cause of torn writes
+            if records and not data.endswith(_END_MARK, 0, end):
+                # The write was torn within the end mark. The body is whole, so it is kept.
+                os.pwrite(file.fileno(), _END_MARK, end - len(_END_MARK))
+            # A killed process may have left its last record unsynced, and this one may send it.
+            sync_data(file.fileno())
         self._records = records
         return list(records)
 
@@ -136,10 +137,8 @@ class FileWal:
         self._records = kept
 
     def _read(self) -> bytes:
-        try:
+        with translate_os_errors("cannot read", self._path):
             return self._path.read_bytes()
-        except OSError as error:
-            raise storage_error("cannot read", self._path, error) from error
 
     def _body_at(self, data: bytes, offset: int) -> bytes | None:
         """Return the record body at `offset`; None at the end of the file or at a torn write."""

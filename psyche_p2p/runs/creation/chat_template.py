@@ -11,7 +11,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from psyche_p2p.common.errors import DataError, ModelError
-from psyche_p2p.common.files import open_regular_file, storage_error
+from psyche_p2p.common.files import open_regular_file, translate_os_errors
 from psyche_p2p.common.text import make_printable, show_some
 from psyche_p2p.config.fields import MAX_TEMPLATE_CHARACTERS
 from psyche_p2p.data.prepare.encoders import ChatTemplate, find_answer_end, load_tokenizer
@@ -40,11 +40,11 @@ def find_chat_template(source: str) -> str:
     path = Path(source).expanduser()
     if path.is_file() or path.suffix in (".jinja", ".json"):
         name = TOKENIZER_SETTINGS if path.suffix == ".json" else TEMPLATE_FILE
-        try:
-            with open_regular_file(path) as file:
-                template = read_chat_template({name: file.read(MAX_SETTINGS_BYTES + 1)})
-        except OSError as error:
-            raise storage_error("cannot read the chat template", path, error) from error
+        with (
+            translate_os_errors("cannot read the chat template", path),
+            open_regular_file(path) as file,
+        ):
+            template = read_chat_template({name: file.read(MAX_SETTINGS_BYTES + 1)})
     else:
         folder = find_files(source, (TEMPLATE_FILE, TOKENIZER_SETTINGS))
         template = read_chat_template(read_tokenizer_files(folder))
