@@ -26,10 +26,11 @@ def report_bug(task: asyncio.Task[None]) -> None:
 
 
 def spawn(tasks: set[asyncio.Task[None]], work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-    """Start a task and keep it in `tasks` while it runs; asyncio holds only a weak reference."""
+    """Start a task whose failure is logged. `tasks` keeps it alive, which asyncio would not."""
     task = asyncio.create_task(work)
     tasks.add(task)
     task.add_done_callback(tasks.discard)
+    task.add_done_callback(report_bug)
     return task
 
 

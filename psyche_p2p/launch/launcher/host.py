@@ -25,7 +25,7 @@ from psyche_p2p.net.limits import CallLimiter, CallLimits
 from psyche_p2p.net.streams.host import PeerStream, StreamHost
 from psyche_p2p.net.streams.own_address import OwnAddress
 from psyche_p2p.net.streams.stream import ANSWER_TIMEOUT_S
-from psyche_p2p.net.tasks import Watchdog, cancel_all, report_bug, spawn
+from psyche_p2p.net.tasks import Watchdog, cancel_all, spawn
 
 CODE_LIFE_S = 7 * 86_400
 CODE_USES = 8
@@ -113,9 +113,9 @@ class Host:
         self._own = OwnAddress(streams, is_known=lambda _: False, is_seed=True)
         tasks: set[asyncio.Task[None]] = set()
         stack.push_async_callback(cancel_all, tasks)
-        spawn(tasks, streams.run([CONTROL, DATA])).add_done_callback(report_bug)
+        spawn(tasks, streams.run([CONTROL, DATA]))
         if reachability.maps_port:
-            spawn(tasks, self._map_port(self._own)).add_done_callback(report_bug)
+            spawn(tasks, self._map_port(self._own))
         else:
             self._print_code()
         return daemon

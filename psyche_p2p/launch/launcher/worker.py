@@ -22,7 +22,7 @@ from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.libp2p.ports import is_libp2p_at
 from psyche_p2p.net.streams.host import StreamHost
 from psyche_p2p.net.streams.stream import ANSWER_TIMEOUT_S, STREAM_ERRORS
-from psyche_p2p.net.tasks import Watchdog, cancel_all, report_bug, spawn
+from psyche_p2p.net.tasks import Watchdog, cancel_all, spawn
 
 _OUTBOUND_ONLY = (parse_multiaddr("/ip4/127.0.0.1/tcp/0"),)
 _DIAL_S = 3
@@ -70,7 +70,7 @@ class Worker:
         Raises:
             PsycheError: The host has refused this worker, or is gone before it joined.
         """
-        spawn(self._tasks, self._follow(code)).add_done_callback(report_bug)
+        spawn(self._tasks, self._follow(code))
         try:
             exit_code = await self._script.run(self._on_request)
             while self._must_restart and self._failure is None:
@@ -84,7 +84,7 @@ class Worker:
 
     def _on_request(self, request: bytes) -> None:
         if request == CONNECT:
-            spawn(self._tasks, self._supply_stream()).add_done_callback(report_bug)
+            spawn(self._tasks, self._supply_stream())
         elif request == RESTART:
             self._must_restart = True
             self._has_joined = False

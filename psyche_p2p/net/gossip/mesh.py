@@ -15,10 +15,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from typing import Any
 
 from psyche_p2p.common.clock import SYSTEM_ENTROPY, SystemClock
 from psyche_p2p.common.errors import Unavailable, WireCode, WireError
@@ -29,7 +28,7 @@ from psyche_p2p.net.limits import MIB, CallLimiter, CallLimits
 from psyche_p2p.net.streams.host import PeerStream
 from psyche_p2p.net.streams.paths import Paths
 from psyche_p2p.net.streams.stream import STREAM_ERRORS
-from psyche_p2p.net.tasks import cancel_all, report_bug, spawn
+from psyche_p2p.net.tasks import cancel_all, spawn
 from psyche_p2p.wire import FrameDecoder, decode, encode, encode_frame, max_encoded_bytes
 from psyche_p2p.wire.requests import GOSSIP_PROTOCOL, GossipFrame, Subscription
 
@@ -152,7 +151,7 @@ class StreamMesh:
 
     async def listen(self, on_message: OnMessage) -> None:
         self._meshes.open[self._run_id] = self
-        self._spawn(self._keep_subscribed())
+        spawn(self._tasks, self._keep_subscribed())
         try:
             while True:
                 frame = await self._arrivals.get()
@@ -178,7 +177,9 @@ class StreamMesh:
         subscriber = self._subscribers[stream.peer] = _Subscriber(frozenset(first.heard))
         subscriber.send(encode_frame(b""))  # an empty frame accepts the subscription
         self._subscribe(stream.peer, is_due=True)  # it has this mesh, so skip any backoff
-        halves = [self._spawn(work(stream, subscriber)) for work in (self._write, self._read_news)]
+        halves = [
+            spawn(self._tasks, work(stream, subscriber)) for work in (self._write, self._read_news)
+        ]
         try:
             await asyncio.wait(halves, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -234,13 +235,13 @@ class StreamMesh:
         source = self._sources.setdefault(peer, _Source())
         is_due = is_due or asyncio.get_running_loop().time() >= source.retry_at_s
         if is_due and (source.task is None or source.task.done()):
-            source.task = self._spawn(self._hear(peer, source))
+            source.task = spawn(self._tasks, self._hear(peer, source))
 
     async def _hear(self, peer: PeerId, source: _Source) -> None:
         """Subscribe at a peer and receive its frames, until the stream ends."""
         try:
             with closing(await self._host.open(peer, GOSSIP_PROTOCOL)) as stream:
-                telling = self._spawn(self._tell_heard(stream, source))
+                telling = spawn(self._tasks, self._tell_heard(stream, source))
                 try:
                     async for raw in self._read_frames(stream, GossipFrame):
                         if not source.is_accepted:  # the first frame is the empty acceptance
@@ -326,8 +327,3 @@ class StreamMesh:
             for frame in decoder.feed(data):
                 await self._meshes.pace(self._meshes.reading, stream, len(frame))
                 yield frame
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = spawn(self._tasks, work)
-        task.add_done_callback(report_bug)
-        return task

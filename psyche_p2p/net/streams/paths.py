@@ -14,11 +14,10 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 from weakref import WeakSet
 
 from typing_extensions import Self
@@ -35,7 +34,7 @@ from psyche_p2p.net.streams import hub as hubs
 from psyche_p2p.net.streams.host import PeerStream, StreamHost
 from psyche_p2p.net.streams.own_address import OwnAddress
 from psyche_p2p.net.streams.stream import STREAM_ERRORS, Handler, Stream
-from psyche_p2p.net.tasks import cancel_all, report_bug, spawn
+from psyche_p2p.net.tasks import cancel_all, spawn
 from psyche_p2p.wire.requests import GOSSIP_PROTOCOL, HubRequest, Introduction, Service
 
 TICK_S = 1.0
@@ -174,9 +173,11 @@ class Paths:
         self.hub.start()
         self.host.handle(hubs.INTRODUCE_PUNCH, self._on_punch, CallLimiter(hubs.PUNCH_LIMITS))
         self.host.handle(hubs.INTRODUCE_SPLICE, self._on_spliced, CallLimiter(_SPLICED_LIMITS))
-        self._spawn(self.host.run([*_SERVICES.values(), *hubs.HUB_PROTOCOLS, GOSSIP_PROTOCOL]))
-        self._spawn(self.own.run())
-        self._spawn(self._supervise())
+        spawn(
+            self._tasks, self.host.run([*_SERVICES.values(), *hubs.HUB_PROTOCOLS, GOSSIP_PROTOCOL])
+        )
+        spawn(self._tasks, self.own.run())
+        spawn(self._tasks, self._supervise())
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -314,22 +315,17 @@ class Paths:
         for callback in self.on_new_path:
             callback(peer)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = spawn(self._tasks, work)
-        task.add_done_callback(report_bug)
-        return task
-
     # Connecting
 
     def _attempt(self, peer: PeerId) -> asyncio.Task[None]:
         """Return the latest attempt to connect directly, starting a new one if that is due."""
         route = self._route(peer)
         if route.attempt is None or (route.attempt.done() and _now() >= route.retry_at_s):
-            route.attempt = self._spawn(self._dial_and_punch(peer, route))
+            route.attempt = spawn(self._tasks, self._dial_and_punch(peer, route))
         return route.attempt
 
     async def _dial_and_punch(self, peer: PeerId, route: _Route) -> None:
-        dialing = self._spawn(self._dial(peer))
+        dialing = spawn(self._tasks, self._dial(peer))
         await asyncio.wait([dialing], timeout=_DIAL_HEAD_START_S)
         if peer not in self.host.connections:
             with suppress(*STREAM_ERRORS):
@@ -469,7 +465,7 @@ class Paths:
         if route.pinging is None:  # newly connected
             self._notify(peer)
         if route.pinging is None or route.pinging.done():
-            route.pinging = self._spawn(self._ping(peer, route))
+            route.pinging = spawn(self._tasks, self._ping(peer, route))
         # Judge the connection that carries the pings. Bytes on a newer connection do not show that
         # an older one is alive, and libp2p would go on preferring the older one.
         address = route.pinged or address

@@ -16,7 +16,7 @@ from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.limits import CallLimits
-from psyche_p2p.net.tasks import Watchdog, cancel_all, report_bug, spawn
+from psyche_p2p.net.tasks import Watchdog, cancel_all, spawn
 from psyche_p2p.wire import decode, encode, encode_frame, max_encoded_bytes
 from psyche_p2p.wire.framing import read_frame
 from psyche_p2p.wire.requests import Service
@@ -153,7 +153,6 @@ class UnixListener:
     def _spawn(self, work: Coroutine[Any, Any, None], owned: socket.socket) -> None:
         task = spawn(self._tasks, work)
         task.add_done_callback(lambda _: owned.close())  # also if it is cancelled before it starts
-        task.add_done_callback(report_bug)
 
     async def _accept(self, listener: socket.socket) -> None:
         loop = asyncio.get_running_loop()
