@@ -27,7 +27,7 @@ from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.schedule import compute_gate_openness
 from psyche_p2p.model.nn.quantized import product_type
-from psyche_p2p.model.spec.tiers import GATE_SCALAR, tier_width
+from psyche_p2p.model.spec.tiers import tier_width
 
 
 def relu_squared(x: Tensor) -> Tensor:
@@ -182,17 +182,6 @@ def fold_gate(state: Mapping[str, Tensor], gate: SuffixGate | None) -> dict[str,
         if gate is not None and name.endswith(".down_proj.weight"):
             folded[name] = tensor.detach().clone()
             folded[name][:, gate.prefix_width :] *= gate.openness
-    return folded
-
-
-def fold_learned_gate(state: Mapping[str, Tensor], prefix_width: int) -> dict[str, Tensor]:
-    """Fold the learnable scalars into `down_proj`, and drop them."""
-    folded = dict(state)
-    scalars = [name for name in state if name.endswith(GATE_SCALAR)]
-    for name in scalars:
-        down = name.replace(GATE_SCALAR, "down_proj.weight")
-        folded[down] = state[down].detach().clone()
-        folded[down][:, prefix_width:] *= folded.pop(name).detach()
     return folded
 
 

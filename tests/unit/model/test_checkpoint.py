@@ -18,7 +18,7 @@ from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state, model_from_state
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import model_schema, schema_hash
-from psyche_p2p.model.spec.tiers import merge_prefix, slice_state, tier_width
+from psyche_p2p.model.spec.tiers import slice_state, tier_width
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from tests.support.model.configs import tiny_config
 from tests.unit.model.test_transformer import random_tokens, shaken_model
@@ -59,7 +59,12 @@ def test_universal_checkpoint_is_read_at_any_tier(tmp_path: Path, tier: int) -> 
 
 def test_merging_a_trained_slice_keeps_the_suffix(tmp_path: Path) -> None:
     full, trained = initial_state(CONFIG, 1), initial_state(CONFIG, 2)
-    merged = merge_prefix(full, slice_state(trained, 32))
+    tier = next(t for t in map(Tier, range(3)) if tier_width(CONFIG, t) == 32)
+    write_checkpoint(tmp_path / "full", CONFIG, full)
+    write_checkpoint(tmp_path / "part", CONFIG, slice_state(trained, 32), tier)
+    checkpoint = open_checkpoint(tmp_path / "full")
+    part = open_checkpoint(tmp_path / "part")
+    merged = {name: checkpoint.read_with_slice(name, part) for name in full}
     assert_same(slice_state(merged, 32), slice_state(trained, 32))
     gate = "model.layers.1.mlp.gate_proj.weight"
     down = "model.layers.1.mlp.down_proj.weight"
