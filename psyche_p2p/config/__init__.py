@@ -4,7 +4,6 @@ from psyche_p2p.config.canonical import canonical_bytes, decode_run_config, run_
 from psyche_p2p.config.load import load_run_config, parse_run_config, toml_lines
 from psyche_p2p.config.schema import (
     CheckpointConfig,
-    CommitteeConfig,
     DataConfig,
     DataPartConfig,
     DataPlace,
@@ -12,11 +11,9 @@ from psyche_p2p.config.schema import (
     LoRAConfig,
     MembersConfig,
     ModelConfig,
-    NetworkConfig,
     OptimizerConfig,
     PretrainedConfig,
     Quantization,
-    ResumeConfig,
     RoundsConfig,
     RunConfig,
     RunSection,
@@ -28,10 +25,8 @@ from psyche_p2p.config.schema import (
 __all__ = [
     "RunConfig",
     "RunSection",
-    "ResumeConfig",
     "MembersConfig",
     "RoundsConfig",
-    "CommitteeConfig",
     "ModelConfig",
     "PretrainedConfig",
     "LoRAConfig",
@@ -45,7 +40,6 @@ __all__ = [
     "SuffixGateConfig",
     "SynergyConfig",
     "CheckpointConfig",
-    "NetworkConfig",
     "load_run_config",
     "parse_run_config",
     "toml_lines",

@@ -23,8 +23,6 @@ from psyche_p2p.wire.messages import (
     DecidedBlock,
     Join,
     Kind,
-    OwnerAction,
-    OwnerOrder,
     PeerRecord,
     Phase,
     Proposal,
@@ -39,7 +37,6 @@ from psyche_p2p.wire.messages import (
     Vote,
     VoteSignature,
     VoteStep,
-    WarmupDone,
     Withdraw,
 )
 from psyche_p2p.wire.records import ClosedRound, OpenRound, Slot
@@ -68,9 +65,6 @@ __all__ = [
     "Capabilities",
     "Join",
     "Withdraw",
-    "WarmupDone",
-    "OwnerAction",
-    "OwnerOrder",
     "PeerRecord",
     "Block",
     "Proposal",

@@ -12,7 +12,6 @@ from pathlib import Path
 
 from psyche_p2p.common.errors import PsycheError, Unavailable, VersionError
 from psyche_p2p.common.ids import PeerId, RunId, Tier
-from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.net.bulk.auth import MemberTrust
@@ -32,7 +31,6 @@ _EXAMINED_AT_ONCE = 8
 
 These are bounded because anyone can list a run at no cost.
 """
-_log = get_logger(__name__)
 
 
 class Superseded(Unavailable):
