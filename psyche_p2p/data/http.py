@@ -27,7 +27,7 @@ from typing import Any
 from urllib.parse import quote, urljoin, urlsplit
 
 from psyche_p2p.common.errors import DataError, PsycheError, Unavailable
-from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.files import translate_os_errors
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.data.hosts import HostPolicy, HostRefused
 
@@ -215,7 +215,7 @@ class Mirrors:
         """Download or resume a whole file. It gets its name only once its hash is verified."""
         partial = path.with_name(f"{path.name}.partial")
         is_resumed = partial.exists() and partial.stat().st_size > 0
-        try:
+        with translate_os_errors("cannot store the download in", partial):
             path.parent.mkdir(exist_ok=True)
             with partial.open("ab") as file:
                 while (start := file.tell()) < size:
@@ -228,8 +228,6 @@ class Mirrors:
                 partial.replace(path)
                 return
             partial.unlink()
-        except OSError as error:
-            raise storage_error("cannot store the download in", partial, error) from error
         _log.warning("a downloaded file has the wrong hash", file=path.name)
         if not is_resumed:
             raise DataError(f"{path.name} does not have the hash that the run pins", _ASK_FOUNDER)

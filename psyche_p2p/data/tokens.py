@@ -31,7 +31,7 @@ import numpy as np
 import numpy.typing as npt
 
 from psyche_p2p.common.errors import DataError
-from psyche_p2p.common.files import map_file, storage_error, write_atomically
+from psyche_p2p.common.files import map_file, storage_error, translate_os_errors, write_atomically
 from psyche_p2p.common.text import is_printable
 from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.data.manifest import (
@@ -145,10 +145,8 @@ def open_token_file(
     path: Path, name: str, token_bytes: int, vocab_size: int, on_progress: Progress
 ) -> TokenFile:
     """Map a file, hash it, and validate its layout and that all tokens are below `vocab_size`."""
-    try:
+    with translate_os_errors("cannot read the token file", path):
         mapped = map_file(path)
-    except OSError as error:
-        raise storage_error("cannot read the token file", path, error) from error
     _require_whole_tokens(name, len(mapped), token_bytes)
     tokens = np.frombuffer(mapped, dtype=BIN_TYPES[token_bytes])
     digest = _check(name, tokens, vocab_size, on_progress)

@@ -28,7 +28,7 @@ import numpy as np
 
 from psyche_p2p.common.clock import Clock, SystemClock
 from psyche_p2p.common.errors import DataError, StorageError
-from psyche_p2p.common.files import storage_error, write_atomically
+from psyche_p2p.common.files import storage_error, translate_os_errors, write_atomically
 from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.data.load import choose_heldout_fraction
 from psyche_p2p.data.manifest import Manifest, ManifestEntry
@@ -326,13 +326,11 @@ def _remove(folder: Path, patterns: Sequence[str]) -> None:
 
     If the manifest is among the patterns, the Megatron export is removed too.
     """
-    try:
+    with translate_os_errors("cannot empty", folder):
         for path in [path for pattern in patterns for path in folder.glob(pattern)]:
             path.unlink()
         if MANIFEST in patterns and (folder / MEGATRON).exists():
             shutil.rmtree(folder / MEGATRON)
-    except OSError as error:
-        raise storage_error("cannot empty", folder, error) from error
 
 
 def _write_all(
@@ -673,11 +671,9 @@ def _require_intact(folder: Path, manifest: Manifest) -> None:
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
     """Lock a directory for this process; the kernel releases the lock if it dies."""
-    try:
+    with translate_os_errors("cannot create", folder):
         folder.mkdir(parents=True, exist_ok=True)
         descriptor = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
-    except OSError as error:
-        raise storage_error("cannot create", folder, error) from error
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         yield

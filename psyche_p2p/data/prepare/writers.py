@@ -17,7 +17,12 @@ from typing import BinaryIO, NamedTuple
 import numpy as np
 
 from psyche_p2p.common.errors import DataError
-from psyche_p2p.common.files import storage_error, sync_folder, write_atomically
+from psyche_p2p.common.files import (
+    storage_error,
+    sync_folder,
+    translate_os_errors,
+    write_atomically,
+)
 from psyche_p2p.data.manifest import BLOCKS_SUFFIX, BlockHasher, ManifestEntry, digest_of_blocks
 from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.data.prepare.first_fit import draw_order
@@ -48,14 +53,12 @@ class TokenFileWriter:
             return
         part = self._part_path()
         whole = self._whole_path()
-        try:
+        with translate_os_errors("cannot resume the file", part):
             if not part.exists() and whole.exists():  # renamed, but not yet checkpointed
                 whole.replace(part)
             self._file = part.open("r+b")
             self._rehash(self._file, part_bytes)
             self._file.truncate(part_bytes)
-        except OSError as error:
-            raise storage_error("cannot resume the file", part, error) from error
         self.part_bytes = part_bytes
 
     def write(self, data: bytes) -> None:
@@ -84,12 +87,10 @@ class TokenFileWriter:
         hashes = self._hasher.finish()
         whole = self._whole_path()
         write_atomically(whole.with_name(whole.name + BLOCKS_SUFFIX), hashes)
-        try:
+        with translate_os_errors("cannot write", whole):
             self._file.close()
             self._part_path().replace(whole)
             sync_folder(self._folder)
-        except OSError as error:
-            raise storage_error("cannot write", whole, error) from error
         self.entries.append(ManifestEntry(whole.name, self.part_bytes, digest_of_blocks(hashes)))
         self._file = None
         self._hasher = BlockHasher()
@@ -179,8 +180,8 @@ class ChatSpool:
 
     @contextmanager
     def _open(self) -> Iterator[BinaryIO]:
-        try:
-            with self._path.open("a+b") as file:
-                yield file
-        except OSError as error:
-            raise storage_error("cannot use the temporary file", self._path, error) from error
+        with (
+            translate_os_errors("cannot use the temporary file", self._path),
+            self._path.open("a+b") as file,
+        ):
+            yield file
