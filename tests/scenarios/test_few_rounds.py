@@ -18,7 +18,6 @@ from psyche_p2p.runs.creation.local_steps import MAX_LOCAL_STEPS
 from psyche_p2p.runs.creation.plan import count_rounds, count_steps
 from psyche_p2p.runs.creation.request import LENGTH_KEY, Choices, Dataset, Request
 from psyche_p2p.runs.resume import Continuation, continue_run, find_predecessor
-from tests.integration.cli.test_run_replanning import start
 from tests.support.model.chat_model import write_chat_model
 from tests.unit.runs.test_local_steps import GPU
 
@@ -90,7 +89,9 @@ def test_ctrl_c_names_the_lost_work_and_a_short_successor_keeps_eight_rounds(wor
 
     earlier = find_predecessor(None, founder.options.home)
     wish = Continuation(tokens=32 * STEP_TOKENS, out=world.folder / "next")
-    config = continue_run(earlier, wish).config
+    successor = continue_run(earlier, wish)
+    config = successor.config
     assert (config.optimizer.local_steps, config.round_tokens) == (4, 4 * STEP_TOKENS)
-    start(founder, world.folder / "next")
+    founder.options = successor.options
+    founder.start()
     assert world.until_exit(founder).rounds == config.resume.round + 8

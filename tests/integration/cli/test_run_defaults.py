@@ -22,7 +22,7 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.runs.creation import create as run_create
 from psyche_p2p.runs.creation import sample_length
 from psyche_p2p.runs.creation.lora_defaults import choose_method
-from psyche_p2p.runs.creation.plan import count_rounds
+from psyche_p2p.runs.creation.plan import count_rounds, count_steps
 from psyche_p2p.runs.creation.request import Choices, Dataset, Request
 from tests.integration.cli.test_run_from_data import create
 from tests.support.data.tokenizers_here import TEXT
@@ -161,15 +161,17 @@ def test_rows_that_are_read_to_choose_the_length_are_tokenized_once(
     assert given.config.data.manifest == plan.config.data.manifest
 
 
-def test_advised_local_steps_keep_the_steps_in_fewer_rounds(
+def test_gpu_gets_local_steps_and_the_named_option_turns_them_off(
     tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gpu = replace(MEASURED, is_on_cpu=False, sample_s=0.01)
     monkeypatch.setattr(run_create, "measure_model", lambda *_: gpu)
     plan = Plan(tmp_path, model, [SHORT] * 400, "--epochs 16")
-    (option,) = re.findall("once in 8 steps, pass (.*)", plan.output)
+    (option,) = re.findall(r"(--set \S+) turns them off", plan.output)
     advised = Plan(tmp_path / "again", model, [SHORT] * 400, f"--epochs 16 {option}")
-    assert count_rounds(advised.config) == plan.steps // 8
+    assert (plan.config.optimizer.name, advised.config.optimizer.name) == ("muloco", "adamw")
+    assert count_steps(plan.config) == count_rounds(advised.config)
+    assert plan.length == advised.length
     assert option not in advised.output
 
 

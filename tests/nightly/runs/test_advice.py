@@ -53,11 +53,6 @@ _TABLE = {
     "blind audits": Advice(
         f"{_FILE} --batch-size 64 --set optimizer.local_steps=64", "(--set .*) keeps", _ANOTHER
     ),
-    "growing rounds": Advice(
-        f"{_FILE} --tokens 100000000",
-        "(--set .*) prevents",
-        _ANOTHER,
-    ),
     "file without a base": Advice(f"{_TOKENS} --lora-rank 2", "give (--from)", r"!! \1 chat"),
     "file without a rank": Advice(
         f"{_TOKENS} --from chat --quantization nf4", "give (--lora-rank)", r"!! \1 2"

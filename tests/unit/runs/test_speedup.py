@@ -137,11 +137,10 @@ def advise(**choices: Any) -> str:
 def test_summary_says_when_a_second_machine_will_not_help_and_what_would() -> None:
     slow = advise(link_mbit=10)
     assert "a second machine will not help" in slow
-    for remedy in ("a bandwidth of 100 Mbit/s", "--batch-size 64 and --tokens", "--lora-rank 8"):
-        assert f" times with {remedy}" in slow
+    assert "each machine needs an uplink of about" in slow
     fast = advise(link_mbit=1000)
     assert "will not help" not in fast
-    assert " times with " not in fast
+    assert "uplink" not in fast
 
 
 @pytest.mark.slow
