@@ -52,7 +52,7 @@ def pin_files(config: HubConfig, hub: Mirrors) -> HubConfig:
         others = {item["rfilename"] for item in about["siblings"]} - {config.validation}
         names = [*sorted(n for n in others if fnmatchcase(n, config.train)), config.validation]
         files = [f"{name} {large[name]['size']} {large[name]['oid']}" for name in names]
-        return HubConfig(**config.model_dump() | {"revision": about["sha"], "files": files})
+        return HubConfig.model_validate(dict(config, revision=about["sha"], files=files))
     except DataError as error:
         raise DataError(error.cause, remedy) from error
     except KeyError as error:

@@ -30,6 +30,7 @@ from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.moe import measure_loads
 from psyche_p2p.model.nn.quantized import choose_nf4_backend
+from psyche_p2p.model.spec.tokenizer_files import bundled_files
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.optimizer import split_samples
 from psyche_p2p.training.audits.precision import PrecisionTest
@@ -115,6 +116,7 @@ class Trainer(Replicator):
             helper=state.helper,
             choice=state.choice,
             data_files=encode_manifest(state.samples.manifest).decode(),
+            lacks_tokenizer=bool(bundled_files(state.config.model)) and not state.tokenizer_files,
             heldout_count=state.samples.heldout_count,
             base="" if state.base is None else str(state.base.checkpoint.folder),
             base_stamps=state.base_stamps,
@@ -306,9 +308,8 @@ class Trainer(Replicator):
     def _make_batch(self, command: Train) -> RoundBatch:
         self.has_begun.set()  # the step asks for its batch once it has loaded the start weights
         batch = self._batches.make(command)
-        # Only now, so as not to slow this batch's own download. Whole files are fetched well beyond
-        # the given batch, so they need no prediction.
-        self._state.samples.prefetch(command.upcoming or command.batch)
+        if command.upcoming is not None:  # only now, so as not to slow this batch's own download
+            self._state.samples.prefetch(command.upcoming)
         self._milestones = _list_milestones(command, len(batch.samples), self.gradients.micro_batch)
         return batch
 

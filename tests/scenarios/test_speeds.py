@@ -57,7 +57,8 @@ def test_trainer_is_told_a_round_ahead_which_samples_to_download(
         steady = [(a, b) for a, b in pairwise(own) if a.local_steps == b.local_steps]
         assert len(steady) >= 3
         for earlier, later in steady:
-            if earlier.upcoming is None:
+            assert earlier.upcoming is not None
+            if earlier.upcoming == earlier.batch:
                 assert earlier.batch.size == earlier.local_steps, "a larger share is told"
             else:
                 assert earlier.upcoming.start <= later.batch.start

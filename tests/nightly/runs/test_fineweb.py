@@ -6,6 +6,7 @@ import json
 import lzma
 import re
 import shutil
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -29,7 +30,8 @@ from tests.support.readme import Machine, read_command, wait_for_line
 
 _GUIDE = "docs/how-to/community.md"
 _LENGTH = 128  # as in the rehearsal
-_ROWS = 48  # in each file: three rounds of the rehearsal, and more than `eval` scores elsewhere
+_ROWS = 48  # in a file: more than `eval` scores of other data
+_FIRST_TOKENS = 300_000  # the first file holds all that trainers count frequencies in
 
 
 @pytest.fixture
@@ -40,9 +42,10 @@ def hub(tmp_path: Path) -> Iterator[FineWebHub]:
         served.window_s = 1
         path = shutil.copy(find_files(GPT2, ["tokenizer.json"]) / "tokenizer.json", served.folder)
         text = lzma.decompress((ROOT / "psyche_p2p/data/speeches.txt.xz").read_bytes()).decode()
-        tokens = Tokenizer.from_file(path).encode(text[:400_000]).ids
+        tokens = Tokenizer.from_file(str(path)).encode(text[:400_000]).ids
         for number, part in enumerate(np.resize(tokens, (9, _ROWS * _LENGTH + 1))):
             write_tokens(served.folder / name_file(number), part)
+        write_tokens(served.folder / name_file(1), np.resize(tokens[10_000:], _FIRST_TOKENS))
         yield served
 
 
@@ -61,7 +64,7 @@ class Community:
     def do(self, line: str) -> str:
         return self.organizer.do(f"{line} {self._allow}")
 
-    def train(self, exit_code: int = 0) -> list[Tally]:
+    def train(self, *, spoils_file: bool = False) -> list[Tally]:
         """Run both peers until they exit, and compare their roots."""
         options = f"{self._allow} --yes --threads 1"
         with ExitStack() as stack:
@@ -70,8 +73,11 @@ class Community:
             code = wait_for_line(self.organizer, founder, r"psyche-peer join (psyche:\S{20,})")
             join = read_command("join", _GUIDE).replace("psyche:...", code)
             joiner = enter(self.volunteer.doing(f"{join} {options}"))
-            assert joiner.wait() == exit_code, self.volunteer.output.read_text()
-            assert founder.wait() == exit_code, self.organizer.output.read_text()
+            if spoils_file:
+                self._spoil_file(joiner)
+                joiner = enter(self.volunteer.doing(f"{join} {options}"))
+            assert joiner.wait() == 0, self.volunteer.output.read_text()
+            assert founder.wait() == 0, self.organizer.output.read_text()
             peers = [watch(0, self.organizer, "organizer"), watch(1, self.volunteer, "volunteer")]
             for peer in peers:
                 enter(closing(peer)).update()
@@ -79,6 +85,14 @@ class Community:
         assert tallies[0].roots.keys() & tallies[1].roots.keys()
         assert find_differences(tallies) == []
         return tallies
+
+    def _spoil_file(self, joiner: subprocess.Popen[bytes]) -> None:
+        """Change the volunteer's token file in the middle of the run, which must stop its peer."""
+        wait_for_line(self.volunteer, joiner, "(trained) rounds=1")
+        (path,) = self.volunteer.home.rglob(name_file(1))
+        write_tokens(path, np.zeros(_FIRST_TOKENS))
+        assert joiner.wait() == ExitCode.DATA
+        assert re.search(f"error: .*{path.name}' was changed", self.volunteer.output.read_text())
 
     def count_volunteers_vocabulary(self) -> int:
         (saved,) = self.volunteer.home.glob("volunteer/runs/*/model/tokenizer.json")
@@ -91,25 +105,16 @@ class Community:
         return float(loss), int(tokens)
 
 
-def test_the_rehearsal_ends_with_a_model_and_its_tokenizer(hub: FineWebHub) -> None:
+def test_the_rehearsal_ends_with_a_model_in_spite_of_a_changed_file(hub: FineWebHub) -> None:
     community = Community(hub)
-    community.do(f"{read_command('run create', _GUIDE)} --tokens {3 * 16 * _LENGTH}")
-    community.train()
+    community.do(f"{read_command('run create', _GUIDE)} --tokens {4 * 16 * _LENGTH}")
+    community.train(spoils_file=True)
+    assert " 0 convicted" in community.organizer.output.read_text()
     loss, tokens = community.evaluate()
     assert loss < 10.7
     assert tokens == _ROWS * _LENGTH
     assert hub.throttled
     assert community.count_volunteers_vocabulary() == 50257
-
-
-def test_a_changed_file_stops_the_peers_that_reach_it(hub: FineWebHub) -> None:
-    community = Community(hub)
-    community.do(read_command("run create", _GUIDE).replace("000001", "00000[12]"))
-    write_tokens(hub.folder / name_file(2), np.arange(_ROWS * _LENGTH + 1))
-    tallies = community.train(ExitCode.DATA)
-    for machine in (community.organizer, community.volunteer):
-        assert f"error: {name_file(2)} does not have the hash" in machine.output.read_text()
-    assert not any(tally.accepted.get(_ROWS // 16) for tally in tallies)
 
 
 def test_the_preset_at_its_real_size_trains_two_rounds_on_two_peers(hub: FineWebHub) -> None:

@@ -8,6 +8,7 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -21,6 +22,7 @@ from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder
 from psyche_p2p.data.prepare.preparation import Preparation, prepare
+from psyche_p2p.node.jobs.weights import Weights
 from psyche_p2p.training.ipc.messages import Evaluate
 from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.state import open_replica_state, open_training_state
@@ -162,26 +164,12 @@ def test_trainer_does_not_wait_for_the_samples_that_it_expected(
 
 
 @pytest.mark.slow
-def test_trainer_without_a_prediction_prefetches_beyond_its_own_batch(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("files", [[], [f"generation_config.json 2 {'0' * 64}"]])
+def test_joiner_computes_the_initial_weights_unless_a_tokenizer_comes_with_them(
+    tmp_path: Path, files: list[str]
 ) -> None:
-    state = open_training_state(make_setup(tmp_path, run_config({}), tier=2, micro_batch=4))
-    asked: list[BatchInterval] = []
-    monkeypatch.setattr(state.samples, "prefetch", asked.append)
-    Trainer(state, lambda _: None).train(make_train(0, 100, 104, BITS))
-    assert asked == [BatchInterval(100, 104)]
-
-
-@pytest.mark.slow
-def test_joiner_of_a_run_from_scratch_must_download_the_weights_with_its_tokenizer(
-    tmp_path: Path,
-) -> None:
-    def compute_root(config: RunConfig) -> str:
-        state = open_training_state(make_setup(tmp_path, config, tier=0, micro_batch=4))
-        return state.replica.compute_roots()[0][-1].hex()
-
-    root = compute_root(run_config({}))
-    pinned = with_changes(run_config({}), {"resume.param_root": root})
-    assert compute_root(pinned) == root
-    files = {"model.pretrained.files": [f"generation_config.json 2 {'0' * 64}"]}
-    assert compute_root(with_changes(pinned, files)) != root
+    config = with_changes(run_config({}), {"model.pretrained.files": files})
+    state = open_training_state(make_setup(tmp_path, config, tier=0, micro_batch=4))
+    ready = Trainer(state, lambda _: None).ready(0.0)
+    history = Mock(start_round=0, agreed_roots={0: ready.roots})
+    assert Weights(Mock(ready=ready), history, Mock()).keep_initial() == (not files)
