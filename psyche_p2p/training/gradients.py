@@ -63,6 +63,8 @@ class GradientAccumulator:
         """The round from which the full micro-batch size is tried again."""
         self._config = config
         self._model = model
+        self._parameters = dict(model.named_parameters())
+        """Listed once: walking the modules takes milliseconds, which a GPU's step would wait."""
         self.precision = precision or best_precision(model)
         self.compiles = compiles
         self._emit = emit
@@ -74,7 +76,7 @@ class GradientAccumulator:
 
     def read(self) -> Mapping[str, Tensor]:
         """Return the last gradients by parameter name; the caller may overwrite them."""
-        named = self._model.named_parameters()
+        named = self._parameters.items()
         return {name: parameter.grad for name, parameter in named if parameter.grad is not None}
 
     def compute(self, round_index: int, batch: Batch) -> float:
@@ -132,7 +134,8 @@ class GradientAccumulator:
         self._emit(Warned(f"torch.compile failed ({cause}): {remedy}"))
 
     def _accumulate(self, batch: Batch, *, is_warm_up: bool = False) -> dict[str, float]:
-        self._model.zero_grad(set_to_none=True)
+        for parameter in self._parameters.values():
+            parameter.grad = None
         try:
             with run_layers(
                 self._model,
