@@ -17,12 +17,9 @@ Role = Literal["trainer", "node", "daemon"]
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """A snapshot of one peer's processes; times are cumulative CPU seconds."""
+    """A snapshot of one peer's processes."""
 
     time_ms: int
-    node_s: float
-    daemon_s: float
-    trainer_s: float
     rss_bytes: int
     """RSS, open files and threads are those of the node process only."""
     files: int
@@ -71,17 +68,12 @@ def children(pid: int) -> dict[str, int]:
 def sample(pid: int) -> Sample | None:
     """Sample the peer whose node has this pid; return None if it has exited."""
     try:
-        seconds = {name: _cpu_s(child) for name, child in children(pid).items()}
-        node_s = _cpu_s(pid)
         status = (_PROC / f"{pid}/status").read_text()
         files = len(list((_PROC / f"{pid}/fd").iterdir()))
     except (OSError, ProcessLookupError):
         return None
     return Sample(
         time_ms=time.time_ns() // 1_000_000,
-        node_s=node_s,
-        daemon_s=seconds.get("daemon", 0.0),
-        trainer_s=seconds.get("trainer", 0.0),
         rss_bytes=_field(status, "VmRSS") * _KIB,
         files=files,
         threads=_field(status, "Threads"),

@@ -24,7 +24,7 @@ RANK = 16
 _HIDDEN_SIZE = 16
 _LENGTH = 16
 _HELDOUT_FRACTION = 0.0002
-"""A few samples. Evaluations are not paced, and the usual number would take the CPU 20 s."""
+"""A few samples. The first evaluation is real, and the usual number would take the CPU 20 s."""
 _END = "<|endoftext|>"
 _LOOPBACK_MBIT = 100_000.0
 

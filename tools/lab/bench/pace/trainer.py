@@ -13,7 +13,10 @@ if __name__ == "__main__":
     gc.disable()  # while torch is imported, as in the shipped trainer
 
 import sys
+import time
 import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
@@ -21,7 +24,6 @@ import torch
 from torch import Tensor
 
 from lab.bench.pace.workloads import MUON_STEP_S, WORKLOADS
-from lab.trainer.pacing import pace
 from lab.trainer.patch import Wrapper, wrap
 from psyche_p2p.objectives import gradients
 from psyche_p2p.objectives.objective import LOSS, Batch, Policy, Terms
@@ -29,6 +31,27 @@ from psyche_p2p.optim.muloco import MATRIX_SIZE
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.training.__main__ import run_trainer
+from psyche_p2p.training.batches import BatchMaker
+
+_FORWARD_SHARE = 1 / 3
+
+
+class _Gpu:
+    """Delays that add up to their stated times: each makes up for what the last one overran."""
+
+    def __init__(self) -> None:
+        self._overrun_s = 0.0
+
+    @contextmanager
+    def take(self, seconds: float) -> Iterator[None]:
+        """Make a block, whose own work belongs to the simulation, take so long."""
+        due_s = time.monotonic() + seconds - self._overrun_s
+        yield
+        time.sleep(max(0.0, due_s - time.monotonic()))
+        self._overrun_s = time.monotonic() - due_s
+
+
+_GPU = _Gpu()
 
 
 @cache
@@ -49,11 +72,12 @@ def _add_scales(part: Batch, policy: Policy, share: float) -> None:
 
 
 def _descend(_: Wrapper, working: WorkingCopy, scales: Tensors, *_rest: Any, **_named: Any) -> None:
-    with pace(MUON_STEP_S):
+    with _GPU.take(MUON_STEP_S):
         for name, scale in scales.items():
             working._sums[name] = working._sums.get(name, 0) + MATRIX_SIZE * scale
 
 
+@_GPU.take(0.0)  # on a GPU, writing the update is part of the steps
 def _expand(_: Wrapper, working: WorkingCopy, update: Tensors) -> Tensors:
     (carrier,) = update.values()
     scales = carrier.flatten().tolist()
@@ -67,11 +91,21 @@ def install(sample_s: float) -> None:
     """Replace the passes and the local steps of this process, including those of audits."""
 
     def backpropagate(_: Wrapper, part: Batch, policy: Policy, _dtype: Any, tokens: int) -> Terms:
-        with pace(sample_s * len(part)):
+        with _GPU.take(sample_s * len(part)):
             share = part.count() / tokens
             _add_scales(part, policy, share)
         return {LOSS: torch.tensor(share)}
 
+    losses: dict[int, Any] = {}
+
+    def evaluate(original: Wrapper, maker: BatchMaker, samples_bt: Tensor, *rest: Any) -> Any:
+        count = len(samples_bt)
+        if count not in losses:
+            losses[count] = original(maker, samples_bt, *rest)
+        with _GPU.take(_FORWARD_SHARE * sample_s * count):
+            return losses[count]
+
+    wrap(BatchMaker, "evaluate", evaluate)
     wrap(gradients, "backpropagate", backpropagate)
     wrap(WorkingCopy, "descend", _descend)
     wrap(WorkingCopy, "complete", _expand)
