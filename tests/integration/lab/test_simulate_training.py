@@ -8,11 +8,13 @@ from dataclasses import replace
 import pytest
 import torch
 from click.testing import CliRunner
+from lab.bench.recipe.rounds import PlannedRounds
 from lab.bench.speedup.contest import make_config
 from lab.bench.training.synergy import FULL, HALVES, HELPERS, SLICES, Experiment
 from lab.simulate_training import Setting, Simulation, simulate_training
 from lab.text import DICTIONARY, make_samples
 
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config.load import with_changes
 from tests.support.model.configs import tiny_config
 
@@ -90,3 +92,14 @@ def test_with_overlap_a_lone_trainer_looks_ahead_to_the_exact_weights() -> None:
         return Simulation(Setting(config, samples, (4,))).run().output_weight
 
     assert torch.equal(train(overlap=True), train(overlap=False))
+
+
+def test_planned_rounds_train_the_whole_budget_in_the_ratio_of_the_speeds() -> None:
+    config = make_config(tiny_config(vocab_size=64), 8, 16, 0, {})
+    changes = {"rounds.global_batch_size": 32, "run.total_tokens": 72 * config.data.sequence_length}
+    config = with_changes(config, changes)
+    samples = make_samples(torch.arange(1000) % 17, config.data)
+    setting = PlannedRounds(config, samples, (3, 1))
+    batches = [batch for index in range(setting.rounds) for batch in setting.load_batches(index)]
+    assert [len(batch) for batch in batches] == [24, 8, 24, 8, 6, 2]
+    assert torch.cat(batches).tolist() == samples.train_samples(BatchInterval(0, 72)).tolist()

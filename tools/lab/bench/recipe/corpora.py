@@ -55,7 +55,7 @@ class Row(NamedTuple):
 @cache
 def open_corpus(folder: Path, *, has_classes: bool) -> tuple[list[Row], ReducedPythia]:
     """Return the definitions or else the chats, and their model. `folder` caches the files."""
-    texts = _read_definitions() if has_classes else _read_chats(folder)
+    texts = read_definitions() if has_classes else _read_chats(folder)
     path = folder / ("pythia-definitions" if has_classes else "pythia-chats")
     if not path.exists():
         unfinished = path.with_suffix(".partial")
@@ -98,7 +98,7 @@ def draw_rows(task: Task, corpus: list[Row], seed: int) -> tuple[list[Row], list
     return training, rows[: task.unseen_rows]
 
 
-def _read_definitions() -> list[tuple[str, str]]:
+def read_definitions() -> list[tuple[str, str]]:
     """Return the first words of definitions in GCIDE, each with the subject that labels it."""
     text = read_dictionary().replace('["o]', "o")  # the dictionary spells "Zool." with a diaeresis
     labels = {}

@@ -28,7 +28,7 @@ _VOCABULARY = 1024
 _ADAPTED_LAYERS = 2
 _END_ID = 0
 """The token that ends a reply, and that pads."""
-_TEMPLATE = (
+TEMPLATE = (
     "{% for m in messages %}"
     "{{ m.content + (eos_token if m.role == 'assistant' else '\\n') }}"
     "{% endfor %}"
@@ -51,7 +51,7 @@ def write_reduced_model(texts: Iterable[str], out: Path) -> None:
     pieces.pre_tokenizer = splitter
     pieces.decoder = decoders.ByteLevel()
     tokenizer = PreTrainedTokenizerFast(
-        tokenizer_object=pieces, eos_token=end, pad_token=end, chat_template=_TEMPLATE
+        tokenizer_object=pieces, eos_token=end, pad_token=end, chat_template=TEMPLATE
     )
 
     model = AutoModelForCausalLM.from_pretrained(_MODEL, dtype=torch.float32, use_cache=False)

@@ -1,27 +1,30 @@
 """Compare the quality of the default fine-tuning with TRL's SFTTrainer and DPOTrainer.
 
 Both sides train a reduced Pythia-14M for two epochs, and are scored on the same 1,000 unseen rows.
-psyche-p2p plans and packs as `run create` does, and trains in this process. TRL gets the best of
-three learning rates on --seed. The sides are then compared on the next three seeds.
+psyche-p2p gets the plan that `run create` makes for a GPU, and trains it in this process, as one
+machine and as two. TRL gets the best of three learning rates on --seed. The sides are then compared
+on the next three seeds.
 
 \b
   json-5000    name a definition's subject as JSON    at most 5 points behind TRL
   sorted-2000  the same, with the rows sorted         at most 5 points
   dpo-2000     prefer the right subject               at most 5 points
   chats-2000   short chats                            at most 0.05 nats
-  json-500     a small dataset                        no bound
-  mixed-500    short and long chats                   no bound
+  json-500     a small dataset                        at most 5 points
+  mixed-500    short and long chats                   at most 0.05 nats
   full-1000    full fine-tuning, on one seed          no worse than the previous plan
   text-2000    plain text, on one seed                no worse than the previous plan
-  muloco       sorted-2000 with muloco, on one seed   no bound
+  smollm2      local steps on SmolLM2-135M            at most 2 points and 0.02 nats behind AdamW
+  machines     local steps on up to four machines     the same, on sorted-2000
+  dpo-greedy   greedy replies after SFT and DPO       no worse than at the other learning rate
 
-All parts together take about 40 CPU minutes. The definitions come from Debian's package dict-gcide.
+All parts together take about 100 CPU minutes, of which smollm2 takes 40. The definitions come from
+Debian's package dict-gcide.
 --quick takes 100 rows, one learning rate and one seed, and has no bounds.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -47,23 +50,28 @@ from psyche_p2p.runs.creation.request import BATCH_KEY, LENGTH_KEY, RATE_KEY
 
 _MAX_POINTS = 5.0
 _MAX_NATS = 0.05
+_MAX_LOCAL_POINTS = 2.0
+_MAX_LOCAL_NATS = 0.02
+"""How far local steps may be behind AdamW."""
 _SFT_RATES = (1e-3, 5e-4, 2e-3)
 """The default learning rate of psyche-p2p, half of it, and twice as much."""
 _DPO_RATES = (1e-4, 5e-5, 2e-4)
 _SEEDS = 3
 _QUICK_ROWS = 100
+_QUICK_TOKENS = 1024
 
+_ONE_AND_TWO = (Ours(), Ours("two-machines", speeds=(1, 1)))
 _SORTED = Task("sorted-2000", Data.SORTED_JSON, 2000)
 _AGAINST_TRL = {
     Task("json-5000", Data.JSON, 5000): _MAX_POINTS,
     _SORTED: _MAX_POINTS,
     Task("dpo-2000", Data.PAIRS, 2000): _MAX_POINTS,
     Task("chats-2000", Data.CHATS, 2000): _MAX_NATS,
-    Task("json-500", Data.JSON, 500): math.inf,
-    Task("mixed-500", Data.MIXED_CHATS, 500): math.inf,
+    Task("json-500", Data.JSON, 500): _MAX_POINTS,
+    Task("mixed-500", Data.MIXED_CHATS, 500): _MAX_NATS,
 }
 """For each task, how far psyche-p2p may be behind."""
-_SHORTFALLS = {"dpo-2000": Shortfall(5.17)}
+_SHORTFALLS = {"dpo-2000.default.gap": Shortfall(5.17)}
 """`DPOTrainer` is best at twice our learning rate (docs/benchmarks/recipe.md)."""
 _AGAINST_PREVIOUS = {
     Task("full-1000", Data.CHATS, 1000, is_full=True): (
@@ -80,70 +88,116 @@ _AGAINST_PREVIOUS = {
     ),
 }
 """For each task, the present plan, and a baseline with larger steps."""
+_AGAINST_ADAMW = {
+    # 256 steps of four samples with two rows each: the shortest run that gets local steps.
+    "smollm2": (
+        Task("smollm2", Data.WORDS, 1100, tokens=256 * 4 * 16),
+        (Ours(settings={LENGTH_KEY: 16}),),
+    ),
+    "machines": (
+        _SORTED,
+        (
+            *_ONE_AND_TWO,
+            Ours("four-machines", speeds=(1, 1, 1, 1)),
+            # The slowest machine has fewer samples than the round has local steps.
+            Ours("unequal-machines", speeds=(6, 3, 1)),
+        ),
+    ),
+}
+"""For each part, a task and the sides that take local steps. The first is a single machine."""
+_GREEDY = Task("dpo-greedy", Data.PAIRS, 2000, sft_rows=500)
+_OTHER_DPO_RATE = Ours("rate-0.0002", {RATE_KEY: 2e-4})
 _TASKS = {task.name: task for task in (*_AGAINST_TRL, *_AGAINST_PREVIOUS)}
-PARTS = (*_TASKS, "muloco")
+PARTS = (*_TASKS, *_AGAINST_ADAMW, _GREEDY.name)
 
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The choice of the trainings, and the figures that follow from their scores."""
+    """The choice of the trainings, and the figures that follow from their results."""
 
-    score: Callable[[Task, Side, int], float]
-    """Trains with a seed, and returns an accuracy in percent, or else a loss."""
+    train: Callable[[Task, Side, int], Result]
+    """Trains with a seed. The result's `score` is an accuracy in percent, or else a loss."""
     tuning_seed: int
     is_quick: bool = False
 
     def measure(self, part: str) -> Iterator[Figure]:
-        if part == "muloco":
-            return self._compare_muloco()
+        for figure in self._compare(part):
+            name = f"{part}.{figure.name}"
+            if self.is_quick:
+                yield Figure(name, figure.value, figure.unit)
+            else:
+                yield replace(figure, name=name, known=_SHORTFALLS.get(name))
+
+    def _compare(self, part: str) -> Iterator[Figure]:
+        if part == _GREEDY.name:
+            return self._compare_greedy_replies()
+        if part in _AGAINST_ADAMW:
+            return self._compare_with_adamw(*_AGAINST_ADAMW[part])
         task = _TASKS[part]
         if task in _AGAINST_TRL:
             return self._compare_with_trl(task)
         return self._compare_with_previous(task)
 
-    def _compare_with_trl(self, task: Task) -> Iterator[Figure]:
-        tuned = self._tune(task)
+    def _average(self, task: Task, side: Side) -> Result:
+        """Return the mean result of the seeds that were not used for tuning."""
         first = self.tuning_seed + 1
         seeds = range(first, first + (1 if self.is_quick else _SEEDS))
-        ours = fmean(self.score(task, Ours(), seed) for seed in seeds)
-        theirs = fmean(self.score(task, tuned, seed) for seed in seeds)
-        yield from self._judge(task, ours, theirs, tuned.name, _AGAINST_TRL[task])
+        results = [self.train(task, side, seed) for seed in seeds]
+        return {key: fmean(result[key] for result in results) for key in results[0]}
+
+    def _compare_with_trl(self, task: Task) -> Iterator[Figure]:
+        tuned = self._tune(task)
+        theirs = self._average(task, tuned)["score"]
+        yield Figure(tuned.name, theirs, task.data.unit)
+        for side in _ONE_AND_TWO:
+            ours = self._average(task, side)["score"]
+            yield from _judge(task, side, ours, theirs, _AGAINST_TRL[task])
 
     def _tune(self, task: Task) -> TRL:
         rates = _DPO_RATES if task.data is Data.PAIRS else _SFT_RATES
         if self.is_quick:
             return TRL(rates[0])
-        scores = {TRL(rate): self.score(task, TRL(rate), self.tuning_seed) for rate in rates}
+        scores = {
+            side: self.train(task, side, self.tuning_seed)["score"] for side in map(TRL, rates)
+        }
         ascending = sorted(scores, key=scores.__getitem__)
         return ascending[-1] if task.data.has_classes else ascending[0]
 
     def _compare_with_previous(self, task: Task) -> Iterator[Figure]:
         seed = self.tuning_seed + 1
-        present, previous = (self.score(task, side, seed) for side in _AGAINST_PREVIOUS[task])
-        yield from self._judge(task, present, previous, "previous", max_gap=0.0)
+        present, previous = _AGAINST_PREVIOUS[task]
+        ours = self.train(task, present, seed)["score"]
+        theirs = self.train(task, previous, seed)["score"]
+        yield Figure(previous.name, theirs, task.data.unit)
+        yield from _judge(task, present, ours, theirs, max_gap=0.0)
 
-    def _compare_muloco(self) -> Iterator[Figure]:
-        settings = {"optimizer.name": "muloco"}
-        sides = (
-            Ours(),
-            Ours("muloco", settings),
-            Ours("muloco-two-machines", settings, machines=2),
-        )
+    def _compare_with_adamw(self, task: Task, sides: tuple[Ours, ...]) -> Iterator[Figure]:
+        adamw = Ours("adamw", {**sides[0].settings, "optimizer.name": "adamw"})
+        theirs = self._average(task, adamw)
+        yield Figure(adamw.name, theirs["score"], task.data.unit)
         for side in sides:
-            yield Figure(f"optimizer.{side.name}", self.score(_SORTED, side, self.tuning_seed), "%")
+            ours = self._average(task, side)
+            # A plan without local steps would compare AdamW with itself.
+            yield Figure(f"{side.name}.local-steps", ours["local_steps"], least=2)
+            yield from _judge(task, side, ours["score"], theirs["score"], _MAX_LOCAL_POINTS)
+            loss_gap = ours["loss"] - theirs["loss"]
+            yield Figure(f"{side.name}.loss-gap", loss_gap, "nats", most=_MAX_LOCAL_NATS)
 
-    def _judge(
-        self, task: Task, ours: float, theirs: float, baseline: str, max_gap: float
-    ) -> Iterator[Figure]:
-        """Yield both scores, and the gap, which is positive if the default plan is worse."""
-        yield Figure(f"{task.name}.default", ours, task.data.unit)
-        yield Figure(f"{task.name}.{baseline}", theirs, task.data.unit)
-        most = math.inf if self.is_quick else max_gap
-        known = None if self.is_quick else _SHORTFALLS.get(task.name)
-        if task.data.has_classes:
-            yield Figure(f"{task.name}.gap", theirs - ours, "points", most=most, known=known)
-        else:
-            yield Figure(f"{task.name}.gap", ours - theirs, "nats", most=most, known=known)
+    def _compare_greedy_replies(self) -> Iterator[Figure]:
+        """Check DPO's learning rate by the replies, which can get worse as the ranking improves."""
+        ours = self._average(_GREEDY, Ours())["greedy"]
+        theirs = self._average(_GREEDY, _OTHER_DPO_RATE)["greedy"]
+        yield Figure(_OTHER_DPO_RATE.name, theirs, "%")
+        yield from _judge(_GREEDY, Ours(), ours, theirs, max_gap=0.0)
+
+
+def _judge(task: Task, side: Ours, ours: float, theirs: float, max_gap: float) -> Iterator[Figure]:
+    """Yield a side's score, and its gap, which is positive if the baseline is better."""
+    yield Figure(side.name, ours, task.data.unit)
+    if task.data.has_classes:
+        yield Figure(f"{side.name}.gap", theirs - ours, "points", most=max_gap)
+    else:
+        yield Figure(f"{side.name}.gap", ours - theirs, "nats", most=max_gap)
 
 
 def name_training(task: Task, side: Side, seed: int) -> str:
@@ -164,18 +218,22 @@ def _train(task: Task, side: Side, seed: int, folder: Path) -> Result:
 def bench(only: tuple[str, ...], seed: int, keep: Path | None, **flags: bool) -> ExitCode:
     with bench_folder(keep) as folder:
 
-        def score(task: Task, side: Side, seed: int) -> float:
+        def train(task: Task, side: Side, seed: int) -> Result:
             if flags["quick"]:
                 task = replace(
-                    task, name=f"quick-{task.name}", rows=_QUICK_ROWS, unseen_rows=_QUICK_ROWS
+                    task,
+                    name=f"quick-{task.name}",
+                    rows=_QUICK_ROWS,
+                    unseen_rows=_QUICK_ROWS,
+                    tokens=_QUICK_TOKENS if task.tokens else None,
                 )
             name = name_training(task, side, seed)
             result = remember(folder, name, partial(_train, task, side, seed, folder.absolute()))
-            value = result.pop("score")
             if flags["as_json"]:
-                report(f"recipe.{name}", value, task.data.unit, **result)
-            return value
+                details = {key: value for key, value in result.items() if key != "score"}
+                report(f"recipe.{name}", result["score"], task.data.unit, **details)
+            return result
 
-        comparison = Comparison(score, seed, is_quick=flags["quick"])
+        comparison = Comparison(train, seed, is_quick=flags["quick"])
         figures = (figure for part in only or PARTS for figure in comparison.measure(part))
         return print_figures("recipe", figures, flags["as_json"], flags["check"])

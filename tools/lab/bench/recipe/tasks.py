@@ -19,6 +19,8 @@ class Data(Enum):
     """The same, with the file sorted by subject."""
     PAIRS = auto()
     """The same, with a wrong subject as the rejected reply."""
+    WORDS = auto()
+    """A shorter definition, and its subject as one word. These rows train SmolLM2, not Pythia."""
     CHATS = auto()
     MIXED_CHATS = auto()
     """Short chats, and too many long ones to truncate."""
@@ -26,7 +28,7 @@ class Data(Enum):
 
     @property
     def has_classes(self) -> bool:
-        return self in (Data.JSON, Data.SORTED_JSON, Data.PAIRS)
+        return self in (Data.JSON, Data.SORTED_JSON, Data.PAIRS, Data.WORDS)
 
     @property
     def unit(self) -> str:
@@ -44,6 +46,10 @@ class Task:
     is_full: bool = False
     """True for full fine-tuning instead of LoRA."""
     unseen_rows: int = 1000
+    tokens: int | None = None
+    """The budget of psyche-p2p, in place of `EPOCHS`."""
+    sft_rows: int = 0
+    """Before DPO, the base model is fine-tuned on the chosen replies of so many pairs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +70,8 @@ class Ours:
     name: str = "default"
     settings: Mapping[str, Any] = field(default_factory=dict)
     """Configuration keys that replace the planned values, as with `run create --set`."""
-    machines: int = 1
+    speeds: tuple[int, ...] = (1,)
+    """The relative speeds of the machines that train. The plan is made without knowing them."""
 
 
 Side = TRL | Ours

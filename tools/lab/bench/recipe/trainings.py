@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import sys
 import time
-from contextlib import redirect_stdout
+from contextlib import AbstractContextManager, nullcontext, redirect_stdout
 from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory
@@ -22,22 +22,46 @@ import torch.nn.functional as F
 from datasets import Dataset
 from peft import LoraConfig, get_peft_model
 from torch.nn.utils.rnn import pad_sequence
-from transformers import AutoModelForCausalLM, set_seed
+from transformers import AutoModelForCausalLM, AutoTokenizer, set_seed
 from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 
 from lab.bench.figures import Result
 from lab.bench.recipe.corpora import Row, draw_rows, open_corpus
+from lab.bench.recipe.rounds import PlannedRounds
+from lab.bench.recipe.smollm import open_smollm
 from lab.bench.recipe.tasks import EPOCHS, TRL, Data, Ours, Side, Task
-from lab.simulate_training import Setting, Simulation
+from lab.simulate_training import Simulation
 from psyche_p2p import create_run
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.hf_names import with_hf_names
 from psyche_p2p.node.options import TOKENS_FOLDER
 from psyche_p2p.runs.creation.lora_defaults import DEFAULT_RANK
+from psyche_p2p.runs.creation.measure import Measurement
+from psyche_p2p.runs.creation.plan import count_steps
 
 _ALPHA = 2 * DEFAULT_RANK
 _EVALUATION_BATCH = 32
+_SFT_RATE = 1e-3
+_FIRST_BITS = 4
+"""A real run begins with so many bits per value, and takes fewer only on a slow connection."""
+_GPU = Measurement(
+    device="a simulated GPU",
+    is_on_cpu=False,
+    load_s=5.0,
+    sample_s=0.01,
+    step_s=0.005,
+    encode_s=0.03,
+    store_s=0.025,
+    apply_s=0.085,
+    receive_s=0.05,
+    evaluate_s=0.003,
+    save_s=0.1,
+)
+"""What the planner is told in place of this CPU's times: steps of about 50 ms, beside the host's
+work on an adapter of 5.6M parameters. Such short steps get the most local steps.
+"""
 
 
 class _Trial(NamedTuple):
@@ -63,22 +87,29 @@ def train_and_evaluate(task: Task, side: Side, seed: int, folder: Path) -> Resul
     """Return one training's `score` on unseen rows, and its plan. `folder` caches the models."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # Pythia's sharp softmaxes yield many, and they are slow
-    corpus, pythia = open_corpus(folder, has_classes=task.data.has_classes)
-    base = pythia.whole if task.is_full else pythia.top
+    trunk: AbstractContextManager[None] = nullcontext()
+    if task.data is Data.WORDS:
+        corpus, base = open_smollm(folder)
+    else:
+        corpus, pythia = open_corpus(folder, has_classes=task.data.has_classes)
+        base = pythia.whole if task.is_full else pythia.top
+        trunk = pythia.attach_trunk()
     rows, unseen = draw_rows(task, corpus, seed)
     began_s = time.process_time()
     # TRL prints its logs, and stdout is for the figures.
-    with TemporaryDirectory(dir=folder) as work, redirect_stdout(sys.stderr), pythia.attach_trunk():
+    with TemporaryDirectory(dir=folder) as work, redirect_stdout(sys.stderr), trunk:
         trial = _Trial(task, base, rows, seed, Path(work))
+        if task.sft_rows:
+            trial = trial._replace(base=_fine_tune_base(trial))
         model, plan = _train_trl(trial, side) if isinstance(side, TRL) else _train_ours(trial, side)
-        scores = _evaluate(model.eval(), pythia.tokenizer, task.data, unseen)
+        scores = _evaluate(model.eval(), AutoTokenizer.from_pretrained(base), task.data, unseen)
     rounded = {name: round(value, 4) for name, value in scores.items()}
     return rounded | plan | {"cpu_s": round(time.process_time() - began_s, 1)}
 
 
 def _load_model(trial: _Trial) -> Any:
     set_seed(trial.seed)
-    model = AutoModelForCausalLM.from_pretrained(trial.base)
+    model = AutoModelForCausalLM.from_pretrained(trial.base, dtype=torch.float32)
     if trial.task.is_full:
         return model
     adapters = LoraConfig(
@@ -88,6 +119,17 @@ def _load_model(trial: _Trial) -> Any:
         task_type="CAUSAL_LM",
     )
     return get_peft_model(model, adapters)
+
+
+def _fine_tune_base(trial: _Trial) -> Path:
+    """Write a base model that can already give the replies, as DPO's usually can."""
+    rows = [Row(row.prompt, row.reply) for row in trial.rows[: trial.task.sft_rows]]
+    supervised = trial._replace(task=Task("sft", Data.JSON, len(rows)), rows=rows)
+    model, _ = _train_trl(supervised, TRL(_SFT_RATE))
+    base = trial.work / "base"
+    model.merge_and_unload().save_pretrained(base)
+    AutoTokenizer.from_pretrained(trial.base).save_pretrained(base)
+    return base
 
 
 def _train_trl(trial: _Trial, side: TRL) -> tuple[Any, Result]:
@@ -123,26 +165,36 @@ def _train_ours(trial: _Trial, side: Ours) -> tuple[Any, Result]:
     out = trial.work / "run"
     settings = {"run.seed": trial.seed, "data.shuffle_seed": trial.seed, **side.settings}
     is_full = trial.task.is_full
-    # `run create` refuses LoRA for Pythia only because peft could not load the tensors' names.
-    with patch("psyche_p2p.runs.creation.lora_defaults.supports_lora", return_value=True):
+    tokens = trial.task.tokens
+    with (
+        # `run create` refuses LoRA for Pythia only because peft could not load the tensors' names.
+        patch("psyche_p2p.runs.creation.lora_defaults.supports_lora", return_value=True),
+        patch("psyche_p2p.runs.creation.create.measure_model", return_value=_GPU),
+    ):
         config = create_run(
-            out, model=trial.base, data=data, epochs=EPOCHS, full=is_full, settings=settings
+            out,
+            model=trial.base,
+            data=data,
+            epochs=None if tokens else EPOCHS,
+            tokens=tokens,
+            full=is_full,
+            settings=settings,
         ).created.config
-        batch = config.rounds.global_batch_size
-        setting = Setting(
-            config,
-            load_samples(config, out / TOKENS_FOLDER),
-            batches=tuple((batch + index) // side.machines for index in range(side.machines)),
-            pretrained=open_checkpoint(trial.base).read_state(),
-        )
-        trained = dict(Simulation(setting).run().named_parameters())
+    setting = PlannedRounds(
+        with_changes(config, {"optimizer.bits": config.optimizer.bits or _FIRST_BITS}),
+        load_samples(config, out / TOKENS_FOLDER),
+        batches=side.speeds,
+        pretrained=open_checkpoint(trial.base).read_state(),
+    )
+    trained = dict(Simulation(setting).run().named_parameters())
     assert is_full or config.model.lora.alpha == _ALPHA, "both sides scale their adapters alike"
     model = _load_model(trial)
     _copy_weights(with_hf_names(trained, model.config.to_dict()), model)
     return model, {
-        "steps": setting.rounds * config.optimizer.steps_per_round,
+        "steps": count_steps(config),
+        "local_steps": config.optimizer.steps_per_round,
         "learning_rate": config.schedule.learning_rate,
-        "batch_size": batch,
+        "batch_size": config.rounds.global_batch_size,
         "sequence_length": config.data.sequence_length,
     }
 
@@ -165,8 +217,9 @@ def _evaluate(model: Any, tokenizer: Any, data: Data, rows: list[Row]) -> Result
     loss = sum(reply.nats for reply in replies) / sum(reply.tokens for reply in replies)
     if not data.has_classes:
         return {"score": loss}
+    greedy = 100 * fmean(reply.is_greedy for reply in replies)
     if data is not Data.PAIRS:
-        return {"score": 100 * fmean(reply.is_greedy for reply in replies), "loss": loss}
+        return {"score": greedy, "loss": loss}
     # As in TRL's `rewards/accuracies`, a pair is ranked right if the chosen reply has gained more
     # log-probability over the base model than the rejected one.
     wrong = [Row(row.prompt, row.rejected) for row in rows if row.rejected is not None]
@@ -175,7 +228,8 @@ def _evaluate(model: Any, tokenizer: Any, data: Data, rows: list[Row]) -> Result
         before = _score_replies(model, tokenizer, rows + wrong)
     gains = [old.nats - new.nats for old, new in zip(before, after, strict=True)]
     pairs = zip(gains[: len(rows)], gains[len(rows) :], strict=True)
-    return {"score": 100 * fmean(chosen > rejected for chosen, rejected in pairs), "loss": loss}
+    ranked = 100 * fmean(chosen > rejected for chosen, rejected in pairs)
+    return {"score": ranked, "loss": loss, "greedy": greedy}
 
 
 @torch.no_grad()
