@@ -24,7 +24,7 @@ def test_both_sides_learn_the_format_and_train_on_pairs() -> None:
     for side in ("default", "trl-0.001"):
         # The base model's loss is several nats.
         assert lines[f"recipe.quick-sorted-2000.{side}.seed1"]["loss"] < 1
-    for side in ("default", "trl-0.0001"):
+    for side in ("default", "trl-0.0002"):
         # An adapter that has not been trained ties on every pair, and scores 0.
         assert lines[f"recipe.dpo-2000.{side}"]["value"] > 30
 

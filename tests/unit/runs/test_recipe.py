@@ -9,11 +9,13 @@ from lab.sim.network import LinkModel
 from lab.sim.schedule import Schedule
 from lab.sim.world import SEQUENCE_LENGTH, World
 
-from psyche_p2p.config import RunConfig
+from psyche_p2p.config import LoRAConfig, RunConfig
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.planner import find_max_growth
+from psyche_p2p.runs.creation.defaults import choose_rate
 from psyche_p2p.runs.creation.plan import count_steps
 from psyche_p2p.runs.creation.recipe import plan_recipe
+from psyche_p2p.runs.creation.request import Choices
 from tests.unit.runs.test_plan import make_planner
 
 LENGTH = 1024
@@ -52,6 +54,15 @@ def test_growth_leaves_the_planned_steps_or_1000(optimizer: str, samples: int) -
     assert min(1000, count_steps(config)) <= local_steps * rules.total_samples / grown
     if samples == 10**6:
         assert grown > rules.batch_size, "a run with steps to spare may still grow"
+
+
+@pytest.mark.parametrize(
+    ("objective", "rate"), [("cross_entropy", 1e-3), ("dpo", 2e-4), ("grpo", 1e-4)]
+)
+def test_each_objective_has_its_own_lora_rate(objective: str, rate: float) -> None:
+    planned = {"model.lora": LoRAConfig(rank=8), "objective.name": objective}
+    config = Choices().fill(make_planner().config, planned)
+    assert choose_rate(config, is_pretrained=True) == rate
 
 
 def test_given_values_win() -> None:

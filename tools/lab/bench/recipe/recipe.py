@@ -16,7 +16,7 @@ on the next three seeds.
   text-2000    plain text, on one seed                no worse than the previous plan
   smollm2      local steps on SmolLM2-135M            at most 2 points and 0.02 nats behind AdamW
   machines     local steps on up to four machines     the same, on sorted-2000
-  dpo-greedy   greedy replies after SFT and DPO       no worse than at the other learning rate
+  dpo-greedy   greedy replies after SFT and DPO       no worse than at half the learning rate
 
 All parts together take about 100 CPU minutes, of which smollm2 takes 40. The definitions come from
 Debian's package dict-gcide.
@@ -36,7 +36,6 @@ import click
 from lab.bench.figures import (
     Figure,
     Result,
-    Shortfall,
     print_figures,
     remember,
     seed_option,
@@ -55,7 +54,7 @@ _MAX_LOCAL_NATS = 0.02
 """How far local steps may be behind AdamW."""
 _SFT_RATES = (1e-3, 5e-4, 2e-3)
 """The default learning rate of psyche-p2p, half of it, and twice as much."""
-_DPO_RATES = (1e-4, 5e-5, 2e-4)
+_DPO_RATES = (2e-4, 1e-4, 5e-5)
 _SEEDS = 3
 _QUICK_ROWS = 100
 _QUICK_TOKENS = 1024
@@ -71,8 +70,6 @@ _AGAINST_TRL = {
     Task("mixed-500", Data.MIXED_CHATS, 500): _MAX_NATS,
 }
 """For each task, how far psyche-p2p may be behind."""
-_SHORTFALLS = {"dpo-2000.default.gap": Shortfall(5.17)}
-"""`DPOTrainer` is best at twice our learning rate (docs/benchmarks/recipe.md)."""
 _AGAINST_PREVIOUS = {
     Task("full-1000", Data.CHATS, 1000, is_full=True): (
         Ours(),
@@ -106,7 +103,7 @@ _AGAINST_ADAMW = {
 }
 """For each part, a task and the sides that take local steps. The first is a single machine."""
 _GREEDY = Task("dpo-greedy", Data.PAIRS, 2000, sft_rows=500)
-_OTHER_DPO_RATE = Ours("rate-0.0002", {RATE_KEY: 2e-4})
+_HALF_DPO_RATE = Ours("rate-0.0001", {RATE_KEY: 1e-4})
 _TASKS = {task.name: task for task in (*_AGAINST_TRL, *_AGAINST_PREVIOUS)}
 PARTS = (*_TASKS, *_AGAINST_ADAMW, _GREEDY.name)
 
@@ -126,7 +123,7 @@ class Comparison:
             if self.is_quick:
                 yield Figure(name, figure.value, figure.unit)
             else:
-                yield replace(figure, name=name, known=_SHORTFALLS.get(name))
+                yield replace(figure, name=name)
 
     def _compare(self, part: str) -> Iterator[Figure]:
         if part == _GREEDY.name:
@@ -186,8 +183,8 @@ class Comparison:
     def _compare_greedy_replies(self) -> Iterator[Figure]:
         """Check DPO's learning rate by the replies, which can get worse as the ranking improves."""
         ours = self._average(_GREEDY, Ours())["greedy"]
-        theirs = self._average(_GREEDY, _OTHER_DPO_RATE)["greedy"]
-        yield Figure(_OTHER_DPO_RATE.name, theirs, "%")
+        theirs = self._average(_GREEDY, _HALF_DPO_RATE)["greedy"]
+        yield Figure(_HALF_DPO_RATE.name, theirs, "%")
         yield from _judge(_GREEDY, Ours(), ours, theirs, max_gap=0.0)
 
 
