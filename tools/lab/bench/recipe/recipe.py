@@ -115,6 +115,7 @@ class Comparison:
     train: Callable[[Task, Side, int], Result]
     """Trains with a seed. The result's `score` is an accuracy in percent, or else a loss."""
     tuning_seed: int
+    seeds: int = _SEEDS
     is_quick: bool = False
 
     def measure(self, part: str) -> Iterator[Figure]:
@@ -138,7 +139,7 @@ class Comparison:
     def _average(self, task: Task, side: Side) -> Result:
         """Return the mean result of the seeds that were not used for tuning."""
         first = self.tuning_seed + 1
-        seeds = range(first, first + (1 if self.is_quick else _SEEDS))
+        seeds = range(first, first + (1 if self.is_quick else self.seeds))
         results = [self.train(task, side, seed) for seed in seeds]
         return {key: fmean(result[key] for result in results) for key in results[0]}
 
@@ -211,8 +212,17 @@ def _train(task: Task, side: Side, seed: int, folder: Path) -> Result:
 @click.command(help=__doc__, epilog="Example: tools/bench recipe --keep results --check")
 @click.option("--only", type=click.Choice(PARTS), multiple=True, help="Run this part. Repeatable.")
 @seed_option
+@click.option(
+    "--seeds",
+    type=click.IntRange(1),
+    default=_SEEDS,
+    show_default=True,
+    help="The number of seeds on which the sides are compared.",
+)
 @shared_options
-def bench(only: tuple[str, ...], seed: int, keep: Path | None, **flags: bool) -> ExitCode:
+def bench(
+    only: tuple[str, ...], seed: int, seeds: int, keep: Path | None, **flags: bool
+) -> ExitCode:
     with bench_folder(keep) as folder:
 
         def train(task: Task, side: Side, seed: int) -> Result:
@@ -231,6 +241,6 @@ def bench(only: tuple[str, ...], seed: int, keep: Path | None, **flags: bool) ->
                 report(f"recipe.{name}", result["score"], task.data.unit, **details)
             return result
 
-        comparison = Comparison(train, seed, is_quick=flags["quick"])
+        comparison = Comparison(train, seed, seeds, is_quick=flags["quick"])
         figures = (figure for part in only or PARTS for figure in comparison.measure(part))
         return print_figures("recipe", figures, flags["as_json"], flags["check"])
