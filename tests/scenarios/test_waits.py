@@ -130,3 +130,10 @@ def test_newcomer_takes_one_long_round_for_no_usual_one(world: World) -> None:
     founder.device.tokens_per_s = 0.1
     assert not witness.seen(events.Waiting)
     world.until(lambda: witness.seen(events.Waiting), 30)
+
+
+def test_a_configured_pause_is_not_called_a_disagreement(world: World) -> None:
+    founder = world.add()
+    world.start_run(tiny_run("rounds.cooldown_s=60", f"run.total_tokens={4 * ROUND_TOKENS}"))
+    world.until_round(3)
+    assert "membership period takes at least" in until_told(world, founder).cause
