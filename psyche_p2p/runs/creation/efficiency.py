@@ -18,12 +18,16 @@ from psyche_p2p.config import ModelConfig
 from psyche_p2p.model.spec.schema import count_parameters
 
 _MIN_PARAMETERS = 100_000_000
+_MIN_STEPS = 500
+"""Far below the fitted runs' thousands of steps, the formula predicts absurdly small speedups."""
 
 
 def estimate_efficiency(model: ModelConfig, speeds: Sequence[float], steps: float) -> float | None:
-    """Estimate the sample efficiency; None for fine-tuning and small models, which it misjudges."""
+    """Estimate the sample efficiency; None for fine-tuning and small runs, which it misjudges."""
     parameters = count_parameters(model)
     if model.pretrained.config or model.lora.rank or parameters < _MIN_PARAMETERS:
+        return None
+    if steps < _MIN_STEPS:
         return None
     # Updates are weighted by their samples, so their mean is like that of so many equal machines.
     machines = sum(speeds) ** 2 / sum(speed**2 for speed in speeds)

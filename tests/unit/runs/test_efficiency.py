@@ -33,3 +33,7 @@ def test_machine_with_next_to_no_samples_costs_no_efficiency() -> None:
 def test_fine_tuning_and_small_models_get_no_estimate() -> None:
     for model in (make_run("SmolLM2-135M").model, load_run_config(Path("nanogpt-20m")).model):
         assert estimate_efficiency(model, (1, 1), 5000) is None
+
+
+def test_a_run_of_a_few_steps_gets_no_estimate() -> None:
+    assert estimate_efficiency(SMALL, (1, 1), 16) is None
