@@ -6,6 +6,7 @@ This command measures nothing. To replace the results, first run any of these:
   tools/bench competitors --json > docs/results/competitors.jsonl
   tools/bench utilization --json > docs/results/utilization.jsonl
   tools/bench launch ddp --json > docs/results/launch.jsonl
+  tools/bench synergy --json > docs/results/synergy.jsonl
 """
 
 from __future__ import annotations
@@ -37,6 +38,13 @@ LAUNCH_CASES = {
     "110m": "0.1 s, 110M trained parameters",
 }
 """The labels of the cases of `launch ddp`."""
+SYNERGY_CASES = {
+    "halves.{}": "1 full, 3 half",
+    "halves.{}_equal_flops": "1 full, 3 half, equal FLOPs",
+    "quarters.{}": "2 full, 3 half, 3 quarter",
+    "pretrained.{}": "1 full, 3 half, pretrained",
+}
+"""The labels of the cases of `synergy`. The braces stand for the narrow peers' kind of work."""
 
 
 class Results:
@@ -136,12 +144,32 @@ def _plot_launch(results: Results) -> BarChart:
     return chart
 
 
+def _plot_synergy(results: Results) -> BarChart:
+    chart = BarChart(
+        "What peers with little memory give the full model",
+        "Measured on a model of 41k parameters, mean of three seeds. Equal tokens unless noted.",
+        Axis(
+            "Gain in held-out loss, as a share of the gain from full peers",
+            (0, 0.25, 0.5, 0.75, 1, 1.25),
+        ),
+        baseline=1,
+    )
+    kinds = ("helpers", "slices")
+    groups = {
+        label: [results.get_value(f"synergy.{case.format(kind)}.share") for kind in kinds]
+        for case, label in SYNERGY_CASES.items()
+    }
+    chart.add_groups(kinds, groups)
+    return chart
+
+
 def draw_plots() -> dict[Path, str]:
     """Return the text of each plot's SVG file, by its path."""
     charts: dict[str, LineChart | BarChart] = {
         "loss-against-time.svg": _plot_competitors(Results("competitors")),
         "speedup-against-peers.svg": _plot_scaling(Results("utilization")),
         "launch-and-ddp.svg": _plot_launch(Results("launch")),
+        "slices-and-helpers.svg": _plot_synergy(Results("synergy")),
     }
     folder = DOCS / "benchmarks"
     return {folder / name: "\n".join(chart.render()) + "\n" for name, chart in charts.items()}

@@ -5,9 +5,10 @@ package's model, optimizer and codec. It sees 51 tokens per parameter, so its wi
 `pretrained` continues such a model on the State of the Union addresses.
 
 A share is the part of the gain in held-out loss that the same peers would give as full peers.
-Figures are the mean of three seeds. Learning rates were chosen on seed 0.
+Figures are the mean of three seeds, except that distillation and equal FLOPs get only the first.
+Learning rates were chosen on seed 0.
 
-This takes about 80 CPU minutes, and needs Debian's package dict-gcide. --quick runs only the
+This takes about 65 CPU minutes, and needs Debian's package dict-gcide. --quick runs only the
 pretrained mix, on one seed.
 """
 
@@ -195,13 +196,17 @@ def _list_peers(mix: Mix, arm: Arm) -> list[tuple[Tier, Helper | None]]:
 
 def compare_arms(experiments: Sequence[Experiment], mix: Mix) -> Iterator[Figure]:
     """Yield each arm's loss, and its share of the gain from full peers."""
-    losses = {}
-    for arm in (ALONE, FULL, *mix.arms):
-        losses[arm] = fmean(each.train(mix, arm)["loss"] for each in experiments)
-        yield Figure(f"{mix.name}.{arm.name}.loss", losses[arm], "nats")
+
+    def average(arm: Arm, seeds: Sequence[Experiment]) -> float:
+        return fmean(each.train(mix, arm)["loss"] for each in seeds)
+
+    for arm in (ALONE, FULL):
+        yield Figure(f"{mix.name}.{arm.name}.loss", average(arm, experiments), "nats")
     for arm in mix.arms:
-        share = (losses[ALONE] - losses[arm]) / (losses[ALONE] - losses[FULL])
-        figure = Figure(f"{mix.name}.{arm.name}.share", share)
+        seeds = experiments[:1] if arm in _FURTHER_ARMS else experiments
+        alone, full, loss = (average(each, seeds) for each in (ALONE, FULL, arm))
+        yield Figure(f"{mix.name}.{arm.name}.loss", loss, "nats")
+        figure = Figure(f"{mix.name}.{arm.name}.share", (alone - loss) / (alone - full))
         yield replace(figure, least=mix.least_share) if arm is HELPERS else figure
     for arm in (SLICES, HELPERS):
         loss = fmean(each.train(mix, arm)["tier1_loss"] for each in experiments)
