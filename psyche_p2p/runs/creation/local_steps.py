@@ -20,6 +20,8 @@ MAX_LOCAL_STEPS = 32
 """The most local steps that are planned. `tools/bench recipe` checks their quality."""
 _MIN_STEPS = 256
 """The shortest run in which local steps were compared with AdamW."""
+_MAX_MACHINES = 4
+"""Four machines already lose 0.018 nats against AdamW, and the gap grows with their number."""
 _TOLERATED_OVERHEAD = 0.15
 _TARGET_OVERHEAD = 0.05
 
@@ -66,8 +68,8 @@ def _is_suitable(config: RunConfig, choices: Choices) -> bool:
     if any(map(is_experts, parameter_shapes(without_adapter(config.model)))):
         return False
     # A machine without a sample for each step takes fewer steps than were planned.
-    has_samples = count_machines(config, choices) <= config.rounds.global_batch_size
-    return has_samples and count_steps(config) >= _MIN_STEPS
+    most_machines = min(_MAX_MACHINES, config.rounds.global_batch_size)
+    return count_machines(config, choices) <= most_machines and count_steps(config) >= _MIN_STEPS
 
 
 def _group_steps(planner: Planner, adamw: RunConfig, most: int) -> RunConfig:

@@ -92,7 +92,7 @@ def test_longer_steps_need_fewer_local_steps_or_none() -> None:
         {"steps": 255},
         {"rank": 0},
         {"name": "Qwen3-30B-A3B"},
-        {"speeds": (1,) * 32},
+        {"speeds": (1,) * 5},
         {"changes": {"schedule.learning_rate": 1e-3}},
         {"changes": {"rounds.global_batch_size": 8}},
         {"changes": {"optimizer.weight_decay": 0.1}},
