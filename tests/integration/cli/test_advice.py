@@ -27,7 +27,7 @@ _TABLE = {
         "(chmod .*)",
         r"$ \1 && !!",
     ),
-    "no events": Advice("dashboard --report r.html", _COMMAND, r"\1 --report r.html", "HOME=home"),
+    "no events": Advice("dashboard --report r.html", _COMMAND, r"\1 --report r.html", "DIR=home"),
     "bad run file": Advice(
         "$ printf '[run]\\nname=1\\nseed=-1' > bad.toml && inspect data bad.toml",
         f"more: see {_COMMAND}",

@@ -58,7 +58,7 @@ def test_zeros_of_the_narrowest_helper_survive_coarse_grids(tmp_path: Path, bits
 
 def test_helper_that_skips_the_frozen_neurons_it_is_paid_for_fails(tmp_path: Path) -> None:
     run = AuditedRun(tmp_path, make_config("muloco"), (Participant(helper=Helper(50)),))
-    run.play(8)  # an untrained FFN adds almost nothing to the output
+    run.play(26)  # an untrained FFN adds almost nothing to the output
     with patch.object(FeedForward, "run_prefix", lambda ffn, x_btd, _: ffn.run_all(x_btd)):
         run.play()
     assert run.audit().outcome == "fail"

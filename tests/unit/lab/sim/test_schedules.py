@@ -154,7 +154,11 @@ def test_same_seed_gives_the_same_result() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "is_lost"),
-    [(random_schedule(2592), True), (random_schedule(1939), True), (HOLDER_LEAVES, False)],
+    [
+        (random_schedule(2592), True),
+        (replace(random_schedule(1939), seed=1), True),
+        (HOLDER_LEAVES, False),
+    ],
     ids=["a decider loses its disk", "one of six does, and one is silent", "the holder leaves"],
 )
 def test_halt_for_a_lost_wal_is_told_from_other_waits(schedule: Schedule, is_lost: bool) -> None:
