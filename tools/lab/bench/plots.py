@@ -40,7 +40,7 @@ LAUNCH_CASES = {
 """The labels of the cases of `launch ddp`."""
 SYNERGY_CASES = {
     "halves.{}": "1 full, 3 half",
-    "halves.{}_equal_flops": "1 full, 3 half, equal FLOPs",
+    "halves.{}_equal_flops": "the same, equal FLOPs (one seed)",
     "quarters.{}": "2 full, 3 half, 3 quarter",
     "pretrained.{}": "1 full, 3 half, pretrained",
 }
