@@ -29,7 +29,7 @@ from tests.support.paths import ROOT
 from tests.support.readme import Machine, read_command, wait_for_line
 
 _GUIDE = "docs/how-to/community.md"
-_LENGTH = 128  # as in the rehearsal
+_LENGTH = 128  # as in the trial run
 _ROWS = 48  # in a file: more than `eval` scores of other data
 _FIRST_TOKENS = 300_000  # the first file holds all that trainers count frequencies in
 
@@ -100,12 +100,12 @@ class Community:
 
     def evaluate(self, options: str = "") -> tuple[float, int]:
         """Return the result's loss, and the number of tokens that were scored."""
-        output = self.do(f"psyche-peer eval rehearsal {options}")
+        output = self.do(f"psyche-peer eval trial {options}")
         ((loss, tokens),) = re.findall(r": +loss (\S+), .*\((\d+) tokens\)", output)
         return float(loss), int(tokens)
 
 
-def test_the_rehearsal_ends_with_a_model_in_spite_of_a_changed_file(hub: FineWebHub) -> None:
+def test_the_trial_run_ends_with_a_model_in_spite_of_a_changed_file(hub: FineWebHub) -> None:
     community = Community(hub)
     community.do(f"{read_command('run create', _GUIDE)} --tokens {4 * 16 * _LENGTH}")
     community.train(spoils_file=True)
@@ -121,12 +121,12 @@ def test_the_preset_at_its_real_size_trains_two_rounds_on_two_peers(hub: FineWeb
     """Each peer takes one local step per round, on one short sample."""
     community = Community(hub)
     community.do(
-        "psyche-peer run create fineweb-124m --out rehearsal --machines 2 "
+        "psyche-peer run create fineweb-124m --out trial --machines 2 "
         f"--set members.min_members=2 --sequence-length {_LENGTH} --batch-size 2 "
         f"--set optimizer.local_steps=1 --tokens {4 * _LENGTH} --set checkpoint.eval_samples=2"
     )
     assert hub.downloads == [name_file(1), VALIDATION]
-    config = load_run_config(community.organizer.home / "rehearsal" / "run.toml")
+    config = load_run_config(community.organizer.home / "trial" / "run.toml")
     assert round(count_parameters(config.model) / 1e6) == 124
     first, second = community.train()
     assert [len(first.accepted[index]) for index in range(2)] == [2, 2]
