@@ -29,7 +29,7 @@ from psyche_p2p.member.effects import AppendBlock, AskForBlocks, Report, Send, S
 from psyche_p2p.member.rounds import compute_retry_ms
 from psyche_p2p.wire import Block, DecidedBlock, Envelope, Phase
 from psyche_p2p.wire.envelope import Outcome
-from psyche_p2p.wire.messages import Join, WarmupDone
+from psyche_p2p.wire.messages import Join, Role, WarmupDone
 from psyche_p2p.wire.records import OpenRound
 
 POLL_INTERVAL_MS = 1000
@@ -268,12 +268,25 @@ class Voting:
         expected = _select_expected_witnesses(state).intersection(opened.committee)
         gone = expected & self._mempool.gone
         lost = sum(not self._mempool.has_attested(peer, opened.round) for peer in gone)
-        if count + lost >= len(expected):
+        if count + lost >= len(expected) and not self._is_witness_behind(opened, quorum):
             return True
         until_ms = self._run.witnessed_ms + compute_slack_ms(state.usual_round_ms)
         if until_ms > now_ms:
             self._poll_at(until_ms)
         return until_ms <= now_ms
+
+    def _is_witness_behind(self, opened: OpenRound, quorum: int) -> bool:
+        """Return True if a witness that does not train has attested only the earlier updates.
+
+        Attesting is its only work, so it keeps its extra time. An empty attestation waives that.
+        """
+        held = {peer: self._mempool.count_attested(peer, opened.round) for peer in opened.committee}
+        by_quorum = sorted(held.values(), reverse=True)[quorum - 1]
+        return any(
+            0 < held.get(voter.peer, 0) < by_quorum
+            for voter in self._run.state.voters
+            if Role.TRAINER not in voter.join.roles and voter.peer not in self._mempool.gone
+        )
 
     # Effects of the core
 

@@ -29,7 +29,7 @@ def start_slow(world: World, *changes: str) -> list[Machine]:
     return machines
 
 
-def test_witness_spares_its_connection_and_attests_again_on_the_advised_one(world: World) -> None:
+def test_witness_spares_its_connection_and_the_advised_one_suffices(world: World) -> None:
     *_, witness = start_slow(world, *ADAMW)
     (needed,) = witness.seen(events.BandwidthNeeded)
     world.pass_rounds(2)
@@ -45,23 +45,8 @@ def test_witness_spares_its_connection_and_attests_again_on_the_advised_one(worl
     world.pass_rounds(PROBE_ROUNDS + 2)
     last_round = world.last_round
     world.pass_rounds(4)
-    attested = {event.round for event in witness.seen(events.Attested) if event.held}
-    assert attested.issuperset(range(last_round + 1, last_round + 4))
-
-
-@pytest.mark.xfail(
-    reason="if trainers finish far apart, a round closes before the witness has the later update",
-    raises=AssertionError,
-    strict=False,
-)
-def test_advised_connection_suffices_for_every_update(world: World) -> None:
-    *_, witness = start_slow(world, *ADAMW)
-    (needed,) = witness.seen(events.BandwidthNeeded)
-    world.pass_rounds(PROBE_ROUNDS + 2)
-    witness.link.mbit = needed.needed_mbit
-    world.pass_rounds(PROBE_ROUNDS + 6)
     attested = {event.round for event in witness.seen(events.Attested, held=2)}
-    assert attested.issuperset(range(world.last_round - 3, world.last_round))
+    assert attested.issuperset(range(last_round + 1, last_round + 4))
 
 
 @pytest.mark.ci_cases("adamw-0")
