@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 from lab.bench import report
 from lab.bench.__main__ import BENCHMARKS, bench
-from lab.bench.figures import REGRESSION_MARGIN, Figure, Shortfall, print_figures
+from lab.bench.figures import Figure, RegressionBaseline, print_figures
 from lab.bench.report import check_bounds
 from lab.experiments.__main__ import experiments
 from lab.sim.__main__ import simulate
@@ -86,35 +86,30 @@ def test_missed_bound_is_named_and_fails_a_check(capsys: pytest.CaptureFixture[s
     assert check_bounds({"time": False}, is_enforced=False) is ExitCode.OK
 
 
-@pytest.mark.parametrize(
-    ("measured", "passing"), [(0.8, [0.77, 0.99, 1.5]), (3.0, [1.5, 2.01, 3.14]), (1.01, [1.5])]
-)
-def test_shortfall_moves_only_the_bound_that_it_misses(
-    measured: float, passing: list[float]
-) -> None:
-    values = (0.75, 0.77, 0.99, 1.5, 2.01, 3.14, 3.16)
-    figures = [Figure("ratio", each, least=1, most=2, known=Shortfall(measured)) for each in values]
-    assert [figure.value for figure in figures if figure.is_met] == passing
+def test_regression_of_over_five_percent_fails_a_check() -> None:
+    baseline = RegressionBaseline(2.0)
+    values = (1.89, 1.91, 2.09, 2.11)
+    figures = [Figure("ratio", each, least=baseline.least, most=baseline.most) for each in values]
+    assert [figure.value for figure in figures if figure.is_met] == [1.91, 2.09]
 
 
-def test_missed_aim_is_printed_beside_its_bound(capsys: pytest.CaptureFixture[str]) -> None:
-    figures = [Figure("speedup", 1.5, least=1.7, known=Shortfall(1.4))]
+def test_bound_is_printed_beside_its_figure(capsys: pytest.CaptureFixture[str]) -> None:
+    figures = [Figure("speedup", 1.5, least=RegressionBaseline(1.4).least)]
     assert print_figures("part", figures, as_json=False, check=True) is ExitCode.OK
-    assert "aim MISSED: at least 1.7; regression bound: at least 1.33" in capsys.readouterr().out
+    assert "(at least 1.33)" in capsys.readouterr().out
     print_figures("part", figures, as_json=True, check=True)
-    line = json.loads(capsys.readouterr().out)
-    assert (line["aim"], line["documented"], line["least"]) == ({"least": 1.7}, 1.4, 1.33)
+    assert json.loads(capsys.readouterr().out)["least"] == 1.33
 
 
-def test_table_of_missed_aims_has_exactly_the_shortfalls_of_the_code() -> None:
+def test_table_of_regression_baselines_has_exactly_those_of_the_code() -> None:
     code = "".join(path.read_text() for path in Path(report.__file__).parent.rglob("*.py"))
-    in_code = [float(each) for each in re.findall(r"Shortfall\(([\d.]+)\)", code)]
-    table = PAGES[0].read_text().partition("## Missed aims")[2]
-    rows = re.findall(r"\| ([\d.]+) \| ([\d.]+) \| ([\d.]+) \|$", table, re.MULTILINE)
-    assert sorted(float(measured) for _, measured, _ in rows) == sorted(in_code)
-    for aim, measured, bound in (map(float, row) for row in rows):
-        margin = REGRESSION_MARGIN if measured > aim else -REGRESSION_MARGIN
-        assert bound == pytest.approx(measured * (1 + margin), abs=0.0051)
+    in_code = re.findall(r"RegressionBaseline\(([\d.]+)\)\.(\w+)", code)
+    table = PAGES[0].read_text().partition("## Regression baselines")[2]
+    rows = re.findall(r"\| ([\d.]+) \| At (\w+) ([\d.]+) \|$", table, re.MULTILINE)
+    assert sorted((measured, side) for measured, side, _ in rows) == sorted(in_code)
+    for measured, side, bound in rows:
+        expected = getattr(RegressionBaseline(float(measured)), side)
+        assert float(bound) == pytest.approx(expected, abs=0.0051)
 
 
 @pytest.mark.slow

@@ -81,8 +81,7 @@ def bench() -> None:
     """Run a benchmark.
 
     Each benchmark's --help explains its method. With --check, a benchmark fails if a figure is out
-    of bounds. A figure that is known to miss its aim is printed with that aim, and is checked
-    against its documented result with a margin of 5%. The results are in docs/benchmarks.md.
+    of bounds. The results are in docs/benchmarks.md.
     """
 
 

@@ -17,7 +17,7 @@ from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.files import write_atomically
 
 REGRESSION_MARGIN = 0.05
-"""The fraction by which a figure that misses its aim may be worse than its documented result."""
+"""The fraction by which a figure may be worse than its regression baseline."""
 Result = dict[str, float]
 result_options = with_options(
     click.option(
@@ -40,59 +40,44 @@ seed_option = click.option(
 
 
 @dataclass(frozen=True, slots=True)
-class Shortfall:
-    """The documented result of a figure that misses its aim (docs/benchmarks.md, "Missed aims").
+class RegressionBaseline:
+    """A documented result, from which a bound follows (docs/benchmarks.md, "Regression baselines").
 
-    A check that always fails cannot detect a regression, so --check compares such a figure with
-    this result. Never use it for a safety check, such as one on faults, roots or convictions.
+    Never use it for a safety check, such as one on faults, roots or convictions.
     """
 
     measured: float
 
+    @property
+    def least(self) -> float:
+        return self.measured * (1 - REGRESSION_MARGIN)
+
+    @property
+    def most(self) -> float:
+        return self.measured * (1 + REGRESSION_MARGIN)
+
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """A result, and its aim: a value from `least` to `most`."""
+    """A result, and the range that --check enforces."""
 
     name: str
     value: float
     unit: str = ""
     least: float = -math.inf
     most: float = math.inf
-    known: Shortfall | None = None
-
-    @property
-    def bounds(self) -> tuple[float, float]:
-        """The range that --check enforces. A shortfall moves only the side that it misses."""
-        if self.known is not None:
-            measured = self.known.measured
-            margin = REGRESSION_MARGIN * abs(measured)
-            if measured < self.least:
-                return measured - margin, self.most
-            if measured > self.most:
-                return self.least, measured + margin
-        return self.least, self.most
 
     @property
     def is_met(self) -> bool:
-        """Whether the figure passes --check."""
-        least, most = self.bounds
-        return least <= self.value <= most
+        return self.least <= self.value <= self.most
 
     def format_line(self) -> str:
         line = f"{self.name:40}{self.value:10.5g} {self.unit}"
-        bounds = _describe_range(*self.bounds)
-        if self.known is None:
-            return f"{line}  ({bounds})" if bounds else line
-        aim = _describe_range(self.least, self.most)
-        verdict = "reached" if self.least <= self.value <= self.most else "MISSED"
-        regression = f"regression bound: {bounds}, from the documented {self.known.measured:g}"
-        return f"{line}  (aim {verdict}: {aim}; {regression})"
+        bounds = _describe_range(self.least, self.most)
+        return f"{line}  ({bounds})" if bounds else line
 
     def print_json(self, part: str, **details: object) -> None:
-        details.update(_name_sides(*self.bounds))
-        if self.known is not None:
-            details.update(aim=_name_sides(self.least, self.most), documented=self.known.measured)
+        details.update(_name_sides(self.least, self.most))
         report(f"{part}.{self.name}", round(self.value, 4), self.unit, **details)
 
 

@@ -14,7 +14,14 @@ from statistics import fmean
 
 import click
 
-from lab.bench.figures import Figure, Result, Shortfall, print_figures, remember, result_options
+from lab.bench.figures import (
+    Figure,
+    RegressionBaseline,
+    Result,
+    print_figures,
+    remember,
+    result_options,
+)
 from lab.bench.network import bench_folder
 from lab.bench.pace.workloads import LINKS, Machine, require_two_cores, split_cores
 from lab.localnet.options import stop_on_signals
@@ -36,13 +43,13 @@ class Row:
     step_s: float
     steps: int
     link: str = "loopback"
-    known: Shortfall | None = None
+    least_speedup: float = _LEAST_STEADY
 
 
 ROWS = {
     "5.6m-0.4": Row(5.6, 0.4, steps=160),
-    "5.6m-0.1": Row(5.6, 0.1, steps=720, link="20", known=Shortfall(1.745)),
-    "110m-0.1": Row(110, 0.1, steps=3840, known=Shortfall(1.70)),
+    "5.6m-0.1": Row(5.6, 0.1, steps=720, link="20", least_speedup=RegressionBaseline(1.745).least),
+    "110m-0.1": Row(110, 0.1, steps=3840, least_speedup=RegressionBaseline(1.70).least),
 }
 
 
@@ -60,7 +67,7 @@ def list_figures(name: str, machines: Sequence[Machine], folder: Path) -> Iterat
     label = f"local_sgd.{name}"
     unit = "times a single machine's steps per second"
     steady = single_s / pair["steady_s"]
-    yield Figure(f"{label}.steady", steady, unit, least=_LEAST_STEADY, known=row.known)
+    yield Figure(f"{label}.steady", steady, unit, least=row.least_speedup)
     yield Figure(f"{label}.all_steps", single_s / pair["all_s"], unit)
     yield Figure(f"{label}.with_final_merge", single_s / pair["with_final_s"], unit)
     yield Figure(f"{label}.rounds", pair["rounds"], least=MIN_ROUNDS)

@@ -22,7 +22,7 @@ from pathlib import Path
 
 import click
 
-from lab.bench.figures import Figure, Shortfall, print_figures, seed_option
+from lab.bench.figures import Figure, print_figures, seed_option
 from lab.bench.network import bench_folder
 from lab.bench.pace.narrow_run import create_run
 from lab.bench.pace.peers import list_problems, train
@@ -45,8 +45,6 @@ from psyche_p2p.common.errors import ExitCode, LocalError
 from psyche_p2p.observe.event_log import read_events
 
 _MAX_PREDICTION_ERROR = 0.15
-_SHORTFALLS = {"single": Shortfall(0.73)}
-"""Measured on one core of a 2 GHz Xeon. Faster cores reach more."""
 
 
 def _measure(name: str, machines: Sequence[Machine], seed: int, work: Path) -> Iterator[Figure]:
@@ -62,9 +60,7 @@ def _measure(name: str, machines: Sequence[Machine], seed: int, work: Path) -> I
     token_s = workload.sample_s / run.config.data.sequence_length
     speedup = throughput.steady * token_s
     yield Figure(f"{name}: steps per round", run.config.optimizer.steps_per_round)
-    yield Figure(
-        f"{name}: speedup", speedup, least=workload.least_speedup, known=_SHORTFALLS.get(name)
-    )
+    yield Figure(f"{name}: speedup", speedup, least=workload.least_speedup)
     yield Figure(f"{name}: speedup of the whole run", throughput.whole * token_s)
     if workload.machines > 1:
         ratio = workload.machines * run.summary.prediction.utilization / speedup

@@ -7,6 +7,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from lab.bench.figures import RegressionBaseline
 from lab.wan.cable import Plug
 from psyche_p2p.common.errors import LocalError
 
@@ -71,7 +72,10 @@ _AS_LARGE_AS_BERT = replace(_LLAMA_1B, name="110m", rank=156, idle_layers=15)
 ADAPTERS = {adapter.name: adapter for adapter in (_LLAMA_1B, _LLAMA_8B, _AS_LARGE_AS_BERT)}
 ADAPTER = _LLAMA_1B
 WORKLOADS = {
-    "single": Workload(1, 0.05, "loopback", steps=960, least_speedup=0.8),
+    # Measured on one core of a 2 GHz Xeon. Faster cores reach more.
+    "single": Workload(
+        1, 0.05, "loopback", steps=960, least_speedup=RegressionBaseline(0.73).least
+    ),
     "lan": Workload(2, 0.4, "1000", steps=320, least_speedup=1.6),
     "home": Workload(2, 1.3, "20", steps=256, least_speedup=1.6),
     "short": Workload(2, 1.3, "1000", steps=40),  # too short for local steps

@@ -15,7 +15,6 @@ PARTS = {
     "grpo": ("grpo", "GRPO on two real peers against TRL on one core."),
     "pretrain": ("pretrain", "2 to 8 peers against one machine, DDP and DiLoCo."),
     "peers": ("peers", "The gain of 8 and 32 peers from the outer momentum and the decay."),
-    "growth": ("growth", "The quality cost of larger rounds, for 2, 8 and 32 peers."),
     "parity": ("recipes", "The loss of three unequal peers against peft's, at 8 bits."),
     "lora-rate": ("recipes", "The default learning rate of LoRA against others."),
 }

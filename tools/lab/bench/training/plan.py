@@ -9,7 +9,7 @@ machine. `plan.silence` is the longest time in which `run create` printed nothin
 
 With --check, the exit code is 11 unless `plan.memory` is 1 to 1.3, or with --max-memory at least 1.
 With --minutes, the duration must also be within 30%, and the silence at most 5 s. distilgpt2 is
-known to miss the aim for memory at 1.45, and has a regression bound of 1.52.
+an exception: its ratio for memory has a regression baseline of 1.45.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from typing import Any
 
 import click
 
-from lab.bench.figures import Figure, Shortfall
+from lab.bench.figures import Figure, RegressionBaseline
 from lab.bench.network import bench_folder
 from lab.bench.report import check_bounds, check_option, report
 from lab.localnet.options import stop_on_signals
@@ -39,7 +39,7 @@ from psyche_p2p.common.errors import ExitCode, LocalError
 
 _SAMPLE_S = 0.2
 _TOLERANCE, _MAX_SILENCE_S = 0.3, 5.0
-_DISTILGPT2_SHORTFALL = Shortfall(1.45)
+_MAX_DISTILGPT2_RATIO = RegressionBaseline(1.45).most
 _ALONE = ("--listen", "127.0.0.1", "--dashboard-port", "off", "--yes")
 
 
@@ -79,9 +79,9 @@ def bench(
     sizes = {"printed_gb": printed / 1e9, "peak_gb": round(usage.peak_bytes / 1e9, 2)}
     megabytes = [size // 10**6 for size in usage.processes]
     is_distilgpt2 = any(option.endswith("distilgpt2") for option in options)
-    known = _DISTILGPT2_SHORTFALL if is_distilgpt2 and max_memory is None else None
-    most = 1 + _TOLERANCE if max_memory is None else math.inf
-    memory = Figure("memory", printed / usage.peak_bytes, least=1, most=most, known=known)
+    max_ratio = _MAX_DISTILGPT2_RATIO if is_distilgpt2 else 1 + _TOLERANCE
+    most = max_ratio if max_memory is None else math.inf
+    memory = Figure("memory", printed / usage.peak_bytes, least=1, most=most)
     memory.print_json("plan", **sizes, processes_mb=megabytes)
     times = {"printed_s": planned_s, "taken_s": round(usage.seconds, 1)}
     report("plan.duration", round(usage.seconds / planned_s, 3), "", **times)
