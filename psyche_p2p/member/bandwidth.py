@@ -48,6 +48,8 @@ class BandwidthWatch:
         self._rounds = defaultdict[RoundIndex, _Downloads](_Downloads)
         self._closed_ms = deque[int](maxlen=_LATE_ROUNDS + 1)
         """The log's times at which the last rounds closed."""
+        self._heard_ms = 0
+        """The time at which this witness learned that the newest of them had closed."""
         self._late_rounds = 0
         self._told_mbit: float | None = None
 
@@ -62,7 +64,10 @@ class BandwidthWatch:
         present = get_present(state, opened.committee)
         if self._me not in present:
             return True
-        age_ms = self._actions.wall_ms - state.head_since_ms
+        # Downloads delay the log too. By its time, each would make the next round seem overdue.
+        age_ms = min(
+            self._actions.wall_ms - state.head_since_ms, self._actions.now_ms - self._heard_ms
+        )
         usual_ms = max(state.usual_round_ms, opened.planned_ms)
         if opened.round == state.closed_count and 2 * age_ms > 3 * usual_ms:
             return False  # another witness may have gone offline, before the log can show it
@@ -87,6 +92,7 @@ class BandwidthWatch:
             return
         closed = state.closed_rounds[-1]
         self._closed_ms.append(state.time_ms)
+        self._heard_ms = self._actions.now_ms
         for index in [index for index in self._rounds if index < state.closed_rounds[0].round]:
             del self._rounds[index]
         if (downloads := self._rounds.get(closed.round)) is not None:
