@@ -8,8 +8,8 @@ ejection.
 
 Losses are means of three seeds, starting at --seed. To save time, virtual peers play only the first
 seed. They begin at the replay's weights: four peers at most 40 rounds before the attack, and
-sixteen 5 rounds before the late attack, whose events also stand for the early one's. The benchmark
-takes about 30 CPU minutes. --quick runs one seed with four trainers.
+sixteen 5 rounds before it. The benchmark takes about 35 CPU minutes. --quick runs one seed with
+four trainers.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ from lab.attacks.catalogue import Attack
 from lab.bench.audits.attacks import until
 from lab.bench.figures import (
     Figure,
-    RegressionBaseline,
     Result,
     print_figures,
     remember,
@@ -259,19 +258,15 @@ def measure(folder: Path, trainers: int, seeds: Sequence[int]) -> Iterator[Figur
         return attacked["loss"] - baseline["loss"]
 
     for case in (Case(trainers, attack, first) for first in (_LATE, _EARLY) for attack in _ATTACKS):
-        played = replace(case, first_round=_LATE) if trainers == max(MAX_COST) else case
-        play = partial(observe, played, replays[seeds[0]])
-        seen = remember(folder, f"events-{played.name}-{seeds[0]}", play)
+        play = partial(observe, case, replays[seeds[0]])
+        seen = remember(folder, f"events-{case.name}-{seeds[0]}", play)
         for key in ("forged", "undone", "idle"):
             yield Figure(f"{case.name}.{key}", seen[key], "rounds")
         if case.is_timed:
             percent = 100 * seen["delay"] / _ROUNDS
             yield Figure(f"{case.name}.delay", percent, "%", most=MAX_DELAY_PERCENT)
         costs = [compare(case, seen, seed) for seed in seeds]
-        most = MAX_COST[trainers]
-        if case == Case(16, Attack.GRADIENT_ASCENT, _EARLY):
-            most = RegressionBaseline(0.0202).most
-        yield Figure(f"{case.name}.cost", fmean(costs), "nats", most=most)
+        yield Figure(f"{case.name}.cost", fmean(costs), "nats", most=MAX_COST[trainers])
         yield Figure(f"{case.name}.worst_seed", max(costs), "nats")
 
 
