@@ -18,7 +18,7 @@ from psyche_p2p.api.status import report_run
 from psyche_p2p.cli.run.report import run_sheets
 from psyche_p2p.common.errors import ConfigError, ExitCode, Unavailable
 from psyche_p2p.common.events import Evaluated, Invited, Stopped
-from psyche_p2p.common.ids import Height, ParamRoot, RoundIndex, RunId, Tier, short_id
+from psyche_p2p.common.ids import Height, Helper, ParamRoot, RoundIndex, RunId, Tier, short_id
 from psyche_p2p.coordinator import UNHELD
 from psyche_p2p.coordinator.membership import with_accounts
 from psyche_p2p.node.storage.home import Home
@@ -201,6 +201,19 @@ def test_report_tells_namesakes_apart_and_shows_their_tiers() -> None:
     facts, machines = run_sheets(report)
     assert ("machines", f"3: {', '.join(names)}") in facts.rows
     assert [row[1] for row in machines.rows] == ["tier 0", "tier 1", "witness"]
+
+
+def test_report_shows_which_trainers_are_helpers() -> None:
+    config = make_config()
+    world = World.start(config, 2)
+    world.run_until(Phase.TRAIN, rounds=1)
+    full, other = world.state.members
+    helper = replace(other, join=replace(other.join, helper=Helper(50)))
+    report = report_run(config, replace(world.state, members=(full, helper), applicants=()), {})
+    _, machines = run_sheets(report)
+    assert {row[1] for row in machines.rows} == {"trainer", "helper 50%"}
+    _, members = run_sheets(report, is_verbose=True)
+    assert {row[5] for row in members.rows} == {"trainer+witness", "helper 50%+witness"}
 
 
 def test_report_before_genesis_has_no_members() -> None:
