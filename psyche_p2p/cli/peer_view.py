@@ -53,7 +53,7 @@ from psyche_p2p.observe.summary import (
 QUIET_S = 3.5
 """The seconds without a log line after which a status line is logged, if no live panel shows."""
 _STALLED_QUIET_S = 60.0
-"""The same for a stalled run, whose line is long and may stay the same for days."""
+"""The same for a run that is stalled or waits for machines, which may take days."""
 _TICK_S = 0.5
 _MAX_WIDTH = 80
 """The panel's greatest width, in columns. A wider panel would wrap, and leave lines behind, when
@@ -161,8 +161,7 @@ class PeerView(logging.Handler):
             return
         history = self._read_history()
         activity = current_activity()
-        stall = history.run_history.stall
-        is_stalled = stall is not None and stall.kind != "wait" and activity is None
+        is_stalled = history.run_history.stall is not None and activity is None
         if not is_stalled or time.monotonic() - self._logged_s >= _STALLED_QUIET_S:
             self._logged_s = time.monotonic()
             log_status(history, activity)

@@ -124,8 +124,14 @@ def test_pipe_gets_a_status_line_while_the_peer_is_blocked(
     assert (record.getMessage(), fields["MB"], fields["rounds"]) == ("downloading", "12/541", 20)
 
 
-def test_stalled_run_repeats_its_status_once_a_minute(events: Path) -> None:
-    stall = Stalled("waiting for the full model", "start it", "full model away")
+@pytest.mark.parametrize(
+    "stall",
+    [
+        Stalled("waiting for the full model", "start it", "full model away"),
+        Stalled("waiting for 7 more machines", ""),
+    ],
+)
+def test_stalled_run_repeats_its_status_once_a_minute(events: Path, stall: Stalled) -> None:
     events.write_bytes(to_lines([*run_events(20), Recorded(20_000, stall)]))
     records: queue.Queue[logging.LogRecord] = queue.Queue()
     logging.getLogger(ROOT_LOGGER).addHandler(QueueHandler(records))
