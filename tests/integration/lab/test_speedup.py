@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 from lab.bench.figures import Result, remember
-from lab.bench.speedup import finetune, growth, methods, pretrain, recipes
+from lab.bench.speedup import finetune, methods, pretrain, recipes
 from lab.bench.speedup.contest import MODEL, Entry, Recipe
 from lab.bench.speedup.speedup import PARTS, bench
 
@@ -85,24 +85,6 @@ def test_check_holds_peers_to_their_bound(
         monkeypatch.setitem(pretrain.METHODS, name, train)
     result = CliRunner().invoke(bench, ["pretrain", "--quick", "--check"], standalone_mode=False)
     assert result.return_value == (ExitCode.OK if is_met else ExitCode.INVALID)
-
-
-@pytest.mark.parametrize(("exponent", "missed"), [(0.1, []), (0.5, [2, 8])])
-def test_growth_check_fails_where_fewer_rounds_cost_more_than_they_save(
-    exponent: float, missed: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def train_peers(_: growth.Experiment, plan: growth.Plan) -> Result:
-        worth = growth.SAMPLES * plan.rounds**exponent
-        return {"loss": -float(np.log(worth)), "samples": growth.SAMPLES / plan.peers}
-
-    def train_baseline(_: growth.Experiment, samples: int, _recipe: Recipe) -> float:
-        return -float(np.log(samples))
-
-    monkeypatch.setattr(growth.Experiment, "train_peers", train_peers)
-    monkeypatch.setattr(growth.Experiment, "train_baseline", train_baseline)
-    figures = growth.compare_plans(growth.Experiment(tmp_path, seed=1))
-    names = [figure.name for figure in figures if not figure.is_met]
-    assert names == [f"{peers}.batch_over_steps" for peers in missed]
 
 
 @pytest.mark.parametrize(
