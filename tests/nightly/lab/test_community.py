@@ -10,16 +10,16 @@ from lab.bench.community.scene import Volunteer, make_config
 
 _TOKENS = 16 * 128 * 32
 _VOLUNTEERS = (
-    Volunteer(0, 1.0),
-    Volunteer(0, 1.0, acts=((0.3, "crashes"), (0.4, "restarts"))),
-    Volunteer(1, 1.0, acts=((0.8, "leaves"),)),
-    Volunteer(1, 0.8),
-    Volunteer(2, 0.5, acts=((0.05, "joins"),)),
+    Volunteer(100, 1.0),
+    Volunteer(100, 1.0, acts=((0.3, "crashes"), (0.4, "restarts"))),
+    Volunteer(50, 1.0, acts=((0.8, "leaves"),)),
+    Volunteer(50, 0.8),
+    Volunteer(25, 0.5, acts=((0.05, "joins"),)),
 )
 
 
 def test_a_community_with_churn_finishes_on_one_root(tmp_path: Path) -> None:
-    with open_run(make_config(_TOKENS, 0, tmp_path), _VOLUNTEERS, tmp_path) as run:
+    with open_run(make_config(_TOKENS, 0.012, 0, tmp_path), _VOLUNTEERS, tmp_path) as run:
         result = run.finish()
     assert (result["tokens"], result["trainers"], result["finishers"]) == (_TOKENS, 5, 4)
     assert result["loss"] < 5

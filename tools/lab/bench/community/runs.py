@@ -3,31 +3,29 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 import click
 import torch
 
-from lab.attacks.catalogue import Attack
 from lab.bench.community import scene
 from lab.bench.community.scene import Act, Volunteer
 from lab.bench.figures import Result
 from lab.dense import RIVAL_MUON
-from lab.simulate_training import Setting, train_dense
+from lab.simulate_training import Setting, Simulation, train_dense
 from lab.virtual.machine import Machine
 from lab.virtual.scaled import Scaled, scale_up
-from lab.virtual.scenes import order
 from lab.virtual.world import World, open_world
 from psyche_p2p.common import events
-from psyche_p2p.common.errors import Rejected
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.coordinator import rules_of
+from psyche_p2p.coordinator.planner import find_max_growth
 from psyche_p2p.data.load import load_samples
-from psyche_p2p.wire.messages import Amendment, OwnerAction
 
-_HELDOUT_SAMPLES = 1024
+_HELDOUT_SAMPLES = 2048
 _STALL_S = 1500.0
 _ACT_WITHIN_S = 15.0
 
@@ -61,12 +59,12 @@ class CommunityRun:
     def is_finished(self) -> bool:
         return bool(self.organizer.seen(events.Finished))
 
-    def start(self, scaled: Scaled, volunteers: Sequence[Volunteer], cheater: int | None) -> None:
+    def start(self, scaled: Scaled, volunteers: Sequence[Volunteer]) -> None:
         """Start all machines that are not late, and pass time until they train."""
         early = []
         for volunteer in volunteers:
             machine = scaled.add(
-                volunteer.tier,
+                helper=volunteer.helper,
                 tokens_per_s=volunteer.speed * scene.FASTEST_TOKENS_PER_S,
                 up_mbit=volunteer.uplink_mbit,
                 uplink_mbit=volunteer.uplink_mbit,
@@ -79,8 +77,6 @@ class CommunityRun:
             if not volunteer.is_late:
                 early.append(machine)
         self._acts.sort(key=lambda planned: planned[0])
-        if cheater is not None:
-            self.machines[cheater].turn_byzantine()
         self.world.listeners.append(self._on_event)
         template = with_changes(self._config, {"members.init_min_members": len(early)})
         self.world.create_run(template, self.organizer)
@@ -89,9 +85,9 @@ class CommunityRun:
             self.world.join(machine)
         self.world.until(lambda: self.progress, _STALL_S)
 
-    def until(self, condition: Callable[[], object]) -> None:
-        """Play the churn until a condition holds, or the run is finished."""
-        while not condition() and not self.is_finished:
+    def _play(self) -> None:
+        """Play the churn until the run is finished."""
+        while not self.is_finished:
             if self._acts and self.tokens >= self._acts[0][0] * self._config.run.total_tokens:
                 _, act, machine = self._acts.pop(0)
                 # Not just as a round opens, when a fault would cost the least work.
@@ -101,12 +97,9 @@ class CommunityRun:
             if self.world.now_s > self.progress[-1][0] + _STALL_S:
                 raise TimeoutError(f"no round has closed for {_STALL_S:g} s")
 
-    def until_share(self, share: float) -> None:
-        self.until(lambda: self.tokens >= share * self._config.run.total_tokens)
-
     def finish(self) -> Result:
         """Play the run until all peers have exited, and return its figures."""
-        self.until(lambda: False)
+        self._play()
         closing_s = self.world.now_s - self.progress[-1][0]
         remaining = [m for m in self.machines if m.is_running or m.seen(events.Finished)]
         for machine in remaining:
@@ -117,10 +110,10 @@ class CommunityRun:
         return {
             **self._count_work(),
             **self._count_audits(),
-            **self._measure_losses(),
+            "loss": self._measure_loss(),
             "closing_s": closing_s,
             "finishers": len(remaining),
-            "other_roots": sum(roots != final[: len(roots)] for roots in held),
+            "other_roots": sum(roots != final for roots in held),
         }
 
     def _pass_time(self, seconds: float) -> None:
@@ -132,9 +125,7 @@ class CommunityRun:
 
         self.world.until(lambda: list_exited() or self.world.now_s >= end_s, seconds)
         for machine in list_exited():
-            expected = () if machine.is_honest else (Rejected,)
-            with suppress(*expected):
-                self.world.until_exit(machine)
+            self.world.until_exit(machine)
 
     def _perform(self, act: Act, machine: Machine) -> None:
         self._tell(f"{machine} {act}")
@@ -191,18 +182,17 @@ class CommunityRun:
             "ejected": len(self.organizer.seen(events.MemberChanged, what="ejected")),
         }
 
-    def _measure_losses(self) -> Result:
+    def _measure_loss(self) -> float:
         arrays = self.organizer.replica.weights
         weights = {name: torch.from_numpy(array) for name, array in arrays.items()}
         samples = load_samples(self._config, self._folder)
         setting = Setting(self._config, samples, (1,), pretrained=weights)
-        full, half, quarter = setting.measure(setting.make_model(), _HELDOUT_SAMPLES)
-        return {"loss": full, "tier_1_loss": half, "tier_2_loss": quarter}
+        return setting.measure(setting.make_model(), _HELDOUT_SAMPLES)[0]
 
 
 @contextmanager
 def open_run(
-    config: RunConfig, volunteers: Sequence[Volunteer], folder: Path, cheater: int | None = None
+    config: RunConfig, volunteers: Sequence[Volunteer], folder: Path
 ) -> Iterator[CommunityRun]:
     """Yield a run that has begun to train. Its peers' logs end up in `folder`."""
     with (
@@ -211,69 +201,38 @@ def open_run(
     ):
         run = CommunityRun(world, config, folder)
         try:
-            run.start(scaled, volunteers, cheater)
+            run.start(scaled, volunteers)
             yield run
         finally:
-            kind = "honest" if cheater is None else "cheater"
             lines = (f"{machine} {line}\n" for machine in run.machines for line in machine.log)
-            (folder / f"{kind}-{len(volunteers)}-{world.seed}.log").write_text("".join(lines))
+            (folder / f"peers-{len(volunteers)}-{world.seed}.log").write_text("".join(lines))
 
 
-def train_community(tokens: int, seed: int, folder: Path) -> Result:
-    """Train with all sixteen machines."""
-    with open_run(scene.make_config(tokens, seed, folder), scene.COMMUNITY, folder) as run:
+def train_peers(config: RunConfig, volunteers: Sequence[Volunteer], folder: Path) -> Result:
+    with open_run(config, volunteers, folder) as run:
         return run.finish()
 
 
-def train_tier_0(community: Result, seed: int, folder: Path) -> Result:
-    """Train with the tier-0 machines for as long as the community did.
+def train_in_one_process(
+    config: RunConfig, volunteers: Sequence[Volunteer], folder: Path
+) -> Result:
+    """Train in the largest rounds that the run allows, without a network, audits or churn.
 
-    Their throughput is not known in advance. So the owner amends the budget at the measured
-    throughput before the learning rate decays, as `run amend --minutes` does.
+    That takes under half of the CPU time, and suffices to compare learning rates.
     """
-    capacity = scene.FASTEST_TOKENS_PER_S * sum(volunteer.speed for volunteer in scene.TIER_0)
-    guess = round(community["seconds"] * community["utilization"] * capacity)
-    with open_run(scene.make_config(guess, seed, folder), scene.TIER_0, folder) as run:
-        run.until_share(0.9 * (1 - scene.DECAY_SHARE))
-        (before_s, before), *_, (now_s, now) = run.progress[-5:]
-        left_s = community["seconds"] - run.seconds
-        tokens = now + round(left_s * (now - before) / (now_s - before_s))
-        order(run.world, OwnerAction.AMEND, amendment=Amendment(total_tokens=tokens))
-        return run.finish()
+    growth = find_max_growth(rules_of(config))
+    per_speed = growth * scene.BATCH_SIZE / sum(volunteer.speed for volunteer in volunteers)
+    setting = Setting(
+        with_changes(config, {"optimizer.local_steps": growth * scene.LOCAL_STEPS}),
+        load_samples(config, folder),
+        tuple(round(per_speed * volunteer.speed) for volunteer in volunteers),
+        helper_percents=tuple(each.percent if each.helper else 0 for each in volunteers),
+    )
+    return {"loss": setting.measure(Simulation(setting).run(), _HELDOUT_SAMPLES)[0]}
 
 
-def train_single(seconds: float, batch: int, rate: float, seed: int, folder: Path) -> Result:
+def train_single(config: RunConfig, batch: int, folder: Path) -> Result:
     """Train on the fastest machine with dense Muon. Only its passes take time."""
-    tokens = round(seconds * scene.FASTEST_TOKENS_PER_S)
-    changes = {
-        "schedule.kind": "linear",
-        "schedule.decay_tokens": 0,
-        "schedule.final_ratio": 0.0,
-        "schedule.learning_rate": rate,
-    }
-    config = with_changes(scene.make_config(tokens, seed, folder), changes)
     setting = Setting(config, load_samples(config, folder), (batch,))
     loss = setting.measure(train_dense(setting, RIVAL_MUON), _HELDOUT_SAMPLES)[0]
-    return {"tokens": tokens, "loss": loss}
-
-
-def play_cheater(tokens: int, first_round: int, seed: int, folder: Path) -> Result:
-    """Repeat the community's run with a member that negates its updates, until its ejection."""
-    config = scene.make_config(tokens, seed, folder)
-    with open_run(config, scene.COMMUNITY, folder, scene.CHEATER) as run:
-        world = run.world
-        cheater = run.machines[scene.CHEATER]
-        run.until(lambda: world.last_round + 1 >= first_round)
-        cheater.attack(Attack.NEGATED)
-        run.until(lambda: run.organizer.seen(events.MemberChanged, peer=cheater.id, what="ejected"))
-        if run.is_finished:
-            return {"ejected": 0}
-        ejected_round = world.last_round + 1
-        # Any rollback follows at once. The world compares the roots of every round.
-        run.until(lambda: world.last_round > ejected_round + 2)
-        rewinds = run.organizer.seen(events.Rewound)
-        return {
-            "ejected": 1,
-            "rounds_until_ejection": ejected_round - first_round,
-            "undone_rounds": sum(rewind.round - rewind.to_round for rewind in rewinds),
-        }
+    return {"seconds": config.run.total_tokens / scene.FASTEST_TOKENS_PER_S, "loss": loss}
