@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import lzma
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -16,22 +14,25 @@ import numpy as np
 import pytest
 from lab.localnet.outcome import find_differences
 from lab.localnet.peer import Tally
-from tokenizers import Tokenizer
 
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import load_run_config
-from psyche_p2p.data.hub import GPT2
-from psyche_p2p.model.checkpoint.pretrained import find_files
 from psyche_p2p.model.spec.schema import count_parameters
 from tests.networks.test_readme import watch
-from tests.support.data.fineweb_hub import VALIDATION, FineWebHub, name_file, write_tokens
+from tests.support.data.fineweb_hub import (
+    FIRST_TOKENS,
+    VALIDATION,
+    FineWebHub,
+    name_file,
+    write_speeches,
+    write_tokens,
+)
 from tests.support.paths import ROOT
 from tests.support.readme import Machine, read_command, wait_for_line
 
 _GUIDE = "docs/how-to/community.md"
 _LENGTH = 128  # as in the trial run
 _ROWS = 48  # in a file: more than `eval` scores of other data
-_FIRST_TOKENS = 300_000  # the first file holds all that trainers count frequencies in
 
 
 @pytest.fixture
@@ -40,12 +41,7 @@ def hub(tmp_path: Path) -> Iterator[FineWebHub]:
     with closing(FineWebHub(tmp_path / "hub")) as served:
         served.quota = 1
         served.window_s = 1
-        path = shutil.copy(find_files(GPT2, ["tokenizer.json"]) / "tokenizer.json", served.folder)
-        text = lzma.decompress((ROOT / "psyche_p2p/data/speeches.txt.xz").read_bytes()).decode()
-        tokens = Tokenizer.from_file(str(path)).encode(text[:400_000]).ids
-        for number, part in enumerate(np.resize(tokens, (9, _ROWS * _LENGTH + 1))):
-            write_tokens(served.folder / name_file(number), part)
-        write_tokens(served.folder / name_file(1), np.resize(tokens[10_000:], _FIRST_TOKENS))
+        write_speeches(served.folder, _ROWS * _LENGTH + 1)
         yield served
 
 
@@ -90,7 +86,7 @@ class Community:
         """Change the volunteer's token file in the middle of the run, which must stop its peer."""
         wait_for_line(self.volunteer, joiner, "(trained) rounds=1")
         (path,) = self.volunteer.home.rglob(name_file(1))
-        write_tokens(path, np.zeros(_FIRST_TOKENS))
+        write_tokens(path, np.zeros(FIRST_TOKENS))
         assert joiner.wait() == ExitCode.DATA
         assert re.search(f"error: .*{path.name}' was changed", self.volunteer.output.read_text())
 

@@ -14,7 +14,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import sysconfig
 import venv
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -32,7 +31,6 @@ from psyche_p2p.model.checkpoint.manifest import read_manifest
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from tests.support.conda_forge import install_program
 from tests.support.extras import create_training_environment, install_apart
-from tests.support.paths import ROOT
 from tests.support.readme import (
     INVITED,
     MODEL,
@@ -43,6 +41,7 @@ from tests.support.readme import (
 )
 from tests.support.real_peers import TIMEOUT_S
 from tests.support.ssh import Computer, needs_ssh, open_network
+from tests.support.wheel import copy_source, install
 
 _ONE_TRAINS = r"(trained rounds=\d+ .*machines=1)"
 _TWO_TRAIN = r"(trained rounds=\d+ .*machines=2)"
@@ -104,28 +103,6 @@ def training_environment(tmp_path: Path) -> Iterator[Path]:
     create_training_environment(folder, _USERS_PACKAGES)
     yield folder
     shutil.rmtree(folder)
-
-
-def copy_source(folder: Path) -> Path:
-    """Copy the files that a clone has."""
-    source = folder / "source"
-    for name in subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True).splitlines():
-        (source / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / name, source / name, follow_symlinks=False)
-    return source
-
-
-def install(folder: Path, command: str) -> Path:
-    """Run a pip command for a new environment that borrows its dependencies from ours."""
-    venv.create(folder / "env")
-    python = folder / "env" / "bin" / "python"
-    (packages,) = (folder / "env").glob("lib/python*/site-packages")
-    (packages / "libraries.pth").write_text(sysconfig.get_paths()["purelib"] + "\n")
-    pip = [sys.executable, "-m", "pip", "--quiet", "--python", str(python)]
-    # our own environment has this tree, which must not count as installed
-    arguments = [*command.split()[1:], "--no-deps", "--ignore-installed"]
-    subprocess.run([*pip, *arguments], cwd=folder / "source", check=True)
-    return python.parent
 
 
 def install_with_torch(folder: Path, wheel: Path, version: str) -> Path:

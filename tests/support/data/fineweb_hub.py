@@ -8,21 +8,27 @@ from __future__ import annotations
 
 import hashlib
 import json
+import lzma
 import math
 import secrets
+import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
+from tokenizers import Tokenizer
 
+from psyche_p2p.model.checkpoint.pretrained import find_files
 from tests.support.data.web_server import Request, WebServer
+from tests.support.paths import ROOT
 
 COMMIT = "f1e2" * 10
 VALIDATION = "fineweb_val_000000.bin"
-_DATASET = "datasets/kjj0/fineweb10B-gpt2"
+DATASET = "datasets/kjj0/fineweb10B-gpt2"
 _GPT2 = "openai-community/gpt2"
+FIRST_TOKENS = 300_000  # the first file holds all that trainers count frequencies in
 
 
 def name_file(number: int) -> str:
@@ -35,10 +41,20 @@ def write_tokens(path: Path, tokens: npt.ArrayLike, header: tuple[int, ...] = ()
     path.write_bytes(head.tobytes().ljust(1024, b"\0") + body.tobytes())
 
 
+def write_speeches(folder: Path, file_tokens: int) -> None:
+    """Write GPT-2's tokenizer, and the built-in text as nine of its token files."""
+    path = shutil.copy(find_files(_GPT2, ["tokenizer.json"]) / "tokenizer.json", folder)
+    text = lzma.decompress((ROOT / "psyche_p2p/data/speeches.txt.xz").read_bytes()).decode()
+    tokens = Tokenizer.from_file(str(path)).encode(text[:400_000]).ids
+    for number, part in enumerate(np.resize(tokens, (9, file_tokens))):
+        write_tokens(folder / name_file(number), part)
+    write_tokens(folder / name_file(1), np.resize(tokens[10_000:], FIRST_TOKENS))
+
+
 class FineWebHub:
     """Serves the `.bin` files of a directory as the dataset, and its tokenizer.json as GPT-2's."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, ip: str = "127.0.0.1") -> None:
         folder.mkdir()
         self.folder = folder
         self.quota = 3000
@@ -50,8 +66,8 @@ class FineWebHub:
         self._used = 0
         self._reset_s = -math.inf
         self._signed: set[str] = set()
-        self.site = WebServer(folder, self._route)
-        self.cdn = WebServer(folder, self._serve_signed)
+        self.site = WebServer(folder, self._route, ip=ip)
+        self.cdn = WebServer(folder, self._serve_signed, ip=ip)
 
     def close(self) -> None:
         self.site.close()
@@ -68,9 +84,9 @@ class FineWebHub:
         elif wait_s := self._count_request():
             self.throttled += 1
             request.answer(b"{}", 429, RateLimit=f'"resolvers";r=0;t={math.floor(wait_s)}')
-        elif directory in (f"api/{_DATASET}/revision", f"api/{_DATASET}/tree"):
+        elif directory in (f"api/{DATASET}/revision", f"api/{DATASET}/tree"):
             self._list(request, "*.bin")
-        elif directory == f"{_DATASET}/resolve/{COMMIT}":
+        elif directory == f"{DATASET}/resolve/{COMMIT}":
             signed = f"{name}?Signature={secrets.token_hex()}"
             self._signed.add(signed)
             request.answer(b"Found", 302, Location=self.cdn.address + signed)

@@ -87,7 +87,9 @@ class WebServer:
         folder: Path,
         behaviour: Behaviour = Request.answer_honestly,
         tls: ssl.SSLContext | None = None,
+        ip: str = "127.0.0.1",
     ) -> None:
+        self._ip = ip
         self.asked: list[str] = []
         self.behaviour = behaviour
         self._over = threading.Event()
@@ -111,7 +113,7 @@ class WebServer:
             def log_message(self, *_: object) -> None:
                 pass
 
-        self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self._server = ThreadingHTTPServer((ip, 0), Handler)
         self._server.daemon_threads = True
         self._scheme = "http" if tls is None else "https"
         if tls is not None:
@@ -121,12 +123,12 @@ class WebServer:
 
     @property
     def address(self) -> str:
-        return f"{self._scheme}://127.0.0.1:{self._server.server_port}/"
+        return f"{self._scheme}://{self.host}/"
 
     @property
     def host(self) -> str:
         """The value of --allow-host for this server."""
-        return f"127.0.0.1:{self._server.server_port}"
+        return f"{self._ip}:{self._server.server_port}"
 
     def close(self) -> None:
         self._over.set()
