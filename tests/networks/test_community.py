@@ -1,6 +1,6 @@
 """The organizer's guide from the wheel, with nine homes on an emulated internet.
 
-This keeps two cores busy for about ten minutes.
+This keeps two cores busy for about a quarter of an hour.
 """
 
 from __future__ import annotations
