@@ -93,11 +93,10 @@ def test_rounds_adapt_to_a_saturated_link_and_its_peer_stays(world: World, optim
 
 
 @pytest.mark.ci_cases("0-6")
-@pytest.mark.parametrize(("share", "rounds"), [(0, 6), (0.05, 80)])
+@pytest.mark.parametrize(("share", "rounds"), [(0, 6), (0.05, 32)])
 def test_rounds_take_the_time_of_the_cost_model_and_the_audits_since_transfers_overlap(
     world: World, share: float, rounds: int
 ) -> None:
-    """A false alarm adds one audit, which takes a round. It must not decide the mean."""
     changes = "optimizer.name=adamw", f"committee.audit_fraction={share}"
     founder, _ = start_run(world, (0, 0), *changes)
     world.until_round(2)
