@@ -108,7 +108,7 @@ def make_targets(
     *,
     micro_batch: int | None = None,
     precision: Precision = Precision.FLOAT32,
-    pause: Callable[[], None] = lambda: None,
+    pause: Callable[[int], None] = lambda _: None,
 ) -> TeacherTargets:
     """Compute a model's targets for samples [b, t + 1], whose last token is only a label."""
     device = tokens_bt.device
@@ -116,7 +116,7 @@ def make_targets(
     for part_bt in torch.split(tokens_bt, micro_batch or len(tokens_bt)):
         with emulate_if_slow(precision.dtype, device), precision.autocast(device):
             parts.append(_top(model.hidden(split_tokens(part_bt)[0]), model, config.top_k))
-        pause()
+        pause(len(part_bt))
     indices, logits, sums = zip(*parts, strict=True)
     return TeacherTargets(torch.cat(indices), torch.cat(logits), torch.cat(sums))
 

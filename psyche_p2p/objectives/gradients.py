@@ -24,13 +24,13 @@ def accumulate_gradients(
     micro_batch: int | None = None,
     precision: Precision = Precision.FLOAT32,
     shard: tuple[int, int] = (0, 1),
-    pause: Callable[[], None] = lambda: None,
+    pause: Callable[[int], None] = lambda _: None,
 ) -> dict[str, float]:
     """Add the batch's gradient to every `parameter.grad`, and return the terms of its objective.
 
     `shard` is a rank and the number of ranks: only its share of each micro-batch is computed, so
-    that the ranks' results add up. `pause` is called after each micro-batch, when no activations
-    are held.
+    that the ranks' results add up. `pause` is called after each micro-batch with its size, when no
+    activations are held.
     """
     whole = batch.weighed()  # before it is split, so that the parts' terms add up to its means
     size = micro_batch or len(batch)
@@ -41,12 +41,13 @@ def accumulate_gradients(
     policy = Policy(model, may_be_packed=begins > 0)
     parts: list[Terms] = []
     for begin in range(0, len(batch), max(1, size)):
-        own = share_of(range(begin, min(begin + size, len(batch))), *shard)
+        rows = range(begin, min(begin + size, len(batch)))
+        own = share_of(rows, *shard)
         if own:
             parts.append(backpropagate(whole[own.start : own.stop], policy, precision, predicted))
         else:  # a rank without samples still joins the collectives
             backpropagate(whole[:1], policy, precision, predicted, 0.0)
-        pause()
+        pause(len(rows))
     if not parts:
         return {LOSS: 0.0}
     # Again one transfer for all.

@@ -39,7 +39,7 @@ class GradientAccumulator:
     """A gradient accumulator that survives a lack of memory and a failure of torch.compile.
 
     `emit` receives warnings. `precision` defaults to the best for the device. `pause` is called
-    after each micro-batch, and may block.
+    after each micro-batch with its size, and may block.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class GradientAccumulator:
         precision: Precision | None = None,
         *,
         compiles: bool = False,
-        pause: Callable[[], None] = lambda: None,
+        pause: Callable[[int], None] = lambda _: None,
     ) -> None:
         self.micro_batch = micro_batch
         self._full_micro_batch: int | None = None

@@ -224,7 +224,7 @@ def measure_margins(
     first: int,
     round_index: int,
     precision: Precision,
-    pause: Callable[[], None],
+    pause: Callable[[int], None],
 ) -> Tensor:
     """Return the margin of every sampled token at the working weights, by teacher forcing."""
     decoding = _make_decoding(state, round_index)
@@ -250,7 +250,7 @@ def measure_margins(
                 own_n = scores_nv.gather(1, labels_n1)[:, 0]
                 best_other_n = scores_nv.scatter_(1, labels_n1, -torch.inf).amax(1)
                 margins.append((own_n - best_other_n).cpu())
-        pause()
+        pause(len(tokens_bt))
     return torch.cat(margins)
 
 

@@ -313,7 +313,7 @@ class Trainer(Replicator):
         self._milestones = _list_milestones(command, len(batch.samples), self.gradients.micro_batch)
         return batch
 
-    def _on_micro_batch(self) -> None:
+    def _on_micro_batch(self, _samples: int) -> None:
         if self._is_training_ended:
             raise Unavailable("this trainer takes no more batches")
         if (progress := next(self._milestones, None)) is not None:

@@ -377,6 +377,6 @@ class Replay:
     def _read_weights(self) -> Tensors:
         return self._past.read(self._pause)
 
-    def _on_micro_batch(self) -> None:
-        self.samples += self._state.micro_batch
+    def _on_micro_batch(self, samples: int) -> None:
+        self.samples += samples
         self._pause()

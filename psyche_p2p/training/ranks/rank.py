@@ -102,8 +102,8 @@ class Rank:
         """
         self.gradients: Mapping[str, Tensor] = {}
         """The whole batch's gradients of the owned tensors."""
-        self.pause: Callable[[], None] = lambda: None
-        """Called after each micro-batch."""
+        self.pause: Callable[[int], None] = lambda _: None
+        """Called after each micro-batch, with its size."""
 
     def load_weights(self) -> None:
         """Make `masters` the working weights, and begin a round."""

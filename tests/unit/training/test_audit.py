@@ -199,6 +199,14 @@ def test_weights_rebuilt_in_sections_are_exact_although_the_stripes_change(
         torch.testing.assert_close(rebuilt, find_start(state, run.commands[tier]), rtol=0, atol=0)
 
 
+def test_replay_counts_its_samples_although_they_fill_no_micro_batch(tmp_path: Path) -> None:
+    run = AuditedRun(tmp_path, make_config("muloco"), (FP32, FP32))
+    run.play()
+    audits = AuditExecutor(replace(run.states[1], micro_batch=64))
+    audits.run(Reexecute(run.describe(0), math.inf, micro_batch=64), Precision.FLOAT32)
+    assert audits.samples == run.commands[0].batch.size
+
+
 def check_interleaving(run: AuditedRun) -> None:
     """Let the second trainer audit the first, and do all of its own work in every pause."""
     run.play(3)
