@@ -51,6 +51,10 @@ _MOST_NOISE = 0.25
 batches grow. The upper bound keeps attackers from hiding in noise of their own.
 """
 _NOISE_ROUNDS = 16
+_PAIR_MARGIN = 2
+"""The margin on the noise of two trainers. Each is compared with a single noisy update instead of a
+median, so noise that grows faster than its estimate, as early in a run, would raise false alarms.
+"""
 _THRESHOLD = 5.0
 """The evidence that raises an alarm, in standard deviations."""
 _FIRST_REST_ROUNDS = 8
@@ -202,7 +206,8 @@ class Suspicion:
 
     def on_round(self, index: RoundIndex, deviations: Mapping[PeerId, Floats]) -> None:
         """Add a round's deviations to the evidence against their trainers."""
-        noise_s = np.clip(np.mean(self._changes, axis=0), _LEAST_NOISE, _MOST_NOISE)
+        margin = _PAIR_MARGIN if len(deviations) == 2 else 1
+        noise_s = np.clip(margin * np.mean(self._changes, axis=0), _LEAST_NOISE, _MOST_NOISE)
         for peer, deviations_s in deviations.items():
             # Each alarm allows its trainer one more standard deviation. So an unusual but honest
             # trainer costs few audits, and a decoy hides neither others nor a grosser forgery.

@@ -155,6 +155,18 @@ def test_grosser_forgery_is_noticed_sooner(
     assert min(watch(calm, range(20, 60), {SABOTEUR: deviation}), default=None) == first
 
 
+def test_pair_is_not_suspected_as_its_noise_grows_but_for_a_lasting_deviation() -> None:
+    suspicion = Suspicion()
+    honest = [0.05, -0.05] * 8 + [0.5, 0.4, -0.3, -0.4]
+    suspects = {}
+    for index, deviation in enumerate([*honest, *[0.8] * 3]):
+        deviations = {SABOTEUR: np.full(3, deviation), ME: np.full(3, -deviation)}
+        suspicion.on_round(RoundIndex(index), deviations)
+        if found := suspicion.take_suspect(RoundIndex(index), deviations):
+            suspects[index] = found[0]
+    assert suspects == {len(honest) + 2: SABOTEUR}
+
+
 def test_decoy_costs_few_audits_and_silences_no_alarm(calm: Suspicion) -> None:
     assert len(watch(calm, range(20, 200), {DECOY: 0.18})) == 3
     assert watch(calm, range(200, 202), {DECOY: 0.18, SABOTEUR: 0.18}) == {201: SABOTEUR}
