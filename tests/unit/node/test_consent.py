@@ -125,6 +125,13 @@ async def test_without_consent_nothing_is_written(options: PeerOptions) -> None:
     assert not is_untouched(options)
 
 
+async def test_founder_is_asked_to_start_and_not_to_join(options: PeerOptions) -> None:
+    founder = replace(options, run_file=Path("run.toml"), bootstrap=())
+    operator = Operator(agrees=True)
+    await obtain_consent(make_config(data=HTTP | PIN), founder, operator)
+    assert operator.questions[0].endswith("Start this run? [y/N] ")
+
+
 async def test_run_file_needs_consent_only_for_web_servers(options: PeerOptions) -> None:
     founder = replace(options, run_file=Path("run.toml"))
     await obtain_consent(make_config(), founder, None)
