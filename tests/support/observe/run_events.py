@@ -24,7 +24,7 @@ from psyche_p2p.common.events import (
 from psyche_p2p.common.ids import PeerId
 
 ME, OTHER, THIRD = (PeerId(f"12D3KooW{name}") for name in ("OwnPeer1", "SecondP2", "ThirdPe3"))
-ALONE = MembersListed((ME,), ("anna",), (0,), ("cuda",), (900,), (8,), (9,))
+ALONE = MembersListed((ME,), ("anna",), (0,), ("cuda",), (900,), (8,), (9,), (0,))
 """The two others have left."""
 GENESIS = LogSummarized("5c" * 32, 0, 0, 0, ("e1" * 32,), 0, 0, (), (), (), (), ())
 ROUND_MS = 1000
@@ -47,6 +47,7 @@ def resume(peer: PeerId = ME) -> list[Event]:
             (900, 60, 40),
             (8, 3, 1),
             (7, 5, 3),
+            (0, 0, 0),
         ),
     ]
 

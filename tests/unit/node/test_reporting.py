@@ -94,7 +94,7 @@ def test_new_batch_size_is_logged_and_new_bits_are_not(caplog: pytest.LogCapture
     caplog.set_level("INFO", "psyche_p2p")
     history = RunHistory()
     # Rounding the trainers' shares may assign more samples than were planned.
-    history.members = {ME: MemberRow(0, "cpu", 100, samples=17, points=0)}
+    history.members = {ME: MemberRow(0, "cpu", 100, samples=17, points=0, helper_percent=0)}
     log_event(RoundResized(5, bits=2, samples=16, local_steps=1, previous_samples=16), history)
     assert not caplog.messages
     log_event(RoundResized(9, bits=2, samples=32, local_steps=1, previous_samples=16), history)

@@ -90,8 +90,13 @@ def test_summary_has_curve_members_and_time_left() -> None:
     assert own == ["anna", "tier 0", "cuda", "900", "67%", "47%", "7"]
 
 
+def test_helper_is_listed_with_the_part_that_it_trains() -> None:
+    history = history_of(replace(ALONE, helper_percents=(25,)), history=after(2))
+    assert summarize_at(history).members[0]["role"].text == "helper 25%"
+
+
 def test_panel_shows_the_backlog_until_this_peer_is_a_member_again() -> None:
-    without_me = MembersListed((OTHER,), ("ben",), (0,), ("cpu",), (1,), (1,), (0,))
+    without_me = MembersListed((OTHER,), ("ben",), (0,), ("cpu",), (1,), (1,), (0,), (0,))
     history = history_of(without_me, CatchingUp(25, "gaining"), history=after(2))
     assert describe_wait(history) == "catching up: 25 updates behind, gaining"
     history_of(CatchingUp(60, "resting"), history=history)
