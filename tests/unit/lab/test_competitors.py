@@ -20,8 +20,8 @@ def make_score(speedup: float, sent_bytes: int, passed_audits: int = 0) -> Score
     ("ours", "missed"),
     [
         (make_score(1.81, 39, 1), set()),
-        (make_score(1.71, 39, 1), set()),  # within the margin of the regression baseline
-        (make_score(1.70, 39, 1), {"speedup_over_torchft"}),
+        (make_score(1.72, 39, 1), set()),  # within the margin of the regression baseline
+        (make_score(1.71, 39, 1), {"speedup_over_torchft"}),
         (make_score(1.39, 39, 1), {"speedup_over_torchft", "speedup_over_hivemind"}),
         (make_score(1.81, 41, 1), {"bytes_over_torchft"}),
         (make_score(1.81, 39, 0), {"passed_audits"}),

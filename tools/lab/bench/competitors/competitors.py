@@ -49,7 +49,7 @@ RECIPES = {
     HIVEMIND: (Recipe(0.02, 4, 16), Recipe(0.02, 4, 8), Recipe(0.028, 4, 16)),
 }
 """The tuning runs. The first had the highest speedup, and is the one that other seeds use."""
-MIN_SPEEDUP_RATIOS = {TORCHFT: RegressionBaseline(0.899).least, HIVEMIND: 1.0}
+MIN_SPEEDUP_RATIOS = {TORCHFT: RegressionBaseline(0.903).least, HIVEMIND: 1.0}
 """Our speedup as a fraction of each competitor's."""
 _BASELINE_LENGTHS = (3 / 8, 5 / 8, 1.0)
 """The single machine's runs, as fractions of the peers' samples. Each has a whole schedule."""
