@@ -58,7 +58,7 @@ def test_files_that_do_not_travel(network: Network) -> None:
     enter(network, "mkdir ../data; echo row > ../data/rows; touch .settings")
     said = enter(network, f"{_LAUNCH} idle.py ../data")
     assert "with ln -s, and pass the link's path" in said
-    assert "a line !PATH in .psycheignore" in said
+    assert "a line !PATH to .psycheignore" in said
     enter(network, f"ln -s ../data; echo '!.settings' > .psycheignore; {_LAUNCH} idle.py data")
     assert (worker.work / "data" / "rows").read_text() == "row\n"
     assert (worker.work / ".settings").exists()
