@@ -382,10 +382,11 @@ def test_tier_that_fits_the_memory(world: World) -> None:
     friend = add(world)
     join = f"{owner.read('join')} {friend.home}"
     config = tiny_run()
-    plan = memory.plan_for(config, Tier(0), torch.device("cpu"))
-    needed = estimate_bytes(config, Tier(0), 1, plan, recomputes=True)
+    plan = memory.plan_for(config, Tier(1), torch.device("cpu"))
+    needed = estimate_bytes(config, Tier(1), 1, plan, recomputes=True)
+    # With more memory, the peer would become a helper without asking.
     with patch.object(memory, "available_bytes", return_value=needed - 1):
-        (option,) = re.findall(r"use (--tier \d), which needs", refuse(friend, join))
+        (option,) = re.findall(r"use (--tier \d) instead", refuse(friend, join))
         friend.enter(f"{join} {option}")
         until_trained(world, friend)
 
