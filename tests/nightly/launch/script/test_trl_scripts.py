@@ -83,7 +83,10 @@ def test_script_trains_its_rows_and_steps_with_a_worker(
 def test_kto_with_its_defaults_is_told_to_accumulate(machines: Machines, recipes: Recipes) -> None:
     words = recipes.watch("kto", slice(0, 64), "", _ROW_S)
     host, _ = run_pair(machines, words, words)
-    host.read("cannot be split by rows; raise gradient_accumulation_steps")
+    host.read(
+        "cannot be split by rows, which needs an unmodified model and a per-row loss of "
+        "transformers or TRL; raise gradient_accumulation_steps"
+    )
 
 
 def test_slow_host_computes_little_and_still_evaluates_and_saves(
