@@ -47,7 +47,7 @@ def test_utilization_is_the_share_of_time_in_steps(
     for module in (trainer_module, gradients):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(
-        trainer_module.Trainer, "_on_micro_batch", lambda _: now.append(now.pop() + 3)
+        trainer_module.Trainer, "_on_micro_batch", lambda *_: now.append(now.pop() + 3)
     )
     trainer = trainer_in(tmp_path, 0, config_with())
     for index, (idle_s, expected) in enumerate(((1, 0.75), (9, 0.25))):
@@ -71,7 +71,7 @@ def test_time_for_reading_data_is_no_part_of_the_stated_speed(
 
     monkeypatch.setattr(batches, "read_batch", read_slowly)
     monkeypatch.setattr(
-        trainer_module.Trainer, "_on_micro_batch", lambda _: now.append(now.pop() + 4)
+        trainer_module.Trainer, "_on_micro_batch", lambda *_: now.append(now.pop() + 4)
     )
     trained = trainer_in(tmp_path, 0, config_with()).train(make_train(0, 0, 2, BITS))
     assert trained.seconds == 104
