@@ -27,14 +27,7 @@ import click
 import torch
 
 from lab.bench.community import runs, scene
-from lab.bench.figures import (
-    Figure,
-    RegressionBaseline,
-    Result,
-    print_figures,
-    remember,
-    shared_options,
-)
+from lab.bench.figures import Figure, Result, print_figures, remember, shared_options
 from lab.bench.network import bench_folder
 from lab.bench.speedup.contest import Recipe
 from lab.bench.speedup.pretrain import find_length
@@ -127,7 +120,7 @@ def measure(folder: Path, seed: int) -> Iterator[Figure]:
             yield replace(figure, name=f"seed_{experiment.seed}.{figure.name}")
     speedup = fmean(each.compute_speedup(ALL) for each in experiments)
     full_speedup = fmean(each.compute_speedup(FULL) for each in experiments)
-    yield Figure("speedup_over_fastest", speedup, least=RegressionBaseline(1.886).least)
+    yield Figure("speedup_over_fastest", speedup, least=1.9)
     yield Figure("speedup_over_full_peers", speedup / full_speedup, least=1.0)
 
 
