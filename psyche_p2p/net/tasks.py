@@ -140,8 +140,15 @@ class LeasedSlots:
     """
 
     def __init__(self, size: int, lease_s: float) -> None:
+        self._size = size
         self._slots = asyncio.Semaphore(size)
         self._lease_s = lease_s
+
+    def widen(self, size: int) -> None:
+        """Add slots until there are at least `size`."""
+        while self._size < size:
+            self._size += 1
+            self._slots.release()
 
     @asynccontextmanager
     async def enter(self) -> AsyncIterator[Callable[[], None]]:

@@ -103,7 +103,9 @@ class SwarmLimits:
     deadline_s: float = 600.0
     """The seconds without progress after which a download fails: see `_Download._extend`."""
     window: int = 8
-    """The number of downloads that start at once.
+    """The number of downloads that start at once in a small run."""
+    max_window: int = 32
+    """The size up to which the window grows with the number of sources.
 
     Hundreds of concurrent downloads would share the link until all of them time out.
     """
@@ -363,6 +365,9 @@ class Swarm:
         pause_s = _RETRY_S
         while True:
             contacts = await wanted.find_sources()
+            # All peers learn of a round's updates in the same order. With fewer slots than
+            # trainers, they would queue at the first uplinks and leave the others idle.
+            self._window.widen(min(len(contacts), self._limits.max_window))
             found = await self._ask_hedged(contacts, wanted.blob_hash)
             if found is not None:
                 return found

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Sequence
+from itertools import cycle, islice
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -71,15 +72,15 @@ class Holders:
 
 
 def start(
-    folder: Path, holders: Holders, blobs: Sequence[bytes]
+    folder: Path, holders: Holders, blobs: Sequence[bytes], contacts: Sequence[Contact] = CONTACTS
 ) -> tuple[Fetcher, asyncio.Future[list[None]]]:
     fetcher = Fetcher(folder, cast("BulkClient", holders))
-    return fetcher, asyncio.gather(*(fetcher.fetch(CONTACTS, hash_of(b), len(b)) for b in blobs))
+    return fetcher, asyncio.gather(*(fetcher.fetch(contacts, hash_of(b), len(b)) for b in blobs))
 
 
 async def test_small_blobs_take_one_call_each_and_start_in_a_window(tmp_path: Path) -> None:
     holders = Holders(CONTACTS[0])
-    fetcher, fetches = start(tmp_path, holders, BLOBS)
+    fetcher, fetches = start(tmp_path, holders, BLOBS, CONTACTS[:3])
     await holders.until_called(WINDOW)
     assert len(holders.calls) == WINDOW, "without a window, all call in the same loop iteration"
     holders.is_ready.set()
@@ -88,9 +89,23 @@ async def test_small_blobs_take_one_call_each_and_start_in_a_window(tmp_path: Pa
     assert [bytes(fetcher.store.read(hash_of(blob))) for blob in BLOBS] == BLOBS
 
 
+@pytest.mark.parametrize(("sources", "started"), [(3, WINDOW), (15, 15), (31, 31), (255, 32)])
+async def test_one_download_per_source_starts_at_once_up_to_a_limit(
+    sources: int, started: int, tmp_path: Path
+) -> None:
+    """With a fixed window, all peers of a large run would leave the same uplinks idle."""
+    holders = Holders(CONTACTS[0])
+    blobs = [b"update %d" % number for number in range(40)]
+    _, fetches = start(tmp_path, holders, blobs, list(islice(cycle(CONTACTS), sources)))
+    await asyncio.wait([fetches], timeout=swarm._HEDGE_S / 2)
+    assert len(holders.calls) == started
+    fetches.cancel()
+    await asyncio.gather(fetches, return_exceptions=True)
+
+
 async def test_stalling_source_does_not_keep_the_window_shut(tmp_path: Path) -> None:
     holders = Holders(CONTACTS[0])
-    _, fetches = start(tmp_path, holders, BLOBS)
+    _, fetches = start(tmp_path, holders, BLOBS, CONTACTS[:3])
     while holders.calls.count(("Fetch", CONTACTS[0])) < len(BLOBS):
         await holders.until_called(len(holders.calls) + 1)
     holders.is_ready.set()
