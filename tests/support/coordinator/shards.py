@@ -10,7 +10,7 @@ from psyche_p2p.coordinator import Signed
 from psyche_p2p.coordinator.state.groups import list_seats
 from psyche_p2p.coordinator.tally import encode_held
 from psyche_p2p.crypto.hashing import hash_bytes
-from psyche_p2p.wire import Phase
+from psyche_p2p.wire import Join, Phase
 from psyche_p2p.wire.messages import ShardSum, SumAttestation
 from tests.support.coordinator.world import World, make_config
 
@@ -24,7 +24,7 @@ def make_sum(shard: int, salt: bytes = b"") -> ShardSum:
 SUMS = (make_sum(0), make_sum(1))
 
 
-def start_sharded(voters: int = 9, config: RunConfig = CONFIG) -> World:
+def start_sharded(voters: dict[int, Join] | int = 9, config: RunConfig = CONFIG) -> World:
     """Start a run and open its first rounds."""
     world = World.start(config, voters)
     world.run_until(Phase.TRAIN)

@@ -15,10 +15,10 @@ from psyche_p2p.coordinator.state.groups import list_seats
 from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.member.effects import CheckSums, Effect, FetchPiece, FetchSum, ReduceShard
 from psyche_p2p.member.inputs import CallFailed, PieceFetched, ShardReduced, SumFetched, SumsChecked
-from psyche_p2p.wire import Attestation
+from psyche_p2p.wire import Attestation, Join
 from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, ShardSum, SumAttestation
 from tests.support.coordinator.shards import CONFIG, SUMS, attest_sums, make_sum, start_sharded
-from tests.support.coordinator.world import make_commitment
+from tests.support.coordinator.world import identity, make_commitment, make_join
 from tests.support.member.follower import Follower, of_kind, published
 
 ROUND, TRUE, FALSE = RoundIndex(0), SUMS[0], make_sum(0, b"false")
@@ -30,7 +30,7 @@ class Witness(Follower):
     """The spare voter, or a reducer, with a data plane that answers at once."""
 
     def __init__(
-        self, seat: int | None = None, voters: int = 9, config: RunConfig = CONFIG
+        self, seat: int | None = None, voters: dict[int, Join] | int = 9, config: RunConfig = CONFIG
     ) -> None:
         world = start_sharded(voters, config)
         self.opened = world.state.open_rounds[0]
@@ -274,3 +274,25 @@ def count_receipts(voters: int) -> int:
 @pytest.mark.slow
 def test_reducers_of_a_large_run_send_fewer_receipts() -> None:
     assert count_receipts(9) >= 3 * count_receipts(33) > 0
+
+
+@pytest.mark.slow
+def test_only_the_relay_of_a_weak_trainers_piece_gives_a_receipt_before_its_next_poll() -> None:
+    """Its group waits for that receipt. A false claim of a weak uplink causes no other."""
+    join = make_join()
+    joins = dict.fromkeys(range(1, 10), join)
+    joins[9] = replace(join, capabilities=replace(join.capabilities, uplink_mbps=5))
+    fetches: Counter[PeerId] = Counter()
+    receipts: Counter[PeerId] = Counter()
+    for seat in range(4):
+        reducer = Witness(seat, joins)
+        opened = reducer.opened
+        for slot in opened.slots:
+            if slot.trainer != reducer.me:
+                reducer.effects.clear()
+                reducer.hear(slot.trainer, make_commitment(reducer.world.state, opened, slot))
+                fetches[slot.trainer] += len(of_kind(FetchPiece, reducer.effects))
+                receipts[slot.trainer] += len(published(Receipt, reducer.effects))
+    weak = identity(9).peer_id
+    assert fetches[weak] == 1
+    assert +receipts == {weak: 1}
