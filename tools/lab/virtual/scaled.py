@@ -10,6 +10,8 @@ a blob has about as many as the large model's would, and each takes the time of 
 
 from __future__ import annotations
 
+import functools
+import math
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -26,7 +28,9 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.member import voting
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.net.bulk import chunks
+from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.download import swarm
+from psyche_p2p.node.endpoints import bulk_endpoint
 from psyche_p2p.wire import BlobKind, decode
 from psyche_p2p.wire.requests import ChunkRequest
 
@@ -90,18 +94,45 @@ class Scaled:
             return _EXCERPT_BYTES
         if method != "Fetch":
             return None
-        blob = decode(ChunkRequest, request).blob_hash
-        if blob not in self._blob_factors:
-            self._blob_factors[blob] = self._find_blob_factor(blob)
-        return round(size_bytes * self._blob_factors[blob])
+        return round(size_bytes * self.find_blob_factor(decode(ChunkRequest, request).blob_hash))
 
-    def _find_blob_factor(self, blob: BlobHash) -> float:
+    def find_blob_factor(self, blob: BlobHash) -> float:
         """Return the simulated bytes per byte of a blob. Headers and tables do not grow."""
+        if blob not in self._blob_factors:
+            self._blob_factors[blob] = self._read_blob_factor(blob)
+        return self._blob_factors[blob]
+
+    def _read_blob_factor(self, blob: BlobHash) -> float:
         for store in self._world.folder.glob("*/runs/*/store"):
             if (path := StoreFolders(store).blob(blob)).exists():
                 view = read_layout(path.read_bytes())
                 return max(1.0, self.factor * _count_tensor_bytes(view) / len(view.data))
         return self.factor  # only parts of it are left
+
+
+class _ScaledSwarm(swarm.Swarm):
+    """Fetches a blob that does not grow with the model in one call, as a real peer does.
+
+    An update's index spans several shrunken chunks. If each of them counted as a real chunk, its
+    source would seem thousands of times too fast, and would then be cut off as stalled.
+    """
+
+    def __init__(self, scaled: Scaled, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._scaled = scaled
+
+    async def _fetch_at_once(
+        self, source: Contact, blob_hash: BlobHash, *, is_first: bool
+    ) -> list[bytes]:
+        size_bytes = max((size or 0 for size in self._waiting.get(blob_hash, ())), default=0)
+        count = manifest.count_chunks(size_bytes)
+        if count <= 1 or self._scaled.find_blob_factor(blob_hash) > 1:
+            return await super()._fetch_at_once(source, blob_hash, is_first=is_first)
+        began_s = self._clock.monotonic_s()
+        received = [chunk async for chunk in self._client.fetch(source, blob_hash, range(count))]
+        shrunken_bytes = math.ceil(size_bytes / self._scaled.factor)
+        self.book.note_speed(source.peer, shrunken_bytes, self._clock.monotonic_s() - began_s)
+        return received
 
 
 def _stretch(machine: Machine, task: str, delay_s: float) -> float:
@@ -141,4 +172,7 @@ def scale_up(
         # Both polls only find what no event has announced: further sources, and a due block.
         patches.enter_context(patch.object(swarm, "REFRESH_S", 5.0))
         patches.enter_context(patch.object(voting, "POLL_INTERVAL_MS", 5000))
-        yield Scaled(world, parameters, factor)
+        scaled = Scaled(world, parameters, factor)
+        make_swarm = functools.partial(_ScaledSwarm, scaled)
+        patches.enter_context(patch.object(bulk_endpoint, "Swarm", make_swarm))
+        yield scaled
