@@ -5,7 +5,7 @@ accepted updates, in steady state. The planner and the protocol are the real cod
 delay with the times of a simulated RTX 4090, the connections of 20 Mbit/s up and 100 down are
 ideal, and no machine fails. Further cases have mixed uplinks of 5 to 50 Mbit/s, a witness with a
 gigabit uplink, or committee.group_size = 2. As a cross-check, virtual peers with the complete node
-code repeat the case of 100M parameters and 16 peers, which send coarse updates.
+code repeat the cases of 100M parameters with 16 and 32 peers, which send coarse updates.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import click
 
 from lab.bench.figures import Figure, print_figures, seed_option
 from lab.bench.report import check_option
-from lab.bench.scaling.whole_nodes import measure_whole_nodes
+from lab.bench.scaling.whole_nodes import TINY_MODELS, measure_whole_nodes
 from lab.sim.network import LinkModel
 from lab.sim.peer import SimPeer
 from lab.sim.schedule import Schedule
@@ -53,7 +53,7 @@ _SETTLED_SHARE = 0.8
 """A run has found its round size once its rounds have this share of their final samples."""
 _MAX_SETTLING_PERCENT = 5
 _MAX_PREDICTION_ERROR = 0.15
-_CONFIRMED_POINTS = 10
+_CONFIRMED_POINTS = 5
 # The host's nanoseconds per parameter, measured on one core. More threads get no credit here.
 _CLIP_NS = 1.6
 _STORE_NS = 2.0
@@ -136,7 +136,7 @@ CELLS = {
     Cell("100M", 32, Variant.PAIRS): None,
 }
 """The benchmark's cells, with the required utilization in percent for default settings."""
-_CONFIRMED_CELL = Cell("100M", 16)
+_CONFIRMED_CELLS = tuple(Cell("100M", peers) for peers in TINY_MODELS)
 
 
 def make_planner(job: Job, peers: int, link_mbit: float = UPLINK_MBIT) -> Planner:
@@ -283,10 +283,10 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     return [replace(each, name=f"{cell}: {each.name}") for each in figures]
 
 
-def _confirm(percent: float, seed: int) -> Iterator[Figure]:
+def _confirm(cell: Cell, percent: float, seed: int) -> Iterator[Figure]:
     """Compare the simulator's utilization in one cell with that of whole virtual nodes."""
-    name = _CONFIRMED_CELL.model
-    peers = _CONFIRMED_CELL.peers
+    name = cell.model
+    peers = cell.peers
     planner = make_planner(JOBS[name], peers)
     config = planner.plan_preset()
     # They start at the final round size, since finding it would take most of their CPU time.
@@ -335,7 +335,7 @@ def bench(
                 continue
             figures = list_figures(cell, seed)
             yield from figures
-            if cell == _CONFIRMED_CELL:
-                yield from _confirm(figures[0].value, seed)
+            if cell in _CONFIRMED_CELLS:
+                yield from _confirm(cell, figures[0].value, seed)
 
     return print_figures("utilization", list_all(), as_json, check)

@@ -11,13 +11,14 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.runs.creation.measure import Measurement
 
-_TINY_MODEL = (
-    "model.max_tier=0",
-    "model.hidden_size=16",
-    "model.intermediate_size=288",
-    "model.tie_word_embeddings=true",
-)
-"""Its four shards are about equal, like a large model's. The largest one sets a round's pace."""
+TINY_MODELS = {
+    16: ("model.num_layers=1", "model.hidden_size=16", "model.intermediate_size=288"),
+    32: ("model.num_layers=4", "model.hidden_size=32", "model.intermediate_size=256"),
+}
+"""For each number of peers, a model whose shards are about equal, like a large model's.
+
+The largest shard sets a round's pace.
+"""
 _ENTROPY_RATIO = 0.96
 """A real model's coarse updates and sums take so many times the tiny one's bytes per parameter."""
 _SETTLING_ROUNDS = 1
@@ -27,7 +28,7 @@ _STEADY_ROUNDS = 4
 
 def _shrink(config: RunConfig, peers: int) -> RunConfig:
     """Return a tiny run with the same settings and rounds, and a sample per peer and local step."""
-    tiny = tiny_run(*_TINY_MODEL)
+    tiny = tiny_run("model.max_tier=0", "model.tie_word_embeddings=true", *TINY_MODELS[peers])
     batch = peers * config.optimizer.local_steps
     rounds = config.run.total_tokens // config.round_tokens
     sections = ("rounds", "optimizer", "committee", "checkpoint")
