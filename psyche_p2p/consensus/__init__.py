@@ -12,7 +12,7 @@ from psyche_p2p.consensus.effects import (
     WalRecord,
 )
 from psyche_p2p.consensus.signing import IdentitySigner, SignatureChecker, Signer
-from psyche_p2p.consensus.timeouts import DUPLICATE_MS, Timeouts, compute_slowdown
+from psyche_p2p.consensus.timeouts import DUPLICATE_MS, Timeouts, compute_slowdown, compute_spacing
 from psyche_p2p.consensus.wal import WalState
 
 __all__ = [
@@ -20,6 +20,7 @@ __all__ = [
     "Timeouts",
     "DUPLICATE_MS",
     "compute_slowdown",
+    "compute_spacing",
     "WalState",
     "Signer",
     "SignatureChecker",

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from math import ceil
 
 from psyche_p2p.common.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.consensus import rules
@@ -41,7 +42,7 @@ from psyche_p2p.consensus.height import (
     ViewStep,
 )
 from psyche_p2p.consensus.signing import SignatureChecker, Signer
-from psyche_p2p.consensus.timeouts import Timeouts, TimerKind
+from psyche_p2p.consensus.timeouts import Timeouts, TimerKind, compute_spacing
 from psyche_p2p.consensus.wal import WalState
 from psyche_p2p.wire import DecidedBlock, Envelope, Proposal, Vote, VoteStep
 from psyche_p2p.wire.envelope import Outcome
@@ -281,7 +282,7 @@ class ConsensusCore:
         if not state.has_quorum(state.view, VoteStep.PRECOMMIT, None):
             return False
         if state.valid_view == state.view:
-            self._relay(state.list_proof(), state.view)
+            self._relay_proof()
         self._enter_view(View(state.view + 1), now_ms)
         return True
 
@@ -304,7 +305,7 @@ class ConsensusCore:
         elif kind is TimerKind.PREVOTE and state.step is ViewStep.PREVOTE:
             self._cast(VoteStep.PRECOMMIT, None)
         elif kind is TimerKind.PROOF and state.valid_view == state.view:
-            self._relay(state.list_proof(), state.view)
+            self._relay_proof()
         elif kind is TimerKind.PRECOMMIT:
             self._enter_view(View(state.view + 1), now_ms)
         elif kind is TimerKind.RESEND:
@@ -342,7 +343,7 @@ class ConsensusCore:
     def _start_timer(self, kind: TimerKind, now_ms: int) -> None:
         state = self._state
         if kind not in state.deadlines and self.is_voting:
-            wait_ms = self._timeouts.duration_ms(kind, state.view, state.committee.slowdown)
+            wait_ms = self._timeouts.duration_ms(kind, state.view, state.committee.audience)
             state.deadlines[kind] = now_ms + wait_ms
 
     # Outgoing messages
@@ -388,12 +389,21 @@ class ConsensusCore:
         state = self._state
         me = self._signer.peer
         own = (state.votes.find(me, state.view, step) for step in VoteStep)
-        self._relay(list_repeats(state, [vote for vote in own if vote is not None]), state.resends)
+        repeats = list_repeats(state, [vote for vote in own if vote is not None])
+        self._relay(repeats, state.resends, ceil(compute_spacing(state.committee.audience)))
 
-    def _relay(self, envelopes: Iterable[Envelope], turn: int) -> None:
+    def _relay_proof(self) -> None:
+        """Spread the valid block's proof, of which this peer may be the only honest holder.
+
+        That happens once in a failed view, so every voter of a run of up to 19 can afford it.
+        """
+        state = self._state
+        self._relay(state.list_proof(), state.view, int(state.committee.slowdown**2))
+
+    def _relay(self, envelopes: Iterable[Envelope], turn: int, period: int) -> None:
         """Retransmit our own messages among these, and the others' if it is our turn."""
         me = self._signer.peer
-        is_our_turn = self._state.committee.is_relay(me, turn)
+        is_our_turn = self._state.committee.is_relay(me, turn, period)
         self._rebroadcast(each for each in envelopes if is_our_turn or each.sender == me)
 
     def _hint(self, peer: PeerId, height: Height) -> None:

@@ -20,10 +20,15 @@ class Committee:
     drawn_from: int = 0
     """The number of the run's voters, all of which receive the committee's messages."""
 
+    @property
+    def audience(self) -> int:
+        """The number of voters that hear this committee; a small one in a large run is slow too."""
+        return max(len(self.members), self.drawn_from)
+
     @cached_property
     def slowdown(self) -> float:
-        """The factor on this committee's timers; a small one in a large run is slow as well."""
-        return compute_slowdown(max(len(self.members), self.drawn_from))
+        """The factor on this committee's timeouts."""
+        return compute_slowdown(self.audience)
 
     @cached_property
     def voters(self) -> frozenset[PeerId]:
@@ -48,13 +53,12 @@ class Committee:
         """
         return len(self.members) - self.quorum + self.fault_bound + 1
 
-    def is_relay(self, peer: PeerId, turn: int) -> bool:
+    def is_relay(self, peer: PeerId, turn: int, period: int) -> bool:
         """Return True if this peer retransmits the others' votes in this turn.
 
-        With up to 19 voters, all do. In a committee of 32, two do: otherwise each turn would cause
-        about 1,000 broadcasts.
+        Each does so once in `period` turns. If all of 32 did, a turn would cause 1,000 broadcasts.
         """
-        period = min(int(self.slowdown**2), len(self.members))
+        period = min(period, len(self.members))
         if period == 1:
             return True
         return peer in self.voters and self.members.index(peer) % period == turn % period

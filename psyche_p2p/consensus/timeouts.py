@@ -16,13 +16,22 @@ before.
 
 
 def compute_slowdown(peers: int) -> float:
-    """Return the factor on timeouts and periodic traffic: 1 up to 16 peers, and 4 from 32 on.
+    """Return the factor on timeouts and polls: 1 up to 16 peers, and 4 from 32 on.
 
     Every peer receives every broadcast, so at fixed periods its load would grow with the peers.
     Longer timeouts also make every turn of a Byzantine proposer cost more, so the factor stays 1 in
     small runs.
     """
     return min(max(1.0, (peers / 16) ** 2), 4.0)
+
+
+def compute_spacing(peers: int) -> float:
+    """Return the factor on the intervals of repetitions: 1 up to 8 peers, and 16 from 32 on.
+
+    Retransmissions and lookups go from every peer to every other, and do not slow down when those
+    are overloaded. A run without faults waits for neither, so they thin out before timeouts grow.
+    """
+    return min(max(1.0, (peers / 8) ** 2), 16.0)
 
 
 class TimerKind(Enum):
@@ -55,11 +64,12 @@ class Timeouts:
     maximum_ms: int = 60_000
     resend_ms: int = 1000
 
-    def duration_ms(self, kind: TimerKind, view: View, slowdown: float) -> int:
-        """Return the timeout of this timer in this view, in a run with this `compute_slowdown`."""
+    def duration_ms(self, kind: TimerKind, view: View, voters: int) -> int:
+        """Return the timeout of this timer in this view, in a run with this many voters."""
+        factor = compute_slowdown(voters)
         base_ms = self.propose_ms if kind is TimerKind.PROPOSE else self.vote_ms
         if kind is TimerKind.RESEND:  # anti-entropy is cheaper, and comes first
             base_ms = self.resend_ms
-            slowdown = slowdown**2
-        wait_ms = min(int((base_ms + view * self.growth_ms) * slowdown), self.maximum_ms)
+            factor = compute_spacing(voters)
+        wait_ms = min(int((base_ms + view * self.growth_ms) * factor), self.maximum_ms)
         return wait_ms // 2 if kind is TimerKind.PROOF else wait_ms

@@ -24,6 +24,7 @@ from psyche_p2p.consensus import (
     WalRecord,
     WalState,
     compute_slowdown,
+    compute_spacing,
 )
 from psyche_p2p.consensus.run_application import Apply
 from psyche_p2p.consensus.wal import HeightBound
@@ -527,8 +528,10 @@ class MemberCore:
     def _repeat_later(self, progress: tuple[object, ...]) -> None:
         """Schedule a retransmission. A joining peer repeats little, and must not wait for long."""
         is_active = any(member.peer == self.peer for member in self.state.active_members)
-        delay_ms = compute_retry_ms(self.state, self.mempool.time_ms, REPEAT_MS)
-        delay_ms = int(delay_ms * compute_slowdown(len(self.state.voters)))
+        voters = len(self.state.voters)
+        retry_ms = compute_retry_ms(self.state, self.mempool.time_ms, REPEAT_MS)
+        least_ms = REPEAT_MS * compute_spacing(voters)
+        delay_ms = int(max(least_ms, retry_ms * compute_slowdown(voters)))
         self._actions.after(delay_ms if is_active else REPEAT_MS, self._repeat, progress)
 
     def _repeat(self, progress: tuple[object, ...]) -> None:

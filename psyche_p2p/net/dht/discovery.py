@@ -25,7 +25,7 @@ from psyche_p2p.common.errors import (
 )
 from psyche_p2p.common.ids import PeerId, RunId, public_key_from_peer_id, short_id
 from psyche_p2p.common.log import get_logger
-from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.consensus import compute_spacing
 from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.net.dht.attempts import (
     Attempt,
@@ -285,9 +285,9 @@ class Discovery:
     def _pause_s(self) -> float:
         """Return the seconds until the next redial or publication, whichever is due first."""
         now = self._clock.monotonic_s()
-        slowdown = compute_slowdown(len(self.paths.host.connections))
+        spacing = compute_spacing(len(self.paths.host.connections))
         due_in = [due_at - now for due_at in self._due_at.values()]
-        return max(0.1, min([self._redial_interval_s * slowdown**2, *due_in]))
+        return max(0.1, min([self._redial_interval_s * spacing, *due_in]))
 
     async def _redial(self) -> None:
         """Redial disconnected bootstrap peers; on success, merge with their swarm."""

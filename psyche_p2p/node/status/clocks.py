@@ -7,7 +7,7 @@ import asyncio
 from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.ids import PeerId, short_id
 from psyche_p2p.common.log import get_logger
-from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.consensus import compute_spacing
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
@@ -31,8 +31,7 @@ async def watch_clocks(
     """
     differing: set[PeerId] = set()
     while True:
-        slowdown = compute_slowdown(len(directory.members()))
-        await asyncio.sleep(_WATCH_S * slowdown**2)
+        await asyncio.sleep(_WATCH_S * compute_spacing(len(directory.members())))
         names = {
             contact: account.name or short_id(peer)
             for peer, contact in directory.join_endpoints().items()

@@ -13,7 +13,7 @@ from pathlib import Path
 from psyche_p2p.common.errors import PsycheError, Unavailable, VersionError
 from psyche_p2p.common.ids import PeerId, RunId, Tier
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.consensus import compute_spacing
 from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.download.run_description import Description
 from psyche_p2p.net.network import Network
@@ -74,7 +74,7 @@ class SuccessorSearch:
     async def find(self) -> RunConfig:
         """Look until there is a successor."""
         while (found := await self.look()) is None:  # noqa: ASYNC110 - the DHT sends no news
-            await asyncio.sleep(_LOOK_S * compute_slowdown(self._peer_count) ** 2)
+            await asyncio.sleep(_LOOK_S * compute_spacing(self._peer_count))
         return found
 
     async def look(self) -> RunConfig | None:

@@ -27,3 +27,10 @@ def test_cheater_is_audited_ejected_and_rolled_back(tmp_path: Path, seed: int) -
     outcome = json.loads((tmp_path / "out.json").read_text())
     cheaters = [peer["id"] for peer in outcome["peers"] if peer["cheater"]]
     assert outcome["verified"]["ejected"] == cheaters
+
+
+def test_twelve_peers_share_one_machine(tmp_path: Path) -> None:
+    """Two cores are overloaded throughout, which retransmissions must not make worse."""
+    tiers = ",".join(["0"] * 11)
+    output = run_localnet(tmp_path, f"--tiers={tiers}", "--exit-after-rounds=4")
+    assert "44 updates in 4 rounds" in output

@@ -79,17 +79,8 @@ def test_a_small_committee_has_the_slowdown_of_its_run() -> None:
     assert (len(committee.members), committee.slowdown) == (4, 2.25)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("count", "drawn_from", "turns", "at_once"),
-    [(4, 4, 1, 4), (8, 8, 1, 8), (32, 32, 16, 2), (8, 32, 16, 1)],
-)
-def test_voters_take_turns_to_relay_the_votes_of_others(
-    count: int, drawn_from: int, turns: int, at_once: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Precommits are lost, so each voter holds a proof of prevotes and decides nothing."""
-    committee = replace(ToyNetwork(count).peers[0].app.committee(), drawn_from=drawn_from)
-    monkeypatch.setattr(ToyApplication, "committee", lambda _: committee)
+def lose_precommits(count: int) -> list[ToyPeer]:
+    """Return voters that each hold a proof of prevotes, and have decided nothing."""
     peers = ToyNetwork(count).peers
     for peer in peers:
         peer.core.on_due(0)
@@ -98,11 +89,59 @@ def test_voters_take_turns_to_relay_the_votes_of_others(
             if isinstance(envelope.message, Proposal) or envelope.message.step is PREVOTE:
                 for peer in peers:
                     peer.core.on_message(envelope, 0)
+    for peer in peers:
+        peer.take_sent()
+    return peers
+
+
+def count_retransmissions_per_s(count: int) -> float:
+    """Return the broadcasts per second of all voters together, while a height is stuck."""
+    peers = lose_precommits(count)
+    sent = 0
+    for now_ms in range(50, 16_001, 50):
+        for peer in peers:
+            peer.core.on_timer(now_ms)
+            sent += len(peer.take_sent())
+    return sent / 16
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [9, 11, 12, 16, 19, 24, 32])
+def test_larger_committees_retransmit_less_than_one_of_eight(count: int) -> None:
+    """Every peer receives every broadcast, and twelve once had no time left for new votes."""
+    assert 0 < count_retransmissions_per_s(count) < count_retransmissions_per_s(8)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [4, 12, 19])
+def test_every_holder_spreads_the_proof_of_a_failed_view(count: int) -> None:
+    """Byzantine voters can choose the only honest peer that locks, so it must not await a turn."""
+    peers = lose_precommits(count)
+    nil_votes = [make_vote(peer.signer, PRECOMMIT, None) for peer in peers]
+    for peer in peers:
+        for vote in nil_votes:
+            if vote.sender != peer.signer.peer:
+                peer.core.on_message(vote, 0)
+        assert peer.core.state.view == 1
+        senders = {envelope.sender for envelope in peer.take_sent()}
+        assert len(senders) >= peer.core.state.committee.quorum
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("count", "drawn_from", "turns", "at_once"),
+    [(4, 4, 1, 4), (8, 8, 1, 8), (16, 16, 4, 4), (32, 32, 16, 2), (8, 32, 16, 1)],
+)
+def test_voters_take_turns_to_relay_the_votes_of_others(
+    count: int, drawn_from: int, turns: int, at_once: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    committee = replace(ToyNetwork(count).peers[0].app.committee(), drawn_from=drawn_from)
+    monkeypatch.setattr(ToyApplication, "committee", lambda _: committee)
+    peers = lose_precommits(count)
     relays = set()
     for turn in range(1, turns + 1):
         senders = {}
         for peer in peers:
-            peer.take_sent()
             peer.core.on_timer(turn * turns * TIMEOUTS.resend_ms - 1)
             assert not peer.take_sent()
             peer.core.on_timer(turn * turns * TIMEOUTS.resend_ms)

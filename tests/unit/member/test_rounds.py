@@ -239,6 +239,19 @@ def test_commitment_is_retransmitted_while_there_is_no_progress() -> None:
     assert repeated(Commitment, bench.member.wait(REPEAT_MS)) == [made]
 
 
+def test_twelve_voters_retransmit_less_often() -> None:
+    config = make_config(members={"min_members": 12, "init_min_members": 12})
+    world = in_training(config, dict.fromkeys(range(1, 13), 0))
+    opened = head(world)
+    slot = opened.slots[0]
+    made = make_commitment(world.state, opened, slot)
+    member = Follower(world, config, slot.trainer)
+    member.start()
+    member.handle(UpdateTrained(made))
+    assert repeated(Commitment, member.wait(2 * REPEAT_MS)) == []
+    assert repeated(Commitment, member.wait(REPEAT_MS // 4)) == [made]
+
+
 def test_long_rounds_retransmit_eight_times() -> None:
     state = Bench().world.state
     long = replace(state, usual_round_ms=160_000, rules=replace(state.rules, max_round_ms=600_000))

@@ -73,7 +73,7 @@ def test_a_dead_member_costs_at_most_one_view_and_no_deadline(dead: int) -> None
 @pytest.mark.ci_cases("2-0", "3-0", "4-1")
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("peers", "seed"), [(2, 0), (3, 0), (4, 0), (4, 1), (4, 2), (7, 0), (10, 0)]
+    ("peers", "seed"), [(2, 0), (3, 0), (4, 0), (4, 1), (4, 2), (7, 0), (10, 0), (16, 0)]
 )
 def test_a_healed_network_decides_within_the_bound(peers: int, seed: int) -> None:
     """Two halves cannot talk for ten seconds; a block is due on both sides all the while."""
