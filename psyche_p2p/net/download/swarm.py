@@ -105,7 +105,7 @@ class SwarmLimits:
     window: int = 8
     """The number of downloads that start at once in a small run."""
     max_window: int = 32
-    """The size up to which the window grows with the number of sources.
+    """The size up to which the window of large blobs grows with the number of sources.
 
     Hundreds of concurrent downloads would share the link until all of them time out.
     """
@@ -155,6 +155,7 @@ class Swarm:
         self._successors = WeakKeyDictionary[asyncio.Task[None], asyncio.Task[None]]()
         """For each download that `add` has cancelled, the task that stores its blob instead."""
         self._window = LeasedSlots(limits.window, 2 * self._rules.stall_s)
+        self._large_window = LeasedSlots(limits.window, 2 * self._rules.stall_s)
         self.book = SourceBook()
 
     async def fetch(
@@ -250,7 +251,7 @@ class Swarm:
         A blob comes from the source that answered if it has one chunk, or that source is fast. Any
         other, or one that this source fails to deliver, comes from all sources by a `SwarmPlan`.
         """
-        async with self._window.enter() as release:
+        async with self._choose_window(wanted.blob_hash).enter() as release:
             blob_hash = wanted.blob_hash
             begun_at = self._clock.monotonic_s()
             deadline = begun_at + wanted.deadline_s
@@ -273,6 +274,16 @@ class Swarm:
                         wanted.on_progress(progress)
         took_s = self._clock.monotonic_s() - begun_at
         _log.debug("blob fetched", blob=short_id(blob_hash), seconds=round(took_s, 3))
+
+    def _choose_window(self, blob_hash: BlobHash) -> LeasedSlots:
+        """Return the window that grows with the run if a blob is known to be large.
+
+        Small blobs cost CPU time rather than bandwidth. More of them at once would only delay each
+        answer, until every request is hedged and times out.
+        """
+        promised = self._waiting.get(blob_hash, [])
+        is_large = any(size is not None and size > SMALL_BYTES for size in promised)
+        return self._large_window if is_large else self._window
 
     async def _download(self, wanted: _Wanted, manifest: ChunkManifest, deadline: float) -> None:
         """Fetch a blob's chunks from all of its sources."""
@@ -367,7 +378,7 @@ class Swarm:
             contacts = await wanted.find_sources()
             # All peers learn of a round's updates in the same order. With fewer slots than
             # trainers, they would queue at the first uplinks and leave the others idle.
-            self._window.widen(min(len(contacts), self._limits.max_window))
+            self._large_window.widen(min(len(contacts), self._limits.max_window))
             found = await self._ask_hedged(contacts, wanted.blob_hash)
             if found is not None:
                 return found

@@ -80,7 +80,7 @@ def start(
 
 async def test_small_blobs_take_one_call_each_and_start_in_a_window(tmp_path: Path) -> None:
     holders = Holders(CONTACTS[0])
-    fetcher, fetches = start(tmp_path, holders, BLOBS, CONTACTS[:3])
+    fetcher, fetches = start(tmp_path, holders, BLOBS)
     await holders.until_called(WINDOW)
     assert len(holders.calls) == WINDOW, "without a window, all call in the same loop iteration"
     holders.is_ready.set()
@@ -90,12 +90,12 @@ async def test_small_blobs_take_one_call_each_and_start_in_a_window(tmp_path: Pa
 
 
 @pytest.mark.parametrize(("sources", "started"), [(3, WINDOW), (15, 15), (31, 31), (255, 32)])
-async def test_one_download_per_source_starts_at_once_up_to_a_limit(
+async def test_one_large_download_per_source_starts_at_once_up_to_a_limit(
     sources: int, started: int, tmp_path: Path
 ) -> None:
     """With a fixed window, all peers of a large run would leave the same uplinks idle."""
     holders = Holders(CONTACTS[0])
-    blobs = [b"update %d" % number for number in range(40)]
+    blobs = [bytes([number]) * (swarm.SMALL_BYTES + 1) for number in range(40)]
     _, fetches = start(tmp_path, holders, blobs, list(islice(cycle(CONTACTS), sources)))
     await asyncio.wait([fetches], timeout=swarm._HEDGE_S / 2)
     assert len(holders.calls) == started
@@ -105,7 +105,7 @@ async def test_one_download_per_source_starts_at_once_up_to_a_limit(
 
 async def test_stalling_source_does_not_keep_the_window_shut(tmp_path: Path) -> None:
     holders = Holders(CONTACTS[0])
-    _, fetches = start(tmp_path, holders, BLOBS, CONTACTS[:3])
+    _, fetches = start(tmp_path, holders, BLOBS)
     while holders.calls.count(("Fetch", CONTACTS[0])) < len(BLOBS):
         await holders.until_called(len(holders.calls) + 1)
     holders.is_ready.set()
