@@ -20,7 +20,7 @@ from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.coordinator import compute_quorum, learning_rate_to_bits
 from psyche_p2p.training.in_process import InProcessTrainer
 from psyche_p2p.training.ipc.formats import expect_update
-from psyche_p2p.training.ipc.messages import Train, Work
+from psyche_p2p.training.ipc.messages import ComputeUpdate, Work
 
 config = load_run_config(Path("nano"))  # a Llama of 1.1M parameters, with built-in text
 run = run_id(config)  # the configuration's hash
@@ -35,6 +35,7 @@ for name, tier in tiers.items():
 for parameter in peers["mallory"].state.model.parameters():
     parameter.register_hook(lambda gradient: -gradient)  # Mallory trains by gradient ascent.
 snapshot = peers["alice"].snapshot()  # Alice keeps the weights before the round, for her audits.
+loss_before = peers["alice"].evaluate(samples=16)
 
 # 1. Open the round, and give each trainer its own samples (coordinator/assignment.py).
 slots = {}
@@ -55,7 +56,7 @@ opened = wire.OpenRound(
 # 2. Train and store the update (training/step.py), and sign its hash (member/rounds.py).
 commitments = {}
 for name, peer in peers.items():
-    commitment = peer.train(Train.for_slot(epoch, opened, slots[name]))
+    commitment = peer.train(ComputeUpdate.for_slot(epoch, opened, slots[name]))
     commitments[name] = wire.seal(commitment, run, peer.key)
     print(f"{name} trains tier {tiers[name]}, and commits to {commitment.size_bytes:,} bytes")
 
@@ -93,6 +94,8 @@ print("\nroots    tier 2    tier 1    tier 0")
 for name, peer in peers.items():
     roots = peer.apply(closed)
     print(f"{name:7}", *(root.hex()[:8] for root in roots), sep="  ")
+loss_after = peers["alice"].evaluate(samples=16)
+print(f"\nthe held-out loss goes from {loss_before:.2f} to {loss_after:.2f}")
 
 # 6. Audit (training/audits/replay.py). Mallory's update was well-formed, so it was accepted. But an
 #    update depends only on the shared weights and the round, so Alice can recompute it. A real run

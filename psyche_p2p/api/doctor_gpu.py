@@ -33,7 +33,7 @@ from psyche_p2p.training.devices.memory import available_bytes, return_freed_mem
 from psyche_p2p.training.devices.select import describe_driver, find_device_problem, find_gpu
 from psyche_p2p.training.gradients import wait_for_device
 from psyche_p2p.training.in_process import InProcessTrainer
-from psyche_p2p.training.ipc.messages import Train, Warned, Work
+from psyche_p2p.training.ipc.messages import ComputeUpdate, Warned, Work
 from psyche_p2p.wire import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound
 
@@ -62,7 +62,7 @@ _REPORT = "please report this output; meanwhile try --no-compile, or --device cp
 
 def _train(peer: InProcessTrainer, first: int, steps: int, samples: int = 1) -> AttestedBlob:
     batch = BatchInterval(first, first + steps * samples)
-    command = Train(EpochIndex(0), RoundIndex(0), batch, _RATE_BITS, local_steps=steps)
+    command = ComputeUpdate(EpochIndex(0), RoundIndex(0), batch, _RATE_BITS, local_steps=steps)
     return AttestedBlob.of(peer.train(command), peer.key.peer_id)
 
 

@@ -25,7 +25,7 @@ from psyche_p2p.objectives.evaluation import TierLoss, evaluate_each
 from psyche_p2p.objectives.grpo import count_positions
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.training.gradients import Emit, GradientAccumulator
-from psyche_p2p.training.ipc.messages import Generated, Train, Warned
+from psyche_p2p.training.ipc.messages import ComputeUpdate, Generated, Warned
 from psyche_p2p.training.rollouts import (
     HELDOUT_ROUND,
     collect_rollouts,
@@ -77,7 +77,7 @@ def open_batch_maker(
     return RolloutBatchMaker(state, gradients, emit)
 
 
-def read_batch(state: TrainingState, command: Train) -> Batch:
+def read_batch(state: TrainingState, command: ComputeUpdate) -> Batch:
     """Read a round's assigned samples, and their targets if this trainer is a student in it.
 
     Raises:
@@ -105,13 +105,13 @@ class BatchMaker:
         self._state = state
         self._gradients = gradients
 
-    def make(self, command: Train) -> RoundBatch:
+    def make(self, command: ComputeUpdate) -> RoundBatch:
         """Make a round's batch. The round's start weights are on the device already."""
         began_s = time.perf_counter()
         samples = read_batch(self._state, command)
         return RoundBatch(samples, reading_s=time.perf_counter() - began_s)
 
-    def report(self, command: Train, batch: RoundBatch) -> BatchReport:  # noqa: ARG002
+    def report(self, command: ComputeUpdate, batch: RoundBatch) -> BatchReport:  # noqa: ARG002
         """Report on the batch whose gradient has just been computed."""
         count = max(1, batch.samples.count())
         means = {name: total / count for name, total in self._gradients.terms.items()}
@@ -168,7 +168,7 @@ class RolloutBatchMaker(BatchMaker):
         self._emit = emit
         self._skipped_groups = 0
 
-    def make(self, command: Train) -> RoundBatch:
+    def make(self, command: ComputeUpdate) -> RoundBatch:
         began_s = time.perf_counter()
         prompts_bt = self._state.samples.train_samples(command.batch)
         read_s = time.perf_counter()
@@ -177,7 +177,7 @@ class RolloutBatchMaker(BatchMaker):
         self._gradients.seconds += time.perf_counter() - read_s
         return RoundBatch(make_batch(self._state, groups), read_s - began_s, groups)
 
-    def report(self, command: Train, batch: RoundBatch) -> BatchReport:
+    def report(self, command: ComputeUpdate, batch: RoundBatch) -> BatchReport:
         """Report the rewards: the value of GRPO's surrogate loss says nothing about progress."""
         for group in batch.groups:
             if group.failure:

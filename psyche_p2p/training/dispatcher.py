@@ -26,6 +26,7 @@ from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.ipc.messages import (
     Apply,
+    ComputeUpdate,
     Evaluate,
     Failed,
     Generate,
@@ -35,7 +36,6 @@ from psyche_p2p.training.ipc.messages import (
     Reexecute,
     Save,
     Snapshot,
-    Train,
 )
 from psyche_p2p.training.pipeline import Unstored
 from psyche_p2p.training.trainer import Trainer
@@ -91,7 +91,7 @@ class CommandDispatcher:
         if isinstance(response, Unstored):
             self._trainer.pipeline.publish(response, self._send).add_done_callback(_end_if_broken)
             return
-        if isinstance(command, Train):  # its failure must not pass for the previous round's
+        if isinstance(command, ComputeUpdate):  # its failure must not pass for the previous round's
             self._trainer.pipeline.drain()
         self._send(response)
 
@@ -120,14 +120,14 @@ def _start_command(trainer: Trainer, audits: AuditExecutor, command: object) -> 
         with trainer.use_device():
             return _compute(trainer, audits, command)
     except ResourceError:
-        if isinstance(command, Train | MakeTargets):
+        if isinstance(command, ComputeUpdate | MakeTargets):
             audits.abandon()  # its second model may hold the memory
         raise
 
 
 def _compute(trainer: Trainer, audits: AuditExecutor, command: object) -> object:
     match command:
-        case Train():
+        case ComputeUpdate():
             return trainer.compute(command)
         case MakeTargets():
             return trainer.make_targets(command)

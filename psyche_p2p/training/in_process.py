@@ -18,12 +18,13 @@ from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.dispatcher import execute_command
 from psyche_p2p.training.ipc.messages import (
     Apply,
+    ComputeUpdate,
+    Evaluate,
     Reexecute,
     Reexecuted,
     Setup,
     Snapshot,
-    Train,
-    Trained,
+    UpdateStored,
     Work,
 )
 from psyche_p2p.training.state import open_training_state, settle_setup
@@ -50,15 +51,20 @@ class InProcessTrainer:
         self.trainer = Trainer(self.state, self.events.append)
         self._audits = AuditExecutor(self.state)
 
-    def train(self, command: Train) -> Commitment:
+    def train(self, command: ComputeUpdate) -> Commitment:
         """Put an update into the store, and return its commitment. The weights do not change."""
         trained = execute_command(self.trainer, self._audits, command)
-        assert isinstance(trained, Trained), "a failure raises"
+        assert isinstance(trained, UpdateStored), "a failure raises"
         return trained.commitment
 
     def apply(self, closed: ClosedRound) -> Roots:
         """Apply a round's accepted updates, and return the new roots, smallest model first."""
         return self.trainer.apply(Apply(closed)).roots
+
+    def evaluate(self, samples: int) -> float:
+        """Return the loss of this trainer's tier on the first held-out samples."""
+        command = Evaluate(samples, tiers=(self.state.tier,))
+        return self.trainer.evaluate(command).losses[0]
 
     def snapshot(self) -> BlobHash:
         """Put the weights and the optimizer's state into the store."""

@@ -1,7 +1,7 @@
 """Storing an update while the next one is computed.
 
     device:   passes r | quantize r | look ahead | passes r + 1 ...
-    storing:                                     | compress, hash, write r | Trained
+    storing:                                     | compress, hash, write r | UpdateStored
 
 Round r + 1 looks ahead by the integers of round r in memory, before they have a hash. Its header
 must name that hash, so updates are stored in order, and one whose predecessor was not stored is
@@ -25,7 +25,7 @@ from psyche_p2p.common.errors import PsycheError, StorageError
 from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
-from psyche_p2p.training.ipc.messages import Computed, Failed, Train, Trained
+from psyche_p2p.training.ipc.messages import Computed, ComputeUpdate, Failed, UpdateStored
 from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.state import ReplicaState
 from psyche_p2p.training.step import find_start
@@ -49,7 +49,7 @@ class _Held:
 class Start:
     """What a round begins from."""
 
-    command: Train
+    command: ComputeUpdate
     """Its `previous` is set only if the round looks ahead."""
     param_round: int
     held: _Held | None
@@ -61,7 +61,7 @@ class Unstored:
     """A round that has left the device."""
 
     start: Start
-    store: Callable[[], Trained]
+    store: Callable[[], UpdateStored]
 
 
 class UpdatePipeline:
@@ -74,10 +74,10 @@ class UpdatePipeline:
         self._held: _Held | None = None
         self._looking_ahead = threading.Lock()
         self._lane = ThreadPoolExecutor(1, "storing")
-        self._last: Future[Trained] | None = None
+        self._last: Future[UpdateStored] | None = None
         self._least_step_s = math.inf
 
-    def begin(self, command: Train) -> Start:
+    def begin(self, command: ComputeUpdate) -> Start:
         """Begin a round. The replica must not change until `find_weights` has been used."""
         param_round = self._state.replica.rounds
         held = self._held
@@ -136,7 +136,7 @@ class UpdatePipeline:
         self._least_step_s = min(self._least_step_s, measured_s)
         return self._least_step_s
 
-    def publish(self, update: Unstored, send: Callable[[object], None]) -> Future[Trained]:
+    def publish(self, update: Unstored, send: Callable[[object], None]) -> Future[UpdateStored]:
         """Store an update and send the response to its command; with overlap, in the background."""
         if self.overlaps:
             send(Computed(needs_previous=update.start.command.previous is not None))
@@ -150,7 +150,7 @@ class UpdatePipeline:
         if self._last is not None:
             wait([self._last])
 
-    def _store(self, update: Unstored, send: Callable[[object], None]) -> Trained:
+    def _store(self, update: Unstored, send: Callable[[object], None]) -> UpdateStored:
         if self.overlaps:
             # The next look-ahead goes first: the device waits for it, and it would have to share
             # the GIL, the memory's bandwidth and perhaps a core with this thread.
@@ -160,13 +160,13 @@ class UpdatePipeline:
         try:
             trained = update.store()
         except PsycheError as error:
-            send(Failed.by("Train", error))
+            send(Failed.by("ComputeUpdate", error))
             raise
         send(trained)
         return trained
 
 
-def _name_previous(start: Start) -> Train:
+def _name_previous(start: Start) -> ComputeUpdate:
     """Return a round's command with the hash of the very update that it has looked ahead by."""
     command = start.command
     if command.previous is None or start.held is None:

@@ -22,17 +22,17 @@ from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.training.devices.memory import has_spare_ram
 from psyche_p2p.training.ipc.messages import (
-    Applied,
     Apply,
+    ComputeUpdate,
     Failed,
     Load,
     Loaded,
     Ready,
+    RoundApplied,
     Save,
     Saved,
     Snapshot,
     Snapshotted,
-    Train,
 )
 from psyche_p2p.training.ipc.rounds import OwnUpdate, list_shards
 from psyche_p2p.training.lora_base import save_adapters
@@ -77,7 +77,7 @@ class Replicator:
             first_roots=state.first_roots,
         )
 
-    def execute(self, command: object) -> Applied | Saved | Snapshotted | Loaded:
+    def execute(self, command: object) -> RoundApplied | Saved | Snapshotted | Loaded:
         match command:
             case Apply():
                 return self.apply(command)
@@ -92,7 +92,7 @@ class Replicator:
 
     def store_update(
         self,
-        command: Train,
+        command: ComputeUpdate,
         parts: Sequence[Quantized],
         tokens: int,
         loss: float,
@@ -124,12 +124,12 @@ class Replicator:
             self._own_updates = (*self._own_updates[-1:], (sealed.blob_hash, parts))
         return sealed
 
-    def apply(self, command: Apply) -> Applied:
+    def apply(self, command: Apply) -> RoundApplied:
         """Take a closed round's step."""
         began = time.monotonic()
         apply_round(self._replicated, command.closed, self._own_updates)
         self._hash_state()
-        return Applied(command.closed.round, self.roots, time.monotonic() - began)
+        return RoundApplied(command.closed.round, self.roots, time.monotonic() - began)
 
     def save(self, command: Save) -> Saved:
         """Write the weights as a checkpoint, or as peft's adapter in a LoRA run."""

@@ -26,7 +26,7 @@ from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors, Vector
 from psyche_p2p.optim.working import compute_clip_scale
 from psyche_p2p.training.batches import RoundBatch
 from psyche_p2p.training.gradients import GradientAccumulator
-from psyche_p2p.training.ipc.messages import Train
+from psyche_p2p.training.ipc.messages import ComputeUpdate
 from psyche_p2p.training.ipc.rounds import OwnUpdate, find_step, open_means, read_update
 from psyche_p2p.training.quantizing import quantize_update, require_finite
 from psyche_p2p.training.state import ReplicaState, TrainingState
@@ -35,7 +35,7 @@ from psyche_p2p.wire.records import ClosedRound
 
 def compute_update(
     state: TrainingState,
-    command: Train,
+    command: ComputeUpdate,
     gradients: GradientAccumulator,
     make_batch: Callable[[], RoundBatch],
     find_weights: Callable[[], Tensors] | None = None,
@@ -66,14 +66,16 @@ def compute_update(
     return batch, state.working.complete(state.replica.optimizer.local(state.working, work))
 
 
-def clip(state: ReplicaState, command: Train, update: Tensors) -> Tensors:
+def clip(state: ReplicaState, command: ComputeUpdate, update: Tensors) -> Tensors:
     """Scale an update in place as `clip_and_quantize` would. A distance needs it unquantized."""
     bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
     scale = compute_clip_scale(update, bound)
     return {name: tensor.mul_(scale) for name, tensor in update.items()}
 
 
-def clip_and_quantize(state: ReplicaState, command: Train, update: Tensors) -> list[Quantized]:
+def clip_and_quantize(
+    state: ReplicaState, command: ComputeUpdate, update: Tensors
+) -> list[Quantized]:
     """Return the stripes of an update as they are published. `update` is only read."""
     # 5. Clipping. Witnesses refuse a longer update, which limits the sway of any one trainer.
     bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
@@ -101,7 +103,9 @@ def apply_round(
 
 
 def find_start(
-    state: ReplicaState, command: Train, own: Iterable[tuple[Stripe, Quantized]] | None = None
+    state: ReplicaState,
+    command: ComputeUpdate,
+    own: Iterable[tuple[Stripe, Quantized]] | None = None,
 ) -> Tensors:
     """Return a round's weights: the replicated ones, or a step ahead of them.
 

@@ -32,7 +32,7 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.objectives.distillation import plan_round, with_targets
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.training.gradients import GradientAccumulator
-from psyche_p2p.training.ipc.messages import TargetsMade, Train
+from psyche_p2p.training.ipc.messages import ComputeUpdate, TargetsStored
 from psyche_p2p.training.ipc.rounds import make_commitment
 from psyche_p2p.training.state import TrainingState, make_origin
 
@@ -60,7 +60,7 @@ class InvalidTargets(RemoteError):
 
 def teach(
     state: TrainingState, command: MakeTargets, gradients: GradientAccumulator, param_round: int
-) -> TargetsMade:
+) -> TargetsStored:
     """Compute the targets of a student's batch, and put them into the store.
 
     The run's model must have the weights after `param_round` rounds. It is the teacher itself,
@@ -79,7 +79,7 @@ def teach(
     sealed = seal_targets(state, command, param_round, targets, rollouts_bt)
     state.store.pin(sealed.blob_hash, command.round)  # or a full store would evict it first
     state.store.add(sealed)
-    return TargetsMade(make_commitment(sealed), metrics=metrics)
+    return TargetsStored(make_commitment(sealed), metrics=metrics)
 
 
 def _score_with_own_model(
@@ -114,7 +114,7 @@ def seal_targets(
     return seal_teacher_targets(origin, top, state.config.model.vocab_size, rollouts)
 
 
-def add_targets(state: TrainingState, command: Train, batch: Batch) -> Batch:
+def add_targets(state: TrainingState, command: ComputeUpdate, batch: Batch) -> Batch:
     """Add a student's teacher targets to its batch; on-policy, the rollouts too.
 
     Raises:
@@ -135,7 +135,7 @@ def add_targets(state: TrainingState, command: Train, batch: Batch) -> Batch:
 
 def _read_scored_batch(
     state: TrainingState,
-    command: Train,
+    command: ComputeUpdate,
     teacher: PeerId,
     blob: BlobHash,
     tokens_bt: Tensor,
@@ -156,7 +156,7 @@ def _read_scored_batch(
 
 
 def _read_targets(
-    state: TrainingState, command: Train, teacher: PeerId, blob: BlobHash
+    state: TrainingState, command: ComputeUpdate, teacher: PeerId, blob: BlobHash
 ) -> BlobView:
     try:
         data = state.store.read(blob)

@@ -46,6 +46,7 @@ from psyche_p2p.training.devices.select import describe_devices, describe_enviro
 from psyche_p2p.training.forgetting import measure_general_loss, read_canary
 from psyche_p2p.training.gradients import Emit, GradientAccumulator
 from psyche_p2p.training.ipc.messages import (
+    ComputeUpdate,
     Evaluate,
     Evaluated,
     Generate,
@@ -53,9 +54,8 @@ from psyche_p2p.training.ipc.messages import (
     Measured,
     Progressed,
     Ready,
-    TargetsMade,
-    Train,
-    Trained,
+    TargetsStored,
+    UpdateStored,
 )
 from psyche_p2p.training.ipc.rounds import make_commitment
 from psyche_p2p.training.pipeline import Unstored, UpdatePipeline
@@ -168,11 +168,11 @@ class Trainer(Replicator):
         self.has_begun.set()
         return measure_speed(self._state, self.gradients, self._batches)
 
-    def train(self, command: Train) -> Trained:
+    def train(self, command: ComputeUpdate) -> UpdateStored:
         """Take the training step (`step.py`), and put its update into the store at once."""
         return self.compute(command).store()
 
-    def compute(self, command: Train) -> Unstored:
+    def compute(self, command: ComputeUpdate) -> Unstored:
         """Take the training step, and time it. Storing its update needs no device."""
         began_s = time.monotonic()
         state = self._state
@@ -204,14 +204,14 @@ class Trainer(Replicator):
         if distillation.suffix_gate.enabled:
             metrics["suffix_gate_ratio"] = compute_gate_openness(distillation, command.round)
 
-        def finish() -> Trained:
+        def finish() -> UpdateStored:
             with translate_out_of_memory(state.config, state.tier):
                 sealed = store()
             ended_s = computed_s if self.pipeline.overlaps else time.monotonic()
             # The passes take longer with more samples. The rest counts as the optimizer's steps.
             rest_s = ended_s - step_began_s - reading_s - passes_s
             step_s = self.pipeline.estimate_step_s(rest_s / steps)
-            return Trained(
+            return UpdateStored(
                 commitment=make_commitment(sealed),
                 loss=report.loss,
                 tokens=tokens,
@@ -229,7 +229,7 @@ class Trainer(Replicator):
         # Several ranks finish their batch: the others would wait in a collective for this one.
         self._is_training_ended = not isinstance(self.gradients, ShardedAccumulator)
 
-    def make_targets(self, command: MakeTargets) -> TargetsMade:
+    def make_targets(self, command: MakeTargets) -> TargetsStored:
         """Compute teacher targets for a student's batch, and put them into the store."""
         state = self._state
         param_round = state.replica.rounds
@@ -305,7 +305,7 @@ class Trainer(Replicator):
                     return
                 self.gradients.warm_up(Batch(sample.objective, sample.tokens_bt.repeat(count, 1)))
 
-    def _make_batch(self, command: Train) -> RoundBatch:
+    def _make_batch(self, command: ComputeUpdate) -> RoundBatch:
         self.has_begun.set()  # the step asks for its batch once it has loaded the start weights
         batch = self._batches.make(command)
         if command.upcoming is not None:  # only now, so as not to slow this batch's own download
@@ -324,7 +324,7 @@ class Trainer(Replicator):
         self._state.model.suffix_gate = compute_gate(self._state.config, self._state.replica.rounds)
 
 
-def _list_milestones(command: Train, count: int, micro_batch: int) -> Iterator[Progressed]:
+def _list_milestones(command: ComputeUpdate, count: int, micro_batch: int) -> Iterator[Progressed]:
     """Yield the progress after each micro-batch, in assigned samples.
 
     `count` is the number of samples in the batch that is trained on. It can differ from the number

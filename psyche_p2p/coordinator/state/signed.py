@@ -35,7 +35,7 @@ def as_signed(envelope: Envelope) -> Signed:
     return Signed(envelope.sender, envelope.message, envelope.signature)
 
 
-def latest_by_sender(statements: Iterable[Signed]) -> dict[PeerId, Signed]:
+def pick_one_per_sender(statements: Iterable[Signed]) -> dict[PeerId, Signed]:
     """Keep one statement per sender: the one with the highest signature, not the latest in time.
 
     So the choice does not depend on the order of arrival.

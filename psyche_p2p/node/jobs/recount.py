@@ -82,7 +82,7 @@ class Recounter:
                     raise Unavailable(f"round {index} is no longer in the local history")
                 await self._contributions.fetch_accepted(closed)
                 done = await trainer.ask(messages.Apply(closed))
-        assert isinstance(done, messages.Loaded | messages.Applied), f"{done} has no roots"
+        assert isinstance(done, messages.Loaded | messages.RoundApplied), f"{done} has no roots"
         return done.roots
 
     async def _find_parameters(self, request: RecountParameters) -> ParameterOffer:

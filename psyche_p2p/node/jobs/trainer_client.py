@@ -27,15 +27,15 @@ from psyche_p2p.common.files import has_changed
 from psyche_p2p.common.log import Activity, activity, get_logger
 from psyche_p2p.training.ipc.messages import (
     COMMAND_OF_RESPONSE,
-    Command,
     Computed,
-    Event,
+    ComputeUpdate,
     Failed,
     Progressed,
     Ready,
     Setup,
-    Train,
-    Trained,
+    TrainerCommand,
+    TrainerEvent,
+    UpdateStored,
     Warned,
 )
 from psyche_p2p.training.ipc.pipe import MAX_LINE_BYTES, decode_message, encode_message
@@ -54,7 +54,7 @@ _STEADY_S = 300.0
 A process that dies in its first round was not steady, however long that round had lasted.
 """
 _ACTIVITIES = {
-    "Train": "training",
+    "ComputeUpdate": "training",
     "MakeTargets": "computing a student's targets",
     "Rebuild": "preparing an audit",
     "Reexecute": "auditing another peer",
@@ -95,9 +95,9 @@ class TrainerLink(Protocol):
 
     async def ready(self) -> Ready: ...
 
-    async def send(self, command: Command) -> None: ...
+    async def send(self, command: TrainerCommand) -> None: ...
 
-    async def receive(self) -> Event: ...
+    async def receive(self) -> TrainerEvent: ...
 
 
 class TrainerProcess:
@@ -161,7 +161,7 @@ class TrainerProcess:
         self._was_ready = True
         return event
 
-    async def send(self, command: Command) -> None:
+    async def send(self, command: TrainerCommand) -> None:
         """Send a command, or raise Unavailable if the trainer has died."""
         assert self._commands is not None, "used outside its context"
         try:
@@ -170,7 +170,7 @@ class TrainerProcess:
         except (BrokenPipeError, ConnectionResetError) as error:
             raise self._gone() from error
 
-    async def receive(self) -> Event:
+    async def receive(self) -> TrainerEvent:
         """Read the next event; raise TrainerFailed for a failed command, Unavailable at EOF."""
         assert self._events is not None, "used outside its context"
         line = await self._events.readline()
@@ -180,7 +180,7 @@ class TrainerProcess:
         event: Any = decode_message(line)
         if isinstance(event, Failed):
             raise TrainerFailed(event)
-        received: Event = event
+        received: TrainerEvent = event
         return received
 
     async def _connect(self, event_read: int, command_write: int) -> None:
@@ -222,14 +222,14 @@ class TrainerClient:
         self._process: TrainerLink | None = None
         self._starting: asyncio.Task[None] | None = None
         self._listening: asyncio.Task[None] | None = None
-        self._pending: dict[str, deque[asyncio.Future[Event]]] = defaultdict(deque)
+        self._pending: dict[str, deque[asyncio.Future[TrainerEvent]]] = defaultdict(deque)
         """Calls that await a response, by command type."""
         self._pending_error: BaseException | None = None
         """A crash that no caller has seen yet, or an error that prevents a restart."""
         self._training: Activity | None = None
-        """The terminal's line for the last `Train`, to which `Progressed` events belong."""
+        """The terminal's line for the last `ComputeUpdate`, to which `Progressed` events belong."""
         self._on_computed: Callable[[Computed], None] | None = None
-        """Of the last `Train`. The next is sent only once that has left the device."""
+        """Of the last `ComputeUpdate`. The next is sent only once that has left the device."""
         self._deaths = 0
         self._started_at = 0.0
         self._has_trained = False
@@ -305,9 +305,11 @@ class TrainerClient:
         return None if self._process is None else self._process.pid
 
     async def ask(
-        self, command: Command, on_computed: Callable[[Computed], None] | None = None
-    ) -> Event:
-        """Send a command and wait for its response. A `Train` may report `on_computed` before.
+        self, command: TrainerCommand, on_computed: Callable[[Computed], None] | None = None
+    ) -> TrainerEvent:
+        """Send a command and wait for its response.
+
+        A `ComputeUpdate` may report `on_computed` before.
 
         Raises:
             TrainerFailed: The command failed.
@@ -318,16 +320,16 @@ class TrainerClient:
             if isinstance(pending, TrainerLost):
                 self._pending_error = None
             raise pending
-        response: asyncio.Future[Event] = asyncio.get_running_loop().create_future()
+        response: asyncio.Future[TrainerEvent] = asyncio.get_running_loop().create_future()
         name = type(command).__name__
         self._pending[name].append(response)
-        if isinstance(command, Train):
+        if isinstance(command, ComputeUpdate):
             self._on_computed = on_computed
         if self._process is not None:  # else a restart is under way, which fails this call
             with suppress(Unavailable):  # `_listen` will detect the crash
                 await self._process.send(command)
         with activity(_ACTIVITIES.get(name, "computing"), unit="samples") as running:
-            if isinstance(command, Train):
+            if isinstance(command, ComputeUpdate):
                 running.total = command.batch.size
                 self._training = running
             return await response
@@ -375,7 +377,7 @@ class TrainerClient:
         if not listening.cancelled() and (error := listening.exception()) is not None:
             self._fail_pending(error)
 
-    def _on_event(self, event: Event) -> None:
+    def _on_event(self, event: TrainerEvent) -> None:
         if isinstance(event, Progressed):
             if self._training is not None:
                 self._training.done = event.done
@@ -386,11 +388,11 @@ class TrainerClient:
         elif isinstance(event, Warned):
             _log.warning(event.text)
         else:
-            if isinstance(event, Trained):
+            if isinstance(event, UpdateStored):
                 self._has_trained = True
             self._resolve(COMMAND_OF_RESPONSE[type(event)], event)
 
-    def _resolve(self, command: str, response: Event | BaseException) -> None:
+    def _resolve(self, command: str, response: TrainerEvent | BaseException) -> None:
         """Resolve the oldest pending call of this command type, unless it was cancelled."""
         waiting = self._pending[command].popleft()
         if waiting.done():
@@ -463,7 +465,7 @@ class TrainerClient:
     def _count_death(self, cause: str) -> None:
         """Count a crash, and raise ResourceError if there have been too many in a row."""
         now_s = asyncio.get_running_loop().time()
-        is_in_first_round = bool(self._pending[Train.__name__]) and not self._has_trained
+        is_in_first_round = bool(self._pending[ComputeUpdate.__name__]) and not self._has_trained
         was_steady = now_s - self._started_at > _STEADY_S and not is_in_first_round
         self._deaths = 1 if was_steady else self._deaths + 1
         self._has_trained = False

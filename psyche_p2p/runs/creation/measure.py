@@ -48,7 +48,7 @@ from psyche_p2p.training.devices.memory import (
     largest_micro_batch,
 )
 from psyche_p2p.training.devices.select import choose_device, find_device_problem, set_threads
-from psyche_p2p.training.ipc.messages import Apply, Evaluate, Previous, Save, Train
+from psyche_p2p.training.ipc.messages import Apply, ComputeUpdate, Evaluate, Previous, Save
 from psyche_p2p.training.ipc.rounds import open_means
 from psyche_p2p.training.options import TrainingOptions
 from psyche_p2p.training.rollouts import measure_groups, sample_groups, show_rollouts
@@ -315,7 +315,7 @@ def _time_round(trainer: Trainer, state: TrainingState, index: int) -> _RoundTim
     if count := min(size, state.samples.heldout_count):
         _, all_s = _time(lambda: trainer.evaluate(Evaluate(count)))
         evaluate_s = all_s / count
-    command = Train(EpochIndex(0), RoundIndex(index), BatchInterval(0, size), rate)
+    command = ComputeUpdate(EpochIndex(0), RoundIndex(index), BatchInterval(0, size), rate)
     before = os.times()
     unstored, train_s = _time(lambda: trainer.compute(command))
     user_share = _measure_user_share(before)

@@ -19,7 +19,7 @@ from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.training.audits.spill import allocate_like
-from psyche_p2p.training.ipc.messages import Previous, Train, Work
+from psyche_p2p.training.ipc.messages import ComputeUpdate, Previous, Work
 from psyche_p2p.training.ipc.rounds import read_update
 from psyche_p2p.training.state import ReplicaState
 from psyche_p2p.training.step import apply_round, find_start
@@ -101,7 +101,7 @@ def read_header(state: ReplicaState, work: Work) -> BlobHeader:
     return read_layout(state.store.read(header.targets_commitment.commitment.blob_hash)).header
 
 
-def recall_command(state: ReplicaState, work: Work, header: BlobHeader) -> Train:
+def recall_command(state: ReplicaState, work: Work, header: BlobHeader) -> ComputeUpdate:
     """Return the command that the trainer had, with the teacher targets that its header names."""
     closed = work.closed
     signed = header.targets_commitment
@@ -116,7 +116,7 @@ def recall_command(state: ReplicaState, work: Work, header: BlobHeader) -> Train
             raise StorageError(f"round {closed.round - 1} is no longer in the local history")
         own = (blob.blob_hash for blob in before.work if blob.trainer == header.producer)
         previous = next((Previous(blob, before.learning_rate_bits) for blob in own), None)
-    return Train(
+    return ComputeUpdate(
         work.epoch,
         closed.round,
         work.update.batch,

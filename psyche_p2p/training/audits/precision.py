@@ -13,7 +13,7 @@ from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.training.audits.distance import measure_distance
 from psyche_p2p.training.batches import BatchMaker
 from psyche_p2p.training.gradients import Emit, GradientAccumulator
-from psyche_p2p.training.ipc.messages import Train, Warned
+from psyche_p2p.training.ipc.messages import ComputeUpdate, Warned
 from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.ranks.sharded import ShardedModel
 from psyche_p2p.training.state import TrainingState
@@ -42,7 +42,7 @@ class PrecisionTest:
         self._emit = emit
         self._next_round = 0
 
-    def run_if_due(self, command: Train) -> None:
+    def run_if_due(self, command: ComputeUpdate) -> None:
         """Give up torch.compile, then bf16, if the gradient is too far from fp32.
 
         This overwrites the working copy. A trainer with several ranks can change neither its

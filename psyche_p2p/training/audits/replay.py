@@ -48,12 +48,12 @@ from psyche_p2p.training.devices.memory import (
 )
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import (
+    ComputeUpdate,
     Rebuild,
     Rebuilt,
     Reexecute,
     Reexecuted,
     Suspended,
-    Train,
     Work,
 )
 from psyche_p2p.training.ipc.rounds import read_update
@@ -243,7 +243,7 @@ class Replay:
         return self._check_update(header, command, read_batch(state, command), precision)
 
     def _check_rollouts(
-        self, header: BlobHeader, command: Train, precision: Precision
+        self, header: BlobHeader, command: ComputeUpdate, precision: Precision
     ) -> Reexecuted:
         """Check GRPO's rewards, then its tokens against their noise, and then their gradient."""
         state = self._state
@@ -274,7 +274,7 @@ class Replay:
         return max(update, tokens, key=lambda result: _SEVERITY.index(result.outcome))
 
     def _check_update(
-        self, header: BlobHeader, command: Train, batch: Batch, precision: Precision
+        self, header: BlobHeader, command: ComputeUpdate, batch: Batch, precision: Precision
     ) -> Reexecuted:
         """Run the trainer's step on the batch, and compare it with the published update."""
         state = self._state

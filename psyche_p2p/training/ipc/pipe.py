@@ -26,8 +26,8 @@ _PR_SET_PDEATHSIG = 1  # <linux/prctl.h>
 _TYPES = {
     kind.__name__: kind
     for kind in (
-        *get_args(messages.Command),
-        *get_args(messages.Event),
+        *get_args(messages.TrainerCommand),
+        *get_args(messages.TrainerEvent),
         *get_args(messages.RankMessage),
     )
 }

@@ -17,15 +17,15 @@ from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.config import decode_run_config
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.training.ipc.messages import (
-    Applied,
     Load,
     Loaded,
     Reexecute,
     Reexecuted,
+    RoundApplied,
     Snapshot,
     Snapshotted,
     Suspended,
-    Trained,
+    UpdateStored,
 )
 from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards
 from tests.support.training.process import start_trainer
@@ -47,10 +47,10 @@ def test_trainer_options_combine(tmp_path: Path) -> None:
             assert (await trainer.ready()).precision == precision.value
             await trainer.send(make_train(0, 0, 2, BITS))
             trained = await result_of(trainer)
-            assert isinstance(trained, Trained)
+            assert isinstance(trained, UpdateStored)
             assert trained.seconds >= 2 * options.sample_s + options.step_s
             await trainer.send(make_apply(0, (trained.commitment.blob_hash,), BITS))
-            assert isinstance(await result_of(trainer), Applied)
+            assert isinstance(await result_of(trainer), RoundApplied)
 
     asyncio.run(train())
 
@@ -63,7 +63,7 @@ def test_stand_in_publishes_valid_and_distinct_updates(tmp_path: Path, bits: int
     payloads = set()
     for index in range(2):
         trained = stand_in.respond(make_train(index, 0, 2, BITS, bits=bits))
-        assert isinstance(trained, Trained)
+        assert isinstance(trained, UpdateStored)
         view = read_layout(store.read(trained.commitment.blob_hash))
         bound = compute_norm_bound(config, local_steps=1)
         check_update_values(view, list_shards(config.model, 1)[0], bits, bound)

@@ -16,7 +16,7 @@ from lab.trainer.commands import make_train
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.jobs import trainer_client as trainer_module
 from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerLost
-from psyche_p2p.training.ipc.messages import Trained
+from psyche_p2p.training.ipc.messages import UpdateStored
 from tests.support.processes import expect_all_ended, open_pidfd
 from tests.unit.node.test_local_devices import setup_with
 from tests.unit.node.test_trainer_client import BITS
@@ -91,7 +91,7 @@ async def test_a_dead_rank_restarts_the_trainer_and_none_is_left_behind(
                 await long
         assert any("the trainer's ranks" in warning for warning in warnings)
         trained = await trainer.ask(make_train(0, 0, 3, BITS))
-        assert isinstance(trained, Trained)
+        assert isinstance(trained, UpdateStored)
         (worker,) = ranks_of(trainer.pid)
         with watched(worker, trainer.pid):
             os.kill(trainer.pid, signal.SIGKILL)

@@ -22,27 +22,27 @@ from psyche_p2p.node.jobs.trainer_client import (
     TrainerProcess,
 )
 from psyche_p2p.training.ipc.messages import (
-    Applied,
     Evaluate,
     Evaluated,
-    Event,
+    RoundApplied,
     Save,
     Saved,
     Setup,
-    Trained,
+    TrainerEvent,
+    UpdateStored,
 )
 from tests.support.training.process import start_trainer
 from tests.unit.node.test_trainer_client import BITS, result_of, setup_in
 
 
-async def trained_by(trainers: Sequence[TrainerProcess], round_index: int) -> list[Trained]:
+async def trained_by(trainers: Sequence[TrainerProcess], round_index: int) -> list[UpdateStored]:
     """Have each trainer train its own two samples of a round."""
     for number, trainer in enumerate(trainers):
         start = (round_index * len(trainers) + number) * 2
         await trainer.send(make_train(round_index, start, start + 2, BITS))
     results = [await result_of(trainer) for trainer in trainers]
-    assert all(isinstance(result, Trained) for result in results)
-    return [result for result in results if isinstance(result, Trained)]
+    assert all(isinstance(result, UpdateStored) for result in results)
+    return [result for result in results if isinstance(result, UpdateStored)]
 
 
 @pytest.mark.nightly
@@ -64,7 +64,7 @@ def test_different_tiers_reach_the_same_roots(tmp_path: Path) -> None:
                 for trainer in trainers:
                     await trainer.send(make_apply(round_index, blobs, BITS))
                     applied = await result_of(trainer)
-                    assert isinstance(applied, Applied)
+                    assert isinstance(applied, RoundApplied)
                     roots.append(applied.roots)
                 full, half, quarter = roots
                 assert full[:2] == half
@@ -94,7 +94,7 @@ def test_trainer_outlives_a_failed_command_and_its_death_is_noticed(tmp_path: Pa
             assert caught.value.command == "Apply"
             await trainer.send(make_apply(0, (), BITS))
             applied = await result_of(trainer)
-            assert isinstance(applied, Applied)
+            assert isinstance(applied, RoundApplied)
             assert applied.roots == before
             await trainer.send(make_train(1, 0, 4000, BITS))
             os.kill(trainer.pid, signal.SIGKILL)
@@ -107,7 +107,9 @@ def test_trainer_outlives_a_failed_command_and_its_death_is_noticed(tmp_path: Pa
 def test_rounds_applied_during_training_do_not_change_the_update(
     tmp_path: Path,
 ) -> None:
-    async def train(trainer: TrainerProcess, *, at_once: bool) -> tuple[list[Event], list[Event]]:
+    async def train(
+        trainer: TrainerProcess, *, at_once: bool
+    ) -> tuple[list[TrainerEvent], list[TrainerEvent]]:
         """Three rounds; the first is settled while the second trains, and that one closes early."""
         (first,) = await trained_by([trainer], 0)
         settled = (make_apply(0, (first.commitment.blob_hash,), BITS), make_apply(1, (), BITS))
@@ -127,7 +129,9 @@ def test_rounds_applied_during_training_do_not_change_the_update(
                 await trainer.ready()
                 found.append(await train(trainer, at_once=at_once))
         (beside, next_beside), (after, next_after) = found
-        assert [type(event) for event in beside] == [Applied, Applied, Trained], "they did not wait"
+        assert [type(event) for event in beside] == [RoundApplied, RoundApplied, UpdateStored], (
+            "they did not wait"
+        )
         turned = [beside[-1], *beside[:-1], *next_beside]
         of_the_machine = {"seconds": 0, "metrics": 0, "speed": 0}
         for event, other in zip(turned, [*after, *next_after], strict=True):

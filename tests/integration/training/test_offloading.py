@@ -25,7 +25,7 @@ from psyche_p2p.model.nn.hf_config import read_values
 from psyche_p2p.model.spec.placement import count_quantized_bytes
 from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerProcess
 from psyche_p2p.runs.creation.lora_defaults import with_quantization
-from psyche_p2p.training.ipc.messages import Evaluate, Trained
+from psyche_p2p.training.ipc.messages import Evaluate, UpdateStored
 from tests.support.model.pretrained_models import (
     FAMILIES,
     LORA_FAMILIES,
@@ -190,7 +190,7 @@ async def test_truncated_base_file_stops_the_peer_with_one_line_after_sigbus(sta
     path = stage.folder / "model" / "model.safetensors"
     async with TrainerClient(TrainerProcess, setup) as trainer:
         assert (await trainer.started()).offloaded_layers
-        assert isinstance(await trainer.ask(order_training(config, 0, samples=1)), Trained)
+        assert isinstance(await trainer.ask(order_training(config, 0, samples=1)), UpdateStored)
         os.truncate(path, 0)
         for command in (order_training(config, 0, 1, samples=1), Evaluate(1)):
             with pytest.raises(ModelError, match=r"^the base model's file .* was changed.*again"):

@@ -12,9 +12,9 @@ from tests.support.paths import ROOT
 EXAMPLE = ROOT / "examples" / "one_round.py"
 
 
-def test_roots_are_equal_and_only_the_cheater_fails_its_audit(tmp_path: Path) -> None:
+def test_roots_agree_the_loss_falls_and_only_the_cheater_fails(tmp_path: Path) -> None:
     printed = subprocess.check_output([sys.executable, EXAMPLE], cwd=tmp_path, text=True)
-    commitments, tally, table, audits = printed.split("\n\n")
+    commitments, tally, table, losses, audits = printed.split("\n\n")
 
     sizes = re.findall(r"([\d,]+) bytes", commitments)
     full, half, quarter, _ = (int(size.replace(",", "")) for size in sizes)
@@ -25,6 +25,9 @@ def test_roots_are_equal_and_only_the_cheater_fails_its_audit(tmp_path: Path) ->
     assert len(set(alice)) == 3
     assert bob == mallory == alice[:2]
     assert carol == alice[:1]
+
+    before, after = map(float, re.findall(r"\d+\.\d+", losses))
+    assert after < before - 0.1
 
     outcomes = dict(re.findall(r"audits (\w+): (\w+)", audits))
     assert outcomes == {"bob": "pass", "carol": "pass", "mallory": "fail"}

@@ -22,8 +22,8 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.training.ipc.messages import (
     Save,
-    TargetsMade,
-    Trained,
+    TargetsStored,
+    UpdateStored,
 )
 from psyche_p2p.training.targets_io import MissingTargets
 from psyche_p2p.training.teacher import RunTeacher
@@ -69,11 +69,11 @@ def open_trainer(folder: Path, config: RunConfig, teacher_dir: Path | None = Non
     return trainer_in(folder, 0, config, **changes)
 
 
-def teach(teacher: Trainer, round_index: int) -> TargetsMade:
+def teach(teacher: Trainer, round_index: int) -> TargetsStored:
     return teacher.make_targets(ask_targets(round_index, BATCH.start, BATCH.end))
 
 
-def learn(student: Trainer, made: TargetsMade, bits: int = BITS) -> Trained:
+def learn(student: Trainer, made: TargetsStored, bits: int = BITS) -> UpdateStored:
     command = make_train(
         made.commitment.round,
         BATCH.start,
@@ -85,7 +85,7 @@ def learn(student: Trainer, made: TargetsMade, bits: int = BITS) -> Trained:
     return student.train(command)
 
 
-def read(trainer: Trainer, made: TargetsMade) -> Any:
+def read(trainer: Trainer, made: TargetsStored) -> Any:
     return read_layout(trainer._state.store.read(made.commitment.blob_hash))
 
 

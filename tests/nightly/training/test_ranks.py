@@ -19,7 +19,7 @@ from lab.wan.network import Wan, why_unavailable
 from psyche_p2p.config import load_run_config
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.jobs.trainer_client import TRAINER, TrainerClient, TrainerLost
-from psyche_p2p.training.ipc.messages import Trained
+from psyche_p2p.training.ipc.messages import UpdateStored
 from tests.support.paths import ROOT
 from tests.support.training.teams import (
     SAME_UPDATE,
@@ -54,6 +54,6 @@ async def test_torchrun_ranks_on_another_machine_rejoin_after_a_kill(
                 await trainer.ask(command)
             trained = await trainer.ask(command)
         assert await asyncio.to_thread(agent.wait, 120) == 0
-    assert isinstance(trained, Trained)
+    assert isinstance(trained, UpdateStored)
     with trainer_on("cpu", tmp_path, NANO, tier=0) as single:
         assert measure_difference(single, trained, single.train(command)) < SAME_UPDATE

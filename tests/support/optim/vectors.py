@@ -24,7 +24,7 @@ from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.training.batches import RoundBatch
 from psyche_p2p.training.gradients import GradientAccumulator
-from psyche_p2p.training.ipc.messages import Train
+from psyche_p2p.training.ipc.messages import ComputeUpdate
 from psyche_p2p.training.state import open_training_state
 from psyche_p2p.training.step import clip, compute_update
 from tests.support.optim.rounds import Way, take_steps
@@ -78,7 +78,7 @@ def _compute_update(name: str) -> Mapping[str, Tensor]:
         "optimizer": {"name": name},
     }
     config, rate = check_run_config(values, "the vectors' run"), learning_rate_to_bits(2.0**-6)
-    command = Train(EpochIndex(0), RoundIndex(0), BatchInterval(0, 7), rate, local_steps=5)
+    command = ComputeUpdate(EpochIndex(0), RoundIndex(0), BatchInterval(0, 7), rate, local_steps=5)
     with TemporaryDirectory() as folder:
         state = open_training_state(make_setup(Path(folder), config, 0), samples=_Samples())
         gradients = GradientAccumulator(config, state.model, 4, lambda _: None)

@@ -15,7 +15,7 @@ from psyche_p2p.common.ids import (
     Signature,
 )
 from psyche_p2p.member.effects import MakeTargets
-from psyche_p2p.training.ipc.messages import Apply, Ready, Train, Trained
+from psyche_p2p.training.ipc.messages import Apply, ComputeUpdate, Ready, UpdateStored
 from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
 from psyche_p2p.wire.records import ClosedRound
 
@@ -37,7 +37,7 @@ def commit_targets(blob: BlobHash) -> SignedCommitment:
     return SignedCommitment(commitment, Signature(bytes(64)))
 
 
-def close_round(command: Train, *updates: Trained, trainer: str = "") -> Apply:
+def close_round(command: ComputeUpdate, *updates: UpdateStored, trainer: str = "") -> Apply:
     """Build the command to apply these updates of the round that `command` trained in."""
     accepted = tuple(
         AttestedBlob(named.batch, PeerId(trainer), named.blob_hash, named.payload_hash)

@@ -23,11 +23,11 @@ from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.optim.optimizer import Vector
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.ipc.messages import (
+    ComputeUpdate,
     Reexecuted,
     Setup,
     Snapshot,
-    Train,
-    Trained,
+    UpdateStored,
     Work,
 )
 from psyche_p2p.training.ipc.rounds import read_update
@@ -107,10 +107,10 @@ def trainer_on(
 
 
 def compare_rounds(
-    team: Trainer, single: Trainer, commands: Sequence[Train]
-) -> list[tuple[Trained, Trained]]:
+    team: Trainer, single: Trainer, commands: Sequence[ComputeUpdate]
+) -> list[tuple[UpdateStored, UpdateStored]]:
     """Assert that ranks train like one process, and that their first round passes its audit."""
-    results: list[tuple[Trained, Trained]] = []
+    results: list[tuple[UpdateStored, UpdateStored]] = []
     for command in commands:
         ours, theirs = team.train(command), single.train(command)
         assert ours.loss == pytest.approx(theirs.loss, rel=1e-4)
@@ -122,7 +122,7 @@ def compare_rounds(
     return results
 
 
-def audit_round(auditor: Trainer, command: Train, trained: Trained) -> Reexecuted:
+def audit_round(auditor: Trainer, command: ComputeUpdate, trained: UpdateStored) -> Reexecuted:
     """Re-execute the round that the auditor would apply next."""
     snapshot = auditor.snapshot(Snapshot(command.round, auditor._state.tier)).offer.blob_hash
     closed = close_round(command, trained).closed
@@ -130,7 +130,7 @@ def audit_round(auditor: Trainer, command: Train, trained: Trained) -> Reexecute
     return replay_in_turns(AuditExecutor(auditor._state), work, auditor.gradients.precision)
 
 
-def read_values(reader: Trainer, trained: Trained) -> dict[str, Vector]:
+def read_values(reader: Trainer, trained: UpdateStored) -> dict[str, Vector]:
     """Decode an update in the reader's store."""
     config, store, blob = reader._state.config, reader._state.store, trained.commitment.blob_hash
     tier = read_layout(store.read(blob)).header.tier
@@ -138,7 +138,7 @@ def read_values(reader: Trainer, trained: Trained) -> dict[str, Vector]:
     return VectorLayout.of(parameter_shapes(config.model, tier)).split(np.concatenate(parts))
 
 
-def measure_difference(reader: Trainer, first: Trained, second: Trained) -> float:
+def measure_difference(reader: Trainer, first: UpdateStored, second: UpdateStored) -> float:
     """Return the distance between two updates, relative to the length of the second."""
     first_n, second_n = (
         np.concatenate([*read_values(reader, trained).values()], axis=None)

@@ -10,7 +10,7 @@ import pytest
 import torch
 from lab.trainer.commands import make_train
 
-from psyche_p2p.training.ipc.messages import Setup, Trained
+from psyche_p2p.training.ipc.messages import Setup, UpdateStored
 from tests.support.training.process import start_trainer
 from tests.unit.node.test_trainer_client import BITS, result_of, setup_in
 
@@ -27,12 +27,12 @@ def test_two_gpus_contribute_what_one_does(tmp_path: Path) -> None:
 
 
 def require_same_loss(folder: Path, devices: str) -> None:
-    async def train(device: str) -> Trained:
+    async def train(device: str) -> UpdateStored:
         async with start_trainer(setup_with(folder, device)) as trainer:
             await trainer.ready()
             await trainer.send(make_train(0, 0, 7, BITS))
             trained = await result_of(trainer)
-            assert isinstance(trained, Trained)
+            assert isinstance(trained, UpdateStored)
             return trained
 
     several, alone = (asyncio.run(train(device)) for device in (devices, "cuda:0"))

@@ -51,14 +51,14 @@ from tests.support.training.messages import make_ready
 CONFIG = make_config(run={"total_rounds": 100})
 BLOB, PAYLOAD = BlobHash(b"b" * 32), BlobHash(b"p" * 32)
 
-FIXED_RESPONSES: dict[type, messages.Event] = {
+FIXED_RESPONSES: dict[type, messages.TrainerEvent] = {
     messages.Evaluate: messages.Evaluated((0,), (4.0,), 10, (4.0,)),
     messages.Generate: messages.Generated("a", "b"),
     messages.Measure: messages.Measured(0.2, 3.0),
 }
 
 
-def commit(command: messages.Train | MakeTargets) -> Commitment:
+def commit(command: messages.ComputeUpdate | MakeTargets) -> Commitment:
     return Commitment(command.epoch, command.round, command.batch, BLOB, 1000, PAYLOAD, 0)
 
 
@@ -72,7 +72,7 @@ class Harness:
         self.history = RoundHistory()
         self.history.on_state(self.world.state)
         self.close_rounds(closed)
-        self.commands: list[messages.Command] = []
+        self.commands: list[messages.TrainerCommand] = []
         self.dispatched: list[Input | events.Event] = []
         self.errors: list[Exception | None] = []
         """Errors to raise instead of the trainer's next responses; None for a normal one."""
@@ -152,9 +152,9 @@ class Harness:
 
     async def ask(
         self,
-        command: messages.Command,
+        command: messages.TrainerCommand,
         on_computed: Callable[[messages.Computed], None] | None = None,
-    ) -> messages.Event:
+    ) -> messages.TrainerEvent:
         self.commands.append(command)
         failure = self.errors.pop(0) if self.errors else None
         if failure is not None:
@@ -167,17 +167,17 @@ class Harness:
             case messages.Apply(ClosedRound(round=index)):
                 self._applied = index + 1
                 self.has_applied.set()
-                return messages.Applied(index, param_roots(self._applied), 0.5)
-            case messages.Train():
+                return messages.RoundApplied(index, param_roots(self._applied), 0.5)
+            case messages.ComputeUpdate():
                 self.trains.set()
                 if self.is_slow:
                     await self.has_applied.wait()
                 assert on_computed is not None
                 on_computed(messages.Computed(needs_previous=command.previous is not None))
                 speed = messages.Measured(400.0, 0.5)
-                return messages.Trained(commit(command), 2.5, 600, 2.0, speed, **self.seen)
+                return messages.UpdateStored(commit(command), 2.5, 600, 2.0, speed, **self.seen)
             case MakeTargets():
-                return messages.TargetsMade(commit(command), **self.seen)
+                return messages.TargetsStored(commit(command), **self.seen)
             case messages.Rebuild():
                 return messages.Rebuilt(is_done=True)
             case messages.Reexecute():
@@ -302,7 +302,11 @@ def test_apply_overlaps_training_and_training_jobs_are_serial(
         harness.scheduler.perform(train(harness))
 
     harness.play(act)
-    assert harness.command_types() == [messages.Train, messages.Apply, messages.Train]
+    assert harness.command_types() == [
+        messages.ComputeUpdate,
+        messages.Apply,
+        messages.ComputeUpdate,
+    ]
     kinds = [
         type(message)
         for message in harness.dispatched
@@ -328,7 +332,11 @@ def test_crashed_trainer_is_restored_and_its_batch_retried(tmp_path: Path) -> No
         harness.scheduler.perform(train(harness))
 
     harness.play(act)
-    assert harness.command_types() == [messages.Train, messages.Apply, messages.Train]
+    assert harness.command_types() == [
+        messages.ComputeUpdate,
+        messages.Apply,
+        messages.ComputeUpdate,
+    ]
     assert (1, False) in changes(harness.dispatched), "no roots are reported during recovery"
     assert changes(harness.dispatched)[-1] == (1, True)
     assert sum(isinstance(message, UpdateTrained) for message in harness.dispatched) == 1
@@ -344,8 +352,13 @@ def test_second_crash_is_also_restored_before_training(tmp_path: Path) -> None:
         harness.scheduler.perform(train(harness))
 
     harness.play(act)
-    again = [messages.Apply, messages.Train]
-    assert harness.command_types() == [messages.Train, *again, *again, messages.Train]
+    again = [messages.Apply, messages.ComputeUpdate]
+    assert harness.command_types() == [
+        messages.ComputeUpdate,
+        *again,
+        *again,
+        messages.ComputeUpdate,
+    ]
 
 
 def test_round_is_not_applied_to_a_restarted_trainer_without_weights(
@@ -373,7 +386,7 @@ def test_round_is_not_applied_to_a_restarted_trainer_without_weights(
 @pytest.mark.parametrize("failure", ["failed", "unavailable"])
 def test_failed_job_does_not_end_later_jobs(tmp_path: Path, failure: str) -> None:
     harness = Harness(tmp_path)
-    failed = messages.Failed("Train", "the targets are no good", "", int(ExitCode.INVALID))
+    failed = messages.Failed("ComputeUpdate", "the targets are no good", "", int(ExitCode.INVALID))
     error = TrainerFailed(failed) if failure == "failed" else Unavailable("no peer has it")
 
     async def act() -> None:
@@ -431,7 +444,7 @@ def test_trainer_looks_ahead_with_its_last_update_unless_the_log_omits_that(
         harness.scheduler.perform(replace(train(harness), slot=slot))
 
     harness.play(act)
-    asked = [command for command in harness.commands if isinstance(command, messages.Train)]
+    asked = [command for command in harness.commands if isinstance(command, messages.ComputeUpdate)]
     assert [command.previous is not None for command in asked] == [False, True, is_accepted]
 
 
@@ -445,7 +458,7 @@ def test_next_round_trains_while_an_update_is_stored_and_is_dropped_with_it(
     blobs = (BlobHash(bytes([number]) * 32) for number in range(9))
     first_blob = next(blobs)
 
-    async def ask(command: messages.Train, on_computed: Any) -> messages.Trained:
+    async def ask(command: messages.ComputeUpdate, on_computed: Any) -> messages.UpdateStored:
         is_first = not harness.commands
         harness.commands.append(command)
         on_computed(messages.Computed(needs_previous=command.previous is not None))
@@ -456,7 +469,9 @@ def test_next_round_trains_while_an_update_is_stored_and_is_dropped_with_it(
             await asyncio.sleep(0)  # responses keep their order
         made = replace(commit(command), blob_hash=first_blob if is_first else next(blobs))
         previous = None if command.previous is None else first_blob
-        return messages.Trained(made, 2.5, 600, 2.0, messages.Measured(1, 1), previous=previous)
+        return messages.UpdateStored(
+            made, 2.5, 600, 2.0, messages.Measured(1, 1), previous=previous
+        )
 
     def keep_own(commitment: Commitment) -> None:
         if is_first_lost and commitment.blob_hash == first_blob:
@@ -471,7 +486,7 @@ def test_next_round_trains_while_an_update_is_stored_and_is_dropped_with_it(
 
     harness.play(act)
     second = harness.commands[1]
-    assert isinstance(second, messages.Train)
+    assert isinstance(second, messages.ComputeUpdate)
     assert second.previous == messages.Previous(None, head(harness.world).learning_rate_bits)
     sent = [each.commitment for each in harness.dispatched if isinstance(each, UpdateTrained)]
     assert [each.round for each in sent] == ([0] if is_first_lost else [0, 1])
@@ -490,8 +505,8 @@ def test_trained_batch_is_committed_with_its_throughput(tmp_path: Path) -> None:
     )
     harness.work(asked)
     (command,) = harness.commands
-    assert isinstance(command, messages.Train)
-    assert command == messages.Train(
+    assert isinstance(command, messages.ComputeUpdate)
+    assert command == messages.ComputeUpdate(
         epoch=asked.epoch,
         round=asked.opened.round,
         batch=batch,
@@ -558,7 +573,7 @@ def test_urgent_audit_runs_without_own_work_and_alternates_with_it(tmp_path: Pat
 
     harness.play(act)
     kinds = [kind for kind, _ in groupby(harness.command_types())]
-    assert kinds[-4:] == 2 * [messages.Train, messages.Reexecute]
+    assert kinds[-4:] == 2 * [messages.ComputeUpdate, messages.Reexecute]
 
 
 def test_nothing_is_computed_for_a_closed_round(tmp_path: Path) -> None:
@@ -621,7 +636,7 @@ def test_initial_weights_are_evaluated_once_the_first_round_opens(tmp_path: Path
     harness.has_initial = False
     harness.work(StoreParameters(frozenset()), train(harness), train(harness))
     kinds = [kind for kind, _ in groupby(harness.command_types())]
-    assert kinds == [messages.Snapshot, messages.Evaluate, messages.Train]
+    assert kinds == [messages.Snapshot, messages.Evaluate, messages.ComputeUpdate]
 
 
 def test_text_is_generated_only_on_request(tmp_path: Path) -> None:
@@ -707,7 +722,7 @@ def test_rounds_go_on_beside_a_snapshot_but_a_search_for_it_waits(tmp_path: Path
         assert await search == point
 
     harness.play(act)
-    in_order = [messages.Apply, messages.Snapshot, messages.Apply, messages.Train]
+    in_order = [messages.Apply, messages.Snapshot, messages.Apply, messages.ComputeUpdate]
     assert harness.command_types() == in_order
     assert point in harness.snapshots
 
@@ -723,4 +738,7 @@ def test_crash_that_only_a_snapshot_saw_is_restored_before_training(tmp_path: Pa
         harness.scheduler.perform(train(harness))
 
     harness.play(act)
-    assert harness.command_types() == [*2 * [messages.Apply, messages.Snapshot], messages.Train]
+    assert harness.command_types() == [
+        *2 * [messages.Apply, messages.Snapshot],
+        messages.ComputeUpdate,
+    ]

@@ -31,13 +31,13 @@ from psyche_p2p.training.ipc.messages import (
     Computed,
     Evaluate,
     Evaluated,
-    Event,
     Failed,
     Progressed,
     Ready,
     Reexecute,
     Reexecuted,
     Setup,
+    TrainerEvent,
     Work,
 )
 from tests.support.net.real import until
@@ -54,7 +54,7 @@ def setup_in(folder: Path, tier: int = 0) -> Setup:
     return make_setup(folder, CONFIG, tier, micro_batch=2)
 
 
-async def result_of(trainer: TrainerProcess) -> Event:
+async def result_of(trainer: TrainerProcess) -> TrainerEvent:
     while isinstance(event := await trainer.receive(), Progressed | Computed):
         pass
     return event
@@ -203,7 +203,7 @@ class _Answering:
 
     pid = 0
 
-    def __init__(self, stamp: FileStamp, answer: Event) -> None:
+    def __init__(self, stamp: FileStamp, answer: TrainerEvent) -> None:
         self._stamp = stamp
         self._answer = answer
         self._commands = asyncio.Queue[object]()
@@ -221,7 +221,7 @@ class _Answering:
     async def send(self, command: object) -> None:
         self._commands.put_nowait(command)
 
-    async def receive(self) -> Event:
+    async def receive(self) -> TrainerEvent:
         await self._commands.get()
         return self._answer
 
@@ -251,7 +251,7 @@ async def test_no_verdict_is_delivered_once_a_base_file_has_changed(
 
 
 class _Failing(_Answering):
-    async def receive(self) -> Event:
+    async def receive(self) -> TrainerEvent:
         failed = await super().receive()
         assert isinstance(failed, Failed)
         raise TrainerFailed(failed)

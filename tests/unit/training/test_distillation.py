@@ -31,11 +31,11 @@ from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.training import gradients
 from psyche_p2p.training.ipc.messages import (
+    ComputeUpdate,
     Evaluate,
     Save,
-    TargetsMade,
-    Train,
-    Trained,
+    TargetsStored,
+    UpdateStored,
 )
 from psyche_p2p.training.state import open_training_state
 from psyche_p2p.training.targets_io import InvalidTargets, MissingTargets
@@ -106,17 +106,17 @@ def never_trains(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def train(
     targets: BlobHash | None = None, teacher: PeerId | None = TEACHER, round_index: int = ROUND
-) -> Train:
+) -> ComputeUpdate:
     signed = None if targets is None else commit_targets(targets)
     return make_train(round_index, START, END, BITS, teacher=teacher, targets_commitment=signed)
 
 
-def stats_of(trained: Trained) -> DistillationStats:
+def stats_of(trained: UpdateStored) -> DistillationStats:
     keys = (f"distillation/term={field.name}" for field in fields(DistillationStats))
     return DistillationStats(*(trained.metrics[key] for key in keys))
 
 
-def made_by(teacher: Trainer, round_index: int = ROUND) -> TargetsMade:
+def made_by(teacher: Trainer, round_index: int = ROUND) -> TargetsStored:
     return teacher.make_targets(ask_targets(round_index, START, END))
 
 
@@ -181,7 +181,7 @@ def test_statistics_do_not_depend_on_micro_batch_size(
     ids=["late", "no teacher", "lost"],
 )
 def test_missing_targets_error_names_batch_and_teacher(
-    student: Trainer, command: Train, reason: str
+    student: Trainer, command: ComputeUpdate, reason: str
 ) -> None:
     with pytest.raises(MissingTargets, match=reason.replace("[8, 12)", r"\[8, 12\)")) as caught:
         student.train(command)

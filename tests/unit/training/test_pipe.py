@@ -16,7 +16,7 @@ from psyche_p2p.common.ids import BatchInterval, Helper
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.training.ipc.pipe import MessagePipe, PipeError, decode_message, encode_message
 
-TYPES = get_args(messages.Command) + get_args(messages.Event)
+TYPES = get_args(messages.TrainerCommand) + get_args(messages.TrainerEvent)
 FLOATS = st.floats(allow_nan=False, allow_infinity=False)
 
 
@@ -82,7 +82,7 @@ def test_closed_pipe_yields_none() -> None:
 
 def test_non_finite_number_is_not_sent() -> None:
     with pytest.raises(PipeError, match="holds a non-finite number"):
-        encode_message(messages.Applied(0, (), float("nan")))
+        encode_message(messages.RoundApplied(0, (), float("nan")))
 
 
 def test_only_messages_are_sent() -> None:

@@ -18,14 +18,14 @@ from psyche_p2p.training import replicator, step
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.dispatcher import CommandDispatcher
 from psyche_p2p.training.ipc.messages import (
-    Applied,
     Computed,
     Evaluate,
     Evaluated,
     Failed,
     Previous,
+    RoundApplied,
     Snapshot,
-    Trained,
+    UpdateStored,
 )
 from tests.support.blobs.store import list_blobs
 from tests.support.training.messages import close_round
@@ -91,7 +91,7 @@ def test_full_disk_drops_an_update_and_the_one_that_looked_ahead_by_it(
     assert [type(trainer.receive()) for _ in range(2)] == [Failed, Failed]
     assert list_blobs(trainer.store) == []
     trainer.submit(replace(SECOND, previous=None))
-    assert [type(trainer.receive()) for _ in range(2)] == [Computed, Trained]
+    assert [type(trainer.receive()) for _ in range(2)] == [Computed, UpdateStored]
 
 
 def test_evaluation_of_a_stopping_peer_does_not_wait_for_the_batch(
@@ -137,12 +137,12 @@ def test_snapshot_keeps_its_round_while_later_ones_are_applied_and_trained(
     other = open_trainer(tmp_path, CONFIG)
     trainer.submit(Snapshot(0, 0, in_background=True))
     trainer.submit(close_round(FIRST, other.train(FIRST)))
-    assert isinstance(trainer.receive(), Applied)
+    assert isinstance(trainer.receive(), RoundApplied)
     trainer.submit(SECOND)
     assert isinstance(trainer.receive(), Computed)
     trainer.release.set()
     responses = [trainer.receive(), trainer.receive()]
-    (offer,) = (each.offer for each in responses if not isinstance(each, Trained))
+    (offer,) = (each.offer for each in responses if not isinstance(each, UpdateStored))
     assert check_blob(trainer.store, offer.blob_hash)
     assert offer == other.snapshot(Snapshot(0, 0)).offer
 

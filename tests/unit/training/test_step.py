@@ -21,7 +21,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import find_neurons
 from psyche_p2p.optim.aggregation import allow_for_rounding, list_stripes
-from psyche_p2p.training.ipc.messages import Load, Previous, Snapshot, Train
+from psyche_p2p.training.ipc.messages import ComputeUpdate, Load, Previous, Snapshot
 from psyche_p2p.training.ipc.rounds import check_update, open_means
 from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.state import open_training_state
@@ -56,7 +56,7 @@ def open_trainer(folder: Path, config: RunConfig, tier: int = 0, **given: Any) -
     return Trainer(open_training_state(setup), lambda _: None)
 
 
-def make_command(config: RunConfig, index: int, place: int = 0, **fields: Any) -> Train:
+def make_command(config: RunConfig, index: int, place: int = 0, **fields: Any) -> ComputeUpdate:
     """Build the command for one of a round's batches, which have four samples."""
     start, steps = 16 * index + 4 * place, OPTIMIZERS[config.optimizer.name]
     return make_train(index, start, start + 4, BITS, local_steps=steps, **fields)

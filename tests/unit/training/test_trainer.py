@@ -26,7 +26,7 @@ from psyche_p2p.model.spec import param_root
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.training import gradients
-from psyche_p2p.training.ipc.messages import Load, Measured, Snapshot, Trained, Warned
+from psyche_p2p.training.ipc.messages import Load, Measured, Snapshot, UpdateStored, Warned
 from psyche_p2p.training.state import open_training_state
 from psyche_p2p.training.trainer import Trainer
 from tests.support.blobs.builders import make_stripes
@@ -135,7 +135,7 @@ def test_out_of_memory_halves_the_micro_batch(
 
     monkeypatch.setattr(gradients, "accumulate_gradients", scarce)
     trained = trainer.train(COMMAND)
-    assert isinstance(trained, Trained)
+    assert isinstance(trained, UpdateStored)
     assert attempts == [4, 2, 1]
     warnings = [event.text for event in events if isinstance(event, Warned)]
     assert warnings == [f"out of memory; micro-batch size reduced to {size}" for size in (2, 1)]

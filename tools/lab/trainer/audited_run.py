@@ -36,13 +36,13 @@ from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import (
     Apply,
+    ComputeUpdate,
     Previous,
     Reexecute,
     Reexecuted,
     Setup,
     Snapshot,
     Suspended,
-    Train,
     Work,
 )
 from psyche_p2p.training.ipc.rounds import list_shards, open_contributions
@@ -141,7 +141,7 @@ class AuditedRun:
         self.events: list[object] = []
         """The trainers' progress and warnings."""
         self.trainers = list(map(self._open_trainer, self.states, participants))
-        self.commands: list[Train] = []
+        self.commands: list[ComputeUpdate] = []
         """The commands of the last round."""
         self.closed: list[ClosedRound] = []
         self.audits = AuditExecutor(self.open_state(Participant(), len(participants)))
@@ -192,7 +192,7 @@ class AuditedRun:
         with patch.object(type(source), "train_samples", lambda *_: kept):
             return self._train(number)
 
-    def teach(self, command: Train, targets: Commitment) -> Train:
+    def teach(self, command: ComputeUpdate, targets: Commitment) -> ComputeUpdate:
         """Give a student's command these targets of the first trainer."""
         signed = SignedCommitment(targets, Signature(bytes(64)))
         return replace(command, teacher=self.states[0].peer, targets_commitment=signed)
@@ -213,7 +213,7 @@ class AuditedRun:
         if (rounds := closed.round + 1) % _SNAPSHOT_ROUNDS == 0:
             self._snapshot = self.trainers[0].snapshot(Snapshot(rounds, 0)).offer
 
-    def _make_command(self, index: int, number: int, looks_ahead: bool) -> Train:
+    def _make_command(self, index: int, number: int, looks_ahead: bool) -> ComputeUpdate:
         start = (index * len(self.trainers) + number) * self._samples
         command = make_train(
             index,

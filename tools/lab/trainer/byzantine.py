@@ -22,7 +22,7 @@ from psyche_p2p.optim.optimizer import LocalWork, Tensors
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.training import __main__ as train
-from psyche_p2p.training.ipc.messages import Train
+from psyche_p2p.training.ipc.messages import ComputeUpdate
 from psyche_p2p.training.state import TrainingState
 from psyche_p2p.training.trainer import Trainer
 
@@ -117,7 +117,7 @@ def open_trainer(
     samples = TamperedSamples(state.samples, home, state.config.model.vocab_size)
     trainer = original(replace(state, samples=samples), *args)
 
-    def compute(honest: Wrapper, command: Train, *rest: Any) -> Any:
+    def compute(honest: Wrapper, command: ComputeUpdate, *rest: Any) -> Any:
         if read_attack(home) is not Attack.GRADIENT_ASCENT:
             return honest(command, *rest)
         share = command.batch.size / state.config.rounds.global_batch_size

@@ -6,14 +6,16 @@ from collections.abc import Iterable
 from typing import Any
 
 from psyche_p2p.common.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
-from psyche_p2p.training.ipc.messages import Apply, Train, Work
+from psyche_p2p.training.ipc.messages import Apply, ComputeUpdate, Work
 from psyche_p2p.wire import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound
 
 
-def make_train(index: int, start: int, end: int, rate_bits: int, **fields: Any) -> Train:
+def make_train(index: int, start: int, end: int, rate_bits: int, **fields: Any) -> ComputeUpdate:
     """Build the command to train the samples from `start` to `end` in a round of epoch 0."""
-    return Train(EpochIndex(0), RoundIndex(index), BatchInterval(start, end), rate_bits, **fields)
+    return ComputeUpdate(
+        EpochIndex(0), RoundIndex(index), BatchInterval(start, end), rate_bits, **fields
+    )
 
 
 def make_apply(index: int, blobs: Iterable[BlobHash], rate_bits: int, **fields: Any) -> Apply:

@@ -85,9 +85,9 @@ class StandIn:
             seconds=0.0,
         )
 
-    def respond(self, command: messages.Command) -> messages.Event:
+    def respond(self, command: messages.TrainerCommand) -> messages.TrainerEvent:
         match command:
-            case messages.Train():
+            case messages.ComputeUpdate():
                 return self._train(command)
             case messages.Apply():
                 return self._apply(command)
@@ -109,7 +109,7 @@ class StandIn:
             case _:
                 raise LocalError(f"the stand-in trainer does not support {type(command).__name__}")
 
-    def _train(self, command: messages.Train) -> messages.Trained:
+    def _train(self, command: messages.ComputeUpdate) -> messages.UpdateStored:
         """Sleep and seal an update. Only the sleep counts as training; sealing is overhead."""
         batch, model = command.batch, self._config.model
         seconds = self._compute_training_s(batch.size, command.local_steps)
@@ -128,7 +128,7 @@ class StandIn:
         sealed, pieces = seal_update(draft, shards, self._draw_update(command))
         for blob in (*pieces, sealed):
             self._store.add(blob)
-        return messages.Trained(
+        return messages.UpdateStored(
             commitment=make_commitment(sealed),
             loss=_LOSS,
             tokens=tokens,
@@ -150,7 +150,7 @@ class StandIn:
     def _compute_training_s(self, samples: int, local_steps: int) -> float:
         return samples * self._sample_s + min(local_steps, samples) * self._step_s
 
-    def _apply(self, command: messages.Apply) -> messages.Applied:
+    def _apply(self, command: messages.Apply) -> messages.RoundApplied:
         closed = command.closed
         blobs = [update.blob_hash for update in closed.accepted]
         blobs += [held.blob_hash for held in closed.sums]
@@ -158,7 +158,7 @@ class StandIn:
             ParamRoot(hash_parts("stand-in root", root, *blobs)) for root in self._roots
         )
         self._rounds = closed.round + 1
-        return messages.Applied(closed.round, self._roots, 0.0)
+        return messages.RoundApplied(closed.round, self._roots, 0.0)
 
     def _snapshot(self, command: messages.Snapshot) -> messages.Snapshotted:
         held = {"roots": np.stack([np.frombuffer(root, np.uint8) for root in self._roots])}
@@ -176,7 +176,7 @@ class StandIn:
         self._rounds = view.header.round if command.rounds is None else command.rounds
         return messages.Loaded(RoundIndex(self._rounds), self._roots)
 
-    def _draw_update(self, command: messages.Train) -> list[Quantized]:
+    def _draw_update(self, command: messages.ComputeUpdate) -> list[Quantized]:
         """Return noise of half the norm bound; only its first block is drawn for each round."""
         if (key := (command.bits, command.shard_count)) not in self._noise:
             rms = compute_norm_bound(self._config, 1) / 2 / math.sqrt(self.ready.parameters)

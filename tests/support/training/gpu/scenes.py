@@ -30,7 +30,14 @@ from psyche_p2p.training import sampling
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.dispatcher import execute_command
 from psyche_p2p.training.ipc import messages
-from psyche_p2p.training.ipc.messages import Apply, Reexecute, Suspended, Train, Warned, Work
+from psyche_p2p.training.ipc.messages import (
+    Apply,
+    ComputeUpdate,
+    Reexecute,
+    Suspended,
+    Warned,
+    Work,
+)
 from psyche_p2p.training.state import open_training_state, settle_setup
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob
@@ -84,7 +91,7 @@ class Peer:
         rounds = self.state.replica.rounds
         return self.ask(messages.Snapshot(rounds, self.state.tier)).offer.blob_hash
 
-    def train(self, command: Train) -> AttestedBlob:
+    def train(self, command: ComputeUpdate) -> AttestedBlob:
         made = self.ask(command).commitment
         return AttestedBlob(made.batch, self.state.peer, made.blob_hash, made.payload_hash)
 
@@ -97,14 +104,16 @@ class Peer:
         return result
 
 
-def order_training(config: RunConfig, index: int, place: int = 0, samples: int = 2) -> Train:
+def order_training(
+    config: RunConfig, index: int, place: int = 0, samples: int = 2
+) -> ComputeUpdate:
     """Build the command for one of a round's batches, which has `samples` for each local step."""
     steps = config.optimizer.steps_per_round
     start = (3 * index + place) * samples * steps
     return make_train(index, start, start + samples * steps, RATE_BITS, local_steps=steps)
 
 
-def close(command: Train, updates: Sequence[AttestedBlob]) -> ClosedRound:
+def close(command: ComputeUpdate, updates: Sequence[AttestedBlob]) -> ClosedRound:
     sizes = command.learning_rate_bits, command.local_steps, command.bits
     return ClosedRound(command.round, *sizes, tuple(updates))
 
