@@ -205,7 +205,7 @@ def apply_rewind(state: State, command: Rewind, verify: Verify) -> State:
         closed_rounds=(empty_round,),
         param_round=after,
         param_roots=point.param_roots,
-        certified_roots=0,  # a point does not record who signed its roots
+        unconfirmed=tuple(root for root in state.unconfirmed if root.param_round <= point.round),
         trained_samples=point.trained_samples,
         data_index=point.data_index,
         returned_batches=point.returned_batches,

@@ -10,8 +10,9 @@ from psyche_p2p.common.ids import BlockHash, EpochIndex, Height, ParamRoot, Peer
 from psyche_p2p.coordinator import UNHELD, State
 from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.coordinator.state.ledger import Ledger
+from psyche_p2p.coordinator.state.roots import find_unconfirmed
 from psyche_p2p.member.inputs import Roots
-from psyche_p2p.wire.records import ClosedRound, RewindPoint, RewindRound, Slot
+from psyche_p2p.wire.records import ClosedRound, RewindPoint, RewindRound, Slot, UnconfirmedRoot
 
 _KEPT_ROOTS = 512
 """The number of recent rounds whose roots, data position and epoch are kept."""
@@ -29,8 +30,6 @@ class AgreedRoots:
     """The sample after the last one that these parameters have been trained on."""
     tokens: int
     """The tokens of the budget that these parameters have been trained on."""
-    certified: int
-    """The number of roots, smallest model first, that an honest voter must have signed."""
     accounts: Ledger
     """The points that peers had earned by that block."""
 
@@ -55,6 +54,7 @@ class RoundHistory:
         """The number of rounds already applied to the run's initial weights."""
         self.rewind_points: tuple[RewindPoint, ...] = ()
         self.rewinds: tuple[RewindRound, ...] = ()
+        self.unconfirmed: tuple[UnconfirmedRoot, ...] = ()
 
     @property
     def agreed_roots(self) -> Mapping[RoundIndex, Roots]:
@@ -67,6 +67,7 @@ class RoundHistory:
         self.closed_count = state.closed_count
         self.rewind_points = state.rewind_points
         self.rewinds = state.rewinds
+        self.unconfirmed = state.unconfirmed
         if not self._progress:  # the first state
             self.start_round = state.rules.first_round
             self.intervals = state.rules.intervals
@@ -86,7 +87,6 @@ class RoundHistory:
                 roots=state.param_roots,
                 first_sample=first_sample,
                 tokens=tokens,
-                certified=state.certified_roots,
                 accounts=state.accounts,
             )
             _keep_last(self._agreed)
@@ -103,33 +103,17 @@ class RoundHistory:
         """Return the next sample and the trained tokens after this many rounds, unless pruned."""
         return self._progress.get(param_round)
 
-    def is_certified(self, param_round: RoundIndex, place: int) -> bool:
-        """Return True if an honest voter signed root number `place` after `param_round` rounds."""
-        agreed = self._agreed.get(param_round)
-        return agreed is not None and place < agreed.certified
+    def is_confirmed(self, param_round: RoundIndex, place: int) -> bool:
+        """Return True if signers that vouch have signed root number `place` up to this round."""
+        return find_unconfirmed(self.unconfirmed, place, param_round) is None
 
-    def is_certified_after(self, param_round: int, place: int) -> bool:
-        """Return True if an honest voter signed root number `place` in each later agreement.
-
-        The newest would not do: a joiner or a recount that begins at a forgery confirms it.
-        """
-        restored = {rewind.round + 1 for rewind in self.rewinds}  # they repeat an earlier root
-        return all(
-            self.is_certified(index, place) or self.is_undone(index)
-            for index in self._agreed.keys() - restored
-            if index > param_round
-        )
-
-    def find_doubtful(self, ours: Mapping[RoundIndex, Roots]) -> RoundIndex | None:
-        """Return the round of our first mismatch, if the log's root there may be the false one."""
+    def find_disputed(self, ours: Mapping[RoundIndex, Roots]) -> RoundIndex | None:
+        """Return the round of our first mismatch with the log, unless a rewind has undone it."""
         difference = self.find_difference(ours)
         if difference is None:
             return None
-        param_round, root, _ = difference
-        place = ours[param_round].index(root)
-        if self.is_certified(param_round, place) or self.is_undone(param_round):
-            return None
-        return param_round
+        param_round, _, _ = difference
+        return None if self.is_undone(param_round) else param_round
 
     @property
     def agreed_through(self) -> RoundIndex:

@@ -4,10 +4,10 @@ A round is *sealed* once the log has fixed its updates. Each shard is then summe
 reducers, its *seats*, and consists of *stripes* that can be recomputed one by one
 (docs/concepts/sharding.md).
 
-A witness believes a sum that half of the group signed and no seat contradicts, once all live seats
-have signed or the witness's patience is over. If two sums differ, recomputing a stripe in which
-they differ refutes one of them. In every other case, such as an abstention or a dead group, the
-witness reduces the shard itself.
+A witness believes a sum that half of the group and at least three seats signed and no seat
+contradicts, once all live seats have signed or the witness's patience is over. If two sums differ,
+recomputing a stripe in which they differ refutes one of them. In every other case, such as an
+abstention or a dead group, the witness reduces the shard itself.
 
 It does not wait for a seat that the failure detector reports as gone. But attackers may have
 silenced that seat, so the witness then believes the others only if they cannot all be Byzantine.
@@ -22,9 +22,10 @@ from typing import TypeAlias
 
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import PeerId, RoundIndex
-from psyche_p2p.coordinator import State, max_faulty
+from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.mempool import Mempool
-from psyche_p2p.coordinator.state.groups import count_needed, list_seats
+from psyche_p2p.coordinator.state.faults import count_faulty
+from psyche_p2p.coordinator.state.groups import count_needed, count_needed_signers, list_seats
 from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.tally import encode_held
 from psyche_p2p.member.actions import Actions
@@ -47,6 +48,8 @@ class _Shard:
 
     index: int
     seats: tuple[PeerId, ...]
+    fetched_from: int
+    """The number of signatures from which a sum is downloaded, as the log may well name it."""
     needed: int
     """The number of signatures that a sum needs to be believed."""
     own: ShardSum | None = None
@@ -105,7 +108,7 @@ class Sums:
             member.peer for member in state.active_members if not member.silent_rounds
         }
         self._shards = [
-            _Shard(index, group.seats, count_needed(group))
+            _Shard(index, group.seats, count_needed(group), count_needed_signers(group))
             for index, group in enumerate(self._closed.groups)
         ]
         self._was_down = False
@@ -239,7 +242,7 @@ class Sums:
 
     def _may_hide_false_sum(self, shard: _Shard, signers: int) -> bool:
         """Return True if all signers may be Byzantine, and may have silenced an honest seat."""
-        has_honest_signer = signers > max_faulty(len(self._state.voters))
+        has_honest_signer = signers > count_faulty(self._state)
         return not has_honest_signer and any(map(self._may_be_silenced, shard.seats))
 
     def _list_abstaining(self, shard: _Shard) -> set[PeerId]:
@@ -286,7 +289,7 @@ class Sums:
         signed = Counter(s for s in sums if shard.fetches.get(s) is not Fetch.INVALID)
         for shard_sum, count in list(signed.items()):
             known = shard.fetches.get(shard_sum)
-            is_wanted = count >= shard.needed or (self._is_witness and len(signed) > 1)
+            is_wanted = count >= shard.fetched_from or (self._is_witness and len(signed) > 1)
             if fault := find_size_fault(self._state.rules, shard_sum.size_bytes):
                 self._refute(shard, shard_sum, fault)
                 del signed[shard_sum]

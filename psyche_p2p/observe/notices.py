@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 
 from psyche_p2p.common.events import (
@@ -22,7 +23,8 @@ from psyche_p2p.common.events import (
     Stopped,
 )
 from psyche_p2p.common.ids import PeerId
-from psyche_p2p.common.text import round_off
+from psyche_p2p.common.text import round_off, show_some
+from psyche_p2p.wire.records import UnconfirmedRoot
 
 BATCH_COST = "fewer steps can give a worse model"
 """The caveat of any advice to enlarge the batch."""
@@ -31,6 +33,7 @@ CATCH_UP_REMEDY = (
     f"--batch-size ({BATCH_COST})"
 )
 """What a trainer needs that cannot catch up with its run."""
+_MAX_SIGNERS = 10
 
 
 @dataclass(slots=True)
@@ -56,6 +59,15 @@ def describe_failed_audit(audit: Audited) -> str:
 def warn_of_failed_audit(audit: Audited) -> str:
     """Say what a failed audit means for a result, if no conviction has followed it."""
     return f"{describe_failed_audit(audit)}, and its updates may still be in the run's weights"
+
+
+def describe_unconfirmed(root: UnconfirmedRoot, name_of: Callable[[PeerId], str]) -> str:
+    """Say who has signed weights that are not confirmed. That alone is no sign of an attack."""
+    names = show_some(sorted(map(name_of, root.signers)), _MAX_SIGNERS)
+    return (
+        f"only {names} signed the weights of round {root.param_round:,}, which is normal when few "
+        "machines that hold the model are online"
+    )
 
 
 def advise_ban(peer: PeerId, failed_round: int) -> str:

@@ -70,7 +70,7 @@ def test_smaller_tiers_settle_a_dispute_over_the_full_model(world: World) -> Non
     world.until_training(*honest)
     world.expect_one_root()
     assert list_dropped(world) in ([], [attacker])
-    assert any(machine.has_logged("disagree on the weights; recomputing") for machine in honest)
+    assert any(machine.has_logged("recomputing the weights") for machine in honest)
 
 
 @pytest.mark.nightly

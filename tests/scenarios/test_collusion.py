@@ -56,7 +56,7 @@ def test_two_of_three_holders_among_seven_voters_forge_no_root(world: World) -> 
     world.until_round(0)
     forge_full_model(world, first, second)
     require_final_model(world, world.until_exit(founder))
-    assert founder.has_logged("disagree on the weights; recomputing")
+    assert founder.has_logged("recomputing the weights")
 
 
 def test_one_colluder_among_three_judges_cannot_veto_a_conviction(world: World) -> None:

@@ -82,5 +82,5 @@ def test_a_peer_that_is_slow_to_load_its_snapshot_downloads_none_for_a_recount(
     for machine in world.machines[1:]:
         machine.device.weights_s = 30.0
     until_rewound(world, founder, slow)
-    assert founder.has_logged("disagree on the weights; recomputing")
-    assert not slow.has_logged("disagree on the weights; recomputing")
+    assert founder.has_logged("recomputing the weights")
+    assert not slow.has_logged("recomputing the weights")

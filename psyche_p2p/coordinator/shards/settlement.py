@@ -17,8 +17,9 @@ from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.rounds import close_sealed
 from psyche_p2p.coordinator.shards.statements import is_well_formed, tally_sums
 from psyche_p2p.coordinator.state.committee import get_present
+from psyche_p2p.coordinator.state.faults import count_faulty_seats
 from psyche_p2p.coordinator.state.groups import list_seats
-from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
+from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_epoch, require_rising
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
@@ -64,9 +65,8 @@ def _require_decided(
     faults = Counter(seat for said in attestations for seat in list_held(said.faulty))
     seats = list_seats(opened.groups)
     # Among more than f witnesses one is honest, so Byzantine ones cannot unseat an honest reducer.
-    return sums, {
-        seats[index] for index, count in faults.items() if count > max_faulty(len(present))
-    }
+    faulty = count_faulty_seats(state)
+    return sums, {seats[index] for index, count in faults.items() if count > faulty}
 
 
 def _require_attested(

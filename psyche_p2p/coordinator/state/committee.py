@@ -97,7 +97,8 @@ def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tu
 
     If not all members fit, max(1, f) seats are reserved for the trainers of the lowest tiers, which
     are the largest models. So some member knows every tier's root, while those with the witness
-    role still form a quorum. The machine that decides every block takes one of those seats.
+    role still form a quorum. The machine that decides every block takes one of those seats. Within
+    a tier the founder comes first, because its signature confirms a root.
     """
     size = rules.witness_nodes or MAX_COMMITTEE
     ranked = sorted(
@@ -109,7 +110,7 @@ def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tu
     )
     trainers = [member for member in ranked if Role.TRAINER in member.join.roles]
     reserved = max(1, max_faulty(size))
-    trainers.sort(key=lambda trainer: trainer.join.tier)
+    trainers.sort(key=lambda trainer: (trainer.join.tier, trainer.peer != rules.founder))
     deciding = [member for member in ranked if member.peer == rules.fixed_decider]
     kept = (deciding + [trainer for trainer in trainers if trainer.peer != rules.fixed_decider])[
         :reserved

@@ -12,6 +12,7 @@ from psyche_p2p.wire.records import Group, Member
 
 MAX_STRIKES = 2
 """The number of failures as a reducer after which a voter has no seat until the epoch ends."""
+_MIN_SUM_SIGNERS = 3
 _USUAL_UPLINK_MBPS = 20
 """The uplink, in Mbit/s, assumed for a member that states none."""
 
@@ -67,5 +68,13 @@ def list_seats(groups: tuple[Group, ...]) -> list[PeerId]:
 
 
 def count_needed(group: Group) -> int:
-    """Return how many of a group's seats must give a receipt for a piece, or sign a sum: half."""
+    """Return how many of a group's seats must give a receipt for a piece: half."""
     return (len(group.seats) + 1) // 2
+
+
+def count_needed_signers(group: Group) -> int:
+    """Return how many seats must sign a sum before a witness believes it: half, and three.
+
+    Two would be half of a group of four, which two colluders get whenever the others crash.
+    """
+    return max(count_needed(group), min(_MIN_SUM_SIGNERS, len(group.seats)))

@@ -1,30 +1,33 @@
 """Which signatures settle a param root (docs/reference/protocol.md, "Param roots of a run").
 
 Only a tier's *holders* can compute its root, and they may be so few that f Byzantine voters are
-their quorum. A root is *certified* if one of its signers must be honest. Any other root is only as
-good as the invited holders that were there to contradict it.
+their quorum. A root is *confirmed* if its signers vouch for it (`faults.py`), and did so for every
+root before it. The earlier ones matter, because an honest joiner that downloads forged weights
+signs all that follows from them.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
-from psyche_p2p.common.ids import ParamRoot, PeerId
-from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE, find_decider
-from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
-from psyche_p2p.coordinator.state.replicated import UNHELD, State
+from psyche_p2p.common.ids import ParamRoot, PeerId, RoundIndex
+from psyche_p2p.coordinator.state.faults import can_vouch, count_faulty_seats, count_votes
+from psyche_p2p.coordinator.state.quorum import compute_quorum
+from psyche_p2p.coordinator.state.replicated import UNHELD, State, count_known
+from psyche_p2p.wire.records import UnconfirmedRoot
 
 
 def find_agreed(
     state: State,
     reported: Mapping[PeerId, tuple[ParamRoot, ...]],
     holders: Sequence[frozenset[PeerId]],
+    recounters: frozenset[PeerId],
 ) -> tuple[ParamRoot, ...] | None:
     """Return the root vector that enough holders of each tier have reported, or None.
 
     A vector that differs from the agreed root of a smaller model is ignored for the larger models,
-    which contain it. A tier without holders gets UNHELD.
+    which contain it. A tier without holders gets UNHELD. `recounters` are as in `needs_recount`.
     """
     agreed: tuple[ParamRoot, ...] = ()
     for place, peers in enumerate(holders):
@@ -33,7 +36,12 @@ def find_agreed(
             if peer in peers and vector[:place] == agreed:
                 signers[vector[place]] |= {peer}
         # A quorum is a majority, so at most one root is settled.
-        settled = [root for root in signers if is_settling(state, signers[root], peers)]
+        settled = [
+            root
+            for root in signers
+            if is_settling(state, signers[root], peers)
+            and not needs_recount(state, signers[root], place, recounters)
+        ]
         if peers and not settled:
             return None
         agreed += (settled[0] if settled else UNHELD,)
@@ -48,31 +56,71 @@ def is_settling(state: State, signers: frozenset[PeerId], holders: frozenset[Pee
     signers &= holders
     if len(signers) < compute_quorum(len(holders)):
         return False
-    # Only voters count here, because nothing bounds the Byzantine members without a vote.
-    if sum(voter.peer in signers for voter in state.voters) > _count_faulty(state):
-        return True
     invited = {peer for peer in holders if state.is_invited(peer)}
-    return signers >= (invited or holders)
+    return _outnumber_faulty(state, signers) or signers >= (invited or holders)
 
 
-def count_certifying(state: State) -> int:
-    """Return how many voters certify a root: more than f, and two against a hardware fault."""
-    return min(len(state.voters), max(2, _count_faulty(state) + 1))
+def needs_recount(
+    state: State, signers: frozenset[PeerId], place: int, recounters: frozenset[PeerId]
+) -> bool:
+    """Return True if these holders must leave a root to a recount, because they may be forgers.
+
+    `recounters` are the voters that would recompute the root.
+    """
+    # Only the largest model can be recounted. Its signers also sign the smaller ones.
+    if place != count_known(state.param_roots) - 1 or can_vouch(state, signers):
+        return False
+    if _outnumber_faulty(state, signers) and not can_vouch(state, recounters):
+        return False  # a recount would prove no more
+    # A model that nobody else has trained would need a recount in every epoch, on machines that
+    # have chosen not to hold it. Its root is logged unconfirmed instead.
+    return any(peer not in signers and _is_holder(state, peer, place) for peer in state.invitees)
 
 
-def count_certified(
-    state: State, reported: Mapping[PeerId, tuple[ParamRoot, ...]], agreed: tuple[ParamRoot, ...]
-) -> int:
-    """Return how many agreed roots, smallest model first, enough voters or a decider signed."""
-    signers = {voter.peer for voter in state.voters if voter.peer in reported}
-    for place in range(len(agreed)):
-        signers = {peer for peer in signers if reported[peer][: place + 1] == agreed[: place + 1]}
-        if len(signers) < count_certifying(state) and find_decider(state) not in signers:
-            return place
-    return len(agreed)
+def _outnumber_faulty(state: State, signers: frozenset[PeerId]) -> bool:
+    return count_votes(state, signers) > count_faulty_seats(state)
 
 
-def _count_faulty(state: State) -> int:
-    """Return f for a full committee: silent voters leave the Byzantine ones no fewer."""
-    seats = state.rules.witness_nodes or MAX_COMMITTEE
-    return max_faulty(min(len(state.voters), seats))
+def _is_holder(state: State, invitee: PeerId, place: int) -> bool:
+    """Return True if an invitee holds the model of this root, or has trained it before it left."""
+    if not state.is_invited(invitee):  # it is banned
+        return False
+    if state.find_member(invitee) is not None:
+        return state.root_count_of(invitee) > place
+    account = state.find_account(invitee)
+    if account is None or account.lowest_tier is None:
+        return False
+    return account.lowest_tier <= state.rules.max_tier - place
+
+
+def note_unconfirmed(
+    state: State,
+    param_round: RoundIndex,
+    agreed: tuple[ParamRoot, ...],
+    reported: Mapping[PeerId, tuple[ParamRoot, ...]],
+) -> tuple[UnconfirmedRoot, ...]:
+    """Return `State.unconfirmed` for the state that adopts the `agreed` roots."""
+    for place in range(count_known(agreed)):
+        if find_unconfirmed(state.unconfirmed, place) is not None:
+            break
+        signed = agreed[: place + 1]
+        signers = [peer for peer in sorted(reported) if reported[peer][: place + 1] == signed]
+        # An epoch's end may only repeat the log's last root, as it does after a rewind.
+        is_repeated = param_round == state.param_round and agreed[place] == state.param_roots[place]
+        if not is_repeated and not can_vouch(state, signers):
+            return (*state.unconfirmed, UnconfirmedRoot(place, param_round, tuple(signers)))
+    return state.unconfirmed
+
+
+def find_unconfirmed(
+    unconfirmed: Iterable[UnconfirmedRoot], place: int, param_round: int | None = None
+) -> UnconfirmedRoot | None:
+    """Return the root from which a model is unconfirmed; None if it is confirmed.
+
+    With `param_round`, the question is about the weights after so many rounds.
+    """
+    for root in unconfirmed:
+        # A larger model contains the smaller ones, and so shares their doubt.
+        if root.place <= place and (param_round is None or root.param_round <= param_round):
+            return root
+    return None

@@ -1,4 +1,4 @@
-"""The recount: recomputing an epoch's weights when the peers that hold them disagree.
+"""The recount: recomputing an epoch's weights when their holders cannot settle them.
 
 The weights follow from public data: the last agreed snapshot and every update accepted since. Any
 peer can therefore recompute them, in a separate trainer process.
@@ -61,7 +61,8 @@ class Recounter:
         """Process queued recounts until cancelled."""
         while True:
             request = await self._requests.get()
-            _log.warning("the peers disagree on the weights; recomputing them", tier=request.tier)
+            cause = "their holders disagree, are away, or are too few to confirm them"
+            _log.info("recomputing the weights", cause=cause, tier=request.tier)
             try:
                 roots = await self._recount(request)
             except PsycheError as error:

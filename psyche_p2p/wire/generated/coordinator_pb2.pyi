@@ -607,8 +607,18 @@ class RewindRound(_message.Message):
     to_round: int
     def __init__(self, round: _Optional[int] = ..., to_round: _Optional[int] = ...) -> None: ...
 
+class UnconfirmedRoot(_message.Message):
+    __slots__ = ("place", "param_round", "signers")
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]
+    SIGNERS_FIELD_NUMBER: _ClassVar[int]
+    place: int
+    param_round: int
+    signers: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, place: _Optional[int] = ..., param_round: _Optional[int] = ..., signers: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
 class StateRecord(_message.Message):
-    __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "usual_round_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "epoch_since_round", "accusations", "invitations", "trained_samples", "returned_batches", "amendments", "payouts", "sealed", "sizing", "rewind_points", "rewinds", "rewind_target", "slowdown", "full_holders", "certified_roots", "full_tier", "has_distillation_ended")
+    __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "usual_round_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "epoch_since_round", "accusations", "invitations", "trained_samples", "returned_batches", "amendments", "payouts", "sealed", "sizing", "rewind_points", "rewinds", "rewind_target", "slowdown", "full_holders", "full_tier", "has_distillation_ended", "invitees", "unconfirmed")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_HASH_FIELD_NUMBER: _ClassVar[int]
     HEIGHT_FIELD_NUMBER: _ClassVar[int]
@@ -653,9 +663,10 @@ class StateRecord(_message.Message):
     REWIND_TARGET_FIELD_NUMBER: _ClassVar[int]
     SLOWDOWN_FIELD_NUMBER: _ClassVar[int]
     FULL_HOLDERS_FIELD_NUMBER: _ClassVar[int]
-    CERTIFIED_ROOTS_FIELD_NUMBER: _ClassVar[int]
     FULL_TIER_FIELD_NUMBER: _ClassVar[int]
     HAS_DISTILLATION_ENDED_FIELD_NUMBER: _ClassVar[int]
+    INVITEES_FIELD_NUMBER: _ClassVar[int]
+    UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
     run_id: bytes
     schema_hash: bytes
     height: int
@@ -700,7 +711,8 @@ class StateRecord(_message.Message):
     rewind_target: int
     slowdown: RoundTiming
     full_holders: _containers.RepeatedScalarFieldContainer[bytes]
-    certified_roots: int
     full_tier: int
     has_distillation_ended: bool
-    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., epoch_since_round: _Optional[int] = ..., accusations: _Optional[_Iterable[_Union[Accusation, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., amendments: _Optional[_Iterable[_Union[_membership_pb2.Amendment, _Mapping]]] = ..., payouts: _Optional[_Iterable[_Union[_membership_pb2.Payout, _Mapping]]] = ..., sealed: _Optional[_Union[SealedRound, _Mapping]] = ..., sizing: _Optional[_Union[Sizing, _Mapping]] = ..., rewind_points: _Optional[_Iterable[_Union[RewindPoint, _Mapping]]] = ..., rewinds: _Optional[_Iterable[_Union[RewindRound, _Mapping]]] = ..., rewind_target: _Optional[int] = ..., slowdown: _Optional[_Union[RoundTiming, _Mapping]] = ..., full_holders: _Optional[_Iterable[bytes]] = ..., certified_roots: _Optional[int] = ..., full_tier: _Optional[int] = ..., has_distillation_ended: _Optional[bool] = ...) -> None: ...
+    invitees: _containers.RepeatedScalarFieldContainer[bytes]
+    unconfirmed: _containers.RepeatedCompositeFieldContainer[UnconfirmedRoot]
+    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., epoch_since_round: _Optional[int] = ..., accusations: _Optional[_Iterable[_Union[Accusation, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., amendments: _Optional[_Iterable[_Union[_membership_pb2.Amendment, _Mapping]]] = ..., payouts: _Optional[_Iterable[_Union[_membership_pb2.Payout, _Mapping]]] = ..., sealed: _Optional[_Union[SealedRound, _Mapping]] = ..., sizing: _Optional[_Union[Sizing, _Mapping]] = ..., rewind_points: _Optional[_Iterable[_Union[RewindPoint, _Mapping]]] = ..., rewinds: _Optional[_Iterable[_Union[RewindRound, _Mapping]]] = ..., rewind_target: _Optional[int] = ..., slowdown: _Optional[_Union[RoundTiming, _Mapping]] = ..., full_holders: _Optional[_Iterable[bytes]] = ..., full_tier: _Optional[int] = ..., has_distillation_ended: _Optional[bool] = ..., invitees: _Optional[_Iterable[bytes]] = ..., unconfirmed: _Optional[_Iterable[_Union[UnconfirmedRoot, _Mapping]]] = ...) -> None: ...

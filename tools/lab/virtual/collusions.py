@@ -106,7 +106,7 @@ def play_collusion(world: World, plot: str | None = None) -> str:
         assert home.attackers[0].id in ejected, "the cheater was not ejected"
     if ejected:
         return f"{plot}: finished after an ejection"
-    if any(machine.has_logged("disagree on the weights") for machine in home.machines):
+    if any(machine.has_logged("recomputing the weights") for machine in home.machines):
         return f"{plot}: finished after a recount"
     return f"{plot}: finished"
 
