@@ -45,6 +45,7 @@ def test_a_released_version_cannot_be_amended() -> None:
 
 
 def test_the_changelog_has_this_release_and_its_protocol_version() -> None:
-    assert ".dev" in __version__ or PROTOCOL_VERSION == RELEASED_VERSION
-    heading = f"## {__version__} (protocol version {PROTOCOL_VERSION})"
-    assert heading in (ROOT / "CHANGELOG.md").read_text()
+    release, is_in_development, _ = __version__.partition(".dev")
+    assert is_in_development or PROTOCOL_VERSION == RELEASED_VERSION
+    status = "unreleased" if is_in_development else f"protocol version {PROTOCOL_VERSION}"
+    assert f"## {release} ({status})" in (ROOT / "CHANGELOG.md").read_text()
