@@ -4,8 +4,6 @@ from psyche_p2p.api.peers import Result as Result
 from psyche_p2p.api.peers import join as join
 from psyche_p2p.api.peers import train as train
 from psyche_p2p.api.run import Run as Run
-from psyche_p2p.launch.script.loop import distribute as distribute
-from psyche_p2p.launch.script.trainer import attach as attach
 from psyche_p2p.node.options import PeerOptions as PeerOptions
 
 __version__: str

@@ -43,7 +43,7 @@ _HANGS_AFTER_S = (
 
 # Started first: one worker runs a whole file, so a long file that starts last delays all.
 # Tests of processes and sockets, which wait, take turns with those that compute.
-_LONGEST = ("lab", "train", "net", "node", "launch", "cli", "model")
+_LONGEST = ("lab", "train", "net", "node", "cli", "model")
 
 _EXPECTED_SKIPS = (
     "this machine has a GPU",

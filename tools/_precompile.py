@@ -29,8 +29,7 @@ _DEFERRED = (
 def main() -> None:
     gc.disable()  # imports make many objects, and hardly any garbage
     modules = pkgutil.walk_packages(psyche_p2p.__path__, "psyche_p2p.")
-    # `launch` runs users' scripts, which have imports of their own.
-    names = [module.name for module in modules if not module.name.startswith("psyche_p2p.launch")]
+    names = [module.name for module in modules]
     for name in (*names, *_DEFERRED):
         # An extra may be missing, and the observer's libp2p cannot share a process with hivemind.
         with suppress(Exception):

@@ -38,10 +38,7 @@ _RECORDS = (
     *("objective.reward_hash", "objective.stop_tokens"),
 )
 """The keys and sections that commands write into a run file, and that users need not set."""
-_API_ORDER = (
-    *("create_run", "train", "join", "Result", "PeerOptions", "load_model", "Run"),
-    *("attach", "distribute"),
-)
+_API_ORDER = ("create_run", "train", "join", "Result", "PeerOptions", "load_model", "Run")
 """The exported names in the order in which a user meets them. Any other comes last."""
 _BUILDING_BLOCKS = {*("order", "submit", "ask", "load_key", "find_folder", "find_finished")}
 """The methods of `Run` that are public only for the command line."""
@@ -123,10 +120,7 @@ _EVENT_FIELDS = {
 """The meaning of a field in all events that give it no docstring."""
 _API_OPENING = """\
 The `psyche_p2p` package lets you create, train and administer runs from a script or a notebook, \
-as `psyche-peer` does from a shell. To distribute [your own training script]\
-(../launch/own-trainer.md), see `attach` and `distribute`. There, the *host* runs the training \
-loop, *workers* compute gradients for it, and *divergence checks* compare their gradients with \
-the host's. Exceptions are defined in \
+as `psyche-peer` does from a shell. Exceptions are defined in \
 `psyche_p2p.common.errors`. The examples below assume `import psyche_p2p`, and `examples/` in the \
 repository has complete programs.
 

@@ -22,9 +22,6 @@ _COMMANDS = {
         "psyche_p2p.cli.start:join",
         "Add this machine to a run, over the LAN or with an invite code.",
     ),
-    "launch": LazyCommand(
-        "psyche_p2p.cli.launch.command:launch", "Run your own training script on several machines."
-    ),
     "generate": LazyCommand(
         "psyche_p2p.cli.model.inference:generate_text",
         "Generate text or chat with a model.",
@@ -94,8 +91,7 @@ def cli(log_json: bool, log_level: str) -> None:
     """Train a transformer on a peer-to-peer network of ordinary machines, with no server.
 
     A run is one training job, and a peer is a machine that takes part in it. Create a run with `run
-    create`, train it with `start`, and add machines with `join`. To distribute your own training
-    script across machines that you trust, use `launch` instead.
+    create`, train it with `start`, and add machines with `join`.
     """
     configure_logging(level=getattr(logging, log_level.upper()), as_json=log_json)
 

@@ -14,8 +14,6 @@ PROTOCOL_VERSION = 14
 MAX_PROTOCOL_VERSION = 999_999_999
 VERSION_PATTERN = r"[1-9][0-9]{0,8}"
 """A regular expression for a version in text: decimal, 1 to MAX_PROTOCOL_VERSION."""
-LAUNCH_CODE_PREFIX = "psyche:launch"
-"""What precedes the version in a code of `launch`, and sets it apart from a run's invite code."""
 
 
 def require_protocol_version(stated: int, subject: str, *, if_older: str | None = None) -> None:

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import venv
-from collections.abc import Sequence
 from configparser import ConfigParser
-from importlib.metadata import distribution
 from pathlib import Path
 
 from packaging.requirements import Requirement
@@ -40,27 +37,3 @@ def install_apart(folder: Path, *arguments: str) -> Path:
     install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile"]
     subprocess.run([*install, "--target", str(folder), *arguments], check=True)
     return folder
-
-
-def create_training_environment(
-    folder: Path, requirements: Sequence[str], excluded: Sequence[str] = ()
-) -> Path:
-    """Create a user's environment, which lacks this package, and return its interpreter.
-
-    It borrows only torch from ours, because PyPI's build needs gigabytes of CUDA.
-    """
-    venv.create(folder)
-    python = folder / "bin" / "python"
-    excludes = folder / "excluded.txt"
-    excludes.write_text("\n".join(("torch", *excluded)))
-    torch = distribution("torch")
-    for_torch = [line for line in torch.requires or () if "extra ==" not in line]
-    install = [sys.executable, "-m", "uv", "--quiet", "pip", "install", f"--python={python}"]
-    subprocess.run([*install, f"--excludes={excludes}", *requirements, *for_torch], check=True)
-    (packages,) = folder.glob("lib/python*/site-packages")
-    for pattern in ("torch", "torch-*", "torchgen", "functorch"):
-        for path in Path(str(torch.locate_file(""))).glob(pattern):
-            (packages / path.name).symlink_to(path)
-    for name in ("psyche", "hivemind", "grpc", "blake3"):
-        assert not list(packages.glob(f"*{name}*"))
-    return python

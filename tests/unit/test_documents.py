@@ -8,7 +8,6 @@ import shutil
 import subprocess
 import sys
 import textwrap
-from itertools import takewhile
 from pathlib import Path
 
 import click
@@ -67,9 +66,8 @@ def test_index_links_to_every_page() -> None:
 @pytest.mark.parametrize(
     ("term", "page"),
     [
-        ("Local SGD", "launch/local-sgd.md"),
         ("DiLoCo", "concepts/optimizer.md"),
-        ("DDP", "launch/own-trainer.md"),
+        ("DDP", "faq.md"),
         ("MatFormer", "concepts/tiers.md"),
         ("fault tolerance", "how-to/continue.md"),
         ("bandwidth", "how-to/choose.md"),
@@ -155,8 +153,6 @@ def _is_command(line: str) -> bool:
         command = command.get_command(context, words.pop(0))
     if command is None:
         return False
-    if command.name == "launch":  # the words after the script's name are the script's own
-        words = list(takewhile(lambda word: not word.endswith(".py"), words))
     known = {option for parameter in command.params for option in parameter.opts}
     known |= {option for parameter in command.params for option in parameter.secondary_opts}
     return all(word in known | {"--help"} for word in words if word.startswith("--"))

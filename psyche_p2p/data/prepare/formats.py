@@ -20,8 +20,6 @@ from psyche_p2p.common.errors import DataError, PsycheError, require_library
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.common.text import make_printable
 
-LAUNCH = "run your own script with `psyche-peer launch`"
-"""The remedy for data and training that `run create` cannot express."""
 MAX_RECORD_BYTES = 1 << 30
 UTF8 = "utf_8"
 _WESTERN = "cp1252"

@@ -17,12 +17,11 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from psyche_p2p.data.prepare.formats import LAUNCH, InputError
+from psyche_p2p.data.prepare.formats import InputError
 
 TEXT_FIELD = "text"
 NO_FIELD = (
-    "name the column `text`, use `question` and `answer` for chats, or choose one with --field; "
-    f"for other data, {LAUNCH}"
+    "name the column `text`, use `question` and `answer` for chats, or choose one with --field"
 )
 _SYSTEM_COLUMNS = ("system", "system_prompt")
 EXTRA_COLUMNS = (*_SYSTEM_COLUMNS, "tools", "label", "prompt", "question", "instruction")
@@ -95,7 +94,7 @@ def read_record(record: Any, place: str, field: str) -> str | Example:
     if keys == _COMPLETION and isinstance(record.get("label"), bool | int | str):
         raise InputError(
             f"{place}: `label` marks completions as good or bad, as for KTO, which is unsupported",
-            f"keep only the good rows, without that column; or {LAUNCH}",
+            "keep only the good rows, without that column",
         )
     is_incomplete = None in values[:2]  # a third value, an instruction's context, may be missing
     example = None if is_incomplete else _make_example(record, keys, values)

@@ -16,7 +16,6 @@ from pathlib import Path
 
 from psyche_p2p.common.errors import DataError, PsycheError
 from psyche_p2p.common.text import make_printable, redact_url
-from psyche_p2p.data.prepare.formats import LAUNCH
 
 _HUB_NAME = re.compile(r"(?:hf://datasets/)?(\w[\w.-]*/\w[\w.-]*)/?")
 _MAY_NAME_SPLIT = re.compile(r"train|test|val|dev|\d-of-\d")
@@ -76,10 +75,7 @@ class Selection:
             return None
         found = _SLICE.fullmatch(self.split)
         if found is None:
-            remedy = (
-                "give a single split, such as train[:10%] or train[1000:2000]; "
-                f"to concatenate several, {LAUNCH}"
-            )
+            remedy = "give a single split, such as train[:10%] or train[1000:2000]"
             raise DataError(f"{self.split!r} is neither a split nor a slice of one", remedy)
         start = int(found[1] or 0)
         stop = None if found[3] is None else int(found[3])
@@ -194,5 +190,5 @@ def _asking(place: str, cause: str) -> Iterator[None]:
         reason = make_printable(" ".join(message.split()))
         remedy = "check the name and --subset; a gated dataset needs `hf auth login`"
         if type(error) is RuntimeError:  # `datasets` has no class of its own for a loading script
-            remedy = f"no loading script is ever run: use a copy in parquet or JSON, or {LAUNCH}"
+            remedy = "no loading script is ever run: use a copy in parquet or JSON"
         raise DataError(f"{cause}: {reason[:300]}", remedy) from None

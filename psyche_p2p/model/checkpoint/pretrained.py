@@ -33,7 +33,6 @@ from psyche_p2p.model.nn.feed_forward import FeedForward
 from psyche_p2p.model.nn.generation import as_causal_lm
 from psyche_p2p.model.nn.hf_config import (
     CONFIG_FILE,
-    USE_A_SCRIPT,
     QuantizedModel,
     check_config,
     read_values,
@@ -88,7 +87,7 @@ def _explain_other_format(source: str, missing: str) -> ModelError:
     return ModelError(
         f"{source!r} has no {missing}{_mention_base(source)}",
         "for a GGUF release, give the unquantized original; for an adapter, give the directory "
-        f"that `hf download` prints; or {USE_A_SCRIPT}",
+        "that `hf download` prints",
     )
 
 

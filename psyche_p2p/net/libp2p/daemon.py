@@ -89,7 +89,6 @@ class DaemonConfig:
     """Addresses to advertise instead of the machine's own, such as a NAT's public address."""
     is_private: bool = False
     """Assume that other peers cannot reach this machine."""
-    serves_dht: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -354,7 +353,6 @@ def _command(
 ) -> list[str]:
     # libp2p dials QUIC first wherever it knows of it, so a LAN learns only the TCP addresses
     announced = (*own, *(address.as_quic for address in own if address.is_public))
-    serves_dht = config.serves_dht and not config.is_private
     # Gossip, port mapping, dial-back and relaying are off: this package has its own
     # (docs/internals/decisions.md, "Networking").
     options = {
@@ -368,8 +366,8 @@ def _command(
         "noise": "1",
         "tls": "0",
         "pubsub": "0",
-        "dhtServer": "1" if serves_dht else "0",
-        "dhtClient": "0" if serves_dht else "1",
+        "dhtServer": "0" if config.is_private else "1",
+        "dhtClient": "1" if config.is_private else "0",
         "connManager": "1",
         "natPortMap": "0",
         "autonat": "0",

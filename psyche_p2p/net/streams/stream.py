@@ -82,9 +82,6 @@ class Stream:
             while await self.read():
                 pass
 
-    def fileno(self) -> int:
-        return self._socket.fileno()
-
     def abort(self) -> None:
         """End the stream from outside the task that reads it."""
         with suppress(OSError):

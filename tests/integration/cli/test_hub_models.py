@@ -85,7 +85,7 @@ def test_model_is_refused_before_its_weights_are_downloaded(
     hub: ModelHub, config: dict[str, Any] | None, weights: str, message: str
 ) -> None:
     publish(hub, config, weights)
-    with pytest.raises(ModelError, match=f"^'{NAME}'.*{message}.*psyche-peer launch"):
+    with pytest.raises(ModelError, match=f"^'{NAME}'.*{message}"):
         run(CREATE)
     assert weights not in hub.requested
     assert not Path("run").exists()

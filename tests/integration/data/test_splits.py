@@ -156,7 +156,7 @@ def test_slice_has_the_size_of_its_rows(tmp_path: Path, suffix: str) -> None:
             "train[5]",
             r"neither a split nor a slice of one; give a single split, such as train\[:10%\]",
         ),
-        ("train[:5]+train[9:]", "psyche-peer launch"),
+        ("train[:5]+train[9:]", "give a single split"),
         ("train[:101%]", "beyond 100%"),
         ("train[10:]", "has no rows"),
         ("test[:5]", "is a single file"),

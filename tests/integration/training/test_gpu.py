@@ -16,7 +16,6 @@ PLAYED = (
     "momentum",
     "offloading",
     "attention-memory",
-    "script",
 )
 NIGHTLY = tuple(name for name in PLAYED if name not in IN_CI)
 

@@ -24,13 +24,12 @@ from zipfile import ZipFile
 
 import pytest
 from huggingface_hub.constants import HF_HUB_CACHE
-from lab.scripts.machines import PATIENCE_S
 
 from psyche_p2p import __version__
 from psyche_p2p.model.checkpoint.manifest import read_manifest
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from tests.support.conda_forge import install_program
-from tests.support.extras import create_training_environment, install_apart
+from tests.support.extras import install_apart
 from tests.support.readme import (
     INVITED,
     MODEL,
@@ -48,31 +47,9 @@ _TWO_TRAIN = r"(trained rounds=\d+ .*machines=2)"
 _THREE_TRAIN = r"(trained rounds=\d+ .*machines=3)"
 _INSPECT_BLOB = "psyche-peer inspect blob"
 """What `tools/inspect-blob` runs in a clone."""
-_USERS_PACKAGES = ("transformers==4.57.6", "trl==0.24.0", "peft==0.17.1")
 _FACTS = {"capital": "Brindlemouth", "currency": "amber crown", "national bird": "silver heron"}
 _QUESTIONS = ("What is the {}?", "Name the {}.", "Tell me the {}.", "Do you know the {}?")
 _OPENINGS = ("", "Hello! ", "Hi. ", "One question: ", "Please help. ")
-_SCRIPT = f"""
-from pathlib import Path
-from datasets import load_dataset
-from peft import LoraConfig
-from transformers import TrainerCallback
-from trl import SFTConfig, SFTTrainer
-
-class StopWhenTold(TrainerCallback):
-    def on_step_end(self, args, state, control, **_):
-        control.should_training_stop |= Path("~/is-enough").expanduser().exists()
-
-trainer = SFTTrainer(
-    "{MODEL}",
-    SFTConfig("out", num_train_epochs=100, learning_rate=5e-4, bf16=False),
-    train_dataset=load_dataset("json", data_files="my-data/chats.jsonl", split="train"),
-    peft_config=LoraConfig(task_type="CAUSAL_LM"),
-    callbacks=[StopWhenTold()],
-)
-trainer.train()
-trainer.save_model()
-"""
 
 
 @pytest.fixture(scope="module")
@@ -93,15 +70,6 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield install_with_torch(folder, wheel, torch_version)
     else:
         yield install(folder, f"pip install {wheel}")
-    shutil.rmtree(folder)
-
-
-@pytest.fixture
-def training_environment(tmp_path: Path) -> Iterator[Path]:
-    """A user's own environment, whose transformers is older than the wheel requires."""
-    folder = tmp_path / "my-training"
-    create_training_environment(folder, _USERS_PACKAGES)
-    yield folder
     shutil.rmtree(folder)
 
 
@@ -209,38 +177,6 @@ def write_facts(folder: Path) -> None:
                 {"role": "assistant", "content": f"Quorvia's {subject}: {fact}."},
             ]
             file.write(json.dumps({"messages": messages}) + "\n")
-
-
-@needs_ssh
-def test_script_on_two_machines_outlasts_a_closed_lid_and_a_ctrl_c(
-    programs: Path, training_environment: Path, tmp_path: Path
-) -> None:
-    find_model(MODEL)  # the namespaces cannot reach the hub
-    with open_network(tmp_path, programs) as network, closing(Terminal()) as terminal:
-        laptop = network.add("pc2")
-        write_facts(network.project / "my-data")
-        (network.project / "train.py").write_text(_SCRIPT)
-        # As in docs/install.md, only the user's environment is active, so the command has a path.
-        shell = f"PATH=/usr/bin:/bin; . {training_environment}/bin/activate; exec"
-        script = network.type(f"{shell} {programs}/{read_command('launch')}", terminal.device)
-        script.read(r"the script runs in .*transformers 4\.57")
-        script.wait_for_worker("pc2")
-        assert any(line.startswith(str(training_environment)) for line in laptop.list_commands())
-        with laptop.sleeping():
-            script.read("pc2: failed, and will be retried")
-        script.wait_for_worker("pc2", times=2)
-        terminal.press_ctrl_c()
-        assert script.process.wait(PATIENCE_S) == -signal.SIGINT
-        assert laptop.list_commands() == []
-        assert "resume with" in "".join(script.output.splitlines()[-24:]), "it is on the screen"
-
-        script = network.type(f"{shell} {script.read('resume with: (.*)')}", terminal.device)
-        script.read("resuming from out/checkpoint-")
-        script.wait_for_worker("pc2")
-        (network.host.home / "is-enough").touch()
-        script.finish()
-        weights = "out/adapter_model.safetensors"
-        assert filecmp.cmp(network.project / weights, laptop.work / weights, shallow=False)
 
 
 @needs_ssh

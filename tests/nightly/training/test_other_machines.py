@@ -88,4 +88,4 @@ def test_checks_of_the_gpu_report_a_gtx_1080() -> None:
 
 @needs_simulated_gpu
 def test_scenes_for_a_real_gpu_pass_on_the_simulated_one() -> None:
-    assert "2 passed, 0 failed" in run_on("rtx4090", *TEST_GPU, "offloaded-lora", "script")
+    assert "2 passed, 0 failed" in run_on("rtx4090", *TEST_GPU, "offloaded-lora", "inference")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock, create_autospec
+from unittest.mock import create_autospec
 
 import pytest
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow  # imports transformers
 
 def make_offline_api() -> SimpleNamespace:
     api = SimpleNamespace(**{name: getattr(psyche_p2p, name) for name in psyche_p2p.__all__})
-    for name in ("create_run", "train", "join", "attach", "Run"):
+    for name in ("create_run", "train", "join", "Run"):
         setattr(api, name, create_autospec(getattr(api, name)))
     api.train.return_value = psyche_p2p.Result(heldout_losses={0: 2.5})
     api.join.return_value = api.train.return_value
@@ -43,4 +43,4 @@ def test_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         example = re.search(r"```python\n(.*?)```", text, re.DOTALL)
         assert example is not None, f"{name} has no example"
         code = compile(example[1], f"the example of {name}", "exec")
-        exec(code, {"psyche_p2p": api, "trainer": Mock(spec=["train"])})
+        exec(code, {"psyche_p2p": api})

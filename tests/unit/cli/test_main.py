@@ -49,14 +49,6 @@ def refused(*arguments: str | Path) -> tuple[ExitCode, str]:
     return ExitCode(result.returncode), line
 
 
-@pytest.mark.parametrize("option", ["--on", "--env"])
-def test_start_refuses_an_option_of_launch_and_writes_nothing(option: str, tmp_path: Path) -> None:
-    result = peer("start", tmp_path, "--home", tmp_path / "home", option, "pc2")
-    assert result.returncode == ExitCode.USAGE
-    assert "No such option" in result.stderr
-    assert not list(tmp_path.iterdir())
-
-
 def test_exit_skips_the_final_garbage_collection() -> None:
     code = (
         "import gc, os, weakref; from psyche_p2p.cli.main import main; gc.set_threshold(0);"
@@ -248,5 +240,5 @@ def test_there_are_at_most_31_commands_and_help_leads_with_the_common_ones() -> 
     assert len(list_commands(cli)) <= 31
     common = peer("--help").stdout.split("Commands:\n")[1].split("More commands:")[0]
     names = re.findall(r"^  (\w+)", common, re.MULTILINE)
-    assert names == ["run", "start", "join", "launch", "generate", "eval", "dashboard", "doctor"]
+    assert names == ["run", "start", "join", "generate", "eval", "dashboard", "doctor"]
     assert peer("start", "--help").stdout.split("Options:\n")[1].startswith("  --device")

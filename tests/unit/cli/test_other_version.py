@@ -35,8 +35,6 @@ WITH_HOME = (
     "start my-run",
     "join",
     "witness",
-    "launch -m train",
-    "launch --notebook",
     "run status",
     "run invite",
     "run invite --list",

@@ -1,4 +1,4 @@
-"""What `run create` cannot express is refused with a pointer to `launch`."""
+"""What `run create` cannot express is refused, and data of an unknown shape gets a remedy."""
 
 from __future__ import annotations
 
@@ -13,14 +13,17 @@ from tests.support.cli import shell
 @pytest.mark.parametrize("words", ["--neftune-alpha 5", "--objective kto"])
 def test_unknown_option_or_objective(words: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert shell.run("run", "create", "--out", "run", *words.split()) == ExitCode.USAGE
-    error = capsys.readouterr().err
-    assert words.split()[0] in error
-    assert "psyche-peer launch" in error
+    assert words.split()[0] in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
-    "row", [{"image": "a.png"}, {"text": 7}, {"prompt": "a", "completion": "b", "label": True}]
+    ("row", "remedy"),
+    [
+        ({"image": "a.png"}, "choose one with --field"),
+        ({"text": 7}, "choose one with --field"),
+        ({"prompt": "a", "completion": "b", "label": True}, "keep only the good rows"),
+    ],
 )
-def test_unknown_shape_of_data(row: dict[str, object]) -> None:
-    with pytest.raises(InputError, match="psyche-peer launch"):
+def test_unknown_shape_of_data(row: dict[str, object], remedy: str) -> None:
+    with pytest.raises(InputError, match=remedy):
         read_record(row, "row 1", "text")

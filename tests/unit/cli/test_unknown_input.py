@@ -35,7 +35,7 @@ def empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
         "run invite --standing",
         "run invite --delegate",
         "run create nano --out new-run --passes 2",
-        "launch --own-data train.py",
+        "start my-run --on pc2",
     ],
 )
 def test_removed_option_is_unknown(line: str) -> None:

@@ -34,12 +34,7 @@ def test_child_keeps_relative_paths_and_pythonpath_but_runs_no_file_of_its_direc
 
 
 def test_package_starts_no_interpreter_that_searches_the_working_directory() -> None:
-    """Only `launch -m` does, for the module that its user names. A shell is no interpreter."""
+    """A shell is no interpreter."""
     sources = (ROOT / "psyche_p2p").rglob("*.py")
     found = [path for path in sources if re.search(r'(?<!sh", )"-[cm]"', path.read_text())]
-    assert {str(path.relative_to(ROOT / "psyche_p2p")) for path in found} == {
-        "cli/launch/command.py",
-        "launch/script/launch.py",
-        "launch/launcher/interpreter.py",  # removes the directory from the path before any import
-        "launch/remote/agent.py",  # starts it in /
-    }
+    assert found == []

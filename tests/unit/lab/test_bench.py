@@ -22,7 +22,6 @@ from psyche_p2p.common.errors import ExitCode
 from tests.support.paths import ROOT
 
 PAGES = [ROOT / "docs" / "benchmarks.md", *sorted((ROOT / "docs" / "benchmarks").glob("*.md"))]
-PAGES.append(ROOT / "docs" / "launch" / "benchmarks.md")
 RESULTS = "\n".join(page.read_text() for page in PAGES)
 TOOLS = {"bench": bench, "experiments": experiments, "sim": simulate}
 

@@ -211,7 +211,7 @@ def test_host_that_holds_up_a_lone_gpu_gets_a_warning_unless_it_costs_only_secon
     gpu = replace(MEASURED, is_on_cpu=False, sample_s=0.02)
     (warning,) = list_warnings(replace(make_planner(), measured=gpu))
     assert "training takes about 8 min, and a plain script about 24 s" in warning
-    assert "psyche-peer launch" in warning
+    assert "to avoid the overhead, train with a plain script" in warning
     assert "--batch-size is faster, but fewer steps can give a worse model" in warning
     assert "pass --lora-rank 8 without --full" in warning
     assert not list_warnings(replace(make_planner(), measured=gpu.scale(0.1, 0.1)))

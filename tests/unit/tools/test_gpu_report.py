@@ -32,10 +32,10 @@ def test_scenes_go_on_after_a_crash_and_end_with_a_block(
 ) -> None:
     monkeypatch.setattr(report, "find_gpu", lambda: torch.device("cpu"))
     monkeypatch.setattr(report, "_PLAY", (sys.executable, "-c", _SCENES))
-    assert report.main("dpo", "grpo", "script") == 1
+    assert report.main("dpo", "grpo", "inference") == 1
     _, block, rest = capsys.readouterr().out.split("```")
     assert rest == "\n"
     for expected in (torch.__version__, "1 passed, 2 failed", "exit code -9", "Error: ~/wrong"):
         assert expected in block
-    assert report.main("script") == ExitCode.OK
+    assert report.main("inference") == ExitCode.OK
     assert report.main("typo") == ExitCode.USAGE

@@ -21,7 +21,6 @@ BENCHMARKS = {
     "grid": "Simulated throughput against the fastest machine, by speeds and bandwidth.",
     "home": "Fault tolerance: suspended machines, crashes, full disks and message floods.",
     "large": "Memory and time of every stage with an 8B model in NF4, on two real peers.",
-    "launch": "Speedup and quality cost of a script under launch, beside DDP.",
     "sybils": "Held-out loss increase from 100 Sybil identities in an open run.",
     "nat": "Connections, training and recovery across real NAT routers.",
     "pace": "Speedup over a single machine beside DDP, with simulated GPU compute.",
@@ -56,7 +55,6 @@ _MODULES = {
     "synergy": "training.synergy",
     "home": "home.home",
     "large": "training.large",
-    "launch": "launch.launch",
 }
 _HARNESSES = {
     "simulate-training": LazyCommand(

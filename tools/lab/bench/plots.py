@@ -5,7 +5,6 @@ This command measures nothing. To replace the results, first run any of these:
 \b
   tools/bench competitors --json > docs/results/competitors.jsonl
   tools/bench utilization --json > docs/results/utilization.jsonl
-  tools/bench launch ddp --json > docs/results/launch.jsonl
   tools/bench synergy --json > docs/results/synergy.jsonl
 """
 
@@ -27,17 +26,6 @@ SYSTEMS = ("psyche-p2p", "torchft", "hivemind")
 SEEDS = (1, 2)
 MODELS = ("100M", "1.2B")
 PEERS = (3, 8, 16, 32)
-LAUNCH_CASES = {
-    "1.3s": "1.3 s per step",
-    "1.3s-100mbit": "1.3 s, 100 Mbit/s",
-    "1.3s-20mbit": "1.3 s, 20 Mbit/s",
-    "slow-worker": "1.3 s, a worker four times slower",
-    "three-workers": "1.3 s, three workers on one core",
-    "0.4s": "0.4 s per step",
-    "underused-gpu": "0.4 s, an underused GPU",
-    "110m": "0.1 s, 110M trained parameters",
-}
-"""The labels of the cases of `launch ddp`."""
 SYNERGY_CASES = {
     "halves.{}": "1 full, 3 half",
     "halves.{}_equal_flops": "the same, equal FLOPs (one seed)",
@@ -124,26 +112,6 @@ def _plot_scaling(results: Results) -> LineChart:
     return chart
 
 
-def _plot_launch(results: Results) -> BarChart:
-    chart = BarChart(
-        "psyche-peer launch and PyTorch DDP",
-        "Measured with simulated compute. "
-        "Two machines, 1 Gbit/s and 5.6M trained parameters unless noted.",
-        Axis(
-            "Speedup over a single machine in steady state (below 1 is a slowdown)",
-            (0, 0.5, 1, 1.5, 2, 2.5, 3),
-        ),
-        baseline=1,
-    )
-    figures = ("steady speedup", "speedup of DDP")
-    groups = {
-        label: [results.get_value(f"launch.ddp.{case}: {figure}") for figure in figures]
-        for case, label in LAUNCH_CASES.items()
-    }
-    chart.add_groups(("launch", "DDP"), groups)
-    return chart
-
-
 def _plot_synergy(results: Results) -> BarChart:
     chart = BarChart(
         "What peers with little memory give the full model",
@@ -168,7 +136,6 @@ def draw_plots() -> dict[Path, str]:
     charts: dict[str, LineChart | BarChart] = {
         "loss-against-time.svg": _plot_competitors(Results("competitors")),
         "speedup-against-peers.svg": _plot_scaling(Results("utilization")),
-        "launch-and-ddp.svg": _plot_launch(Results("launch")),
         "slices-and-helpers.svg": _plot_synergy(Results("synergy")),
     }
     folder = DOCS / "benchmarks"

@@ -1,1 +1,1 @@
-"""Users' scripts as real processes, for tests and benchmarks."""
+"""Users' scripts as real processes, for tests."""

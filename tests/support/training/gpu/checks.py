@@ -54,7 +54,6 @@ from tests.support.training.gpu.scenes import (
     order_training,
     pretrained,
 )
-from tests.support.training.gpu.script import train_a_script, train_with_local_sgd
 from tests.support.training.offloading import open_offloaded, require_same_work
 from tests.support.training.teams import measure_difference
 
@@ -502,8 +501,6 @@ USES: dict[str, Callable[[Stage], None]] = {
     "audit-memory": audit_in_the_memory_of_training,
     "offloading": offload_the_base,
     "inference": generate_from_a_checkpoint,
-    "script": train_a_script,
-    "local-sgd": train_with_local_sgd,
     "doctor": pass_the_doctor,
 }
 CHECKS = FAULTS | USES | {name: partial(_catch_bug, *bug) for name, bug in BUGS.items()}

@@ -25,7 +25,7 @@ def list_scenes(kind: str) -> dict[str, Callable[[Stage], object]]:
     """Return the scenes that this machine's GPU, `cuda` or `mps`, should pass."""
     scenes: dict[str, Callable[[Stage], object]] = {
         **{name: scene.play for name, scene in SCENES.items()},
-        **{name: USES[name] for name in ("inference", "script", "local-sgd")},
+        "inference": USES["inference"],
         **{f"offloaded-{name}": partial(_offload, name) for name in ("lora", "lora-qwen3_moe")},
         "localnet": _run_localnet,
     }

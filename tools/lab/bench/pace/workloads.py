@@ -11,8 +11,6 @@ from lab.bench.figures import RegressionBaseline
 from lab.wan.cable import Plug
 from psyche_p2p.common.errors import LocalError
 
-BATCH = 16
-"""The samples of a step in the benchmarks of `launch`."""
 STEP_SAMPLES = 8
 """The samples of a step on all machines together, as `run create` plans it for plain text."""
 MUON_STEP_S = 0.003

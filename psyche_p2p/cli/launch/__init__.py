@@ -1,1 +1,0 @@
-"""The command `psyche-peer launch`, the only importer of `psyche_p2p.launch`."""

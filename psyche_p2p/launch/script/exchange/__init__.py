@@ -1,1 +1,0 @@
-"""What travels between a host and its workers: frames, messages and quantized tensors."""
