@@ -21,8 +21,8 @@ class DivergenceStreak:
     Rounds are counted from the reloaded snapshot on, because its root matches the log whatever this
     machine computes, and a slow download is no evidence of health.
 
-    A divergence counts only if both the snapshot's root and the root that contradicts ours are
-    confirmed. Otherwise the fault need not be this machine's.
+    A divergence counts only if the root that contradicts ours is confirmed. Otherwise the fault
+    need not be this machine's.
     """
 
     def __init__(self, history: RoundHistory) -> None:
@@ -47,7 +47,7 @@ class DivergenceStreak:
         place = own[param_round].index(root)
         matching = [index for index in own if index < param_round and history.agreement(index)]
         has_recovered = max(matching, default=0) - self._reloaded_round >= RECOVERY_ROUNDS
-        if has_recovered or not history.is_confirmed(self._reloaded_round, place):
+        if has_recovered:
             self._count = 0
         self._count = self._count + 1 if history.is_confirmed(param_round, place) else 0
         if self._count >= MAX_CONSECUTIVE:

@@ -20,15 +20,15 @@ from lab.virtual.scenes import (
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
-from psyche_p2p.common.errors import Rejected, RootContradicted, Unavailable
+from psyche_p2p.common.errors import Rejected, RootContradicted
 from psyche_p2p.config import load_run_config
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
-from psyche_p2p.node.jobs.contributions import Contributions
 from psyche_p2p.node.options import RUN_FILE
 from psyche_p2p.node.storage.home import OWNER_KEY
 from psyche_p2p.wire.messages import OwnerAction
 from tests.support.cli.terminal import Terminal, find_command, until_trained
+from tests.support.node.withholding import withhold_updates
 
 _OFTEN = "committee.audit_fraction=0.5"
 
@@ -99,13 +99,19 @@ def test_holder_that_cannot_convict_an_uninvited_cheater_stays_and_tells_the_own
 
 
 def forge_while_away(world: World, *changes: str) -> tuple[Machine, Machine]:
-    """Let one of five voters forge the full model while its other holder, the founder, is off."""
-    founder, forger, *_ = start_run(world, (0, 0, 1, 1, 1), *changes)
+    """Let the founder's only friend log unconfirmed, forged weights while the founder is off."""
+    founder, forger = start_run(world, (0, 0), *changes)
     world.until_round(1)
     Terminal(world, founder).stop()
     world.may_log_forgery = True
     forge_full_model(world, forger)
     return founder, forger
+
+
+def pass_forged_rounds(world: World, forger: Machine, count: int) -> None:
+    """Pass time until the forger has closed so many more rounds, which no honest peer sees."""
+    goal = len(forger.seen(events.RoundClosed)) + count
+    world.until(lambda: len(forger.seen(events.RoundClosed)) >= goal)
 
 
 def until_contradicted(world: World, holder: Machine) -> Any:
@@ -117,25 +123,13 @@ def until_contradicted(world: World, holder: Machine) -> Any:
     return result
 
 
-def withhold_updates(monkeypatch: pytest.MonkeyPatch, victim: Machine) -> None:
-    """Fail a machine's downloads of accepted updates, as if only forgers answered it."""
-    fetch = Contributions.fetch
-
-    async def refuse(self: Contributions, blob: Any, *others: Any) -> None:
-        if victim.port.loop.is_running() and not self.store.has(blob):
-            raise Unavailable("no source has the update")
-        await fetch(self, blob, *others)
-
-    monkeypatch.setattr(Contributions, "fetch", refuse)
-
-
 def test_returning_holder_waits_for_withheld_updates_instead_of_downloading_a_forgery(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    founder, _ = forge_while_away(world)
+    founder, forger = forge_while_away(world)
     for machine in world.machines:
         machine.device.tokens_per_s /= 4  # so that the wait takes fewer rounds
-    world.pass_rounds(2)
+    pass_forged_rounds(world, forger, 2)
     with monkeypatch.context() as patch:
         withhold_updates(patch, founder)
         founder.start()
@@ -147,7 +141,7 @@ def test_returning_holder_waits_for_withheld_updates_instead_of_downloading_a_fo
 def test_returning_holder_downloads_the_weights_once_no_peer_must_keep_the_updates(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    founder, *_ = start_run(world, (0, 0, None, None), *CLOSE_POINTS)
+    founder, _ = start_run(world, (0, 0), *CLOSE_POINTS)
     world.until_round(1)
     Terminal(world, founder).stop()
     world.pass_rounds(3)
@@ -163,7 +157,7 @@ def test_rollback_to_forged_weights_does_not_hide_them_from_a_returning_holder(
     world: World,
 ) -> None:
     founder, forger = forge_while_away(world, *CLOSE_POINTS)
-    world.until_round(9)
+    world.until(lambda: forger.seen(events.RoundClosed, round=9))
     world.point_code_at(load_run_config(world.folder / RUN_FILE), forger)
     order(world, OwnerAction.REWIND, round=9)
     assert until_rewound(world, forger).to_round == 8
@@ -184,7 +178,7 @@ def test_returning_holder_keeps_its_weights_against_a_forged_root(
 ) -> None:
     """After a long absence, the forger's snapshot is a smaller download than the missed updates."""
     founder, forger = forge_while_away(world)
-    world.pass_rounds(rounds_away)
+    pass_forged_rounds(world, forger, rounds_away)
     founder.start()
     result = until_contradicted(world, founder)
     saved = open_checkpoint(result.newest).manifest
@@ -193,7 +187,7 @@ def test_returning_holder_keeps_its_weights_against_a_forged_root(
     assert bind_roots([saved.param_root], moments[-1:])[0] == roots[-1]
     assert roots[-1].hex() != forger.seen(events.Applied, param_round=result.rounds)[0].roots[-1]
 
-    other = Terminal(world, world.machines[2])
+    other = Terminal(world, forger)
     other.enter(f"{find_command(result.failure)} {other.home} --key {world.folder / OWNER_KEY}")
     until_rewound(world, forger)
     founder.start()
@@ -215,6 +209,18 @@ def test_owner_continues_from_before_the_forgery_of_a_finished_run(
     owner = Terminal(world, founder)
     owner.enter(f"{find_command(result.failure, 'run continue')} {owner.home}")
     until_trained(world, owner)
+
+
+def test_peer_keeps_weights_that_it_has_reproduced_against_a_confirmed_root(world: World) -> None:
+    """Three forgers of four are far more than the run tolerates."""
+    founder, *forgers = start_run(world, (0, 0, 0, 0))
+    world.until_round(0)
+    world.may_log_forgery = True
+    forge_full_model(world, *forgers)
+    result = until_contradicted(world, founder)
+    assert "computed the same other weights twice" in str(result.failure)
+    founder.start()
+    until_contradicted(world, founder)
 
 
 def test_own_recount_repairs_a_flipped_bit_that_only_one_holder_contradicts(world: World) -> None:

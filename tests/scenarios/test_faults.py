@@ -9,10 +9,12 @@ from itertools import pairwise
 import pytest
 from lab.virtual.homes import KINDS, play_home
 from lab.virtual.machine import Machine
+from lab.virtual.promises import require_final_model
 from lab.virtual.scenes import (
     ADAMW,
     SHORT_EPOCHS,
     find_log,
+    lasting,
     list_dropped,
     read_commands,
     start_run,
@@ -21,7 +23,6 @@ from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import (
-    DivergenceError,
     ExitCode,
 )
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
@@ -199,14 +200,21 @@ def test_anti_entropy_makes_up_for_lost_gossip(world: World, loss: float) -> Non
     world.expect_one_root()
 
 
-def test_flipped_bit_is_noticed_and_repaired(world: World) -> None:
-    *_, victim = start_run(world, (0, 0, 0), *ADAMW)
+@pytest.mark.ci_cases("one of three", "the founder of two")
+@pytest.mark.parametrize(
+    ("count", "index"),
+    [(3, 2), (3, 0), (2, 1), (2, 0)],
+    ids=["one of three", "the founder of three", "the friend of two", "the founder of two"],
+)
+def test_flipped_bit_is_noticed_and_repaired(world: World, count: int, index: int) -> None:
+    machines = start_run(world, (0,) * count, *ADAMW, lasting(10))
+    victim = machines[index]
     world.until_round(1)
     victim.is_honest, victim.device.bit_flips = False, 1
-    world.until(lambda: victim.seen(events.Diverged))
-    world.until_training(victim)
-    victim.is_honest = True
-    world.expect_one_root()
+    result = world.until_exit(victim)
+    assert victim.seen(events.Diverged)
+    require_final_model(world, result)
+    assert result.unconfirmed is None
 
 
 @pytest.mark.nightly
@@ -214,8 +222,7 @@ def test_peer_that_keeps_diverging_withdraws(world: World) -> None:
     founder, other, victim = start_run(world, (0, 0, 0), "members.max_missed_rounds=1000")
     world.until_round(1)
     victim.is_honest, victim.device.bit_flips = False, math.inf
-    with pytest.raises(DivergenceError, match="3 times in a row"):
-        world.until_exit(victim)
+    assert "either it is faulty" in str(world.until_exit(victim).failure)
     world.until_training(founder, other)
     assert founder.seen(events.MemberChanged, peer=victim.id, what="withdrew")
 

@@ -70,6 +70,8 @@ def needs_recount(
     # Only the largest model can be recounted. Its signers also sign the smaller ones.
     if place != count_known(state.param_roots) - 1 or can_vouch(state, signers):
         return False
+    if state.rules.max_tier - place < state.full_tier:
+        return False  # the owner has dropped this tier, so the run must not depend on it
     if _outnumber_faulty(state, signers) and not can_vouch(state, recounters):
         return False  # a recount would prove no more
     # A model that nobody else has trained would need a recount in every epoch, on machines that

@@ -116,9 +116,12 @@ def test_seats_and_proposals_are_shared_evenly_over_many_seeds() -> None:
         seed = BlobHash(hash_bytes(b"seat %d" % number))
         seats.update(select_committee(FIVE, members, seed))
         proposals[proposer_at(replace(state, seed=seed), View(0))] += 1
-    peers = [member.peer for member in members]
-    assert chi_squared_statistic(seats, peers) < chi_squared_bound(11)
-    assert chi_squared_statistic(proposals, peers) < chi_squared_bound(11)
+    # The founder has a reserved seat, and with it a fifth of the proposals.
+    assert seats.pop(FIVE.founder) == 3000
+    assert 500 < proposals.pop(FIVE.founder) < 700
+    peers = [member.peer for member in members if member.peer != FIVE.founder]
+    assert chi_squared_statistic(seats, peers) < chi_squared_bound(10)
+    assert chi_squared_statistic(proposals, peers) < chi_squared_bound(10)
 
 
 def test_skipped_proposers_come_last_until_they_respond() -> None:

@@ -131,6 +131,7 @@ def test_invitee_without_a_vote_is_a_holder() -> None:
     world = start(0, 1, 1)
     add_voteless_invitee(world, NEWCOMER)
     leave(world, FOUNDER)
+    world.is_recounting = True
     begin_next_epoch(world)
     assert world.state.param_root != UNHELD
     leave(world, NEWCOMER)
@@ -175,6 +176,7 @@ def test_invitee_that_takes_over_keeps_the_roots() -> None:
     leave(world, FOUNDER)
     expect_pause(world)
     world.decide(make_admit(world, NEWCOMER, make_code(world.run_id).ticket(NEWCOMER)))
+    world.is_recounting = True
     world.run_until(Phase.TRAIN)
     assert world.state.param_roots == param_roots(world.state.closed_count)
 
@@ -193,6 +195,7 @@ def test_stranger_settles_no_root_without_a_holder_that_has_no_vote() -> None:
     finals = world.statements().attestations
     others = [signed for signed in finals if signed.sender != invitee.peer_id]
     assert make_close_epoch(world.state, others, ()) is None
+    world.is_recounting = True
     world.run_until(Phase.TRAIN)
     assert world.state.param_roots == param_roots(world.state.closed_count)
 

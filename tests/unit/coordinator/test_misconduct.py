@@ -16,7 +16,7 @@ from psyche_p2p.wire.commands import (
     EjectForCommitments,
     EjectForVotes,
 )
-from psyche_p2p.wire.records import MemberStatus
+from psyche_p2p.wire.records import MemberStatus, UnconfirmedRoot
 from tests.support.coordinator.world import (
     START_MS,
     World,
@@ -200,13 +200,13 @@ def test_holder_of_a_tier_that_the_log_has_lost_has_not_diverged() -> None:
         assert min(1, len(list(find_misconduct(before, after, block)))) == faults
 
 
-def test_only_a_certified_root_blames_the_witnesses_that_contradict_it() -> None:
+def test_only_a_confirmed_root_blames_the_witnesses_that_contradict_it() -> None:
     world = training(4)
     before, height = world.state, len(world.blocks)
     world.run_until(Phase.TRAIN, rounds=3)
     (block,) = world.blocks[height:]
     roots = (*world.state.param_roots[:-1], ParamRoot(b"x" * 32))
-    certified = replace(world.state, param_roots=roots, certified_roots=len(roots))
-    assert list(find_misconduct(before, certified, block))
-    forged = replace(certified, certified_roots=len(roots) - 1)
+    confirmed = replace(world.state, param_roots=roots)
+    assert list(find_misconduct(before, confirmed, block))
+    forged = replace(confirmed, unconfirmed=(UnconfirmedRoot(len(roots) - 1, RoundIndex(1), ()),))
     assert not list(find_misconduct(before, forged, block))

@@ -190,13 +190,15 @@ def test_witnesses_without_a_model_count_for_blobs_and_for_no_root() -> None:
 def test_witnesses_without_a_model_are_seated_first() -> None:
     members = {"min_members": 4, "init_min_members": 4}
     config = make_config(members=members, committee={"witness_nodes": 4})
-    joins = {index: make_join((Role.WITNESS,)) for index in (1, 2, 3)}
-    joins |= {index: make_join((Role.TRAINER,)) for index in range(4, 9)}
+    joins = {index: make_join((Role.TRAINER,)) for index in range(1, 6)}
+    joins |= {index: make_join((Role.WITNESS,)) for index in (6, 7, 8)}
     world = World.start(config, joins)
     world.run_until(Phase.TRAIN, rounds=2)
     for opened in world.state.open_rounds:
-        assert set(opened.committee) > {peer(1), peer(2), peer(3)}
+        # The only trainer's seat is the founder's, so its roots need no recount.
+        assert set(opened.committee) == {peer(1), peer(6), peer(7), peer(8)}
     world.run_until(Phase.FINISHED)
+    assert not world.state.unconfirmed
     assert world.state.param_roots == param_roots(world.state.closed_count)
 
 
@@ -302,21 +304,27 @@ def test_silent_voter_does_not_let_f_others_recount_alone() -> None:
     assert make_close_epoch(world.state, (), recounts[:2]) is None
     command = make_close_epoch(world.state, (), recounts)
     assert command is not None
-    assert world.decide(command).certified_roots == ROOTS
+    assert not world.decide(command).unconfirmed
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("tiers", "certified"),
-    [((0,), 3), ((0, 1), 3), ((0, 1, 1), 2), ((0, 0, 1, 1), 3), ((0, 1, 2, 2, 2, 2, 2), 1)],
+    ("tiers", "places"),
+    [
+        ((0,), []),
+        ((0, 1, 2, 2, 2, 2, 2), []),
+        ((None, 0, 0, 1), []),
+        ((None, 0, 1, 1), [2]),
+        ((2, 0, 1, 2, 2, 2, 2), [1]),
+    ],
 )
-def test_root_is_certified_by_a_decider_or_by_two_and_more_than_f_voters(
-    tiers: tuple[int, ...], certified: int
+def test_root_is_confirmed_by_the_founder_or_by_two_and_more_than_f_voters(
+    tiers: tuple[int | None, ...], places: list[int]
 ) -> None:
     world = cooling(*tiers)
-    assert world.state.certified_roots == certified
+    assert [root.place for root in world.state.unconfirmed] == places
     world.run_until(Phase.FINISHED)
-    assert world.state.certified_roots == certified
+    assert [root.place for root in world.state.unconfirmed] == places
 
 
 def test_holders_outside_the_closing_committee_attest_tiers_that_it_lacks() -> None:
@@ -417,9 +425,9 @@ def test_last_holder_is_dropped_for_silence_but_not_for_late_updates() -> None:
 @pytest.mark.slow
 def test_of_two_holders_of_the_full_model_the_dead_one_is_dropped() -> None:
     world = training(0, 0, 1, 1, 1, rounds=1)
-    world.dead.add(peer(1))
+    world.dead.add(peer(2))
     world.run_until(Phase.TRAIN, rounds=8)
-    member = world.state.find_member(peer(1))
+    member = world.state.find_member(peer(2))
     assert member is not None
     assert member.status is MemberStatus.DROPPED
     assert world.state.param_roots == param_roots(7)

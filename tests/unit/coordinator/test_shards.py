@@ -18,6 +18,7 @@ from psyche_p2p.coordinator.state.replicated import decode_state, encode_state
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import SettleRound
 from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, ShardSum, SumAttestation
+from tests.support.coordinator.invited import withdraw
 from tests.support.coordinator.shards import CONFIG, SUMS, attest_sums, make_sum, start_sharded
 from tests.support.coordinator.world import World, identity, make_config, make_join
 
@@ -106,6 +107,20 @@ def test_two_strikes_by_more_than_f_witnesses_give_the_seat_to_a_spare(accusers:
         world.decide(make_settle_round(world.state, accusing + others))
     after = list_seats(world.state.open_rounds[-1].groups)
     assert (after[1:], before[0] in after) == (before[1:], accusers == 2)
+
+
+@pytest.mark.slow
+def test_departures_do_not_let_fewer_witnesses_give_a_strike() -> None:
+    world = start_sharded(10)
+    opened = world.state.open_rounds[0]
+    seats = list_seats(opened.groups)
+    spare = next(peer for peer in opened.committee if peer not in seats)
+    assert world.step()
+    withdraw(world, world.people[spare])
+    present = [peer for peer in opened.committee if peer != spare]
+    accusing = attest_sums(world, present[:3], faulty=seats[:1])
+    world.decide(make_settle_round(world.state, accusing + attest_sums(world, present[3:])))
+    assert not any(member.strikes for member in world.state.members)
 
 
 def _change_first(command: SettleRound, **changes: Any) -> SettleRound:

@@ -28,6 +28,7 @@ from psyche_p2p.wire.records import (
     RoundTiming,
     SealedRound,
     StateRecord,
+    UnconfirmedRoot,
 )
 from tests.support.coordinator.world import (
     START_MS,
@@ -79,6 +80,8 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         sizing=replace(state.sizing, bits=state.sizing.bits % 8 + 1),
         slowdown=RoundTiming(2, 1, 1, 1),
         members=state.members[1:],
+        invitees=state.invitees[1:],
+        unconfirmed=(UnconfirmedRoot(0, RoundIndex(1), ()),),
         points_forfeited=1,
         payouts=(Payout(state.epoch, state.epoch, state.seed),),
         amendments=(Amendment(learning_rate=1.0),),

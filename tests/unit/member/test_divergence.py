@@ -11,6 +11,7 @@ from psyche_p2p.common.ids import ParamRoot, RoundIndex
 from psyche_p2p.member.divergence import RECOVERY_ROUNDS, DivergenceStreak
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Roots
+from psyche_p2p.wire.records import UnconfirmedRoot
 from tests.support.coordinator.world import make_config, param_roots
 from tests.support.member.follower import in_training
 
@@ -35,8 +36,8 @@ def equal_voters() -> RoundHistory:
 
 @pytest.fixture(scope="module")
 def sole_holder() -> RoundHistory:
-    """One of four voters holds the full model, and so names its root alone."""
-    return follow_run({1: 0, 2: 1, 3: 1, 4: 1})
+    """One of four voters, and not the founder, holds the full model and names its root alone."""
+    return follow_run({1: 1, 2: 0, 3: 1, 4: 1})
 
 
 def diverge(streak: DivergenceStreak, loaded: int, wrong: int, place: int = SMALLEST_TIER) -> None:
@@ -103,20 +104,10 @@ def test_tier_that_all_voters_hold_counts_beside_a_sole_holder(sole_holder: Roun
         diverge(streak, 3, 4)
 
 
-def test_snapshot_without_an_honest_signer_starts_no_streak(
+def test_unconfirmed_root_completes_no_streak(
     equal_voters: RoundHistory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On a sampled committee, Byzantine holders may name the roots of some rounds alone."""
-    monkeypatch.setattr(equal_voters, "is_certified", lambda param_round, _: param_round % 2 == 0)
-    streak = DivergenceStreak(equal_voters)
-    for loaded in range(1, 10, 2):
-        diverge(streak, loaded, loaded + 1)
-
-
-def test_root_without_an_honest_signer_completes_no_streak(
-    equal_voters: RoundHistory, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(equal_voters, "is_certified", lambda param_round, _: param_round != 4)
+    monkeypatch.setattr(equal_voters, "unconfirmed", (UnconfirmedRoot(0, RoundIndex(4), ()),))
     streak = DivergenceStreak(equal_voters)
     for loaded in (1, 2, 3):
         diverge(streak, loaded, loaded + 1)

@@ -111,12 +111,11 @@ def test_silent_witness_gets_extra_time_again_before_it_is_dropped() -> None:
     world, witness = World.start(CONFIG, joins), identity(4).peer_id
     world.run_until(Phase.TRAIN)
     world.dead.add(witness)
-    member = Follower(world, CONFIG, identity(1).peer_id)
+    while world.state.closed_count < CONFIG.members.max_missed_rounds:
+        world.wait(10)
+        world.step()
+    member = Follower(world, CONFIG, proposer_of(world))
     member.start()
-    limit = CONFIG.members.max_missed_rounds
-    while world.state.closed_count < limit or proposer_of(world) != member.me:
-        member.wait(10_000)
-        member.follow()
     assert witness in {voter.peer for voter in world.state.active_voters}
     member.wait(10_000)
     statements = world.statements()

@@ -36,6 +36,7 @@ from lab.sim.world import Result, World
 from psyche_p2p.common.errors import ExitCode, PsycheError
 from psyche_p2p.common.files import write_atomically
 from psyche_p2p.coordinator import max_faulty
+from psyche_p2p.wire.records import MemberStatus
 
 LIMIT_MS = 600_000
 _LONG_LIMIT_MS = 4 * 3_600_000
@@ -110,7 +111,7 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
     "--collusions",
     "kind",
     flag_value="collusions",
-    help="With --random: runs of 4 to 13 peers in which holders and judges of tier 0 collude.",
+    help="With --random: runs of 4 to 10 peers in which holders and judges of tier 0 collude.",
 )
 @click.option(
     "--shards",
@@ -250,6 +251,11 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         if all(member.peer != active.peer for active in before.active_members)
     }
     unsettled_rounds = max((state.closed_count - state.param_round for state in states), default=0)
+    has_departure = any(
+        member.status is MemberStatus.WITHDRAWN and member.peer in monitor.honest
+        for state in states
+        for member in state.members
+    )
     features = {
         "finished": result.is_finished,
         "invitation-only": not world.schedule.is_open,
@@ -258,6 +264,9 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         "with long rounds": world.schedule.has_long_rounds,
         "with a dispute of 64 rounds": unsettled_rounds >= 64,
         "with an attacker that left and returned": (entering & first_voters) - monitor.honest,
+        "with an honest peer that left beside attackers": has_departure
+        and world.schedule.byzantine,
+        "with an unconfirmed result": states and states[-1].unconfirmed,
         "with a conviction": monitor.convicts,
         "with several convictions": len(monitor.convicts) > 1,
         "with a rewind": rewinds,

@@ -227,6 +227,9 @@ _UNEQUAL_SHARE = 0.25
 _ORDERED_SHARE = 0.25
 _MULOCO_SHARE = 0.3
 _ABSENT_SHARE = 0.5
+_DEPARTING_SHARE = 0.7
+_BRAGGING_SHARE = 0.3
+_FALSE_SPEED = 1000 * TOKENS_PER_S
 _DAMAGED_SHARE = 0.5
 _OPEN_SHARE = 0.15
 _CENTRALIZED_SHARE = 0.15
@@ -333,9 +336,9 @@ def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
 def collusion_schedule(seed: int, rounds: int = 4) -> Schedule:
     """Draw a schedule in which f attackers are at least half of the full model's holders.
 
-    They sign one false root, or judge as one while the first of them cheats, or do both. One honest
-    holder has no fault, since the attackers would decide the root without it. In some runs the
-    attackers leave and return, and some disputes are long.
+    They sign one false root, or judge as one while the first of them cheats, or do both. Meanwhile
+    honest peers leave, also the founder and the only honest holder. In some runs the attackers
+    overstate their speed, or leave and return, and some disputes are long.
     """
     rng = random.Random(f"collusions {seed}")
     count = rng.choice((4, 7, 7, 7, 10))
@@ -352,11 +355,17 @@ def collusion_schedule(seed: int, rounds: int = 4) -> Schedule:
     attacks = dict.fromkeys(attackers, shared)
     if judging in shared:
         attacks[attackers[0]] = (*shared, Attack.FALSE_WORK)
-    faults = [fault for fault in drawn.faults[:1] if honest[0] not in fault.peers]
-    # An honest peer that fails can lose its vote. Further witnesses keep f from falling with that.
-    # One attacker needs none, since convicting and certifying always take two voters.
-    failing = {index for fault in faults for index in fault.peers if index in honest}
-    spares = min(len(failing), len(attackers)) if len(attackers) > 1 else 0
+    faults = list(drawn.faults[:1])
+    leaving = random.Random(f"departures {seed}")
+    if 0 in attackers:  # the owner's peer vouches for its forgery, unless a holder contradicts it
+        faults = [fault for fault in faults if honest[0] not in fault.peers]
+    elif leaving.random() < _DEPARTING_SHARE:
+        rounds = max(rounds, _COMEBACK_ROUNDS)
+        faults = _draw_departures(leaving, honest, most=len(honest) - len(attackers) - 1)
+    speeds = drawn.speeds
+    if random.Random(f"claims {seed}").random() < _BRAGGING_SHARE:
+        # A forger takes no time, so it can deliver at whatever speed it claims.
+        speeds = tuple(_FALSE_SPEED if i in attackers else TOKENS_PER_S for i in range(count))
     tiers = [0 if index in holders else rng.choice((1, 2, None)) for index in range(count)]
     course = random.Random(f"course {seed}")
     if count < 10 and course.random() < _ABSENT_SHARE:  # more peers would take too long
@@ -367,20 +376,27 @@ def collusion_schedule(seed: int, rounds: int = 4) -> Schedule:
         rounds = max(rounds, _DISPUTE_ROUNDS)
     return replace(
         drawn,
-        peers=count + spares,
         rounds=rounds,
         links=replace(drawn.links, loss=min(drawn.links.loss, 0.02)),
         byzantine=tuple(attacks.items()),
         newcomers=0,
         faults=tuple(faults),
-        tiers=(*tiers, *[None] * spares),
-        speeds=drawn.speeds + drawn.speeds[:spares],
+        tiers=tuple(tiers),
+        speeds=speeds,
         helper_percents=_among_attackers(drawn),
         checks_determinism=False,
         has_real_signatures=False,
         abstainers=(),
         audit_fraction=0.5,
     )
+
+
+def _draw_departures(rng: random.Random, honest: list[int], most: int) -> list[Fault]:
+    """Let some honest peers withdraw early, for many rounds."""
+    return [
+        Fault(FaultKind.WITHDRAW, rng.randint(500, 2000), rng.choice((8000, 60_000)), (peer,))
+        for peer in rng.sample(honest, rng.randint(1, most))
+    ]
 
 
 def _draw_comebacks(rng: random.Random, peer: int) -> list[Fault]:
@@ -533,7 +549,8 @@ def _with_absences(schedule: Schedule, rng: random.Random) -> Schedule:
         peer = rng.choice(honest)
         absence = Fault(kind, at_ms, duration_ms, (peer,))
         if kind is FaultKind.WITHDRAW:
-            # it shrinks the committee, and more than f attackers of the rest can fork the run
+            # Quorums shrink with the voters, and these attackers may halt or fork the rest.
+            # `collusion_schedule` has departures beside attackers that do neither.
             if schedule.byzantine and len(schedule.byzantine) > max_faulty(len(staying - {peer})):
                 absence = replace(absence, kind=FaultKind.CRASH)
             else:

@@ -13,7 +13,7 @@ from lab.virtual.promises import require_final_model
 from lab.virtual.scenes import ADAMW, SHORT_EPOCHS, lasting, read_saved_root, tiny_run
 from lab.virtual.world import World
 from psyche_p2p.common import events
-from psyche_p2p.common.errors import PsycheError, RootContradicted
+from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.coordinator import max_faulty
 
 CLOSE_POINTS = (
@@ -27,6 +27,7 @@ _ROUNDS = {"forgery": 6, "long dispute": 17, "judges": 4, "returning keys": 12, 
 _CHEAP_EVALUATION = "checkpoint.eval_samples=4"
 _TAMPERED = "model.layers.0.mlp.down_proj.weight"
 _WAYS_TO_LEAVE = ("interrupt", "kill", "sleep", "partition")
+_LEAVING_SHARE = 0.8
 _LONGEST_HALT_S = 180.0
 """The most time between two rounds. It may take a silent peer's timeout, a recount and a rewind."""
 
@@ -70,12 +71,12 @@ class _Collusion(Household):
 def play_collusion(world: World, plot: str | None = None) -> str:
     """Play one of `PLOTS` with details from the world's seed, and return what has happened.
 
-    The founder is honest, and holds the full model. Only with "absent holder" is it away for so
-    long that the attackers can log a false root. It must then keep its own weights, and stop.
+    The founder is honest, and holds the full model. With "absent holder" it is away for some
+    rounds, and in most other plots another honest peer is, or leaves for good.
 
     Raises:
-        AssertionError: An honest peer holds or saves a forgery, or is accused or ejected. Or a
-            trainer that has cheated in every round is not ejected.
+        AssertionError: An honest peer holds or saves a forgery, or is accused or ejected. Or the
+            result is unconfirmed, or a trainer that has cheated in every round is not ejected.
         TimeoutError: The run halts.
     """
     plot = plot or world.rng.choice(PLOTS)
@@ -83,11 +84,11 @@ def play_collusion(world: World, plot: str | None = None) -> str:
     founder = home.machines[0]
     match plot:
         case "forgery":
-            stories = [_forge(home), _restart_bystander(home)]
+            stories = [_forge(home), _lose_bystander(home)]
         case "long dispute":
-            stories = [_dispute(home), _restart_bystander(home)]
+            stories = [_dispute(home), _lose_bystander(home)]
         case "judges":
-            stories = [_restart_bystander(home)]
+            stories = [_lose_bystander(home)]
             _cheat_and_judge(home)
         case "returning keys":
             stories = [_come_and_go(home, attacker) for attacker in home.attackers]
@@ -98,9 +99,8 @@ def play_collusion(world: World, plot: str | None = None) -> str:
     result = home.results[founder]
     assert result is not None, "the owner has no model"
     _require_true_checkpoints(world)
-    if world.may_log_forgery and isinstance(result.failure, RootContradicted):
-        return f"{plot}: the holder refused a forged root"
     require_final_model(world, result)
+    assert result.unconfirmed is None, "the owner's model is not confirmed"
     ejected = {event.peer for event in founder.seen(events.MemberChanged, what="ejected")}
     if plot == "judges":
         assert home.attackers[0].id in ejected, "the cheater was not ejected"
@@ -116,7 +116,7 @@ def _start(world: World, plot: str) -> _Collusion:
     rng = world.rng
     # It takes seven voters for two attackers. Long plots mostly have fewer, to save time.
     sizes = (4, 7, 7, 7) if plot in ("forgery", "judges") else (4, 4, 4, 4, 5, 7)
-    count = 5 if plot == "absent holder" else rng.choice(sizes)  # four remain, so that f is 1
+    count = rng.choice(sizes)
     faulty = max_faulty(count)
     for _ in range(rng.randint(1, faulty)):
         world.add()
@@ -225,26 +225,25 @@ def _forge_while_away(home: _Collusion) -> Story:
     world = home.world
     founder = home.machines[0]
     yield lambda: world.last_round >= 1
-    world.may_log_forgery = True
     home.strike(founder, world.rng.choice(_WAYS_TO_LEAVE))
     forge_weights(world, *home.attackers)
     back_round = world.last_round + world.rng.randint(2, 7)
     yield lambda: world.last_round >= back_round
     home.heal(founder)
-    yield lambda: founder.seen(events.Resynced)
-    raise AssertionError("the holder has downloaded weights that only the attackers have signed")
 
 
-def _restart_bystander(home: _Collusion) -> Story:
-    """In some runs, take an honest peer other than the founder away for some seconds."""
+def _lose_bystander(home: _Collusion) -> Story:
+    """In most runs, take an honest peer other than the founder away, for seconds or for good."""
     world = home.world
     yield lambda: world.last_round >= 0
-    yield from await_moment(home, home.rounds)
+    yield from await_moment(home, home.rounds // 2)
     victims = [m for m in home.list_healthy()[1:] if m not in home.attackers]
-    # If it lost its vote meanwhile, two attackers would be more than f of the other six voters.
-    if victims and len(home.attackers) == 1 and world.rng.random() < 0.5:
-        victim = world.rng.choice(victims)
-        # One that withdrew would leave too few voters for so many attackers.
-        home.strike(victim, world.rng.choice(("kill", "sleep", "partition")))
+    if not victims or world.rng.random() >= _LEAVING_SHARE:
+        return
+    victim = world.rng.choice(victims)
+    way = world.rng.choice((*_WAYS_TO_LEAVE, "interrupt"))
+    home.strike(victim, way)
+    # Only a peer that has withdrawn may stay away: any other could be missing from a quorum.
+    if way != "interrupt" or world.rng.random() < 0.5:
         yield from pass_time(world, world.rng.uniform(0, 3))
         home.heal(victim)

@@ -23,6 +23,7 @@ from psyche_p2p.coordinator import (
     State,
     audits,
     epochs,
+    max_faulty,
     membership,
     proposal,
     rewinds,
@@ -30,7 +31,7 @@ from psyche_p2p.coordinator import (
     transition,
 )
 from psyche_p2p.coordinator.mempool import Mempool
-from psyche_p2p.coordinator.state import payouts, roots
+from psyche_p2p.coordinator.state import faults, payouts, roots
 from psyche_p2p.coordinator.state import replicated as state
 from psyche_p2p.coordinator.state.signed import require_signed
 from psyche_p2p.wire import Attestation
@@ -209,6 +210,18 @@ DEFECTS = (
         "a root settled without a quorum of its tier",
         ((roots, "is_settling", lambda _state, signers, _holders: len(signers) == 1),),
         _simulate_attacker(Attack.FALSE_PARAMETERS),
+    ),
+    Defect(
+        "departures lower the fault bound",
+        ((faults, "_count_attackers", lambda state: max_faulty(len(state.voters))),),
+        lambda: _simulate(
+            seeds=1,
+            peers=7,
+            rounds=10,
+            tiers=(0, 0, 0, 1, 1, 1, 1),
+            byzantine=tuple((index, (Attack.FALSE_FULL_MODEL,)) for index in (1, 2)),
+            faults=(Fault(FaultKind.WITHDRAW, 1000, 8000, (6,)),),
+        ),
     ),
     Defect(
         "an accusation taken for a proof",
