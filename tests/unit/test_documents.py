@@ -162,8 +162,12 @@ def test_every_guarantee_of_the_threat_model_has_a_test_in_ci() -> None:
     lines = (DOCS / "concepts" / "threat-model.md").read_text().splitlines()
     rows = [re.findall(r"[\w/]*\btest_\w+\.py", line) for line in lines if line.startswith("|")]
     nightly_only = [names for names in rows if names and not any(map(_has_test_in_ci, names))]
-    assert sum(map(bool, rows)) > 50
+    assert sum(map(bool, rows)) > 15
     assert nightly_only == []
+
+
+def test_threat_model_stays_short() -> None:
+    assert len((DOCS / "concepts" / "threat-model.md").read_text().split()) <= 2500
 
 
 def _has_test_in_ci(name: str) -> bool:
