@@ -15,7 +15,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from inspect import signature
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -95,13 +95,6 @@ class Decoding:
         return self.noise.read(windows_n).add_(logits_nv, alpha=1 / self.temperature)
 
 
-class Sampler(Protocol):
-    """An engine that generates at the trainer's working weights."""
-
-    def sample(self, prompts: Sequence[Prompt], decoding: Decoding) -> list[Ids]:
-        """Return the rollouts of each prompt in turn."""
-
-
 class CachedSampler:
     """Batched generation with transformers' KV cache, on the modules of the model in training.
 
@@ -118,6 +111,7 @@ class CachedSampler:
 
     @torch.no_grad()
     def sample(self, prompts: Sequence[Prompt], decoding: Decoding) -> list[Ids]:
+        """Return the rollouts of each prompt in turn."""
         decoder = self._decoder
         device = self._model.output_weight.device
         select_own_width(self._model)

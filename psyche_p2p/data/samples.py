@@ -65,22 +65,6 @@ class SampleSource(Protocol):
         """Begin to download the missing training samples of a batch, and return at once."""
 
 
-class NoSamples:
-    """An empty sample source, for a trainer process that never trains."""
-
-    manifest = Manifest("none", ())
-    heldout_count = 0
-
-    def train_samples(self, batch: BatchInterval) -> Samples:
-        raise DataError(f"no data was loaded here for batch {batch}")
-
-    def heldout_samples(self, start: int, count: int) -> Samples:
-        raise DataError(f"no data was loaded here for samples {start} to {start + count}")
-
-    def prefetch(self, batch: BatchInterval) -> None:
-        pass
-
-
 class SlotSamples(ABC):
     """A corpus of slots in the run's shuffled order; subclasses supply their content."""
 

@@ -15,7 +15,6 @@ from psyche_p2p.blobs.layout import draft_header
 from psyche_p2p.codec import Quantized
 from psyche_p2p.common.errors import LocalError, PsycheError
 from psyche_p2p.common.ids import BlobHash, RoundIndex, Tier
-from psyche_p2p.data.samples import NoSamples
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.spec.memory import count_state_bytes
@@ -70,7 +69,7 @@ class Replicator:
             precision="float32",
             parameters=sum(master.numel() for master in state.masters.values()),
             schema_hash=state.schema_hash,
-            data_manifest=BlobHash(NoSamples.manifest.digest),
+            data_manifest=BlobHash(bytes(32)),  # it loads no data
             roots=self.roots,
             memory_bytes=count_state_bytes(state.config, state.tier),
             seconds=seconds,

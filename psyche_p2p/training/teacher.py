@@ -23,7 +23,7 @@ from psyche_p2p.annotators.on_policy import (
     measure_rollouts,
     prepare_prompts,
 )
-from psyche_p2p.annotators.sampler import CachedSampler, Decoding, Ids, Noise, Prompt, Sampler
+from psyche_p2p.annotators.sampler import CachedSampler, Decoding, Ids, Noise, Prompt
 from psyche_p2p.annotators.targets import TeacherTargets
 from psyche_p2p.annotators.teachers import (
     Api,
@@ -101,7 +101,7 @@ class RunTeacher:
         self._run_id = run_id(config)
         self._teacher = teacher
         self._model = model
-        self._sampler: Sampler = CachedSampler(model)
+        self._sampler = CachedSampler(model)
         self._rollouts: dict[tuple[RoundIndex, BatchInterval], Tensor] = {}
         """Generated rollouts of the batches that have not been scored yet."""
 

@@ -64,11 +64,6 @@ class ControlSocket:
             await writer.drain()
             return control.decode_response(await read_frame(reader.readexactly, MAX_FRAME_BYTES))
 
-    async def identify(self) -> tuple[PeerId | None, tuple[Multiaddr, ...]]:
-        """Return the daemon's peer id and the addresses that it advertises."""
-        answer = await self.ask(control.identify_request())
-        return answer.peer, _decode_supported(answer.addresses)
-
     async def connect(
         self, peer: PeerId, addresses: Sequence[Multiaddr], timeout_s: int = CONNECT_TIMEOUT_S
     ) -> None:
@@ -95,7 +90,11 @@ class ControlSocket:
     async def connections(self) -> dict[PeerId, Multiaddr]:
         """Return the remote address of one connection with each connected peer."""
         listed = (await self.ask(control.list_peers_request())).connections
-        return {peer: address for peer, raw in listed for address in _decode_supported([raw])}
+        addresses = {}
+        for peer, raw in listed:
+            with suppress(ValueError):  # an unsupported transport
+                addresses[peer] = decode_multiaddr(raw)
+        return addresses
 
 
 def daemon_gone() -> Unavailable:
@@ -103,15 +102,6 @@ def daemon_gone() -> Unavailable:
     return Unavailable(
         "the libp2p daemon is not running", "it restarts automatically: try again in a moment"
     )
-
-
-def _decode_supported(raw_addresses: Sequence[bytes]) -> tuple[Multiaddr, ...]:
-    """Decode addresses, skipping those of unsupported transports."""
-    addresses = []
-    for raw in raw_addresses:
-        with suppress(ValueError):
-            addresses.append(decode_multiaddr(raw))
-    return tuple(addresses)
 
 
 def _connect_error(

@@ -66,11 +66,6 @@ class LightClient:
     losses: tuple[LossReport, ...] = ()
     """The median of the losses that peers report."""
 
-    @property
-    def state(self) -> State | None:
-        """The state after the last verified block; None before genesis."""
-        return None if self._verified is None else self._verified.state
-
     async def look(self, on_state: Callable[[State], None] = lambda _: None) -> State | None:
         """Query all peers, verify the log up to its head, and return the state there.
 

@@ -182,8 +182,8 @@ def cap_gpu_memory(device: torch.device) -> None:
     """Let torch take no more of a CUDA GPU than it has, and what is free now.
 
     Under WSL2 a full card raises no error: the driver spills into RAM, which is many times slower
-    than a smaller micro-batch. The cap holds for the whole process, so only ours may set it, and
-    never a user's script or notebook.
+    than a smaller micro-batch. The cap holds for the whole process, so only a process of ours may
+    set it, and never a caller of the Python API.
     """
     if device.type == "cuda":
         free_bytes, total_bytes = torch.cuda.mem_get_info(device)

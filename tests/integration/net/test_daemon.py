@@ -28,9 +28,10 @@ from psyche_p2p.net.libp2p.daemon import (
     DaemonConfig,
     DaemonDied,
 )
-from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
+from psyche_p2p.net.libp2p.multiaddr import decode_multiaddr, parse_multiaddr
 from psyche_p2p.net.libp2p.ports import reserve_ports
 from psyche_p2p.net.streams.host import StreamHost
+from psyche_p2p.wire.control import identify_request
 from tests.support.net.real import LOOPBACK, daemon_of, daemons, identity_of, kill
 from tests.support.paths import ROOT
 from tests.support.pretended import pretend
@@ -39,9 +40,9 @@ from tests.support.timeouts import NEVER_S
 
 async def test_daemon_runs_with_our_identity_in_private_directory() -> None:
     async with daemon_of("alice") as daemon:
-        peer, addresses = await daemon.control.identify()
-        assert peer == daemon.peer_id == identity_of("alice").peer_id
-        assert addresses == daemon.listen
+        answer = await daemon.control.ask(identify_request())
+        assert answer.peer == daemon.peer_id == identity_of("alice").peer_id
+        assert tuple(map(decode_multiaddr, answer.addresses)) == daemon.listen
         assert stat.S_IMODE(daemon.folder.stat().st_mode) == 0o700
         assert {path.name for path in daemon.folder.iterdir()} == {"config.json", "control.sock"}
 
@@ -129,7 +130,7 @@ async def test_pending_requests_fail_when_daemon_dies() -> None:
 
         os.kill(_pid(silent), signal.SIGSTOP)
         waiting = [asyncio.create_task(control.connect(silent.peer_id, silent.listen))]
-        await control.identify()  # so the earlier request has arrived too
+        await control.ask(identify_request())  # so the earlier request has arrived too
         kill(daemon)
         await daemon.stopped(generation)
         results = await asyncio.gather(*waiting, return_exceptions=True)

@@ -14,12 +14,13 @@ from typing import Any
 import numpy as np
 import torch
 from blake3 import blake3
+from lab.no_samples import NoSamples
 from torch import Tensor
 
 from psyche_p2p.common.ids import BatchInterval, EpochIndex, RoundIndex
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.data.samples import NoSamples, Samples
+from psyche_p2p.data.samples import Samples
 from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.training.batches import RoundBatch

@@ -23,6 +23,7 @@ import click
 from lab.bench.figures import Figure, print_figures, seed_option
 from lab.bench.report import check_option
 from lab.bench.scaling.whole_nodes import TINY_MODELS, measure_whole_nodes
+from lab.no_samples import NoSamples
 from lab.sim.network import LinkModel
 from lab.sim.peer import SimPeer
 from lab.sim.schedule import Schedule
@@ -33,7 +34,6 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.config.optimizers import COARSE_BITS
 from psyche_p2p.coordinator import State, rules_of
 from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
-from psyche_p2p.data.samples import NoSamples
 from psyche_p2p.member.effects import Train
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.runs.creation.efficiency import estimate_efficiency
