@@ -1,6 +1,6 @@
 """Golden blobs that an implementation in another language could check itself against.
 
-    python -m tests.support.vectors.regenerate      # only when the protocol itself changes
+    PYTHONPATH=tools python -m tests.support.vectors.regenerate  # only when the protocol changes
 
 Each value follows from the bytes beside it by docs/reference/protocol.md, "Blobs", alone.
 """

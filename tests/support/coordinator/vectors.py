@@ -1,6 +1,6 @@
 """Golden vectors of coordination, in JSON that another implementation can use.
 
-python -m tests.support.vectors.regenerate  # write vectors.json again, after a change of protocol
+PYTHONPATH=tools python -m tests.support.vectors.regenerate  # only when the protocol changes
 """
 
 from __future__ import annotations

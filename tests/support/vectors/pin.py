@@ -13,7 +13,7 @@ from tests.support.paths import SUPPORT
 RELEASED_VERSION = 13
 """The protocol version of the latest release, whose vectors cannot be amended."""
 PIN_FILE = Path(__file__).parent / "pin.json"
-COMMAND = "python -m tests.support.vectors.regenerate"
+COMMAND = "PYTHONPATH=tools python -m tests.support.vectors.regenerate"
 CHANGED = (
     "the protocol changed, so peers with and without this change would disagree. If that is "
     f"intended, raise PROTOCOL_VERSION in psyche_p2p/common/version.py and run: {COMMAND} "

@@ -1,8 +1,8 @@
 """Regenerate all golden vectors, and pin them to the protocol version.
 
-    python -m tests.support.vectors.regenerate            # after raising PROTOCOL_VERSION
-    python -m tests.support.vectors.regenerate --amend    # redefine an unreleased version
+    PYTHONPATH=tools python -m tests.support.vectors.regenerate [--amend]
 
+Run it after raising PROTOCOL_VERSION, or with --amend to redefine an unreleased version.
 Without a higher version or --amend, changed vectors are written but not pinned, and the exit code
 is 1: their diff shows what changed, and tests/unit/vectors/test_pin.py fails.
 """

@@ -1,6 +1,6 @@
 """Scenes on the simulated GPU (`lab.gpu`), which needs a process of its own.
 
-python -m tests.support.training.gpu cuda|mps [NAME ...]
+PYTHONPATH=tools python -m tests.support.training.gpu cuda|mps [NAME ...]
 
 With `real` for the kind, they run on this machine's GPU; `report.py` does that for `tools/test`.
 """
