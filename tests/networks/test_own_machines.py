@@ -78,7 +78,7 @@ def test_two_machines_train_through_tunnels_that_break_and_return(tmp_path: Path
         for name in ("rented", "other"):
             machine = log_in(network.add(name).prefix, tmp_path / name / "user")
             login = read("ssh").replace("me@rented", f"-N {name}")
-            tunnels[login] = network.type(login).process
+            tunnels[login] = network.type(login)
             terminal = enter(closing(Terminal()))
             join = read("start --bootstrap").replace("12D3KooW...", peer_id)
             processes.append(enter(machine.doing(join, terminal.device)))

@@ -99,9 +99,6 @@ class Terminal:
         os.write(self._ours, f"{line}\n".encode())
         return text
 
-    def press_ctrl_c(self) -> None:
-        os.write(self._ours, b"\x03")
-
     def close(self) -> None:
         os.close(self._ours)
         os.close(self.device)

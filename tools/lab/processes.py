@@ -37,7 +37,7 @@ class Holdings:
 
 
 def list_descendants(pid: int) -> dict[int, Role]:
-    """Return a peer's processes from `pid` down. The first is a node, or a script that trains."""
+    """Return a peer's processes from `pid` down, with their roles."""
     folder = _PROC / str(pid)
     try:
         argv = (folder / "cmdline").read_text().split("\0")

@@ -10,34 +10,13 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
-from lab.scripts.machines import open_machines
 
-from psyche_p2p.common.child import module_command
 from tests.support.extras import read_pythons, read_requirements
-from tests.support.model.chat_model import write_chat_model
 from tests.support.paths import ROOT
 
 _UV_PIP = (sys.executable, "-m", "uv", "--quiet", "pip")
 _PURE_SDISTS = ("prefetch-generator", "python-baseconv", "varint")
 """Dependencies of hivemind that have no wheel, and nothing to compile."""
-_TRAINER = """
-import sys
-from datasets import Dataset
-from peft import LoraConfig, get_peft_model
-from transformers import AutoModelForCausalLM, Trainer, TrainingArguments, __version__
-
-print("transformers:", __version__)
-lora = LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM")
-model = get_peft_model(AutoModelForCausalLM.from_pretrained(sys.argv[1]), lora)
-tokens = [list(range(first, first + 16)) for first in range(32)]
-rows = Dataset.from_dict({"input_ids": tokens, "labels": tokens})
-recipe = TrainingArguments("out", max_steps=20, learning_rate=1e-2, use_cpu=True)
-trainer = Trainer(model, recipe, train_dataset=rows, eval_dataset=rows)
-print("before:", trainer.evaluate()["eval_loss"])
-trainer.train()
-print("after:", trainer.evaluate()["eval_loss"])
-trainer.save_model()
-"""
 
 
 def resolve(requirements: Iterable[str], *options: str) -> list[str]:
@@ -98,23 +77,3 @@ def test_models_lora_and_merging_work_at_the_floors(oldest_python: Path) -> None
     # a newer one. So it has none to fall back on.
     command += ["-k", "not test_cached_model_is_used_if_the_hub_lacks_the_newest_files"]
     subprocess.run(command, cwd=ROOT, check=True)
-
-
-def test_two_trainers_learn_one_adapter_at_the_floors(
-    oldest_python: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    model = write_chat_model(tmp_path / "model")
-    (script := tmp_path / "train.py").write_text(_TRAINER)
-    monkeypatch.setattr(sys, "executable", str(oldest_python))
-    launch = (*module_command("psyche_p2p.cli")[1:], "launch", "--python", str(oldest_python))
-    with open_machines(tmp_path) as machines:
-        host = machines.run("host", *launch, "--machines", 2, script, model)
-        worker = machines.run("worker", *launch, "--join", host.code, script, model)
-        for machine in (host, worker):
-            machine.finish()
-    assert worker.read(r"transformers: (\S+)").startswith(read_floors()["transformers"])
-    assert float(worker.read(r"after: (\S+)")) < float(worker.read(r"before: (\S+)")) - 0.5
-    adapters = [
-        tmp_path / name / "out" / "adapter_model.safetensors" for name in ("host", "worker")
-    ]
-    assert adapters[0].read_bytes() == adapters[1].read_bytes()

@@ -6,7 +6,7 @@ import pytest
 from lab.bench.pace.narrow_run import RANK, describe_base
 from lab.bench.pace.peers import list_problems
 from lab.bench.pace.report import measure_throughput
-from lab.bench.pace.workloads import ADAPTERS
+from lab.bench.pace.workloads import ADAPTER
 from lab.localnet.peer import Tally
 
 from psyche_p2p.common.events import Finished, Recorded, RoundClosed, Trained
@@ -30,11 +30,10 @@ def test_two_roots_and_a_lack_of_audits_are_problems() -> None:
     assert not list(list_problems(tallies[:1]))
 
 
-@pytest.mark.parametrize(("name", "parameters"), [("1b", 5_636_096), ("8b", 20_971_520)])
-def test_adapters_have_the_size_that_peft_reports_for_llama(name: str, parameters: int) -> None:
-    adapter = ADAPTERS[name]
-    assert adapter.layers * adapter.count_layer_parameters() == parameters
-    base = describe_base(adapter)
+def test_adapter_has_the_size_that_peft_reports_for_llama() -> None:
+    parameters = 5_636_096
+    assert ADAPTER.layers * ADAPTER.count_layer_parameters() == parameters
+    base = describe_base(ADAPTER)
     narrow = ModelConfig(
         vocab_size=base["vocab_size"],
         hidden_size=base["hidden_size"],
@@ -46,5 +45,5 @@ def test_adapters_have_the_size_that_peft_reports_for_llama(name: str, parameter
         max_tier=0,
         lora=LoRAConfig(rank=RANK),
     )
-    assert len(parameter_shapes(narrow)) == adapter.layers * len(adapter.list_layer_shapes())
+    assert len(parameter_shapes(narrow)) == ADAPTER.layers * len(ADAPTER.list_layer_shapes())
     assert count_parameters(narrow) == pytest.approx(parameters, rel=0.001)

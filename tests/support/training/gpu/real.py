@@ -18,8 +18,6 @@ from tests.support.training.gpu.scenes import SCENES, Peer, Stage, close, order_
 from tests.support.training.offloading import require_same_work
 from tests.unit.node.test_local_devices import require_same_loss
 
-TWO_GPUS = "two-gpus"
-
 
 def list_scenes(kind: str) -> dict[str, Callable[[Stage], object]]:
     """Return the scenes that this machine's GPU, `cuda` or `mps`, should pass."""
@@ -34,7 +32,7 @@ def list_scenes(kind: str) -> dict[str, Callable[[Stage], object]]:
         for name in ("lora-nf4", "packed-chats", "grpo"):
             scenes[f"compiled-{name}"] = partial(audit_compiled, name)
         if torch.cuda.device_count() > 1:
-            scenes[TWO_GPUS] = lambda stage: require_same_loss(stage.folder, "cuda:0,cuda:1")
+            scenes["two-gpus"] = lambda stage: require_same_loss(stage.folder, "cuda:0,cuda:1")
     return scenes
 
 

@@ -5,7 +5,6 @@ Each scene has a process of its own: a driver may crash one, and a CUDA error la
 
 from __future__ import annotations
 
-import os
 import platform
 import subprocess
 import sys
@@ -24,7 +23,7 @@ from psyche_p2p.training.devices.health import require_sound_device
 from psyche_p2p.training.devices.memory import available_bytes
 from psyche_p2p.training.devices.select import describe_environment, find_device_problem, find_gpu
 from tests.support.paths import ROOT
-from tests.support.training.gpu.real import TWO_GPUS, list_scenes
+from tests.support.training.gpu.real import list_scenes
 
 _LIBRARIES = ("peft", "accelerate", "bitsandbytes")
 _PLAY = (sys.executable, "-X", "faulthandler", "-m", "tests.support.training.gpu", "real")
@@ -66,14 +65,8 @@ def main(*wanted: str) -> int:
 
 def _play(name: str) -> str | None:
     """Play a scene and print its verdict; return its output if it has failed."""
-    environment = dict(os.environ)
-    if name != TWO_GPUS:  # a script's Trainer would take all cards
-        visible = environment.get("CUDA_VISIBLE_DEVICES", "0")
-        environment["CUDA_VISIBLE_DEVICES"] = visible.partition(",")[0]
     began_s = time.monotonic()
-    result = subprocess.run(
-        (*_PLAY, name), env=environment, text=True, capture_output=True, check=False
-    )
+    result = subprocess.run((*_PLAY, name), text=True, capture_output=True, check=False)
     click.echo(f"{'FAILED' if result.returncode else 'ok'} ({time.monotonic() - began_s:.0f} s)")
     if result.returncode == 0:
         return None

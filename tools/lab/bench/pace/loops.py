@@ -2,7 +2,7 @@
 
     python -m lab.bench.pace.loops RANK WORLD_SIZE STORE
 
-It answers each line `ADAPTER MACHINES STEPS PASSES_S` of its input with the seconds of a step.
+It answers each line `MACHINES STEPS PASSES_S` of its input with the seconds of a step.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from lab.bench.pace.workloads import ADAPTERS, Adapter
+from lab.bench.pace.workloads import ADAPTER, Adapter
 
 _FORWARD_SHARE = 1 / 3
 """The forward pass's share of the time. DDP can exchange gradients during the rest."""
@@ -63,14 +63,13 @@ class PacedModel(nn.Module):
         self.layers = nn.ModuleList(
             nn.ParameterList(torch.randn(shape) for shape in shapes) for _ in range(adapter.layers)
         )
-        self._idle_layers = adapter.idle_layers
 
     def forward(self, passes_s: float, scales: Tensor) -> Tensor:
         """Return a loss whose backward pass ends `passes_s` from now, with a scale per tensor."""
         ends_s = time.monotonic() + passes_s
         layer_s = (1 - _FORWARD_SHARE) * passes_s / len(self.layers)
         x = torch.zeros(())
-        for number, layer in enumerate(list(self.layers)[self._idle_layers :]):
+        for number, layer in enumerate(self.layers):
             x = _PacedLayer.apply(x, scales, ends_s - number * layer_s, *layer.parameters())  # type: ignore[no-untyped-call]
         return x
 
@@ -93,7 +92,7 @@ class _Rival:
 
 
 def _distribute(adapter: Adapter) -> nn.Module:
-    # A bucket for each layer. The default of 25 MiB would hold all of the smaller adapter, whose
+    # A bucket for each layer. The default of 25 MiB would hold all of the adapter, whose
     # exchange would then begin only after the backward pass.
     bucket_mb = torch.float32.itemsize * adapter.count_layer_parameters() // (1 << 20)
     model = DistributedDataParallel(
@@ -101,15 +100,14 @@ def _distribute(adapter: Adapter) -> nn.Module:
         bucket_cap_mb=bucket_mb,
         gradient_as_bucket_view=True,
         init_sync=False,
-        find_unused_parameters=adapter.idle_layers > 0,
     )
     model.register_comm_hook(None, fp16_compress_hook)
     return model
 
 
 @cache
-def _warm_up(adapter: Adapter, machines: int) -> _Rival:
-    rival = _Rival(adapter, machines)
+def _warm_up(machines: int) -> _Rival:
+    rival = _Rival(ADAPTER, machines)
     rival.time_step(0.0, _WARM_UP_STEPS)
     return rival
 
@@ -119,8 +117,8 @@ def main(rank: str, world_size: str, store: str) -> None:
         "gloo", Path(store).as_uri(), rank=int(rank), world_size=int(world_size)
     )
     for line in sys.stdin:
-        adapter, machines, steps, passes_s = line.split()
-        rival = _warm_up(ADAPTERS[adapter], int(machines))
+        machines, steps, passes_s = line.split()
+        rival = _warm_up(int(machines))
         if int(machines) > 1:
             dist.barrier()
         print(rival.time_step(float(passes_s), int(steps)), flush=True)

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from lab.bench.pace.workloads import ADAPTER, Adapter, Machine, Workload
+from lab.bench.pace.workloads import Machine, Workload
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import LocalError
 
@@ -28,16 +28,16 @@ class Rivals:
     def measure_ddp_speedup(self, workload: Workload) -> float:
         """Return the speedup of DDP on two machines, over the same loop on one."""
         steps = math.ceil(_TIMED_S / workload.passes_s)
-        single_s = self.time_step(ADAPTER, [workload.passes_s], steps)
-        return single_s / self.time_step(ADAPTER, [workload.passes_s / 2] * 2, steps)
+        single_s = self._time_step(1, workload.passes_s, steps)
+        return single_s / self._time_step(2, workload.passes_s / 2, steps)
 
-    def time_step(self, adapter: Adapter, shares_s: Sequence[float], steps: int) -> float:
-        """Return the seconds of a step, given those of the passes on one machine or on each."""
+    def _time_step(self, machines: int, passes_s: float, steps: int) -> float:
+        """Return the seconds of a step, given those of the passes on each machine."""
         if not self._processes:
             self._start()
-        asked = self._processes[: len(shares_s)]
-        for process, share_s in zip(asked, shares_s, strict=True):
-            print(adapter.name, len(asked), steps, share_s, file=process.stdin, flush=True)
+        asked = self._processes[:machines]
+        for process in asked:
+            print(machines, steps, passes_s, file=process.stdin, flush=True)
         answers = [process.stdout.readline() for process in asked if process.stdout]
         if not all(answers):
             raise LocalError("a baseline has failed", "see its output above")

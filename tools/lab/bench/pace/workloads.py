@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from lab.bench.figures import RegressionBaseline
 from lab.wan.cable import Plug
@@ -16,7 +16,7 @@ STEP_SAMPLES = 8
 MUON_STEP_S = 0.003
 """A GPU's assumed time for a local step on the adapter: 206 operations of about 15 us."""
 MICRO_BATCH = 4
-"""What a trainer chooses on 24 GB for both models (`tools/bench gpu memory`)."""
+"""What a trainer chooses on 24 GB for this model (`tools/bench gpu memory`)."""
 LINKS = {"loopback": None, "1000": 1000.0, "100": 100.0, "20": 20.0}
 """The Mbit/s of each machine, fastest first."""
 
@@ -25,14 +25,11 @@ LINKS = {"loopback": None, "1000": 1000.0, "100": 100.0, "20": 20.0}
 class Adapter:
     """LoRA on every matrix of a Llama's layers."""
 
-    name: str
     layers: int
     hidden_size: int
     intermediate_size: int
     key_value_size: int
     rank: int = 8
-    idle_layers: int = 0
-    """These are exchanged, but get no gradient: a CPU could not update them in a GPU's time."""
 
     def list_layer_shapes(self) -> list[tuple[int, int]]:
         """Return the shapes of one layer's factors."""
@@ -64,11 +61,8 @@ class Workload:
         return self.passes_s / STEP_SAMPLES
 
 
-_LLAMA_1B = Adapter("1b", layers=16, hidden_size=2048, intermediate_size=8192, key_value_size=512)
-_LLAMA_8B = Adapter("8b", layers=32, hidden_size=4096, intermediate_size=14336, key_value_size=1024)
-_AS_LARGE_AS_BERT = replace(_LLAMA_1B, name="110m", rank=156, idle_layers=15)
-ADAPTERS = {adapter.name: adapter for adapter in (_LLAMA_1B, _LLAMA_8B, _AS_LARGE_AS_BERT)}
-ADAPTER = _LLAMA_1B
+ADAPTER = Adapter(layers=16, hidden_size=2048, intermediate_size=8192, key_value_size=512)
+"""The adapter of Llama 3.2 1B."""
 WORKLOADS = {
     # Measured on one core of a 2 GHz Xeon. Faster cores reach more.
     "single": Workload(
