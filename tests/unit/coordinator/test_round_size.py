@@ -138,7 +138,7 @@ def test_audits_during_the_exchange_do_not_hide_the_wait_for_it() -> None:
 def test_muloco_keeps_two_bits_and_trains_85_percent_of_the_time() -> None:
     run = start("muloco", bit_ms=TRAIN_MS * 3 // 4)
     assert run.play(8) == [(4, 1)] * 2 + [(2, 1)] * 3 + [(2, 9)] * 3
-    assert head(run.world).open_rounds[-1].local_steps == 32
+    assert head(run.world).local_steps == 32
 
 
 @pytest.mark.parametrize(
