@@ -6,30 +6,35 @@ arrives before the deadline. The caller supplies the check of its content.
 On any failure the next mirror is tried. A mirror that serves a file wrongly is never asked for it
 again; an unresponsive one is retried later, after the others. Working mirrors are tried fastest
 first.
+
+httpcore2 speaks HTTP, pools the connections and verifies certificates against the system's store.
+Its sockets are ours, because it knows neither the host policy nor a deadline for a whole request.
 """
 
 from __future__ import annotations
 
 import http.client
-import io
 import math
 import os
 import re
+import select
 import ssl
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urljoin, urlsplit
 
+import httpcore2
+
+from psyche_p2p import __version__
 from psyche_p2p.common.errors import DataError, PsycheError, Unavailable
 from psyche_p2p.common.files import translate_os_errors
 from psyche_p2p.common.log import get_logger
-from psyche_p2p.data.hosts import HostPolicy, HostRefused
+from psyche_p2p.data.hosts import HostPolicy, HostRefused, host_of
 
 CONNECT_TIMEOUT_S = 10.0
 RESPONSE_TIMEOUT_S = 20.0
@@ -50,6 +55,7 @@ _RETRY_TIMEOUT_S = 60.0  # no retry after this long: the round would be over
 _EMA_WEIGHT = 0.2
 """The weight of the newest response time in a mirror's moving average."""
 _ASK_FOUNDER = "ask the run's founder for the right files and mirrors"
+_HEADERS = {"Accept-Encoding": "identity", "User-Agent": f"psyche-p2p/{__version__}"}
 _log = get_logger(__name__)
 
 
@@ -71,10 +77,11 @@ class Mirror:
         self, address: str, policy: HostPolicy, timeout_s: float = RESPONSE_TIMEOUT_S
     ) -> None:
         self.address = address.rstrip("/") + "/"
-        self._policy = policy
         self._timeout_s = timeout_s
-        self._idle: list[_Connection] = []
-        self._lock = threading.Lock()
+        # The callers' threads limit the connections. A wait for one would escape the deadline.
+        self._pool = httpcore2.ConnectionPool(
+            max_connections=None, network_backend=_PolicyBackend(policy)
+        )
 
     def get_range(self, name: str, start: int, size: int, file_bytes: int) -> bytes:
         """Download bytes `start` to `start + size` of a file whose size is `file_bytes`."""
@@ -108,7 +115,7 @@ class Mirror:
             raise MirrorFailed(
                 f"no complete response within {self._timeout_s:g} s", is_lasting=False
             ) from error
-        except (OSError, http.client.HTTPException, ValueError) as error:
+        except (OSError, httpcore2.ProtocolError, ValueError) as error:
             reason = str(error) or type(error).__name__
             raise MirrorFailed(reason.splitlines()[0][:120], is_lasting=False) from error
         raise MirrorFailed(f"it redirects more than {_MAX_REDIRECTS} times", is_lasting=True)
@@ -116,41 +123,20 @@ class Mirror:
     def _request_once(
         self, url: str, headers: dict[str, str], max_bytes: int, deadline_s: float
     ) -> _Response:
-        while True:
-            connection = self._take(url)
-            with ExitStack() as undo:
-                undo.callback(connection.close)
-                try:
-                    response = connection.request(url, headers, max_bytes, deadline_s)
-                except ConnectionError:
-                    if connection.was_used:  # the server may have closed the idle connection
-                        continue
-                    raise
-                undo.pop_all()
-            self._put_back(connection, response)
+        _current_request.set(_PendingRequest(url, deadline_s))
+        # httpcore2 2.14 would leave the brackets of an IPv6 address out of the Host header.
+        headers = {"Host": host_of(url), **_HEADERS, **headers}
+        with self._pool.stream("GET", _parse_url(url), headers=headers) as stream:
+            received = {name.lower(): value for name, value in stream.headers}
+            response = _Response(stream.status, received)
+            if response.header("Content-Encoding") not in ("", "identity"):
+                raise MirrorFailed("it sends the file compressed", is_lasting=True)
+            if response.status in (http.client.OK, http.client.PARTIAL_CONTENT):
+                response.body = _read_body(stream, response.header("Content-Length"), max_bytes)
             return response
 
-    def _put_back(self, connection: _Connection, response: _Response) -> None:
-        if not response.is_finished:
-            connection.close()
-            return
-        with self._lock:
-            self._idle.append(connection)
-
-    def _take(self, url: str) -> _Connection:
-        origin = _origin(url)
-        with self._lock:
-            for connection in self._idle:
-                if connection.origin == origin:
-                    self._idle.remove(connection)
-                    return connection
-        return _Connection(url, self._policy)
-
     def close(self) -> None:
-        with self._lock:
-            for connection in self._idle:
-                connection.close()
-            self._idle.clear()
+        self._pool.close()
 
     def __del__(self) -> None:
         self.close()
@@ -308,139 +294,119 @@ class Mirrors:
         return Unavailable(cause, "check the network, and that the mirrors are up")
 
 
+@dataclass
 class _Response:
-    """An HTTP response; `is_finished` if it was read fully and the connection is reusable."""
+    """An HTTP response, with the names of its headers in lower case."""
 
-    def __init__(self, response: http.client.HTTPResponse, body: bytes) -> None:
-        self.status = response.status
-        self.body = body
-        self.is_finished = response.isclosed() and not response.will_close
-        self._headers = response.headers
+    status: int
+    headers: dict[bytes, bytes]
+    body: bytes = b""
 
     def header(self, name: str) -> str:
-        return self._headers.get(name) or ""
+        return self.headers.get(name.lower().encode(), b"").decode("latin-1")
 
 
-class _Connection:
-    """An HTTP connection with a total deadline for each request."""
+@dataclass(frozen=True, slots=True)
+class _PendingRequest:
+    """What the sockets must know of a request, and the pool does not pass on to them."""
 
-    def __init__(self, url: str, policy: HostPolicy) -> None:
-        self.origin = _origin(url)
+    url: str
+    deadline_s: float
+
+
+_current_request: ContextVar[_PendingRequest] = ContextVar("request")
+"""This thread's request. The pool does all of a request's IO on the thread that made it."""
+
+
+class _PolicyBackend(httpcore2.NetworkBackend):
+    """Opens the pool's connections, to the addresses that the host policy has checked."""
+
+    def __init__(self, policy: HostPolicy) -> None:
         self._policy = policy
-        self.was_used = False
-        self._socket: _TimedSocket | None = None
-        scheme, host, port = self.origin
-        self._connection: http.client.HTTPConnection
-        if scheme == "https":
-            self._connection = http.client.HTTPSConnection(host, port, context=_trusted())
-        else:
-            self._connection = http.client.HTTPConnection(host, port)
-        self._connection.auto_open = False  # only the policy opens sockets
 
-    def request(
-        self, url: str, headers: dict[str, str], max_bytes: int, deadline_s: float
-    ) -> _Response:
-        connection = self._connection
-        if self._socket is None:
-            timeout_s = max(0.001, min(CONNECT_TIMEOUT_S, deadline_s - time.monotonic()))
-            scheme, host, _ = self.origin
-            connection.sock = self._policy.connect(url, timeout_s)
-            if scheme == "https":
-                connection.sock = _trusted().wrap_socket(connection.sock, server_hostname=host)
-            self._socket = _TimedSocket(connection.sock)
-            connection.sock = self._socket
-        else:
-            self.was_used = True
-        self._socket.deadline_s = deadline_s
-        parts = urlsplit(url)
-        path = parts.path + (f"?{parts.query}" if parts.query else "")
-        connection.request("GET", path or "/", headers={"Accept-Encoding": "identity", **headers})
-        response = connection.getresponse()
-        try:
-            if response.headers.get("Content-Encoding", "identity") != "identity":
-                raise MirrorFailed("it sends the file compressed", is_lasting=True)
-            if response.status not in (http.client.OK, http.client.PARTIAL_CONTENT):
-                return _Response(response, b"")
-            return _Response(response, _read(response, max_bytes))
-        finally:
-            response.close()
-
-    def close(self) -> None:
-        self._connection.close()
+    def connect_tcp(self, *_: Any, **__: Any) -> _TimedStream:
+        timeout_s = min(CONNECT_TIMEOUT_S, _find_time_left_s())
+        return _TimedStream(self._policy.connect(_current_request.get().url, timeout_s))
 
 
-class _TimedSocket:
-    """The part of a socket that http.client uses, with one deadline for all reads.
+class _TimedStream(httpcore2.NetworkStream):
+    """A socket whose reads and writes all end by the deadline of the current request.
 
     A timeout for each read would let a server hold a request for ever, by sending single bytes.
-
-    Like a real socket it stays open while a reader exists: for a response that ends with the
-    connection, http.client closes the socket before it reads the body.
     """
 
     def __init__(self, sock: Any) -> None:
         self._sock = sock
-        # The connection and each open reader hold the socket; the last `close` closes it.
-        self._users = 1
-        self.deadline_s = 0.0
 
-    def makefile(self, _mode: str) -> io.BufferedReader:
-        self._users += 1
-        return io.BufferedReader(_TimedReader(self))
+    def read(self, max_bytes: int, *_: Any, **__: Any) -> bytes:
+        self._sock.settimeout(_find_time_left_s())
+        return bytes(self._sock.recv(max_bytes))
 
-    def sendall(self, data: bytes) -> None:
-        self._sock.settimeout(self._left_s())
-        self._sock.sendall(data)
+    def write(self, buffer: bytes, *_: Any, **__: Any) -> None:
+        self._sock.settimeout(_find_time_left_s())
+        self._sock.sendall(buffer)
 
-    def receive_into(self, buffer: Any) -> int:
-        self._sock.settimeout(self._left_s())
-        return int(self._sock.recv_into(buffer))
+    def start_tls(
+        self, ssl_context: ssl.SSLContext, server_hostname: str | None = None, *_: Any, **__: Any
+    ) -> _TimedStream:
+        try:
+            self._sock.settimeout(min(CONNECT_TIMEOUT_S, _find_time_left_s()))
+            self._sock = ssl_context.wrap_socket(self._sock, server_hostname=server_hostname)
+        except (OSError, ValueError):
+            self.close()  # the pool closes only the connections that were established
+            raise
+        return self
 
-    def close(self) -> None:
-        self._users -= 1
-        if self._users == 0:
-            self._sock.close()
-
-    def _left_s(self) -> float:
-        left_s = self.deadline_s - time.monotonic()
-        if left_s <= 0:
-            raise TimeoutError
-        return left_s
-
-
-class _TimedReader(io.RawIOBase):
-    def __init__(self, sock: _TimedSocket) -> None:
-        self._sock = sock
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        return self._sock.receive_into(buffer)
+    def get_extra_info(self, info: str) -> bool | None:
+        """Tell the pool whether an idle connection is readable, and so closed by the server."""
+        if info != "is_readable":
+            return None
+        if self._sock.fileno() < 0:  # another thread has closed it
+            return True
+        poller = select.poll()  # `select.select` fails for descriptors above 1,023
+        poller.register(self._sock, select.POLLIN)
+        return bool(poller.poll(0))
 
     def close(self) -> None:
-        if not self.closed:
-            self._sock.close()
-        super().close()
+        self._sock.close()
 
 
-def _read(response: http.client.HTTPResponse, max_bytes: int) -> bytes:
+def _find_time_left_s() -> float:
+    """Return the time until the current request's deadline. Raises TimeoutError after it."""
+    left_s = _current_request.get().deadline_s - time.monotonic()
+    if left_s <= 0:
+        raise TimeoutError
+    return left_s
+
+
+def _parse_url(url: str) -> httpcore2.URL:
+    """Split a URL as the host policy does. Raises ValueError for one that is not ASCII."""
+    parts = urlsplit(url.encode("ascii"))
+    target = parts.path or b"/"
+    if parts.query:
+        target += b"?" + parts.query
+    host = parts.hostname or b""
+    return httpcore2.URL(scheme=parts.scheme, host=host, port=parts.port, target=target)
+
+
+def _read_body(stream: httpcore2.Response, declared: str, max_bytes: int) -> bytes:
     """Read a response body; one that declares more than `max_bytes` is refused unread."""
-    declared = response.length
-    if declared is not None and declared > max_bytes:
+    if declared and int(declared) > max_bytes:
         cause = f"it declares {declared} bytes, at most {max_bytes} were requested"
         raise MirrorFailed(cause, is_lasting=True)
+    body = bytearray()
     try:
-        body = response.read(max_bytes + 1 if declared is None else declared)
-    except http.client.IncompleteRead as error:
-        body = error.partial
-    if len(body) > max_bytes:
-        cause = f"it sends more than the {max_bytes} bytes that were requested"
-        raise MirrorFailed(cause, is_lasting=True)
-    if declared is not None and len(body) < declared:
+        for part in stream.iter_stream():
+            body += part
+            if len(body) > max_bytes:
+                cause = f"it sends more than the {max_bytes} bytes that were requested"
+                raise MirrorFailed(cause, is_lasting=True)
+    except httpcore2.RemoteProtocolError as error:
+        if not declared:
+            raise
         cause = f"the response ended after {len(body)} of {declared} bytes"
-        raise MirrorFailed(cause, is_lasting=False)
-    return body
+        raise MirrorFailed(cause, is_lasting=False) from error
+    return bytes(body)
 
 
 def _redirected(url: str, response: _Response) -> str:
@@ -484,13 +450,3 @@ def _require_range(header: str, start: int, size: int, file_bytes: int) -> None:
     if (int(first), int(last)) != (start, start + size - 1):
         cause = f"it sends bytes {first} to {last}, expected {start} to {start + size - 1}"
         raise MirrorFailed(cause, is_lasting=True)
-
-
-@cache
-def _trusted() -> ssl.SSLContext:
-    return ssl.create_default_context()
-
-
-def _origin(url: str) -> tuple[str, str, int | None]:
-    parts = urlsplit(url)
-    return parts.scheme, parts.hostname or "", parts.port

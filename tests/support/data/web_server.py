@@ -21,6 +21,7 @@ class Request:
     ) -> None:
         self.name = handler.path.lstrip("/")
         self.headers = handler.headers
+        self.connection = handler.connection
         self.over = over
         self._handler = handler
         path = folder / self.name

@@ -1,10 +1,14 @@
-"""One mirror over TLS: trusted certificates only, and the same deadlines."""
+"""One mirror: its headers and connections, trusted certificates, and the deadline over TLS."""
 
 from __future__ import annotations
 
 import ipaddress
+import os
+import resource
+import socket
 import ssl
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
@@ -14,6 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
+from psyche_p2p import __version__
 from psyche_p2p.data import http as web
 from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.http import Mirror, MirrorFailed
@@ -68,6 +73,73 @@ def server(tmp_path: Path, certificate: Path) -> Iterator[WebServer]:
     server.close()
 
 
+@pytest.fixture
+def plain_server(tmp_path: Path) -> Iterator[WebServer]:
+    (tmp_path / "a.bin").write_bytes(DATA)
+    with closing(WebServer(tmp_path)) as server:
+        yield server
+
+
+def record_requests(server: WebServer) -> list[Request]:
+    """Return a list to which the server adds each request, before it answers honestly."""
+    requests: list[Request] = []
+
+    def record(request: Request) -> None:
+        requests.append(request)
+        request.answer_honestly()
+
+    server.behaviour = record
+    return requests
+
+
+def test_request_names_the_client_and_the_host(plain_server: WebServer) -> None:
+    requests = record_requests(plain_server)
+    with closing(open_mirror(plain_server.address)) as mirror:
+        mirror.get_file("a.bin", len(DATA))
+    (request,) = requests
+    assert request.headers["User-Agent"] == f"psyche-p2p/{__version__}"
+    assert request.headers.get_all("Host") == [plain_server.host]
+
+
+def test_connection_is_reused_until_the_server_closes_it(plain_server: WebServer) -> None:
+    requests = record_requests(plain_server)
+    with closing(open_mirror(plain_server.address)) as mirror:
+        mirror.get_file("a.bin", len(DATA))
+        mirror.get_file("a.bin", len(DATA))
+        requests[-1].connection.shutdown(socket.SHUT_RDWR)
+        assert mirror.get_file("a.bin", len(DATA)) == DATA
+    first, second, third = (request.connection for request in requests)
+    assert first is second
+    assert third is not second
+
+
+def test_connection_is_reused_in_a_process_with_many_open_files(plain_server: WebServer) -> None:
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with ExitStack() as stack:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 2048), limits[1]))
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        for _ in range(1024):  # all the descriptors that `select.select` can watch
+            stack.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+        mirror = stack.enter_context(closing(open_mirror(plain_server.address)))
+        assert mirror.get_file("a.bin", len(DATA)) == DATA
+        assert mirror.get_file("a.bin", len(DATA)) == DATA
+
+
+def test_redirect_keeps_the_whole_target(plain_server: WebServer) -> None:
+    plain_server.behaviour = lambda request: request.answer(b"", 302, Location="/b;v=1?key=2")
+    with closing(open_mirror(plain_server.address)) as mirror, pytest.raises(MirrorFailed):
+        mirror.get_file("a.bin", len(DATA))
+    assert plain_server.asked[1] == "b;v=1?key=2"
+
+
+@pytest.mark.parametrize("target", ["/caf\xe9", "/a b", "http://127.0.0.1:99999/", "http://[/"])
+def test_malformed_redirect_fails_only_the_mirror(plain_server: WebServer, target: str) -> None:
+    plain_server.behaviour = lambda request: request.answer(b"", 302, Location=target)
+    with closing(open_mirror(plain_server.address)) as mirror, pytest.raises(MirrorFailed):
+        mirror.get_file("a.bin", len(DATA))
+    assert plain_server.asked == ["a.bin"]
+
+
 def test_self_signed_certificate_is_refused(server: WebServer) -> None:
     mirror = open_mirror(server.address)
     with pytest.raises(MirrorFailed, match="certificate verify failed"):
@@ -80,8 +152,7 @@ def test_self_signed_certificate_is_refused(server: WebServer) -> None:
 def test_trusted_certificate_is_for_one_host(
     server: WebServer, certificate: Path, monkeypatch: pytest.MonkeyPatch, host: str
 ) -> None:
-    context = ssl.create_default_context(cafile=str(certificate))
-    monkeypatch.setattr(web, "_trusted", lambda: context)
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
     mirror = open_mirror(server.address.replace("127.0.0.1", host))
     if host == "localhost":
         with pytest.raises(MirrorFailed, match=r"certificate verify failed|refused"):
@@ -96,8 +167,7 @@ def test_trusted_certificate_is_for_one_host(
 def test_redirect_from_https_to_http_is_refused(
     server: WebServer, certificate: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    context = ssl.create_default_context(cafile=str(certificate))
-    monkeypatch.setattr(web, "_trusted", lambda: context)
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
 
     def downgrade(request: Request) -> None:
         request.answer(b"", 301, Location="http://127.0.0.1:9/a.bin")
@@ -113,8 +183,7 @@ def test_redirect_from_https_to_http_is_refused(
 def test_slow_server_meets_the_deadline_over_tls_too(
     server: WebServer, certificate: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    context = ssl.create_default_context(cafile=str(certificate))
-    monkeypatch.setattr(web, "_trusted", lambda: context)
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
     server.behaviour = lambda request: request.send_slowly(request.part)
     mirror = open_mirror(server.address, timeout_s=0.5)
     with pytest.raises(

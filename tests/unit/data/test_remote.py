@@ -212,7 +212,7 @@ ALL_FAULTS = [
     (forbid, "status 403"),
     (be_overloaded, "status 503"),
     (be_slow, "no complete response within 0.25 s"),
-    (Request.hang_up, "Remote end closed connection"),
+    (Request.hang_up, "Server disconnected without sending a response"),
 ]
 
 

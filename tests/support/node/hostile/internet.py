@@ -61,6 +61,8 @@ class _Socket:
         self._response = io.BytesIO()
 
     def sendall(self, request: bytes) -> None:
+        if not request:  # the empty body of a request
+            return
         text = request.decode()
         name = unquote(text.split()[1]).rpartition("/")[2]
         body, status, header = self._run.web.get(name, b""), 200, "Server: founder"
@@ -71,11 +73,13 @@ class _Socket:
         elif span := re.search(r"Range: bytes=(\d+)-(\d+)", text):
             header = f"Content-Range: bytes {span[1]}-{span[2]}/{len(body)}"
             body, status = body[int(span[1]) : int(span[2]) + 1], 206
+        # The pool would poll a connection that stays open, and this one has no descriptor.
+        header += "\r\nConnection: close"
         head = f"HTTP/1.1 {status} -\r\n{header}\r\nContent-Length: {len(body)}\r\n\r\n"
         self._response = io.BytesIO(head.encode(errors="replace") + body)
 
-    def recv_into(self, buffer: Any) -> int:
-        return self._response.readinto(buffer)
+    def recv(self, max_bytes: int) -> bytes:
+        return self._response.read(max_bytes)
 
     def settimeout(self, _timeout_s: float) -> None:
         pass

@@ -29,12 +29,13 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, nullcontext, suppress
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NoReturn
 from unittest.mock import patch
 
+import httpcore2
 from lab.trainer.commands import make_train
 
 from psyche_p2p.common.errors import PsycheError, Unavailable
@@ -98,7 +99,9 @@ class Machine:
             "shutil.disk_usage": lambda _: SimpleNamespace(free=FREE_BYTES),
             "psyche_p2p.training.devices.memory._free_on_machine": lambda: (380 << 20) + FREE_BYTES,
             "psyche_p2p.model.spec.memory._TRANSFORMERS_BYTES": 0,  # imported already
-            "psyche_p2p.data.http._trusted": cache(lambda: PlainTls(ssl.PROTOCOL_TLS_CLIENT)),
+            "httpcore2.ConnectionPool": partial(
+                httpcore2.ConnectionPool, ssl_context=PlainTls(ssl.PROTOCOL_TLS_CLIENT)
+            ),
             "psyche_p2p.data.http._PAUSES_S": (0.0,),
             "psyche_p2p.data.load._ALL_BYTES": 0,  # no download that outlasts its case
             "psyche_p2p.training.lora_base.fetch_base": partial(fetch_base, pause=_give_up),
