@@ -37,6 +37,7 @@ _LAZY = {
     "audit": LazyCommand(
         "psyche_p2p.cli.inspection.audit:audit",
         "Re-execute trainers' rounds and compare their updates.",
+        is_slow=True,
     ),
     "gossip": LazyCommand(
         "psyche_p2p.cli.inspection.observe:observe", "Print a run's messages without joining it."

@@ -29,6 +29,7 @@ _LAZY = {
         "psyche_p2p.cli.run.resume:continue_run",
         "Continue a stalled, interrupted or finished run.",
         _OWNERS,
+        is_slow=True,
     ),
     "ban": LazyCommand("psyche_p2p.cli.run.control:ban", "Ban a peer from a run.", _OWNERS),
     "rewind": LazyCommand(

@@ -26,11 +26,6 @@ _BUDGETS_READ = 2
 """The tokens that are kept of a large dataset, as a multiple of the budget. The surplus supplies
 the held-out samples, and lets the owner raise the budget without a second pass.
 """
-REST_IS_UNUSED = (
-    "only a part of this run's dataset was tokenized, about twice the original token budget; the "
-    "rest stays unused, so a budget larger than that part repeats samples"
-)
-"""The warning to an owner who raises the budget of a run with `data.truncated`."""
 
 
 def plan_dataset(

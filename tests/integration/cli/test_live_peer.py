@@ -38,6 +38,7 @@ from tests.support.small_disk import small_disk
 Capture = pytest.CaptureFixture[str]
 OUTSIDER = Identity.from_seed(b"n" * 32).peer_id
 NEWER = (sys.executable, "-m", "tests.support.cli.other_version")
+WITHOUT_TORCH = (sys.executable, "-m", "tests.support.cli.without_torch")
 
 
 @dataclass(frozen=True)
@@ -195,6 +196,36 @@ def test_yes_joins_and_is_recorded(founder: Founder, tmp_path: Path) -> None:
 
 
 # The founder's own commands
+
+
+def test_commands_that_need_no_model_run_without_torch(tmp_path: Path) -> None:
+    def run_without_torch(*words: object) -> str:
+        command = [*WITHOUT_TORCH, *map(str, words)]
+        return subprocess.check_output(command, text=True, timeout=WAIT_S)
+
+    with founding(tmp_path, trainers=1) as founder:
+        home = ("--home", founder.home)
+        read_until(founder.process, "root agreed rounds=2")
+        run_without_torch("run", "amend", "--pause", *home)
+        read_until(founder.process, "phase=PAUSED")
+
+        run_without_torch("run", "status", *home)
+        run_without_torch("run", "invite", *home)
+        run_without_torch("run", "amend", "--learning-rate", 0.001, *home)
+        run_without_torch("run", "ban", OUTSIDER, *home)
+        run_without_torch("run", "payout", "--amount", 100, *home)
+        run_without_torch("dashboard", "--report", tmp_path / "report.html", *home)
+        run_without_torch("inspect", "log", "--verify", founder.home)
+        (store,) = json.loads(run_without_torch("inspect", "blob", "--json", *home))["stores"]
+        update = next(blob for blob in store["blobs"] if blob["kind"] == "update")
+        run_without_torch("inspect", "blob", update["hash"], *home)
+
+        words = ("witness", "--yes", "--bootstrap", founder.code)
+        with running(tmp_path / "witness", *words, program=WITHOUT_TORCH) as witness:
+            read_until(witness, "phase=PAUSED")
+            witness.send_signal(signal.SIGINT)
+            _, stderr = witness.communicate(timeout=WAIT_S)
+        assert witness.returncode == ExitCode.OK, stderr
 
 
 @pytest.mark.nightly

@@ -28,9 +28,9 @@ from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.prepare.prompts import decode_prompt
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.gradients import accumulate_gradients
+from psyche_p2p.runs.budget import count_epoch_tokens
 from psyche_p2p.runs.creation.create import CreatedRun
 from psyche_p2p.runs.progress import Progress
-from psyche_p2p.runs.resume import count_epoch_tokens
 from psyche_p2p.training.ipc import messages as ipc
 from psyche_p2p.training.ipc.messages import Warned
 from psyche_p2p.training.ipc.rounds import read_update

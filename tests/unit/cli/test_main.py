@@ -8,6 +8,7 @@ import re
 import stat
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import redirect_stderr, redirect_stdout
 from io import StringIO
 from pathlib import Path
@@ -233,6 +234,37 @@ def test_help_does_not_import_torch() -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, check=True
     )
     assert result.stdout.splitlines()[-1] == "[]"
+
+
+def list_paths(command: click.Command | None, path: str = "") -> Iterator[str]:
+    """Yield the words that name a command, and those of each command below it."""
+    yield path
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from list_paths(command.get_command(context, name), f"{path} {name}".strip())
+
+
+@pytest.mark.slow
+def test_only_commands_that_need_a_model_import_torch_for_their_help() -> None:
+    need_a_model = (
+        "checkpoint",
+        "data score",
+        "distill",
+        "eval",
+        "generate",
+        "inspect audit",
+        "inspect model",
+        "run continue",
+    )
+    paths = [path for path in list_paths(cli) if not path.startswith(need_a_model)]
+    code = (
+        "import sys; from psyche_p2p.cli.main import cli\n"
+        "for path in sys.argv[1:]:\n"
+        "    cli([*path.split(), '--help'], standalone_mode=False)\n"
+        "    assert 'torch' not in sys.modules, path\n"
+    )
+    subprocess.run([sys.executable, "-c", code, *paths], stdout=subprocess.DEVNULL, check=True)
 
 
 def list_commands(command: click.Command | None) -> list[click.Command | None]:

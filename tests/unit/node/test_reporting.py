@@ -21,7 +21,7 @@ from psyche_p2p.node.status.reporting import (
 from psyche_p2p.observe.run_history import MemberRow, RunHistory
 from psyche_p2p.observe.summary import describe_progress, format_progress
 from psyche_p2p.observe.units import find_units
-from psyche_p2p.runs.resume import count_epoch_tokens
+from psyche_p2p.runs.budget import count_epoch_tokens
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import MemberStatus
 from psyche_p2p.wire.requests import LossReport
