@@ -198,7 +198,6 @@ def test_a_peer_that_is_not_due_follows_the_others() -> None:
     assert network.heights() == [1] * 4
 
 
-@pytest.mark.slow
 class TestLocking:
     """Peer 3 of 4, fed by hand; the proposers of height 1 are 1, 2, 3, 0 in views 0 to 3."""
 

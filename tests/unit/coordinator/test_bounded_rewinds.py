@@ -28,8 +28,6 @@ from tests.support.coordinator.world import World, param_roots
 from tests.unit.coordinator.test_audits import CHEAT, FOUNDER, JUDGE, OWNED, PEERS, start
 from tests.unit.coordinator.test_rewinds import rewind
 
-pytestmark = pytest.mark.slow
-
 SAMPLES = 24
 """The size of a round. A rewind point is due every 32 rounds."""
 OTHER = PEERS[3]

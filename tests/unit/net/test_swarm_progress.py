@@ -22,7 +22,7 @@ from psyche_p2p.wire.requests import Holding
 from tests.support.net.builders import make_person, open_store
 from tests.support.net.fetcher import BLOB, CHUNKS
 
-pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
+pytestmark = pytest.mark.virtual_time
 
 
 class LoopClock(SystemClock):

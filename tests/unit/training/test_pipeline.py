@@ -32,7 +32,6 @@ from tests.support.training.messages import close_round
 from tests.unit.training.test_distillation import BITS
 from tests.unit.training.test_step import make_command, make_config, open_trainer
 
-pytestmark = pytest.mark.slow
 CONFIG = make_config("adamw")
 FIRST = make_command(CONFIG, 0)
 SECOND = make_command(CONFIG, 1, previous=Previous(None, BITS))
@@ -165,6 +164,7 @@ def test_full_disk_fails_a_snapshot_in_the_background(
 
 
 @pytest.mark.parametrize("bits", [1, 2, 4, 8])
+@pytest.mark.slow
 def test_own_update_gives_the_same_step_without_a_second_hash_or_decoding(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bits: int
 ) -> None:
