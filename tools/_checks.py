@@ -13,6 +13,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NoReturn
 
+from _changed import GitError, Selector, list_changed_files
+
 ROOT = Path(__file__).resolve().parent.parent
 BIN = Path(sys.executable).parent
 STATIC_CHECKS = {
@@ -26,6 +28,7 @@ _MOST_WORKERS = 4
 _LOW_PRIORITY = ("nice", "-n", "10")
 """For what only computes, so that it gives way to peers, which have deadlines."""
 _SLOWEST = "--durations=10"
+_NO_TESTS_COLLECTED = 5  # an exit code of pytest
 
 
 @dataclass(frozen=True)
@@ -34,9 +37,9 @@ class Tier:
 
     checks: Mapping[str, list[str]]
     parallel: tuple[str, ...]
-    """The directories whose tests share the machine with each other."""
+    """The directories or files whose tests share the machine with each other."""
     alone: tuple[str, ...] = ()
-    """The directories whose tests run before those, one at a time."""
+    """The directories or files whose tests run before those, one at a time."""
     background: tuple[str, ...] = ()
     """The directories whose tests, in virtual time, use the CPU that `alone` leaves idle."""
     samples: str = "default"
@@ -47,6 +50,8 @@ class Tier:
     """Unit tests compute, whereas tests of processes and sockets spend much time waiting."""
     spared_cores: int = 0
     """The cores that are left to the static checks."""
+    may_be_empty: bool = False
+    """True if it is no failure that the markers leave no test."""
 
 
 UNIT = Tier(
@@ -81,7 +86,10 @@ def main() -> int:
     options, arguments = _parse_arguments()
     if options.gpu is not None:
         _test_gpu([*options.gpu, *arguments])
-    tier = options.tier or (CHOSEN if arguments else UNIT)
+    if options.changed is not None:
+        tier = _select_changed(options.changed)
+    else:
+        tier = options.tier or (CHOSEN if arguments else UNIT)
     os.environ.setdefault("PSYCHE_TEST_SAMPLES", tier.samples)
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # threads that wait for each other, spinning
 
@@ -99,6 +107,29 @@ def main() -> int:
     failures = [failure for check in checks if (failure := check.result())]
     print(*failures, sep="\n", end="")
     return 0 if is_tested and not failures else 1
+
+
+def _select_changed(base: str) -> Tier:
+    """Print the tests for what has changed since `base`, and return them as a tier."""
+    try:
+        changed = list_changed_files(ROOT, base)
+        if not changed:
+            print(f"Nothing has changed since {base}. To test the last commit: --changed HEAD~")
+            sys.exit(0)
+        selection = Selector(ROOT).select(changed)
+    except (GitError, SyntaxError) as error:
+        sys.exit(f"error: {error}")
+    for title, paths in (
+        (f"Files that have changed since {base}", changed),
+        ("Test files to run", selection.tests),
+        ("Changed files for which no test was found", selection.untested),
+        ("Nightly tests that are left out, for tools/test --nightly FILE ...", selection.nightly),
+    ):
+        if paths:
+            print(f"{title} ({len(paths)}):", *paths, sep="\n  ", flush=True)
+    networks = tuple(test for test in selection.tests if test.startswith("tests/networks/"))
+    others = tuple(test for test in selection.tests if test not in networks)
+    return Tier(STATIC_CHECKS, others, alone=networks, markers="not nightly", may_be_empty=True)
 
 
 def _test_tier(tier: Tier, arguments: list[str], checks: list[Future[str | None]]) -> bool:
@@ -127,6 +158,14 @@ def _parse_arguments() -> tuple[argparse.Namespace, list[str]]:
         ("--nightly", NIGHTLY, "only what CI leaves out: further cases and real models"),
     ):
         tiers.add_argument(option, dest="tier", action="store_const", const=tier, help=meaning)
+    tiers.add_argument(
+        "--changed",
+        nargs="?",
+        const="main",
+        metavar="BASE",
+        help="the tests, also slow ones, of the files that have changed since this branch left "
+        "BASE (default: main), whether they are committed or not",
+    )
     tiers.add_argument(
         "--gpu",
         nargs="*",
@@ -165,7 +204,8 @@ def _check(name: str, command: list[str]) -> str | None:
 def _tests(tier: Tier, paths: tuple[str, ...], arguments: list[str]) -> bool:
     if not paths:
         return True
-    return subprocess.call(_pytest(tier, paths, arguments), cwd=ROOT) == 0
+    code = subprocess.call(_pytest(tier, paths, arguments), cwd=ROOT)
+    return code == 0 or (tier.may_be_empty and code == _NO_TESTS_COLLECTED)
 
 
 def _pytest(tier: Tier, paths: tuple[str, ...], arguments: list[str]) -> list[str]:
