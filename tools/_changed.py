@@ -182,7 +182,7 @@ class Selector:
     def _read_exports(self, package: str) -> dict[str, str]:
         """Return the module of each name that a package's __init__ imports; none for a module."""
         if package not in self._exports:
-            exports = {}
+            exports: dict[str, str] = {}
             for top in (self._root, self._root / "tools"):
                 # The stub names what the package imports lazily.
                 for name in ("__init__.py", "__init__.pyi"):

@@ -126,7 +126,7 @@ class Mirror:
         _current_request.set(_PendingRequest(url, deadline_s))
         # httpcore2 2.14 would leave the brackets of an IPv6 address out of the Host header.
         headers = {"Host": host_of(url), **_HEADERS, **headers}
-        with self._pool.stream("GET", _parse_url(url), headers=headers) as stream:
+        with self._pool.stream("GET", _parse_url(url), headers=list(headers.items())) as stream:
             received = {name.lower(): value for name, value in stream.headers}
             response = _Response(stream.status, received)
             if response.header("Content-Encoding") not in ("", "identity"):

@@ -222,7 +222,7 @@ def test_commands_that_need_no_model_run_without_torch(tmp_path: Path) -> None:
 
         words = ("witness", "--yes", "--bootstrap", founder.code)
         with running(tmp_path / "witness", *words, program=WITHOUT_TORCH) as witness:
-            read_until(witness, "phase=PAUSED")
+            read_until(witness, "paused by its owner")
             witness.send_signal(signal.SIGINT)
             _, stderr = witness.communicate(timeout=WAIT_S)
         assert witness.returncode == ExitCode.OK, stderr
