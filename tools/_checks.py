@@ -129,7 +129,14 @@ def _select_changed(base: str) -> Tier:
             print(f"{title} ({len(paths)}):", *paths, sep="\n  ", flush=True)
     networks = tuple(test for test in selection.tests if test.startswith("tests/networks/"))
     others = tuple(test for test in selection.tests if test not in networks)
-    return Tier(STATIC_CHECKS, others, alone=networks, markers="not nightly", may_be_empty=True)
+    return Tier(
+        STATIC_CHECKS,
+        others,
+        alone=networks,
+        samples="fast",
+        markers="not nightly",
+        may_be_empty=True,
+    )
 
 
 def _test_tier(tier: Tier, arguments: list[str], checks: list[Future[str | None]]) -> bool:
