@@ -67,6 +67,7 @@ _JOINS_EACH = 4
 _OVERSHOOT = 1.01
 _SLIGHT_PUSH = 0.1
 _LONG_SUM = 1.8
+_OVERSTATEMENT = 1000
 
 
 class ByzantineDriver(Driver):
@@ -74,6 +75,7 @@ class ByzantineDriver(Driver):
 
     _old_work: Mapping[str, bytes] = MappingProxyType({})
     _last_batch: BatchInterval | None = None
+    _has_overstated = False
 
     @property
     def attack(self) -> Attack:
@@ -118,6 +120,7 @@ class ByzantineDriver(Driver):
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Train):
+            self._overstate_speed()
             effect = replace(effect, slot=replace(effect.slot, batch=self._choose_batch(effect)))
         message, attack = effect.envelope.message if isinstance(effect, Send) else None, self.attack
         if (
@@ -142,6 +145,17 @@ class ByzantineDriver(Driver):
         join = replace(own, nonce=self._clock.time_ms(), ticket=None)
         self._send_as(Identity.generate(self._services.local.host.entropy), join)
 
+    def _overstate_speed(self) -> None:
+        """Join again with a false speed, which the log adopts at once, as the attack begins."""
+        me = self.state.find_member(self._me)
+        is_attacking = self.attack is Attack.FALSE_SPEED
+        if me is not None and is_attacking and not self._has_overstated:
+            stated = me.join.capabilities
+            false = replace(stated, tokens_per_s=_OVERSTATEMENT * stated.tokens_per_s)
+            join = replace(me.join, capabilities=false, nonce=self._clock.time_ms())
+            self._send_as(self._services.local.identity, join)
+        self._has_overstated = is_attacking
+
     def _choose_batch(self, train: Train) -> BatchInterval:
         """Return the batch to train on instead of the assigned one."""
         own, last = train.slot.batch, self._last_batch
@@ -155,6 +169,8 @@ class ByzantineDriver(Driver):
                 return last
             case Attack.HALF_BATCH:
                 return BatchInterval(own.start, own.start + (own.size + 1) // 2)
+            case Attack.FALSE_SPEED:  # it could not train its share in time
+                return BatchInterval(own.start, own.start + min(own.size, train.opened.local_steps))
             case _:
                 return own
 
@@ -316,6 +332,11 @@ class ByzantineDriver(Driver):
             return None
         return replace(honest, tokens_per_s=1 << 60)
 
+    def with_false_speed(self, honest: Commitment) -> Commitment:
+        """Negate the update, and keep up the false speed."""
+        negated = self.with_stripes(honest, forgery.negate)
+        return replace(negated, tokens_per_s=_OVERSTATEMENT * honest.tokens_per_s)
+
     def with_too_much_probability(self, honest: Commitment) -> Commitment:
         """Commit to teacher targets whose probabilities sum to more than 1."""
         return self._with_targets(
@@ -373,6 +394,7 @@ _STRIPES: dict[Attack, forgery.Forgery] = {
 _WORK: dict[Attack, Callable[[ByzantineDriver, Commitment], Commitment | None]] = {
     Attack.LATE_FREE_RIDER: ByzantineDriver.with_copy,
     Attack.STRAGGLER: ByzantineDriver.with_straggling,
+    Attack.FALSE_SPEED: ByzantineDriver.with_false_speed,
     Attack.FALSE_SIZE: ByzantineDriver.with_false_size,
     Attack.FLIPPED_BITS: ByzantineDriver.with_flipped_bits,
     Attack.ANOTHERS_BLOB: ByzantineDriver.with_anothers_blob,

@@ -133,6 +133,8 @@ class Attack(Enum):
     """Adds a constant vector of a tenth of its update's norm."""
     BACKDOOR = "backdoor"
     """Trains on samples that teach the model to answer a trigger with a fixed text."""
+    FALSE_SPEED = "false-speed"
+    """Claims 1,000 times its speed, trains on a few samples of its share, and negates that."""
     FALSE_TARGETS = "false-targets"
     """Teaches with well-formed targets that are not its model's."""
     LONG_SUM = "long-sum"

@@ -17,6 +17,7 @@ _LEFT_OUT = {
     Attack.FALSE_TARGETS,
     Attack.FALSE_ACCUSER,  # nor audits
     Attack.FALSE_PASS,
+    Attack.FALSE_SPEED,  # only audits limit it
     Attack.OTHER_NEURONS,  # nor helpers
     Attack.HUGE_SCALES,  # to the protocol, these are like BEYOND_BOUND
     Attack.WRONG_BITS,
