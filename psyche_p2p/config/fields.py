@@ -14,6 +14,7 @@ from psyche_p2p.config.optimizers import BIT_WIDTHS, COARSE_BITS
 
 MAX_INTEGER = 2**53 - 1
 """The largest integer that every JSON parser reads exactly."""
+MAX_SPEED_RATIO = 1 << 20
 MAX_FLOAT = 1e18
 MAX_GRAD_NORM = 1e6
 MAX_CREDITS = 4096

@@ -1,4 +1,4 @@
-"""Amendments: the owner changes the token budget or the learning rate.
+"""Amendments: the owner changes the token budget, the learning rate or the cap on speeds.
 
 Rules change only between epochs, when no round is open. Every round records its own learning rate,
 so audits and peers that catch up replay old rounds at the old rate.
@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import EpochIndex
-from psyche_p2p.config.fields import MAX_FLOAT, MAX_INTEGER
+from psyche_p2p.config.fields import MAX_FLOAT, MAX_INTEGER, MAX_SPEED_RATIO
 from psyche_p2p.coordinator.state.budget import count_committed, is_spent, trim_returned
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import amend_rules
@@ -64,8 +64,11 @@ def _require_possible(state: State, amendment: Amendment) -> None:
     rules = state.rules
     tokens = amendment.total_tokens
     rate = amendment.learning_rate
-    if tokens is None and rate is None:
+    ratio = amendment.max_speed_ratio
+    if tokens is None and rate is None and ratio is None:
         raise Rejected("this amendment changes nothing")
+    if ratio is not None and ratio > MAX_SPEED_RATIO:
+        raise Rejected(f"a speed ratio of {ratio:,}", "choose 0, which lifts the cap")
     spent = count_committed(state) * rules.sequence_length
     least = max(spent + 1, rules.schedule.warmup_tokens)
     if tokens is not None and not least <= tokens <= MAX_INTEGER:

@@ -27,7 +27,11 @@ from psyche_p2p.node.storage.home import Home, RunFolder, format_command
 from psyche_p2p.wire import Envelope, Phase, open_envelope
 from psyche_p2p.wire.messages import OwnerOrder, Payout
 
-_AMEND_OPTIONS = {"run.total_tokens": "--tokens", "schedule.learning_rate": "--learning-rate"}
+_AMEND_OPTIONS = {
+    "run.total_tokens": "--tokens",
+    "schedule.learning_rate": "--learning-rate",
+    "rounds.max_speed_ratio": "--max-speed-ratio",
+}
 _MAX_NAMED_CHANGES = 4
 _CONFIRMATION = ".paid"
 

@@ -1,11 +1,22 @@
-"""Why a run is slower than its fastest machine alone, and what would help, in words."""
+"""Why a run is slower than its machines could be, and what would help, in words."""
 
 from __future__ import annotations
 
-from psyche_p2p.common.events import Slowdown
+from dataclasses import replace
+
+from psyche_p2p.common.events import Slowdown, SpeedsCapped
 from psyche_p2p.common.ids import short_id
 from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.shares import (
+    NOTABLE_CAP_COST,
+    SharePlan,
+    find_speed_cap,
+    get_speed,
+    list_sharing,
+)
+from psyche_p2p.coordinator.state.budget import is_spent
 from psyche_p2p.coordinator.timing import find_fastest
+from psyche_p2p.node.status.stalls import name_peers
 from psyche_p2p.observe.notices import BATCH_COST
 from psyche_p2p.wire.records import RoundTiming
 
@@ -48,6 +59,34 @@ def _find_cause(state: State, timing: RoundTiming, alone_ms: int) -> tuple[str, 
         "overhead of encoding, agreeing on and applying updates"
     )
     return cause, f"free some CPU cores on every machine, reduce the network latency, or {larger}"
+
+
+def explain_speed_cap(state: State) -> SpeedsCapped | None:
+    """Say what the cap on stated speeds costs; None if that is nothing, or next to nothing."""
+    trainers = list_sharing(state)
+    cap = find_speed_cap(state, trainers)
+    peers = tuple(member.peer for member in trainers if cap and get_speed(member) > cap)
+    if not peers or is_spent(state):
+        return None
+    lifted = replace(state, rules=replace(state.rules, max_speed_ratio=0))
+    factor = _plan_sample_ms(state) / _plan_sample_ms(lifted)
+    if factor < NOTABLE_CAP_COST:
+        return None
+    cause = (
+        f"the stated speed of {name_peers(state, peers)} counts only in part, so that the others "
+        f"can audit the work, and rounds train {factor:.1f} times as long as at that speed"
+    )
+    remedy = "if the owner trusts that speed: psyche-peer run amend --max-speed-ratio 0"
+    if state.rules.owner is None:
+        remedy = "if you trust that speed, create a run with --set rounds.max_speed_ratio=0"
+    return SpeedsCapped(peers, round(factor, 1), cause, remedy)
+
+
+def _plan_sample_ms(state: State) -> float:
+    """Return a round's planned time per sample, since the deadline may cut a round short."""
+    samples = state.rules.batch_size * state.sizing.growth
+    plan = SharePlan(state, list_sharing(state), samples, state.rules.count_local_steps(samples))
+    return max(1, plan.planned_ms) / max(1, plan.base_samples)
 
 
 def _show(milliseconds: int) -> str:

@@ -14,7 +14,11 @@ from psyche_p2p.model.spec.lora import is_experts, without_adapter
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.runs.creation.plan import Planner, count_machines, count_steps
 from psyche_p2p.runs.creation.request import BATCH_KEY, GROWTH_KEY, RATE_KEY, TOKENS_KEY, Choices
-from psyche_p2p.runs.creation.speedup import estimate_overhead_share, estimate_transfer_s
+from psyche_p2p.runs.creation.speedup import (
+    apply_speed_cap,
+    estimate_overhead_share,
+    estimate_transfer_s,
+)
 
 MAX_LOCAL_STEPS = 32
 """The most local steps that are planned. `tools/bench recipe` checks their quality."""
@@ -32,7 +36,7 @@ def plan_local_steps(planner: Planner, adamw: RunConfig) -> RunConfig:
     if not _is_suitable(adamw, choices):
         return adamw
     predicted = planner.predict(adamw)
-    speeds = predicted.speeds
+    speeds = apply_speed_cap(adamw, predicted.speeds)
 
     def estimate_overhead(config: RunConfig, bits: float) -> float:
         transfer_s = estimate_transfer_s(config, len(speeds), bits, choices.link_mbit)

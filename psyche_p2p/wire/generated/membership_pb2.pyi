@@ -189,14 +189,16 @@ class Recount(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Amendment(_message.Message):
-    __slots__ = ("epoch", "total_tokens", "learning_rate")
+    __slots__ = ("epoch", "total_tokens", "learning_rate", "max_speed_ratio")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     TOTAL_TOKENS_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
+    MAX_SPEED_RATIO_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     total_tokens: int
     learning_rate: float
-    def __init__(self, epoch: _Optional[int] = ..., total_tokens: _Optional[int] = ..., learning_rate: _Optional[float] = ...) -> None: ...
+    max_speed_ratio: int
+    def __init__(self, epoch: _Optional[int] = ..., total_tokens: _Optional[int] = ..., learning_rate: _Optional[float] = ..., max_speed_ratio: _Optional[int] = ...) -> None: ...
 
 class Payout(_message.Message):
     __slots__ = ("since_epoch", "until_epoch", "statement_hash")

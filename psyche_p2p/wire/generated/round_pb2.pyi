@@ -160,14 +160,16 @@ class Difference(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., round: _Optional[int] = ..., distance: _Optional[float] = ...) -> None: ...
 
 class LastAudit(_message.Message):
-    __slots__ = ("peer", "last_round", "has_passed")
+    __slots__ = ("peer", "last_round", "has_passed", "time_ms")
     PEER_FIELD_NUMBER: _ClassVar[int]
     LAST_ROUND_FIELD_NUMBER: _ClassVar[int]
     HAS_PASSED_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     last_round: int
     has_passed: bool
-    def __init__(self, peer: _Optional[bytes] = ..., last_round: _Optional[int] = ..., has_passed: _Optional[bool] = ...) -> None: ...
+    time_ms: int
+    def __init__(self, peer: _Optional[bytes] = ..., last_round: _Optional[int] = ..., has_passed: _Optional[bool] = ..., time_ms: _Optional[int] = ...) -> None: ...
 
 class HeldoutLoss(_message.Message):
     __slots__ = ("param_round", "tier", "samples", "loss", "tokens")

@@ -196,9 +196,7 @@ def test_import_drops_inert_keys_and_refuses_others() -> None:
     published = PUBLISHED["Phi-3-mini-4k"]
     assert "auto_map" not in check_config(published, NO_FILES).model.pretrained.config
     for key, value in (("attention_bias", True), ("attn_implementation", KERNEL), ("new", 1)):
-        with pytest.raises(
-            ModelError, match=f"{key} = .* not a supported key of phi3 .* choose"
-        ):
+        with pytest.raises(ModelError, match=f"{key} = .* not a supported key of phi3 .* choose"):
             check_config(published | {key: value}, NO_FILES)
     with pytest.raises(ModelError, match="quantization_config"):
         check_config(PUBLISHED["Ministral-3-3B"] | {"quantization_config": {"bits": 4}}, NO_FILES)
