@@ -22,6 +22,10 @@ from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerLink
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire.requests import ParameterOffer
 
+_REMEDY = (
+    "if the run stays halted, start every machine that holds the full model, or continue on one of "
+    "them: psyche-peer run continue"
+)
 _log = get_logger(__name__)
 
 
@@ -66,7 +70,7 @@ class Recounter:
             try:
                 roots = await self._recount(request)
             except PsycheError as error:
-                _log.warning("recomputing the weights failed", cause=str(error))
+                _log.warning("recomputing the weights failed", cause=str(error), remedy=_REMEDY)
                 self._last = None  # it may be possible later
             else:
                 self._dispatch(ParametersRecounted(request.epoch, request.rounds, roots))

@@ -22,8 +22,15 @@ CLOSE_POINTS = (
     "rounds.epoch_s=7200",
 )
 """A rewind point every 8 rounds, in an epoch that only a dispute ends."""
-PLOTS = ("forgery", "long dispute", "judges", "returning keys", "absent holder")
-_ROUNDS = {"forgery": 6, "long dispute": 17, "judges": 4, "returning keys": 12, "absent holder": 14}
+_ROUNDS = {
+    "forgery": 6,
+    "long dispute": 17,
+    "judges": 4,
+    "false speed": 5,
+    "returning keys": 12,
+    "absent holder": 14,
+}
+PLOTS = tuple(_ROUNDS)
 _CHEAP_EVALUATION = "checkpoint.eval_samples=4"
 _TAMPERED = "model.layers.0.mlp.down_proj.weight"
 _WAYS_TO_LEAVE = ("interrupt", "kill", "sleep", "partition")
@@ -89,7 +96,10 @@ def play_collusion(world: World, plot: str | None = None) -> str:
             stories = [_dispute(home), _lose_bystander(home)]
         case "judges":
             stories = [_lose_bystander(home)]
-            _cheat_and_judge(home)
+            _cheat_and_judge(home, world.rng.choice((Attack.NEGATED, Attack.CONSTANT_PUSH)))
+        case "false speed":
+            stories = [_lose_bystander(home)]
+            _cheat_and_judge(home, Attack.FALSE_SPEED)
         case "returning keys":
             stories = [_come_and_go(home, attacker) for attacker in home.attackers]
         case _:
@@ -102,7 +112,7 @@ def play_collusion(world: World, plot: str | None = None) -> str:
     require_final_model(world, result)
     assert result.unconfirmed is None, "the owner's model is not confirmed"
     ejected = {event.peer for event in founder.seen(events.MemberChanged, what="ejected")}
-    if plot == "judges":
+    if plot in ("judges", "false speed"):
         assert home.attackers[0].id in ejected, "the cheater was not ejected"
     if ejected:
         return f"{plot}: finished after an ejection"
@@ -188,11 +198,11 @@ def _dispute(home: _Collusion) -> Story:
                 home.strike(attacker, "kill")
 
 
-def _cheat_and_judge(home: _Collusion) -> None:
+def _cheat_and_judge(home: _Collusion, cheat: Attack) -> None:
     """Have one attacker cheat, while the others pass all work or accuse every trainer."""
     rng = home.world.rng
     cheater, *judges = home.attackers
-    cheater.attack(rng.choice((Attack.NEGATED, Attack.CONSTANT_PUSH)))
+    cheater.attack(cheat)
     for judge in judges:
         judge.attack(rng.choice((Attack.FALSE_PASS, Attack.FALSE_ACCUSER)))
 
