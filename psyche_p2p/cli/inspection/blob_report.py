@@ -59,7 +59,7 @@ Report = dict[str, Any]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class BlobSource:
-    """The bytes of a blob and, if it came from a store, the hash it was stored under."""
+    """The bytes of a blob and, if its file is named by a hash, that hash."""
 
     name: str
     data: memoryview
@@ -75,7 +75,7 @@ def validate_source(source: BlobSource, expected: Expectation) -> list[Reason]:
     reasons = validate_blob(source.data, expected)
     if source.wanted_hash is not None and source.compute_hash() != source.wanted_hash:
         cause = f"the file of blob {short_id(source.wanted_hash)} has other content"
-        reasons.append(Reason(Flaw.PAYLOAD_HASH, cause))
+        reasons.append(Reason(Flaw.UNEXPECTED, cause))
     view = None if reasons else read_layout(source.data)
     if view is not None and view.header.kind is BlobKind.UPDATE and not view.header.shard_count:
         try:
@@ -209,7 +209,8 @@ def blob_sheets(report: Report) -> Iterator[Sheet]:
     verdict = [("valid", "yes" if report["valid"] else "NO")]
     reasons = [("reason", reason["detail"]) for reason in report["reasons"]]
     about = [(name, str(report[name])) for name in ("source", "hash", "size_bytes", "chunks")]
-    yield Sheet("blob", ("", ""), (*about, *verdict, *reasons))
+    unchecked = [("not checked", what) for what in report.get("not_checked", ())]
+    yield Sheet("blob", ("", ""), (*about, *verdict, *reasons, *unchecked))
     if "header" not in report:
         return
     fields = tuple((name, _show(value)) for name, value in report["header"].items())

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import subprocess
 import sys
 import tracemalloc
+from contextlib import redirect_stdout
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -18,9 +20,10 @@ import torch
 
 from psyche_p2p.blobs import BlobStore, SealedBlob, list_tensors, seal_dense
 from psyche_p2p.blobs.layout import draft_header, seal_blob
-from psyche_p2p.blobs.shards import SALT, encode_stripes
+from psyche_p2p.blobs.shards import SALT, Shard, encode_stripes, seal_piece, seal_sum
+from psyche_p2p.cli.inspection.blob import inspect_blob
 from psyche_p2p.cli.terminal import Sheet, print_sheets
-from psyche_p2p.codec import BLOCK, Quantized
+from psyche_p2p.codec import BLOCK, Quantized, VectorLayout, cut_stripes
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import ModelConfig, OptimizerConfig
@@ -29,6 +32,7 @@ from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.wire import BlobKind
 from tests.support.blobs.builders import (
+    BITS,
     MODEL,
     ORIGIN,
     SHARED,
@@ -188,6 +192,55 @@ def test_a_hash_is_found_in_any_store_below(tmp_path: Path, capsys: Output) -> N
     path.write_bytes(make_update(1).to_bytes())
     assert inspect(digits, "--home", tmp_path) == ExitCode.INVALID
     assert "has other content" in capsys.readouterr().out
+
+
+def make_small_blob(kind: str) -> SealedBlob:
+    """Return a blob of about a kilobyte or less."""
+    if kind == "update":
+        return make_tiny_update()
+    if kind == "teacher_targets":
+        return make_targets(tokens=1, k=1)
+    if kind in ("parameters", "checkpoint_shard"):
+        return seal_dense(BlobKind[kind.upper()], SHARED, {"norm": np.ones(2, np.float32)})
+    if kind == "index":
+        return seal_stripes(make_stripes(shards=2), shards=2)[0]
+    zeros = Quantized(BITS, np.zeros(1, np.uint8), np.zeros((1, BLOCK), np.int8))
+    shard = Shard(0, 2, list(cut_stripes({0: VectorLayout.of({"a": (2, 4)})})))
+    seal = seal_piece if kind == "piece" else seal_sum
+    return seal(SHARED, shard, [zeros.encode()])
+
+
+@pytest.mark.slow
+@pytest.mark.ci_cases("update")
+@pytest.mark.parametrize("kind", ["index", *(kind.name.lower() for kind in BlobKind)])
+def test_every_flipped_bit_of_a_stored_blob_is_an_error(tmp_path: Path, kind: str) -> None:
+    sealed = make_small_blob(kind)
+    path = save(tmp_path, sealed.blob_hash.hex(), sealed)
+    arguments = [str(path), "--json", "--home", str(tmp_path)]
+
+    def inspect_file() -> int:
+        with redirect_stdout(io.StringIO()):
+            code: int = inspect_blob.main(arguments, standalone_mode=False)
+        return code
+
+    assert inspect_file() == ExitCode.OK
+    intact = path.read_bytes()
+    for bit in range(8 * len(intact)):
+        damaged = bytearray(intact)
+        damaged[bit // 8] ^= 1 << bit % 8
+        path.write_bytes(damaged)
+        assert inspect_file() == ExitCode.INVALID, f"bit {bit}"
+
+
+def test_what_was_not_checked_is_listed(tmp_path: Path, capsys: Output) -> None:
+    sealed = make_tiny_update()
+    assert inspect(save(tmp_path, "renamed", sealed)) == ExitCode.OK
+    assert re.search("not checked.*header is undamaged", capsys.readouterr().out)
+    _, report = inspect_json(capsys, save(tmp_path, sealed.blob_hash.hex(), sealed))
+    (unchecked,) = report["not_checked"]
+    assert "--against" in unchecked
+    _, report = inspect_json(capsys, save(tmp_path, "index", make_small_blob("index")))
+    assert "pieces" in report["not_checked"][-1]
 
 
 def test_missing_blob_is_a_one_line_error(tmp_path: Path, capsys: Output) -> None:
