@@ -7,10 +7,10 @@ import shutil
 import tempfile
 import weakref
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig
@@ -27,10 +27,18 @@ from psyche_p2p.data.samples import (
     SampleSource,
     TokenSamples,
 )
-from psyche_p2p.data.tokens import DatasetInfo, Progress, open_token_files
+from psyche_p2p.data.tokens import (
+    DATASET_INFO,
+    SHARDS,
+    DatasetInfo,
+    Progress,
+    decode_dataset_info,
+    find_packing,
+    open_token_files,
+)
 
 BYTE_VALUES = 256
-PREPARED_TOKENS: dict[str, Any] = {"provider": "tokens", "files": ("shard-*.bin",)}
+PREPARED_TOKENS: dict[str, Any] = {"provider": "tokens", "files": (SHARDS,)}
 """The keys of `[data]` that name the files of a prepared dataset."""
 _ALL_BYTES = 1 << 30
 """The largest dataset, in bytes, that is downloaded in full when it comes from the run's peers, so
@@ -41,10 +49,12 @@ _HELDOUT_SAMPLES = 32
 default to reach it, up to `MAX_HELDOUT_FRACTION`.
 """
 MAX_HELDOUT_FRACTION = 0.1
+_MAX_INFO_BYTES = 16 << 20
 _COMPARE = (
     "with the founder's run directory, find the file that differs: "
     "psyche-peer inspect data RUN/run.toml --diff RUN/manifest.txt --data-dir DIR"
 )
+_Place = TypeVar("_Place", DataConfig, DataPartConfig)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +121,54 @@ def describe_tokens(
     }
 
 
+def read_packing(
+    place: DataConfig | DataPartConfig, data_dir: Path | None, downloads: Downloads
+) -> DatasetInfo | None:
+    """Return the about.json of a corpus of packed rows; None for data that suits any length."""
+    if place.provider == "tokens" and data_dir is not None:
+        return find_packing(data_dir, place.files)
+    if place.provider != "http" or not place.mirrors:
+        return None
+    policy = HostPolicy.for_urls(place.mirrors, downloads.allowed_hosts)
+    with closing(Mirrors(place.mirrors, policy)) as mirrors:
+        info = decode_dataset_info(mirrors.get_file(DATASET_INFO, _MAX_INFO_BYTES), DATASET_INFO)
+    return info if info.sample_tokens else None
+
+
+def pin_heldout_rows(config: RunConfig, data_dir: Path | None, downloads: Downloads) -> RunConfig:
+    """Return the run with the held-out rows that were set aside when each corpus was packed.
+
+    Raises DataError if a corpus was packed for another sequence length.
+    """
+
+    def pin(place: _Place) -> _Place:
+        info = read_packing(place, data_dir, downloads)
+        if info is None:
+            return place
+        _require_packed_length(config.data, place, info)
+        return place.model_copy(update={"heldout_tail": info.heldout_tail or place.heldout_tail})
+
+    parts = tuple(map(pin, config.data.parts))
+    data = pin(config.data).model_copy(update={"parts": parts})
+    return config.model_copy(update={"data": data})
+
+
+def _require_packed_length(
+    data: DataConfig, place: DataConfig | DataPartConfig, info: DatasetInfo
+) -> None:
+    """Raise DataError if samples would begin inside rows, and cut replies from their prompts."""
+    if info.sample_tokens == data.slot_length:
+        return
+    packed = info.sample_tokens - data.row_bytes
+    raise DataError(
+        f"{', '.join(place.files or place.mirrors)} was packed for a sequence length of {packed}, "
+        f"but data.sequence_length is {data.sequence_length}",
+        f"set it to {packed}, or pack the same input into a new directory and use that: "
+        f"psyche-peer data prepare IN --tokenizer FILE --sample-tokens {data.sequence_length} "
+        "--out DIR",
+    )
+
+
 def choose_heldout_fraction(samples: int) -> float:
     """Choose a held-out fraction that can reveal overfitting even on a small dataset."""
     usual: float = DataConfig.model_fields["heldout_fraction"].default
@@ -174,8 +232,9 @@ class _Loader:
         directory = self.downloads.directory
         own_directory = None if directory is None else directory / part.name
         downloads = replace(self.downloads, directory=own_directory)
+        data = self.data.model_copy(update={"heldout_tail": part.heldout_tail})
         try:
-            samples = replace(self, downloads=downloads)._load_place(part)
+            samples = replace(self, data=data, downloads=downloads)._load_place(part)
             require_manifest(samples.manifest, part.manifest, _COMPARE)
         except DataError as error:
             raise DataError(f"{part.name}: {error.cause}", error.remedy) from error
@@ -209,6 +268,14 @@ class _Loader:
 
     def _load_tokens(self, place: DataConfig | DataPartConfig) -> SampleSource:
         folder = self._require_folder("token")
+        # A run file can be edited after `run create`, or started without it.
+        if (info := find_packing(folder, place.files)) is not None:
+            _require_packed_length(self.data, place, info)
+            if info.heldout_tail not in (0, place.heldout_tail):
+                raise DataError(
+                    f"the held-out rows fill the last {info.heldout_tail} samples of the data",
+                    f"set heldout_tail = {info.heldout_tail} beside its `files`",
+                )
         manifest, tokens = open_token_files(
             folder, place.files, place.token_bytes, self.vocab_size, self.on_progress
         )

@@ -14,7 +14,7 @@ token, bits 24 to 29 hold the token's weight in the loss (`model/spec/packing.py
     shard-00000.bin ...      token ids, one after the other
     shard-00000.bin.blocks   the hashes of the file's 64 KiB chunks
     manifest.txt             the manifest that peers agree on
-    about.json               token counts and the tokenizer's digest, for display and for --check
+    about.json               token counts, the tokenizer's digest, and how the rows were packed
     tokenizer.json           a copy of the tokenizer, if there was one
 """
 
@@ -61,6 +61,7 @@ BIN_TYPES: dict[int, np.dtype[np.integer]] = {2: np.dtype("<u2"), 4: np.dtype("<
 READ_ONLY = 1 << 31
 """The loss-mask bit of a 4-byte token: set if the token is an input but not a target."""
 MANIFEST = "manifest.txt"
+SHARDS = "shard-*.bin"
 DATASET_INFO = "about.json"
 TOKENIZER = "tokenizer.json"
 MAX_MANIFEST_BYTES = 64 << 20
@@ -261,14 +262,44 @@ def read_dataset_info(folder: Path) -> DatasetInfo:
     """Read the about.json of a prepared dataset."""
     path = folder / DATASET_INFO
     try:
-        return DatasetInfo(**json.loads(path.read_bytes()))
+        data = path.read_bytes()
     except FileNotFoundError as error:
         cause = f"{str(folder)!r} has no {DATASET_INFO}"
         raise DataError(cause, "create it with psyche-peer data prepare") from error
     except OSError as error:
         raise storage_error("cannot read", path, error) from error
+    return decode_dataset_info(data, str(path))
+
+
+def decode_dataset_info(data: bytes, source: str) -> DatasetInfo:
+    """Decode an about.json, which `source` names in an error."""
+    try:
+        return DatasetInfo(**json.loads(data))
     except (ValueError, TypeError) as error:
-        raise DataError(f"{str(path)!r} is damaged", "prepare the data again") from error
+        raise DataError(f"{source!r} is damaged", "prepare the data again") from error
+
+
+def find_packing(folder: Path, patterns: Sequence[str]) -> DatasetInfo | None:
+    """Return the about.json of the token files that match, if they hold packed rows.
+
+    Raises DataError unless they are one whole packed dataset. Only then do the samples begin where
+    they were packed, and only then do the held-out rows come last.
+    """
+    paths = {path for _, path in find_files(folder, patterns, ".bin")}
+    for parent in sorted({path.parent for path in paths if path.match(SHARDS)}):
+        if not (parent / DATASET_INFO).exists():
+            continue
+        info = read_dataset_info(parent)
+        if not info.sample_tokens:
+            continue
+        if paths != set(parent.glob(SHARDS)):
+            raise DataError(
+                f"{str(parent)!r} holds packed rows, so `files` must match all of its token files "
+                "and no others",
+                'to train on several datasets, use data.provider = "mixture"',
+            )
+        return info
+    return None
 
 
 def find_bad_files(folder: Path, manifest: Manifest, on_progress: Progress) -> Iterator[str]:

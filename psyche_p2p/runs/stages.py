@@ -118,7 +118,7 @@ def configure_stage(plan: StagedPlan, stage: str, student: Path, teacher: str) -
         "checkpoint.every_rounds": math.ceil(rounds / CHECKPOINTS),
     }
     if stage == RESCORED:
-        planned |= _mix(plan.scored_share)
+        planned |= _mix(plan.scored_share, dataset.heldout_tail)
     if stage == ON_POLICY:
         planned |= _teach(plan.dialect, rounds, teacher)
         # These are valid only together with the teacher.
@@ -145,13 +145,14 @@ def create_stage(
         return make_run(request, progress)
 
 
-def _mix(scored_share: float) -> dict[str, Any]:
+def _mix(scored_share: float, heldout_tail: int) -> dict[str, Any]:
     """Return the keys that mix the plain tokens with their weighted copy."""
-    part = {"provider": "tokens", "token_bytes": 4}
+    part = {"provider": "tokens", "token_bytes": 4, "heldout_tail": heldout_tail}
     scored = min(99, round(100 * scored_share))  # the plain part supplies the held-out samples
     return {
         "data.provider": "mixture",
         "data.files": (),
+        "data.heldout_tail": 0,
         "data.parts": (
             part | {"name": "plain", "weight": 100 - scored, "files": (_TOKEN_FILES,)},
             part | {"name": "scored", "weight": scored, "files": (_WEIGHTED,), "heldout": False},

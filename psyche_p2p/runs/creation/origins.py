@@ -11,10 +11,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple, Protocol
 
+from pydantic import ValidationError
+
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.common.text import is_printable, redact_url
-from psyche_p2p.config import ModelConfig, OptimizerConfig, RunConfig
+from psyche_p2p.config import DataConfig, ModelConfig, OptimizerConfig, RunConfig
 from psyche_p2p.config.fields import MAX_INTEGER
 from psyche_p2p.config.load import is_built_in, read_run_values
 from psyche_p2p.data.hub import GPT2, HubSamples
@@ -22,9 +24,12 @@ from psyche_p2p.data.load import (
     PREPARED_TOKENS,
     Downloads,
     describe_tokens,
+    list_places,
     load_samples,
     pin_data,
+    pin_heldout_rows,
     pin_hub_files,
+    read_packing,
     unpin_data,
 )
 from psyche_p2p.data.prepare.documents import read_first
@@ -224,10 +229,29 @@ class _FromFile:
         values["run"] = values.get("run", {}) | {"founder": "", "nonce": "", "signature": ""}
         if self.base is not None:
             values["model"] = self.base.config.model_dump() | values.get("model", {})
+        data = values.get("data", {})
+        if "sequence_length" not in data and (length := self._find_packed_length(data)):
+            data["sequence_length"] = length
         return values
 
+    @property
+    def _downloads(self) -> Downloads:
+        return Downloads(allowed_hosts=self.file.allowed_hosts)
+
+    def _find_packed_length(self, data: dict[str, Any]) -> int | None:
+        """Return the length of the first packed corpus that the section `[data]` names."""
+        try:
+            section = DataConfig(**data, sequence_length=1)
+        except ValidationError:  # a key is missing, which the validation of the run reports
+            return None
+        for place in list_places(section):
+            if info := read_packing(place, self.file.data_dir, self._downloads):
+                return info.sample_tokens - section.row_bytes
+        return None
+
     def load_data(self, config: RunConfig, progress: Progress) -> tuple[RunConfig, SampleSource]:
-        downloads = Downloads(allowed_hosts=self.file.allowed_hosts)
+        downloads = self._downloads
+        config = pin_heldout_rows(config, self.file.data_dir, downloads)
         if config.data.hub.dataset:
             config = pin_hub_files(config, downloads)
         with progress.track_reading() as on_progress:
