@@ -63,7 +63,8 @@ class Result:
     heldout_losses: dict[int, float] = field(default_factory=dict)
     """The held-out loss of this peer's model, keyed by the number of rounds trained.
 
-    In a GRPO run it is 1 minus the reward.
+    In a GRPO run it is 1 minus the reward. This curve may rest on as few as four samples, so use
+    `evaluate` for a figure to report.
     """
 
 

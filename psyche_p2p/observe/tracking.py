@@ -144,7 +144,7 @@ def find_values(history: PeerHistory, event: Event) -> dict[str, float]:
     match event:
         case Metrics():
             return event.values
-        case Evaluated():
+        case Evaluated(is_extended=False):
             return measure_heldout(history.run_history, event.tier)
         case RoundClosed():
             return measure_run(history.run_history) | measure_network(history)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import SHORT_EPOCHS, lasting, order, start_run
@@ -9,9 +11,10 @@ from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import LossDiverged
-from psyche_p2p.node.jobs.checkpoints import count_eval_samples
+from psyche_p2p.node.run_directory import write_run_file
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE
 from psyche_p2p.observe.run_history import CHARTS
+from psyche_p2p.runs.infer import evaluate, load_checkpoint
 from psyche_p2p.wire.messages import Amendment, OwnerAction
 
 _ADAMW = ('optimizer.name="adamw"', "schedule.learning_rate=0.003")
@@ -20,7 +23,8 @@ _EVALUATING = "a second Ctrl-C skips this"
 
 
 def curve(machine: Machine, tier: int = 0) -> dict[int, float]:
-    return {event.param_round: event.loss for event in machine.seen(events.Evaluated, tier=tier)}
+    points = machine.seen(events.Evaluated, tier=tier, is_extended=False)
+    return {event.param_round: event.loss for event in points}
 
 
 def test_every_peer_has_the_curve_and_each_sample_is_computed_once(world: World) -> None:
@@ -33,8 +37,23 @@ def test_every_peer_has_the_curve_and_each_sample_is_computed_once(world: World)
     assert {point.round: point.loss for point in own.points()} == curve(small, 1)
     assert curve(full[0], 1) == curve(small, 1)
     computed = [machine.device.evaluated_samples for machine in world.machines]
-    assert sum(computed) == 4 * 2 * 4, "evaluations, tiers and samples"
+    assert sum(computed) == 2 * (4 * 4 + 2 * 64), "two tiers, with four points and two ends"
     assert not any(machine.seen(events.Sampled) for machine in world.machines)
+
+
+def test_result_states_the_first_and_the_last_loss_on_64_samples(
+    world: World, tmp_path: Path
+) -> None:
+    *trainers, witness = start_run(world, (0, 0, None), lasting(7), _EVERY, *_ADAMW)
+    result, _, _ = (world.until_exit(machine) for machine in world.machines)
+    (wanted,) = evaluate(load_checkpoint(result.newest), write_run_file(tmp_path, result.config))
+    card = (result.newest / MODEL_CARD_FILE).read_text()
+    assert f"| held-out loss | 0 | 7 | 64 | {wanted.loss:.4f} |" in card
+    assert "| held-out loss | 0 | 0 | 64 |" in card
+    assert curve(trainers[0])[7] != pytest.approx(wanted.loss, abs=1e-3), "four samples differ"
+    for machine in (*trainers, witness):
+        (last,) = machine.seen(events.Evaluated, param_round=7, samples=64)
+        assert last.loss == pytest.approx(wanted.loss, abs=1e-4)
 
 
 def test_student_plots_the_synergy_schedule(world: World) -> None:
@@ -67,19 +86,24 @@ def test_last_loss_is_complete_when_a_trainer_dies_with_its_share(world: World) 
     assert list(curve(founder)) == [0, 3, 4]
 
 
-def test_early_ctrl_c_gives_the_loss_before_and_after(world: World) -> None:
-    _, friend = start_run(world, (0, 0), "checkpoint.every_rounds=50", *_ADAMW)
+@pytest.mark.parametrize(("speed", "counts"), [(10, (4, 64)), (0.2, (4,))], ids=["fast", "slow"])
+def test_early_ctrl_c_gives_the_loss_before_and_after(
+    world: World, speed: float, counts: tuple[int, ...]
+) -> None:
+    changes = ("checkpoint.every_rounds=50", "checkpoint.eval_samples=4")
+    _, friend = start_run(world, (0, 0), *changes, *_ADAMW)
+    friend.device.tokens_per_s *= speed
     world.until_round(3)
     computed = friend.device.evaluated_samples
     friend.interrupt()
     result = world.until_exit(friend)
     assert friend.has_logged(_EVALUATING)
-    losses = {point.round: point.loss for point in result.history.heldout[0].points()}
+    losses = {point.round: point.loss for point in result.history.stated_heldout[0].points()}
     assert list(losses) == [0, result.rounds]
     assert losses[result.rounds] < losses[0]
-    assert f"| {losses[result.rounds]:.4f} |" in (result.newest / MODEL_CARD_FILE).read_text()
-    all_shares = count_eval_samples(result.config)
-    assert friend.device.evaluated_samples - computed == all_shares
+    card = (result.newest / MODEL_CARD_FILE).read_text()
+    assert f"| {counts[-1]} | {losses[result.rounds]:.4f} |" in card
+    assert friend.device.evaluated_samples - computed == sum(counts)
 
 
 @pytest.mark.quick

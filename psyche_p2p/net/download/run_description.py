@@ -74,6 +74,7 @@ def median_losses(descriptions: Sequence[Description]) -> tuple[LossReport, ...]
             tier,
             median_low(report.rounds for report in by_tier[tier]),
             median(report.loss for report in by_tier[tier]),
+            median_low(report.samples for report in by_tier[tier]),
         )
         for tier in sorted(by_tier, key=lambda tier: -1 if tier is None else tier)
     )

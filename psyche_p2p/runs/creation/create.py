@@ -322,6 +322,7 @@ def _plan(
     scorer = open_scorer(config, request.reward_source)
     measured = measure_model(config, samples, base, progress, scorer)
     planner = origin.complete_data(Planner(config, samples, measured, request.choices), progress)
+    planner = planner.limit_final_evaluation()
     # A planned value can contradict a given one: the budget may be shorter than the warm-up.
     planned = check_run_config(origin.plan(planner).model_dump(), origin.label)
     summary = summarize(planned, planner, dataset=origin.read_info(), why_full=origin.method.reason)

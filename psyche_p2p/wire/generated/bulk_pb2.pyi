@@ -194,14 +194,16 @@ class ParameterOffer(_message.Message):
     def __init__(self, tier: _Optional[int] = ..., param_round: _Optional[int] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class LossReport(_message.Message):
-    __slots__ = ("tier", "rounds", "loss")
+    __slots__ = ("tier", "rounds", "loss", "samples")
     TIER_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
+    SAMPLES_FIELD_NUMBER: _ClassVar[int]
     tier: int
     rounds: int
     loss: float
-    def __init__(self, tier: _Optional[int] = ..., rounds: _Optional[int] = ..., loss: _Optional[float] = ...) -> None: ...
+    samples: int
+    def __init__(self, tier: _Optional[int] = ..., rounds: _Optional[int] = ..., loss: _Optional[float] = ..., samples: _Optional[int] = ...) -> None: ...
 
 class RunDescription(_message.Message):
     __slots__ = ("config", "genesis", "signature", "height", "offers", "losses")

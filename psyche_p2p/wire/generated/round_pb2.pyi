@@ -170,15 +170,17 @@ class LastAudit(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., last_round: _Optional[int] = ..., has_passed: _Optional[bool] = ...) -> None: ...
 
 class HeldoutLoss(_message.Message):
-    __slots__ = ("param_round", "tier", "samples", "loss", "tokens")
+    __slots__ = ("param_round", "tier", "samples", "loss", "tokens", "is_extended")
     PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
+    IS_EXTENDED_FIELD_NUMBER: _ClassVar[int]
     param_round: int
     tier: int
     samples: _common_pb2.BatchInterval
     loss: float
     tokens: int
-    def __init__(self, param_round: _Optional[int] = ..., tier: _Optional[int] = ..., samples: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., loss: _Optional[float] = ..., tokens: _Optional[int] = ...) -> None: ...
+    is_extended: bool
+    def __init__(self, param_round: _Optional[int] = ..., tier: _Optional[int] = ..., samples: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., loss: _Optional[float] = ..., tokens: _Optional[int] = ..., is_extended: _Optional[bool] = ...) -> None: ...

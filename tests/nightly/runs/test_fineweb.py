@@ -32,7 +32,7 @@ from tests.support.readme import Machine, read_command, wait_for_line
 
 _GUIDE = "docs/how-to/community.md"
 _LENGTH = 128  # as in the trial run
-_ROWS = 48  # in a file: more than `eval` scores of other data
+_ROWS = 72  # in a file: more than `eval` scores of other data
 
 
 @pytest.fixture
@@ -105,11 +105,14 @@ def test_the_trial_run_ends_with_a_model_in_spite_of_a_changed_file(hub: FineWeb
     community = Community(hub)
     community.do(f"{read_command('run create', _GUIDE)} --tokens {4 * 16 * _LENGTH}")
     community.train(spoils_file=True)
-    assert " 0 convicted" in community.organizer.output.read_text()
+    summary = community.organizer.output.read_text()
+    assert " 0 convicted" in summary
     loss, tokens = community.evaluate()
     assert loss < 10.7
     assert tokens == _ROWS * _LENGTH
     assert hub.throttled
+    (stated,) = re.findall(r"-> (\S+) \(round 4\), on 64 samples", summary)
+    assert float(stated) == pytest.approx(community.evaluate("--samples 64")[0], abs=1e-3)
     assert community.count_volunteers_vocabulary() == 50257
 
 
@@ -119,7 +122,8 @@ def test_the_preset_at_its_real_size_trains_two_rounds_on_two_peers(hub: FineWeb
     community.do(
         "psyche-peer run create fineweb-124m --out trial --machines 2 "
         f"--set members.min_members=2 --sequence-length {_LENGTH} --batch-size 2 "
-        f"--set optimizer.local_steps=1 --tokens {4 * _LENGTH} --set checkpoint.eval_samples=2"
+        f"--set optimizer.local_steps=1 --tokens {4 * _LENGTH} --set checkpoint.eval_samples=2 "
+        "--set checkpoint.final_eval_samples=2"
     )
     assert hub.downloads == [name_file(1), VALIDATION]
     config = load_run_config(community.organizer.home / "trial" / "run.toml")

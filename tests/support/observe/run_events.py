@@ -81,12 +81,12 @@ def grpo_events(rounds: int) -> Iterator[Recorded]:
     found, *rest = resume()
     assert isinstance(found, RunFound)
     found = replace(found, objective="grpo", unit="prompts", unit_tokens=LENGTH)
-    yield from (Recorded(0, event) for event in (found, *rest, Evaluated(0, 0, 0.875)))
+    yield from (Recorded(0, event) for event in (found, *rest, Evaluated(0, 0, 0.875, samples=8)))
     own = {"reward/kind=mean": 0.062, "reward/kind=accuracy": 0.062, "completion_tokens": 2.0}
     for number in range(rounds):
         for event in (Metrics(number, own), *round_events(number, loss=0.9 - number / 50)):
             yield Recorded((number + 1) * ROUND_MS, event)
-    yield Recorded(rounds * ROUND_MS, Evaluated(rounds, 0, 0.25, rounds * ROUND_TOKENS))
+    yield Recorded(rounds * ROUND_MS, Evaluated(rounds, 0, 0.25, rounds * ROUND_TOKENS, samples=8))
 
 
 def to_lines(recorded: Iterable[Recorded]) -> bytes:

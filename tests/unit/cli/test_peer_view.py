@@ -65,13 +65,13 @@ def draw(width: int, *more: Event, run: Callable[[int], Iterator[Recorded]] = ru
 
 
 def test_panel_shows_progress_speed_losses_and_names() -> None:
-    text = draw(80, Evaluated(0, 0, 4.105), Evaluated(16, 0, 3.982, 24576))
+    text = draw(80, Evaluated(0, 0, 4.105, samples=12), Evaluated(16, 0, 3.982, 24576, samples=12))
     for expected in (
         "5/8 samples",
         "30.7k of 154k tokens",
         "1.54k tokens/s in total",
         "time left      about 80 s",
-        "3.982 at round 16, 4.105 before training",
+        "3.982 at round 16, 4.105 before training, on 12 samples",
         "anna",
     ):
         assert expected in text

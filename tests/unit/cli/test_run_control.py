@@ -148,11 +148,14 @@ def test_report_lists_member_status_voting_rights_tier_and_points() -> None:
     slow, _ = run_sheets(report | {"growth": 4})
     added = ("batch size", "4 times the configured size, to reduce communication overhead")
     assert set(slow.rows) - set(facts.rows) == {added}
-    losses = [{"tier": None, "rounds": 3, "loss": 2.5}, {"tier": 0, "rounds": 2, "loss": 2.75}]
+    losses = [
+        {"tier": None, "rounds": 3, "loss": 2.5, "samples": 0},
+        {"tier": 0, "rounds": 2, "loss": 2.75, "samples": 64},
+    ]
     with_losses, _ = run_sheets(report | {"losses": losses})
     assert set(with_losses.rows) - set(facts.rows) == {
         ("training loss", "2.500 at round 3, as reported"),
-        ("held-out loss", "2.750 at round 2, as reported"),
+        ("held-out loss", "2.750 at round 2, on 64 samples, as reported"),
     }
 
 

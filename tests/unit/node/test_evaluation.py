@@ -11,6 +11,7 @@ import pytest
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import LossDiverged, WireError
 from psyche_p2p.common.ids import BatchInterval, BlobHash, Helper, PeerId, RoundIndex, Tier
+from psyche_p2p.config import RunConfig
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import HeldoutMeasured
 from psyche_p2p.node.jobs.checkpoints import Checkpoints
@@ -37,7 +38,9 @@ SLOTS = (slot(OTHER, 3), slot(ME, 1), slot(STRANGER, 1, trust=Trust.PROVEN))
 class Harness(RoundHistory):
     """An evaluator whose rounds all have the same slots; each sample has 10 tokens."""
 
-    def __init__(self, folder: Path, slots: tuple[Slot, ...] = SLOTS) -> None:
+    def __init__(
+        self, folder: Path, slots: tuple[Slot, ...] = SLOTS, config: RunConfig = CONFIG
+    ) -> None:
         super().__init__()
         self.slots = slots
         self.loss = 2.0
@@ -45,7 +48,7 @@ class Harness(RoundHistory):
         self.dispatched: list[HeldoutMeasured | events.Event] = []
         checkpoints = Checkpoints(folder, CONFIG, Tier(0), self, BlobHash(bytes(32)))
         self.evaluator = Evaluator(
-            CONFIG, ME, Tier(0), SAMPLES, self, checkpoints, self.dispatched.append
+            config, ME, Tier(0), SAMPLES, self, checkpoints, self.dispatched.append
         )
 
     def slots_of(self, _index: RoundIndex) -> tuple[Slot, ...]:
@@ -118,7 +121,7 @@ def test_report_of_nan_is_refused_on_the_wire() -> None:
 async def test_missing_share_of_the_last_evaluation_is_computed_here(tmp_path: Path) -> None:
     harness = Harness(tmp_path)
     await harness.evaluator.evaluate(harness.measure, RoundIndex(4), is_last=True)
-    assert events.Evaluated(4, 0, 2.0, 0, general_loss=3.0) in harness.dispatched
+    assert events.Evaluated(4, 0, 2.0, 0, general_loss=3.0, samples=SAMPLES) in harness.dispatched
     own_tier = [command for command in harness.commands if command.tiers == (0,)]
     assert own_tier == [messages.Evaluate(2, 0, (0,), True), messages.Evaluate(6, 2, (0,))]
 
@@ -133,6 +136,19 @@ async def test_only_tiers_that_a_slice_has_trained_are_evaluated(tmp_path: Path)
         await harness.evaluator.evaluate(harness.measure, RoundIndex(applied), is_last=applied == 3)
         tiers.append([command.tiers[0] for command in harness.commands])
     assert tiers == [[0], [0, 1], [0], [0, 1]]
+
+
+def test_extended_loss_is_no_evidence_of_a_divergence(tmp_path: Path) -> None:
+    harness = Harness(tmp_path, config=make_config(checkpoint={"eval_samples": 4}))
+    for applied in (0, 1):
+        harness.evaluate(applied)
+        claim = HeldoutLoss(RoundIndex(applied), Tier(0), BatchInterval(1, 4), 2.0, 30)
+        harness.evaluator.on_claim(OTHER, claim)
+        harness.evaluator.on_claim(OTHER, replace(claim, samples=THEIRS, loss=0, is_extended=True))
+    evaluated = [event for event in harness.dispatched if isinstance(event, events.Evaluated)]
+    losses = [(event.param_round, event.samples, event.loss) for event in evaluated]
+    assert losses == [(0, 4, 2.0), (0, SAMPLES, 0.8), (1, 4, 2.0)]
+    assert not harness.evaluator.has_jumped
 
 
 def test_peer_without_a_share_measures_one_sample_and_reports_nothing(tmp_path: Path) -> None:

@@ -62,10 +62,15 @@ def test_log_lines_of_a_grpo_run_show_rewards_and_prompts(caplog: pytest.LogCapt
     for recorded in grpo_events(20):
         history.on_event(recorded.time_ms, recorded.event, ME)
     log_event(RoundClosed(19, 22, 3, 3, (ME, OTHER, THIRD), (), 30720), history)
-    log_event(Evaluated(20, 0, 0.25, 30720), history)
+    log_event(Evaluated(20, 0, 0.25, 30720, samples=8), history)
     closed, evaluated = (vars(record)["fields"] for record in caplog.records)
     assert (closed["reward"], closed["prompts"], closed["prompts_per_s"]) == (0.48, "240/1200", 12)
-    assert evaluated == {"heldout_reward": 0.75, "rounds": 20, "before_training": 0.125}
+    assert evaluated == {
+        "heldout_reward": 0.75,
+        "rounds": 20,
+        "samples": 8,
+        "before_training": 0.125,
+    }
 
 
 def test_budget_of_a_grpo_run_is_in_prompts() -> None:

@@ -40,6 +40,8 @@ def values_of(hint: Any) -> st.SearchStrategy[Any]:
         return st.dictionaries(st.text(), values_of(float), max_size=3)
     if get_origin(hint) is Literal:
         return st.sampled_from(get_args(hint))
+    if hint is bool:
+        return st.booleans()
     if hint == float | None:
         return st.none() | values_of(float)
     if hint == int | None:

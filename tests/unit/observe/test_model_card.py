@@ -92,11 +92,12 @@ def test_weights_that_the_log_has_not_confirmed_say_so() -> None:
 
 @pytest.mark.slow
 def test_evaluation_has_the_losses_up_to_these_weights() -> None:
-    losses = [Evaluated(0, 0, 5.5), Evaluated(2, 0, 4.0), Evaluated(3, 0, 3.25)]
+    points = ((0, 5.5), (2, 4.0), (3, 3.25))
+    losses = [Evaluated(rounds, 0, loss, samples=4) for rounds, loss in points]
     plain, readme = describe(list_states(3), 3), describe(list_states(3), 3, seen=losses)
     assert readme.startswith(plain)
     assert readme.splitlines()[-2:] == [
-        "| held-out loss | 0 | 0 | 5.5000 |",
-        "| held-out loss | 0 | 3 | 3.2500 |",
+        "| held-out loss | 0 | 0 | 4 | 5.5000 |",
+        "| held-out loss | 0 | 3 | 4 | 3.2500 |",
     ]
     assert "3.2500" not in describe(list_states(3), 2, seen=losses)

@@ -121,6 +121,23 @@ def test_throughput_is_compared_with_the_fastest_trainer_of_the_whole_model() ->
     assert history.run_history.speedup is None
 
 
+def test_figures_compare_only_losses_on_the_same_samples() -> None:
+    history = after(40)
+
+    def state(rounds: int, loss: float, samples: int) -> str:
+        event = Evaluated(rounds, 0, loss, rounds, samples=samples, is_extended=samples == 64)
+        fact = summarize_at(history_of(event, history=history)).figures[0]
+        return f"{fact.value} {fact.note}"
+
+    state(0, 9.0, 4)
+    assert state(0, 8.0, 64) == "8.000 before training, on 64 samples"
+    assert state(40, 5.0, 4) == "5.000 at round 40, 9.000 before training, on 4 samples"
+    assert state(40, 6.0, 64) == "6.000 at round 40, 8.000 before training, on 64 samples"
+    name, points = summarize_at(history).heldout[0]
+    assert (name, [point.value for point in points]) == ("held-out loss, on 4 samples", [9.0, 5.0])
+    assert state(50, 4.0, 8) == "4.000 at round 50, on 8 samples", "a continued run"
+
+
 def test_late_joiner_has_the_token_counts_of_the_block_log() -> None:
     evaluated = Evaluated(39, 0, 2.5, 39 * ROUND_TOKENS)
     founder = summarize_at(history_of(evaluated, history=after(40)))
@@ -220,7 +237,9 @@ def test_grpo_has_one_rising_reward_and_counts_prompts() -> None:
     summary = summarize_at(history_of(*(recorded.event for recorded in grpo_events(20))))
     assert summary.progress == "round 20, 240 of 1.2k prompts"
     assert [figure for figure in summary.figures if "reward" in figure.label] == [
-        Fact("held-out reward", "0.750", "at round 20, 0.125 before training", "good"),
+        Fact(
+            "held-out reward", "0.750", "at round 20, 0.125 before training, on 8 samples", "good"
+        ),
         Fact("training reward", "0.480", "at round 19"),
     ]
     _, curve = summary.training

@@ -222,3 +222,19 @@ def test_summary_names_distillation() -> None:
     planner = make_planner(changes={"distillation.enabled": True})
     lines = summarize(planner.plan_budget(), planner).lines
     assert "with distillation on: tier 0 teaches the narrower tiers" in map(str.strip, lines)
+
+
+@pytest.mark.parametrize(
+    ("changes", "samples"),
+    [
+        ({"members.init_min_members": 2}, 8),
+        ({"members.init_min_members": 12}, 64),
+        ({"checkpoint.final_eval_samples": 50}, 50),
+    ],
+)
+def test_slow_machines_take_fewer_samples_for_the_last_loss(
+    changes: dict[str, int], samples: int
+) -> None:
+    """A sample takes 5 s, and the machines have 30 s."""
+    planner = make_planner(changes=changes).limit_final_evaluation()
+    assert planner.config.checkpoint.final_eval_samples == samples

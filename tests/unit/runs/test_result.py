@@ -193,6 +193,17 @@ def test_late_joiner_is_told_that_its_first_loss_is_not_the_runs(
     assert "3.644 (round 4) -> 3.582 (round 8), since this peer joined" in capsys.readouterr().out
 
 
+def test_result_states_the_extended_losses_and_their_samples(
+    trained: TrainedModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    history = RunHistory()
+    for rounds, few, many in ((0, 10.9, 10.8), (8, 5.88, 6.12)):
+        history.on_event(0, Evaluated(rounds, 0, few, rounds, samples=4), ME)
+        history.on_event(0, Evaluated(rounds, 0, many, rounds, samples=48, is_extended=True), ME)
+    conclude(replace(trained, history=history), tmp_path / "events", tmp_path / "out")
+    assert "10.800 (round 0) -> 6.120 (round 8), on 48 samples" in capsys.readouterr().out
+
+
 def test_result_of_a_grpo_run_shows_its_reward_and_prompts(
     trained: TrainedModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -203,7 +214,7 @@ def test_result_of_a_grpo_run_shows_its_reward_and_prompts(
     conclude(result, tmp_path / "events", tmp_path / "out")
     assert capsys.readouterr().out.splitlines()[:2] == [
         "Stopped after 8 rounds and 96 prompts.",
-        "  Held-out reward  0.125 (round 0) -> 0.750 (round 8)",
+        "  Held-out reward  0.125 (round 0) -> 0.750 (round 8), on 8 samples",
     ]
 
 

@@ -207,14 +207,14 @@ def _leap(tallies: Sequence[Tally]) -> float | None:
 
 
 def _heldout(tallies: Sequence[Tally]) -> dict[str, float]:
-    """Return the latest held-out loss of each tier."""
-    newest: dict[int, tuple[int, float]] = {}
+    """Return the latest held-out loss of each tier, on the most samples."""
+    newest: dict[int, tuple[int, int, float]] = {}
     for tally in tallies:
         for event in tally.noted:
             if isinstance(event, Evaluated):
-                candidate = (event.param_round, event.loss)
+                candidate = (event.param_round, event.samples, event.loss)
                 newest[event.tier] = max(newest.get(event.tier, candidate), candidate)
-    return {str(tier): round(newest[tier][1], 4) for tier in sorted(newest)}
+    return {str(tier): round(newest[tier][-1], 4) for tier in sorted(newest)}
 
 
 def _peer(peer: Peer) -> dict[str, Any]:

@@ -25,6 +25,7 @@ from psyche_p2p.config import DistillationConfig, ModelConfig
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE
+from psyche_p2p.observe.summary import name_samples
 from psyche_p2p.training.sampling import continue_tokens
 
 _HASH_DIGITS = 16
@@ -77,9 +78,9 @@ def describe_learning(peers: Sequence[Peer], model: ModelConfig) -> list[str]:
             f"small peers     tier {tier} has {size:.0%} of the weights, "
             f"and trained {share:.0%} of the tokens"
         )
-    curve = largest.history.run_history.heldout.get(largest.tier)
+    curve = largest.history.run_history.stated_heldout.get(largest.tier)
     if curve is not None and curve.first is not None and not curve.first.tokens:
-        lines.append(f"before training held-out loss {curve.first.loss:.4f}")
+        lines.append(f"before training held-out loss {curve.first.loss:.4f}{name_samples(curve)}")
     return lines
 
 

@@ -24,7 +24,7 @@ CLOSE_POINTS = (
 """A rewind point every 8 rounds, in an epoch that only a dispute ends."""
 PLOTS = ("forgery", "long dispute", "judges", "returning keys", "absent holder")
 _ROUNDS = {"forgery": 6, "long dispute": 17, "judges": 4, "returning keys": 12, "absent holder": 14}
-_CHEAP_EVALUATION = "checkpoint.eval_samples=4"
+_CHEAP_EVALUATION = ("checkpoint.eval_samples=4", "checkpoint.final_eval_samples=4")
 _TAMPERED = "model.layers.0.mlp.down_proj.weight"
 _WAYS_TO_LEAVE = ("interrupt", "kill", "sleep", "partition")
 _LONGEST_HALT_S = 180.0
@@ -131,7 +131,7 @@ def _start(world: World, plot: str) -> _Collusion:
         timing = rng.choice(((), SHORT_EPOCHS, ("committee.audit_fraction=0.5",)))
     optimizer = rng.choice((ADAMW, (), ()))
     rounds = _ROUNDS[plot]
-    world.start_run(tiny_run(*timing, *optimizer, lasting(rounds), _CHEAP_EVALUATION))
+    world.start_run(tiny_run(*timing, *optimizer, lasting(rounds), *_CHEAP_EVALUATION))
     return _Collusion(world, list(world.machines), attackers=attackers, rounds=rounds)
 
 

@@ -46,6 +46,7 @@ _CHANGES = (
     *("rounds.global_batch_size=4", "rounds.equal_batches=true", "rounds.max_batch_growth=1"),
     *("optimizer.local_steps=2", "committee.audit_fraction=0.5"),
     *("checkpoint.every_rounds=3", "checkpoint.eval_samples=2"),
+    "checkpoint.final_eval_samples=2",
 )
 _TINY = ("model.num_layers=1", "model.vocab_size=256", "model.intermediate_size=256")
 
