@@ -31,7 +31,7 @@ _ROUNDS = {
     "absent holder": 14,
 }
 PLOTS = tuple(_ROUNDS)
-_CHEAP_EVALUATION = "checkpoint.eval_samples=4"
+_CHEAP_EVALUATION = ("checkpoint.eval_samples=4", "checkpoint.final_eval_samples=4")
 _TAMPERED = "model.layers.0.mlp.down_proj.weight"
 _WAYS_TO_LEAVE = ("interrupt", "kill", "sleep", "partition")
 _LEAVING_SHARE = 0.8
@@ -141,7 +141,7 @@ def _start(world: World, plot: str) -> _Collusion:
         timing = rng.choice(((), SHORT_EPOCHS, ("committee.audit_fraction=0.5",)))
     optimizer = rng.choice((ADAMW, (), ()))
     rounds = _ROUNDS[plot]
-    world.start_run(tiny_run(*timing, *optimizer, lasting(rounds), _CHEAP_EVALUATION))
+    world.start_run(tiny_run(*timing, *optimizer, lasting(rounds), *_CHEAP_EVALUATION))
     return _Collusion(world, list(world.machines), attackers=attackers, rounds=rounds)
 
 
