@@ -44,6 +44,7 @@ _BUILDING_BLOCKS = {*("order", "submit", "ask", "load_key", "find_folder", "find
 """The methods of `Run` that are public only for the command line."""
 _EVENT_FIELDS = {
     "accepted": "The number of accepted updates.",
+    "accused_rounds": "The failed round of each of `accused_peers`.",
     "addresses": "The peer's libp2p multiaddrs.",
     "auditor": "The id of the peer that replayed the work.",
     "auditor_environment": "The auditor's device and library versions.",
@@ -113,6 +114,8 @@ _EVENT_FIELDS = {
     "trainers": "The trainers whose updates were accepted.",
     "trend": "Whether the backlog has recently shrunk, in rounds or in bytes.",
     "unaudited": "The number of trainers whose work has not passed enough audits.",
+    "unconfirmed_rounds": "The number of rounds from which each of those models is unconfirmed.",
+    "unconfirmed_signers": "The peers that signed each model's first unconfirmed root.",
     "updates": "The number of updates in the sum.",
     "what": "Which of these cases applies.",
     "work": "What was replayed: a trainer's update, or a teacher's targets.",

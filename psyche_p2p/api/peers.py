@@ -33,6 +33,7 @@ from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER, PeerOptions
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.observe.dashboard import write_report
 from psyche_p2p.observe.run_history import PeerHistory, RunHistory
+from psyche_p2p.observe.unchecked import describe_unchecked
 from psyche_p2p.runs.creation.rewards import REWARD_FILE, Reward, read_source
 from psyche_p2p.runs.result import export_result, find_newer_result
 
@@ -65,6 +66,10 @@ class Result:
 
     In a GRPO run it is 1 minus the reward.
     """
+    unchecked: dict[str, float] = field(default_factory=dict)
+    """The fraction of the model's samples from each trainer that audits have not cleared, by id."""
+    caveats: tuple[str, ...] = ()
+    """What audits have not cleared, in the sentences of the report and the model card."""
 
 
 def train(
@@ -88,7 +93,7 @@ def train(
         verbose: Show a progress bar and the log on stderr.
 
     Returns:
-        The paths of the model and the report, and the held-out losses.
+        The paths of the model and the report, the held-out losses, and what was not checked.
 
     Raises:
         PsycheError: The peer cannot take part; the message has the cause and the remedy.
@@ -131,7 +136,7 @@ def join(
         verbose: Show a progress bar and the log on stderr.
 
     Returns:
-        The paths of the model and the report, and the held-out losses.
+        The paths of the model and the report, the held-out losses, and what was not checked.
 
     Raises:
         PsycheError: The peer cannot take part; the message has the cause and the remedy.
@@ -301,4 +306,6 @@ def _export(trained: TrainedModel, options: PeerOptions) -> Result:
         rounds=find_newer_result(trained, out) or trained.rounds,
         is_finished=trained.is_finished,
         heldout_losses={point.round: point.loss for point in points},
+        unchecked={str(peer): share for peer, share in trained.history.unchecked_shares.items()},
+        caveats=tuple(caveat.text for caveat in describe_unchecked(trained.history)),
     )

@@ -56,11 +56,6 @@ def describe_failed_audit(audit: Audited) -> str:
     return f"a replay of round {audit.round} gave a relative error of {audit.distance:.2f}"
 
 
-def warn_of_failed_audit(audit: Audited) -> str:
-    """Say what a failed audit means for a result, if no conviction has followed it."""
-    return f"{describe_failed_audit(audit)}, and its updates may still be in the run's weights"
-
-
 def describe_unconfirmed(root: UnconfirmedRoot, name_of: Callable[[PeerId], str]) -> str:
     """Say who has signed weights that are not confirmed. That alone is no sign of an attack."""
     names = show_some(sorted(map(name_of, root.signers)), _MAX_SIGNERS)

@@ -13,7 +13,9 @@ from dataclasses import dataclass
 from typing import get_args
 
 from psyche_p2p.common import events
-from psyche_p2p.common.ids import PeerId
+from psyche_p2p.common.ids import PeerId, RoundIndex
+from psyche_p2p.coordinator.state.roots import find_unconfirmed
+from psyche_p2p.wire.records import UnconfirmedRoot
 
 _REPEATED_ROUNDS = 16
 """The number of recent rounds in which a repeated event is recognized; more than can be open."""
@@ -59,6 +61,8 @@ class RunCounts:
     rollbacks: tuple[Rollback, ...]
     kept_work: dict[PeerId, int]
     """The convicts with suspect updates in the weights, and the round from which those begin."""
+    unconfirmed: UnconfirmedRoot | None
+    """The root from which the full model is unconfirmed; None if all tiers are confirmed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +162,16 @@ class Verification:
             ejected=log.ejected,
             rollbacks=rollbacks,
             kept_work=dict(zip(log.kept_peers, log.kept_rounds, strict=False)),
+            unconfirmed=self.find_unconfirmed(tier=0),
         )
+
+    def find_unconfirmed(self, tier: int, param_round: int | None = None) -> UnconfirmedRoot | None:
+        """Return the root from which a tier's weights are unconfirmed, now or after some rounds."""
+        if (log := self._log) is None:
+            return None
+        rounds = map(RoundIndex, log.unconfirmed_rounds)
+        roots = map(UnconfirmedRoot, log.unconfirmed_places, rounds, log.unconfirmed_signers)
+        return find_unconfirmed(roots, len(log.roots) - 1 - tier, param_round)
 
     def count_peer(self) -> PeerCounts:
         """Return the peer's own counts."""

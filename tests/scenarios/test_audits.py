@@ -175,7 +175,7 @@ def test_a_cheater_is_convicted_by_the_audits_at_the_end_of_a_short_run(world: W
     assert not founder.seen(events.Audited)
     expect_ejection(world, cheater)
     until_rewound(world, founder, second)
-    assert world.until_exit(founder).unaudited == ()
+    assert world.until_exit(founder).history.unchecked_shares == {}
 
 
 @pytest.mark.nightly
@@ -217,7 +217,7 @@ def test_a_trainer_that_no_member_can_audit_finishes_and_is_named(world: World) 
     founder, *_ = start_run(world, (0, 1, 1), lasting(4))
     result = world.until_exit(founder)
     assert result.is_finished
-    assert result.unaudited == result.left_out == (founder.id,)
+    assert list(result.history.unchecked_shares) == [founder.id]
 
 
 def test_an_auditor_passes_an_earlier_round_to_shorten_the_rollback(
@@ -263,7 +263,7 @@ def test_a_trainer_that_cheats_after_its_pass_is_convicted(world: World, leaves:
 def test_last_audits_are_shared_and_leave_nobody_out(world: World, count: int) -> None:
     assert time_last_audits(world, count) <= MOST_CLOSING_ROUNDS
     result = world.until_exit(world.machines[0])
-    assert (result.unaudited, result.left_out) == ((), ())
+    assert result.history.review == events.WorkReviewed("complete")
     assert len(result.other_trainers) == count - 1
     assert 0 < len(result.history.audits) <= 3
 
@@ -302,7 +302,9 @@ def test_an_honest_difference_is_reported_once_without_ban_or_rewind(
     for machine in world.machines:
         result = world.until_exit(machine)
         assert (result.is_finished, result.failure) == (True, None)
-        assert set(result.unaudited) == {founder.id, friend.id}, "a report is no pass"
+        assert set(result.history.unchecked_shares) == {founder.id, friend.id}, (
+            "a report is no pass"
+        )
         (line,) = (line for line in machine.log if "results differ" in line)
         (report,) = machine.seen(events.DifferenceReported)
         assert f"{report.distance:.2f}" in line

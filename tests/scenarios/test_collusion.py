@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -85,9 +86,10 @@ def test_holder_that_cannot_convict_an_uninvited_cheater_stays_and_tells_the_own
     world.until_training(holder)
 
     holder.interrupt()
-    assert f"Failed an audit  {cheater}: a replay of round" in Terminal(world, holder).finish()
+    warning = rf"{cheater} \(.*\) failed an audit"
+    assert re.search(warning, Terminal(world, holder).finish())
     (card,) = holder.options.home.glob("runs/*/model/README.md")
-    assert f"**Warning:** {cheater} failed an audit" in card.read_text()
+    assert re.search(warning, card.read_text().replace("\\", ""))
 
     holder.start()
     founder.start()

@@ -43,7 +43,8 @@ def test_a_result_names_a_light_cheater_and_how_to_continue_without_it(world: Wo
     expect_ejection(world, cheater)
     result = world.until_exit(founder)
     assert (result.is_finished, result.rewinds) == (True, ())
-    assert "machine-1 cheated" in (result.newest / "README.md").read_text().replace("\\", "")
+    card = (result.newest / "README.md").read_text().replace("\\", "")
+    assert "machine-1 (8.3% of the samples) was convicted of cheating" in card
     *_, fact = describe_verified(result.history, result.history.verification.count_run())
     (advised,) = re.findall(r"psyche-peer run continue --round (\d+)", fact.value)
     assert continue_on(world, founder, at_most=int(advised)).resume.round == 0

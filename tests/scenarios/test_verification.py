@@ -34,6 +34,7 @@ from psyche_p2p.observe.summary import Summary, summarize
 from psyche_p2p.wire.commands import CloseRound
 from psyche_p2p.wire.messages import OwnerAction
 from tests.scenarios.test_audits import OFTEN, expect_ejection, list_accusations
+from tests.support.cli.terminal import Terminal
 
 
 def read_report(machine: Machine) -> Summary:
@@ -162,6 +163,19 @@ def test_rollback_also_on_peers_that_were_away_or_came_later(world: World) -> No
     assert len(report.undone_rounds) == rewound.round - rewound.to_round
     assert "machine-3: audits showed" in str(read_report(late).verified)
     assert "coverage" in [fact.label for fact in read_report(away).facts]
+
+
+def test_unconfirmed_weights_say_so_everywhere(world: World) -> None:
+    founder, friend = start_run(world, (0, 0), lasting(6))
+    world.until_round(1)
+    founder.interrupt()
+    world.until_exit(founder)
+    summary = Terminal(world, friend).finish()
+    (card,) = friend.options.home.glob("runs/*/model/README.md")
+    signed = "only machine-1 signed the weights of round"
+    assert summary.count(signed) == 1
+    assert signed in card.read_text()
+    expect_shown(friend, signed)
 
 
 def test_invalid_updates_count_as_rejected_and_a_ban_names_the_owner(world: World) -> None:

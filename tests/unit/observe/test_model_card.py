@@ -8,13 +8,13 @@ from dataclasses import replace
 import pytest
 from huggingface_hub import ModelCard
 
-from psyche_p2p.common.events import Evaluated, Event
+from psyche_p2p.common.events import Evaluated, Event, WorkReviewed
 from psyche_p2p.common.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.member.history import RoundHistory
-from psyche_p2p.observe.model_card import as_merged, describe_model
+from psyche_p2p.observe.model_card import as_merged, describe_model, replace_caveats
 from psyche_p2p.observe.run_history import RunHistory
 from tests.support.coordinator.closing import in_training
 from tests.support.coordinator.world import make_config
@@ -88,6 +88,18 @@ def test_weights_that_the_log_has_not_confirmed_say_so() -> None:
     readme = describe(list_states(2), 3)
     assert "before the run's members had confirmed them" in readme
     assert "trained by |" not in readme
+
+
+def test_later_audits_replace_only_the_lines_about_audits() -> None:
+    states = list_states(3)
+    name = "<!-- end of audits -->"
+    early = WorkReviewed("running", (PeerId("1"),), (name,), (0.5,), ("no pass",), ("",))
+    late = replace(early, coverage="complete", findings=("failed",))
+    seen = RunHistory()
+    seen.on_event(0, late, PeerId(""))
+    updated = replace_caveats(describe(states, 3, seen=[early]), seen)
+    assert updated == describe(states, 3, seen=[late])
+    assert "Not checked" not in updated
 
 
 @pytest.mark.slow

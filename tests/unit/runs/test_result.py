@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import shutil
@@ -19,7 +20,7 @@ import torch
 
 from psyche_p2p.cli.result import conclude
 from psyche_p2p.common.errors import AuditFailed, ExitCode, LossDiverged, StorageError
-from psyche_p2p.common.events import Audited, Evaluated
+from psyche_p2p.common.events import Audited, Evaluated, WorkReviewed
 from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.config import LoRAConfig
 from psyche_p2p.config.load import with_changes
@@ -207,7 +208,7 @@ def test_result_of_a_grpo_run_shows_its_reward_and_prompts(
     ]
 
 
-def test_result_lists_own_audits_and_the_trainers_left_out(
+def test_result_lists_own_audits_and_the_unchecked_work(
     trained: TrainedModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     anna, ben = PeerId("1"), PeerId("2")
@@ -216,21 +217,33 @@ def test_result_lists_own_audits_and_the_trainers_left_out(
     abstained = Audited(anna, 3, "update", None, None, "abstain", 0.0)
     for audit in (abstained, abstained, replace(abstained, verdict="pass")):
         history.on_event(0, audit, ME)
-    result = replace(trained, history=history, other_trainers=(anna, ben), left_out=(anna,))
+    review = WorkReviewed("complete", (anna,), ("anna",), (0.5,), ("no last pass",), ("",))
+    history.on_event(0, review, ME)
+    result = replace(trained, history=history, other_trainers=(anna, ben))
     conclude(result, tmp_path / "events", tmp_path / "out")
     printed = " ".join(capsys.readouterr().out.split())
     audits = "anna: 1 passed, 2 abstained Audited here ben: no audit by this machine"
-    assert f"{audits} Left out anna:" in printed
+    assert f"{audits} Not checked the weights include the work of anna (50.0%" in printed
 
 
-def test_result_names_unaudited_trainers_and_a_failed_audit(
+def test_json_result_has_the_unchecked_work(
+    trained: TrainedModel,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("psyche_p2p.cli.result.is_json", lambda: True)
+    review = WorkReviewed("complete", (ME,), ("anna",), (0.25,), ("failed",), ("ban it",))
+    trained.history.on_event(0, review, ME)
+    conclude(trained, tmp_path / "events", tmp_path / "out")
+    printed = json.loads(capsys.readouterr().out)
+    assert (printed["unchecked"]["peers"], printed["unchecked"]["shares"]) == ([ME], [0.25])
+    assert printed["caveats"][0].startswith("anna (25.0% of the samples) failed an audit")
+
+
+def test_result_from_before_a_failed_audit_says_so(
     trained: TrainedModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    trained.history.names[ME] = "anna"
-    conclude(replace(trained, unaudited=(ME,)), tmp_path / "events", tmp_path / "out")
-    assert "Not audited anna: this work has not passed an audit" in " ".join(
-        capsys.readouterr().out.split()
-    )
     conclude(
         replace(trained, failure=AuditFailed("a cheat")), tmp_path / "events", tmp_path / "out"
     )
