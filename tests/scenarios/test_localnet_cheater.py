@@ -17,7 +17,9 @@ from psyche_p2p.common.errors import Rejected
 DEFAULT = Plan((0, 1, 1), witnesses=1)
 SETUPS = {
     "default": (DEFAULT, ()),
-    "fewest": (Plan((0, 1)), ()),
+    "fewest": (Plan((0,)), ()),
+    "only-the-owner-judges": (Plan((0, 2, 2), witnesses=1), ()),
+    "the-owner-is-no-judge": (Plan((2, 0, 1)), ()),
     "authority": (replace(DEFAULT, has_authority=True), ()),
     "distill": (DEFAULT, ("distillation.enabled=true",)),
     "adamw": (DEFAULT, ADAMW),

@@ -174,7 +174,7 @@ def localnet(
     Without --config, a model of 0.26M parameters learns English from the State of the Union
     addresses, in under a minute on two idle cores.
 
-    Each peer is a separate process with its own state directory. The first gets the run file; the
+    Each peer is a separate process with its own state directory. The first is the owner's; the
     others find the run by the first peer's address and the run's name. All peers stop when this
     command exits. After a failure, all state directories and logs are kept, and their path is
     printed. After a success, the trained model is kept until the next localnet replaces it.
@@ -182,7 +182,8 @@ def localnet(
     \b
     Exit codes:
       0    all tokens (or --exit-after-s) done, identical weights on all honest peers,
-           no errors, and any --cheater audited, ejected and rolled back
+           no errors, and any --cheater audited, ejected and rolled back; without faults,
+           also confirmed weights and no recount
       2    invalid options
       3    invalid configuration
       5    disk error

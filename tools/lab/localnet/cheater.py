@@ -58,15 +58,21 @@ def _list_obstacles(plan: Plan, config: RunConfig) -> Iterator[tuple[str, str]]:
     if plan.cheater is Attack.OTHER_TEXT and not rules.has_local_steps:
         # Their distance is about 0.4, for which an invited trainer is only reported.
         yield "an untrained model's gradients differ little between texts", "use --cheater negated"
-    # A local network has no owner whose peer could convict alone, and all of its peers vote.
+    fractions = plan.helper_fractions or (0.0,) * len(plan.tiers)
+    can_judge = [
+        tier <= CHEATER_TIER and not 0 < fraction < 0.5**CHEATER_TIER
+        for tier, fraction in zip(plan.tiers, fractions, strict=True)
+    ]
+    judges = sum(can_judge)
+    # All peers vote, and all judges are honest. With the owner's peer among them, the judges always
+    # convict. Without it, they must vouch by their number (`coordinator.audits.is_convicting`).
     needed = max(2, max_faulty(plan.peers) + 1)
-    judges = sum(tier <= CHEATER_TIER for tier in plan.tiers)
-    judges -= sum(0 < fraction < 0.5**CHEATER_TIER for fraction in plan.helper_fractions)
-    if judges < needed:
+    if not can_judge[0] and judges < needed:
         yield (
             (
-                f"convicting a cheater among {plan.peers} peers requires {needed} honest "
-                f"trainers of tier 0 or {CHEATER_TIER}, but --tiers has {judges}"
+                f"convicting a cheater among {plan.peers} peers requires the first trainer, or "
+                f"else {needed} honest trainers, to have tier 0 or {CHEATER_TIER}, but --tiers has "
+                f"{judges}"
             ),
             "use --tiers 0,1,1 --witnesses 1",
         )

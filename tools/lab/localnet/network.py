@@ -11,7 +11,7 @@ from typing import Protocol
 from lab.attacks.catalogue import BYZANTINE_PEER, set_attack
 from lab.localnet.cheater import describe_conviction
 from lab.localnet.display import Display, laggards
-from lab.localnet.outcome import Outcome, evaluate_run
+from lab.localnet.outcome import Outcome, check_confirmation, evaluate_run
 from lab.localnet.peer import Peer, Tally, end_all
 from lab.localnet.plan import (
     CHEATER_TIER,
@@ -25,6 +25,7 @@ from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.crypto.identity import save_key
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.node.founding import found_run
@@ -84,13 +85,13 @@ class LocalNetwork:
     def assemble(self) -> list[Peer]:
         """Create every peer's home directory and key, and found the run; no peer is started."""
         self.peers = [self._make_peer(number) for number in range(self.plan.peers)]
-        self.config = found_run(
-            self.config,
-            None,
-            Home(self.peers[0].home),
-            random.SystemRandom(),
-            SystemClock().time_ms(),
-        )
+        home = Home(self.peers[0].home)
+        entropy = random.SystemRandom()
+        # As in users' runs, the first peer is the owner's. Founding adds no owner by itself, since
+        # the allowlist has all peers. Nobody could then vouch for a tier that one peer holds.
+        owner = self.config.run.owner or home.owner_key(entropy).peer_id
+        owned = with_changes(self.config, {"run.owner": owner})
+        self.config = found_run(owned, None, home, entropy, SystemClock().time_ms())
         write_run_file(self.config, self.folder / RUN_FILE)
         return self.peers
 
@@ -198,6 +199,8 @@ class Supervisor:
             self._problems += end_all(peers)
             for peer in peers:
                 peer.close()
+        if not self._problems and not is_interrupted:
+            self._problems += check_confirmation(self._plan, peers)
         seconds = time.monotonic() - self._began_s
         return evaluate_run(peers, self._problems, tokens_wanted, seconds, is_interrupted)
 

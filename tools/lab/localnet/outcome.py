@@ -12,6 +12,7 @@ from typing import Any
 
 from lab.localnet.cheater import check_conviction, is_expected_error
 from lab.localnet.peer import Peer, Tally
+from lab.localnet.plan import Plan
 from psyche_p2p.common.events import (
     Audited,
     Diverged,
@@ -23,6 +24,7 @@ from psyche_p2p.common.events import (
     Resynced,
 )
 from psyche_p2p.common.ids import short_id
+from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.observe.verification import RunCounts
 
 MAX_LEAP = 1.0
@@ -116,6 +118,22 @@ def _final_checks(peers: Sequence[Peer], cheater: Peer | None) -> Iterator[str]:
         lines = [line for line in peer.error_lines() if not is_expected_error(line, cheater)]
         if lines:
             yield f"peer {peer.number} logged {len(lines)} errors, first: {lines[0]}"
+
+
+def check_confirmation(plan: Plan, peers: Sequence[Peer]) -> Iterator[str]:
+    """Yield a problem if a network without faults has ended unconfirmed, or needed a recount."""
+    # At a time limit the peers leave one by one, so the last may be too few to vouch.
+    if plan.cheater or plan.kill_every_s is not None or plan.exit_after_s is not None:
+        return
+    widest = min(plan.tiers)
+    is_held_by_owner = plan.tiers[0] == widest
+    if not is_held_by_owner and plan.tiers.count(widest) <= max(1, max_faulty(plan.peers)):
+        return  # the holders of the largest model cannot vouch for it
+    run = _count_verified([peer.tally for peer in peers])
+    if run is not None and run.unconfirmed is not None:
+        yield f"the weights are not confirmed from round {run.unconfirmed.param_round} on"
+    if recounters := [peer.name for peer in peers if peer.has_logged("recomputing the weights")]:
+        yield f"the run needed a recount: {', '.join(recounters)} recomputed the weights"
 
 
 def find_differences(tallies: Sequence[Tally]) -> list[str]:

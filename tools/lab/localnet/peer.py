@@ -234,6 +234,9 @@ class Peer:
         lines = find_error_lines(self.log_path)
         return lines[:-1] if self.is_stranded and self.exit_code == ExitCode.NETWORK else lines
 
+    def has_logged(self, text: str) -> bool:
+        return any(text in line for line in _read_lines(self.log_path))
+
     def last_log_line(self) -> str:
         """Return the last non-empty line of its log."""
         kept = deque((line for line in _read_lines(self.log_path) if line), maxlen=1)

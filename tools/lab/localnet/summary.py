@@ -114,7 +114,10 @@ def describe_verification(outcome: Outcome, network: LocalNetwork) -> Iterator[s
     if outcome.param_root:
         same = "the same" if outcome.roots_equal else "NOT the same"
         whom = "every peer" if network.cheater is None else "every honest peer"
-        yield f"parameters      {same} on {whom}, root {outcome.param_root[:_HASH_DIGITS]}"
+        line = f"parameters      {same} on {whom}, root {outcome.param_root[:_HASH_DIGITS]}"
+        if run is not None:
+            line += ", confirmed" if run.unconfirmed is None else ", not confirmed"
+        yield line
     for problem in outcome.problems:
         yield f"FAILED          {problem}"
 

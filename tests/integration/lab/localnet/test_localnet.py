@@ -363,8 +363,8 @@ def test_mistakes_are_one_line_and_start_nothing(
 @pytest.mark.parametrize(
     ("arguments", "cause"),
     [
-        ("--cheater negated --tiers 0,2", "requires 2 honest trainers"),
-        ("--cheater negated --witnesses 6", "requires 4 honest trainers"),
+        ("--cheater negated --tiers 2,0", "or else 2 honest trainers"),
+        ("--cheater negated --tiers 2,0,1 --witnesses 6", "or else 4 honest trainers"),
         ("--cheater negated --tiers 0,0 --set model.max_tier=0", "no tier 1"),
         ("--cheater negated --config nano-mixture", "mixture of experts"),
         ("--cheater negated --set committee.audit_fraction=0", "no audits"),

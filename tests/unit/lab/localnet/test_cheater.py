@@ -8,13 +8,15 @@ from pathlib import Path
 import pytest
 from lab.attacks.catalogue import Attack, read_attack
 from lab.localnet.network import LocalNetwork
-from lab.localnet.outcome import Outcome, evaluate_run
+from lab.localnet.outcome import Outcome, check_confirmation, evaluate_run
 from lab.localnet.peer import Peer
 from lab.localnet.plan import Plan, identity_of, make_run_config
 from lab.localnet.summary import describe_verification
 
 from psyche_p2p.common import events
 from psyche_p2p.config import load_run_config
+from psyche_p2p.node.founding import is_announced, locate_owner_key
+from psyche_p2p.node.storage.home import Home
 
 FOUNDER, SECOND, CHEATER = (identity_of(0, number).peer_id for number in range(3))
 AUDIT = events.Audited(CHEATER, 1, "update", 2.0, 0.2, "fail", 1.0)
@@ -69,6 +71,29 @@ def test_cheater_is_an_invited_trainer_that_the_first_round_awaits(network: Loca
     assert (members.init_min_members, members.open) == (3, False)
 
 
+def test_first_peer_is_the_owners(network: LocalNetwork) -> None:
+    assert locate_owner_key(network.config, Home(network.peers[0].home), None) is not None
+    assert is_announced(network.config)
+
+
+def test_network_without_faults_must_end_confirmed_without_a_recount(network: LocalNetwork) -> None:
+    plan = Plan((0, 1))
+    founder = network.peers[0]
+    tell(founder, LOG)
+    assert list(check_confirmation(plan, network.honest)) == []
+    signed = replace(
+        LOG, unconfirmed_places=(0,), unconfirmed_rounds=(2,), unconfirmed_signers=((SECOND,),)
+    )
+    tell(founder, signed)
+    founder.log_path.write_text("12:00:00 recomputing the weights tier=0")
+    assert list(check_confirmation(plan, network.honest)) == [
+        "the weights are not confirmed from round 2 on",
+        "the run needed a recount: peer 0 recomputed the weights",
+    ]
+    for excused in (replace(plan, kill_every_s=5), Plan((1, 0))):
+        assert list(check_confirmation(excused, network.honest)) == []
+
+
 def test_summary_shows_the_conviction_and_what_was_verified(network: LocalNetwork) -> None:
     outcome = play(network, AUDIT, events.MemberChanged(CHEATER, "ejected", "a reason"), LOG)
     assert outcome.ok
@@ -80,7 +105,7 @@ def test_summary_shows_the_conviction_and_what_was_verified(network: LocalNetwor
         "schema hash     5c5c5c5c5c5c5c5c",
         "attested        8 updates in 3 rounds, each by a quorum",
         "audits          0 passed, 2 failed, 0 abstained, summed over the peers",
-        "parameters      the same on every honest peer, root bb",
+        "parameters      the same on every honest peer, root bb, confirmed",
     ]
 
 
