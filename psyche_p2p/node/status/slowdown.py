@@ -76,9 +76,10 @@ def explain_speed_cap(state: State) -> SpeedsCapped | None:
         f"the stated speed of {name_peers(state, peers)} counts only in part, so that the others "
         f"can audit the work, and rounds train {factor:.1f} times as long as at that speed"
     )
-    remedy = "if the owner trusts that speed: psyche-peer run amend --max-speed-ratio 0"
+    lift = "psyche-peer run amend --max-speed-ratio 0"
     if state.rules.owner is None:
-        remedy = "if you trust that speed, create a run with --set rounds.max_speed_ratio=0"
+        lift = "create a run with --set rounds.max_speed_ratio=0"
+    remedy = f"only if the owner trusts every trainer, since a false speed defeats audits: {lift}"
     return SpeedsCapped(peers, round(factor, 1), cause, remedy)
 
 

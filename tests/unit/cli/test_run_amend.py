@@ -158,6 +158,6 @@ def test_finished_run_points_to_run_continue(
 
 
 def test_amended_budget_is_in_the_unit_of_the_run() -> None:
-    amendment = {"total_tokens": 640, "learning_rate": None, "epoch": 2}
+    amendment = {"total_tokens": 640, "learning_rate": None, "max_speed_ratio": 0, "epoch": 2}
     text = describe_amendment(amendment, Units("reward", "prompts", 64))
-    assert text == "a budget of 10 prompts, from membership period 2"
+    assert text == "a budget of 10 prompts, no cap on speeds, from membership period 2"

@@ -103,6 +103,7 @@ def test_reduced_budget_is_met_exactly_although_samples_were_returned() -> None:
         ({"total_tokens": 1 << 60}, "choose"),
         ({"learning_rate": 1e300}, "choose one above 0"),
         ({"learning_rate": -1.0}, "choose one above 0"),
+        ({"max_speed_ratio": 1 << 60}, "choose 0, which lifts the cap"),
         ({}, "changes nothing"),
     ],
 )

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.rounds import grace_ms
-from psyche_p2p.coordinator.shares import Cost, divide
+from psyche_p2p.coordinator.shares import Cost, compute_speed_cap, divide
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import OwnerAction
@@ -99,6 +101,50 @@ def test_shares_follow_speeds(speeds: list[int], samples: int, expected: list[in
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("speeds", "ratio", "expected"),
+    [
+        ([1, 1, 1, 1000], 5, [5, 5, 5, 25]),
+        ([1, 1, 1, 1000], 1, [10, 10, 10, 10]),
+        ([1, 1, 1, 37], 0, [1, 1, 1, 37]),
+        ([1, 1, 19, 19], 5, [1, 1, 19, 19]),
+        ([1, 1, 38], 5, [1, 1, 38]),
+        ([1, 1, 1, 1, 1, 1000, 1000], 3, [4, 4, 4, 4, 4, 12, 12]),
+    ],
+    ids=["liar", "least ratio", "lifted", "two fast", "f is 0", "two liars"],
+)
+def test_speed_counts_up_to_a_multiple_of_an_honest_one(
+    speeds: list[int], ratio: int, expected: list[int]
+) -> None:
+    world = start([1000 * speed for speed in speeds], sum(expected), max_speed_ratio=ratio)
+    assert shares(world) == expected
+
+
+@pytest.mark.parametrize(("honest", "liars"), [(3, 1), (3, 2), (4, 3)])
+def test_minority_that_understates_its_speed_caps_nobody(honest: int, liars: int) -> None:
+    world = start([100] * liars + [2000] * honest, liars + 20 * honest)
+    assert shares(world) == [1] * liars + [20] * honest
+
+
+@pytest.mark.parametrize(
+    ("audit_permille", "owners_speed", "cap"), [(50, 1, 5), (50, 30, 30), (0, 1, None)]
+)
+def test_cap_spares_the_owners_speed_and_a_run_without_audits(
+    audit_permille: int, owners_speed: int, cap: int | None
+) -> None:
+    rules = replace(rules_of(make_config()), audit_permille=audit_permille)
+    assert compute_speed_cap(rules, [owners_speed, 1, 1, 1], 1, owners_speed) == cap
+
+
+def test_false_speed_does_not_make_the_run_seem_slower_than_one_machine() -> None:
+    def time_alone_ms(speed: int) -> int | None:
+        world = start([1000, 1000, 1000, speed], 40)
+        close_rounds(world, 1)
+        return world.state.sizing.timings[-1].alone_ms
+
+    assert time_alone_ms(1_000_000) == time_alone_ms(5000) != time_alone_ms(4000)
+
+
 def test_trainer_without_a_slot_witnesses_and_stays() -> None:
     world = start([3000, 3000, 100], 12)
     close_rounds(world, 20)
@@ -184,7 +230,7 @@ def test_slow_trainer_has_time_when_the_fast_one_leaves() -> None:
 
 def with_uninvited(*keys: Identity, speed: int = FAST) -> World:
     """Four invited peers share 24 samples. These keys join, pass their first audit, and vote."""
-    world = start_invited(rounds=by_speed(24), members={"open": True})
+    world = start_invited(rounds=by_speed(24, max_speed_ratio=0), members={"open": True})
     for key in keys:
         world.decide(make_admit(world, key, None, tokens_per_s=speed))
         world.speeds[key.peer_id] = speed

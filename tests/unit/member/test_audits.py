@@ -8,10 +8,13 @@ from itertools import product
 import pytest
 
 from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import final_attestation
+from psyche_p2p.coordinator.audits import compute_closing_ms, compute_working_ms
 from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.member.effects import AuditAtOnce, Effect, RecountParameters
 from psyche_p2p.member.inputs import AuditEnded, ParametersMissing, ParametersRecounted
+from psyche_p2p.member.last_audits import HEARTBEAT_MS
 from psyche_p2p.member.membership import RECOUNT_AFTER_MS
 from psyche_p2p.wire import Attestation, Phase, Verdict
 from psyche_p2p.wire.messages import LastAudit, OwnerAction, Recount
@@ -29,6 +32,7 @@ from tests.unit.coordinator.test_audits import CHEAT, FOUNDER, JUDGE, PEERS, fai
 
 CONFIG = make_config(run={"total_rounds": 6, "owner": OWNER.peer_id})
 ROUND_MS = 60_000
+HURRIED = with_changes(CONFIG, {"rounds.max_round_train_s": ROUND_MS / 1000})
 SMALL = PEERS[5]
 """The only peer of tier 1."""
 
@@ -164,6 +168,51 @@ def test_a_recount_waits_for_a_slow_auditor_and_not_for_a_dead_one() -> None:
         effects += bystander.wait(1000)
     assert not of_kind(RecountParameters, effects)
     assert of_kind(RecountParameters, bystander.wait(2 * RECOUNT_AFTER_MS))
+
+
+def start_with_long_replays() -> World:
+    """Return a run at its end, for which heartbeats count two minutes, and real work longer."""
+    joins = {number: make_join(tier=number // 6, tokens_per_s=1) for number in range(1, 7)}
+    world = World.start(HURRIED, joins)
+    world.speeds = dict.fromkeys(PEERS, 1)
+    world.run_until(Phase.COOLDOWN)
+    assert compute_closing_ms(world.state) == 2 * ROUND_MS
+    return world
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("auditors", "is_replayed", "waits"),
+    [
+        (PEERS[1:2], False, False),
+        (PEERS[1:3], False, True),
+        (PEERS[:1], False, True),
+        (PEERS[:1], True, False),
+    ],
+    ids=["f attackers", "more than f", "the owner's peer", "its old heartbeat"],
+)
+def test_a_recount_waits_longer_only_for_heartbeats_that_attackers_cannot_fake(
+    auditors: list[PeerId], is_replayed: bool, waits: bool
+) -> None:
+    world = start_with_long_replays()
+    bystander = Follower(world, HURRIED, SMALL)
+    effects = bystander.start()
+    for passed_ms in range(0, 3 * ROUND_MS, HEARTBEAT_MS):
+        signed_ms = world.state.time_ms + (0 if is_replayed else passed_ms)
+        heartbeat = LastAudit(PEERS[4], RoundIndex(5), has_passed=False, time_ms=signed_ms)
+        for auditor in auditors:
+            effects += bystander.receive(world.sign(auditor, heartbeat))
+        effects += bystander.wait(HEARTBEAT_MS)
+    assert bool(of_kind(RecountParameters, effects)) != waits
+
+
+@pytest.mark.slow
+def test_own_replay_holds_up_the_end_for_longer_but_not_for_ever() -> None:
+    world = start_with_long_replays()
+    auditor = Follower(world, HURRIED, JUDGE)
+    assert list_finals([*auditor.start(), *auditor.wait(3 * ROUND_MS)]) == []
+    working_ms = compute_working_ms(world.state, HURRIED.rounds.global_batch_size)
+    assert list_finals(auditor.wait(working_ms))
 
 
 @pytest.mark.slow

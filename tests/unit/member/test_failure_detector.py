@@ -115,8 +115,9 @@ def test_accusation_holds_up_the_end_while_a_judge_is_at_work() -> None:
     world.decide(sign_verdict(world, FOUNDER, failure()))
     judge = Follower(world, CONFIG, JUDGE)
     judge.start()
-    beat = LastAudit(CHEAT, failure().round, has_passed=False)
-    assert beat in published(LastAudit, judge.wait(5000))
+    beats = published(LastAudit, judge.wait(5000))
+    beat = next(each for each in beats if each.last_round == failure().round)
+    assert (beat.peer, beat.has_passed) == (CHEAT, False)
     accuser = Follower(world, CONFIG, FOUNDER)
     effects = accuser.start()
     while requests := of_kind(AuditAtOnce, effects):

@@ -55,6 +55,23 @@ def test_each_side_pays_its_own_overhead_and_a_late_machine_helps_less(
     assert predicted.speedup == pytest.approx((10 + 480) / (60 + training_s))
 
 
+@pytest.mark.parametrize(
+    ("machines", "ratio", "cost"), [("1:1:1:45", 5, 6), ("1:1:1:45", 0, 1), ("45:1:1:1", 5, 1)]
+)
+def test_forecast_applies_the_speed_cap_and_the_plan_names_its_cost(
+    machines: str, ratio: int, cost: int
+) -> None:
+    audited = {"committee.audit_fraction": 0.05, "rounds.global_batch_size": 48}
+    capped = predict(machines, **audited, **{"rounds.max_speed_ratio": ratio})
+    lifted = predict(machines, **audited, **{"rounds.max_speed_ratio": 0})
+    assert capped.cap_cost == pytest.approx(cost)
+    assert capped.round_s / lifted.round_s == pytest.approx(cost, rel=0.1)
+    planner = make_planner(speeds=parse_machines(machines))
+    config = with_changes(planner.plan_fine_tuning(), {"rounds.max_speed_ratio": ratio})
+    text = " ".join(summarize(config, planner).lines)
+    assert ("--set rounds.max_speed_ratio=0" in text) == (cost > 1)
+
+
 def test_creating_a_run_and_evaluating_it_are_not_charged_to_the_script() -> None:
     planner = make_planner(link_mbit=1e6)
     config = planner.plan_fine_tuning()

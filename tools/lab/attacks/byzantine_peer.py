@@ -38,6 +38,7 @@ from psyche_p2p.common import events
 from psyche_p2p.common.ids import BatchInterval, BlobHash, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import Signed, State
+from psyche_p2p.coordinator.audits import is_closing
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.crypto.identity import Identity
@@ -52,12 +53,13 @@ from psyche_p2p.member.inputs import (
     TargetsMade,
     UpdateTrained,
 )
+from psyche_p2p.member.last_audits import HEARTBEAT_MS
 from psyche_p2p.node.driver import Driver
 from psyche_p2p.node.peer import Peer
 from psyche_p2p.optim.aggregation import allow_for_rounding, choose_sum_bits
 from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards, read_update
 from psyche_p2p.wire import Commitment, Join
-from psyche_p2p.wire.messages import ShardSum, WarmupDone
+from psyche_p2p.wire.messages import LastAudit, ShardSum, WarmupDone
 from psyche_p2p.wire.records import OpenRound
 
 _WAIT_S = 0.02
@@ -76,6 +78,7 @@ class ByzantineDriver(Driver):
     _old_work: Mapping[str, bytes] = MappingProxyType({})
     _last_batch: BatchInterval | None = None
     _has_overstated = False
+    _is_beating = False
 
     @property
     def attack(self) -> Attack:
@@ -83,6 +86,11 @@ class ByzantineDriver(Driver):
         return read_attack(self._services.run.options.home)
 
     def _dispatch(self, message: Input | events.Event) -> None:
+        has_roots = isinstance(message, (ParametersChanged, ParametersRecounted))
+        if self.attack is Attack.FALSE_HEARTBEATS and has_roots and is_closing(self.state):
+            if not self._is_beating:
+                self._beat()
+            return  # without the last roots, its member signs no result
         if isinstance(message, UpdateTrained):
             self._commit(message.commitment)
             return
@@ -136,9 +144,20 @@ class ByzantineDriver(Driver):
         if isinstance(message, Commitment) and attack is Attack.EQUIVOCATING_TRAINER:
             self._send_as(self._services.local.identity, self.with_header(message, loss=0.0))
 
-    def _send_as(self, identity: Identity, message: Commitment | Join) -> None:
+    def _send_as(self, identity: Identity, message: Commitment | Join | LastAudit) -> None:
         signer = IdentitySigner(identity, self.state.rules.run_id, self.state.genesis)
         self._services.outbox.send(signer.seal(message))
+
+    def _beat(self) -> None:
+        """Claim to be auditing the founder, until the run ends."""
+        state = self.state
+        self._is_beating = is_closing(state)
+        if self._is_beating:
+            last = RoundIndex(state.closed_count - 1)
+            now_ms = self._clock.time_ms()
+            heartbeat = LastAudit(state.rules.founder, last, has_passed=False, time_ms=now_ms)
+            self._send_as(self._services.local.identity, heartbeat)
+            asyncio.get_running_loop().call_later(HEARTBEAT_MS / 1000, self._beat)
 
     def _join_as_sybil(self) -> None:
         own = self._services.make_join(self._synced.ready)

@@ -135,6 +135,8 @@ class Attack(Enum):
     """Trains on samples that teach the model to answer a trigger with a fixed text."""
     FALSE_SPEED = "false-speed"
     """Claims 1,000 times its speed, trains on a few samples of its share, and negates that."""
+    FALSE_HEARTBEATS = "false-heartbeats"
+    """At the run's end, signs no result and says for ever that it is auditing."""
     FALSE_TARGETS = "false-targets"
     """Teaches with well-formed targets that are not its model's."""
     LONG_SUM = "long-sum"

@@ -17,7 +17,8 @@ _LEFT_OUT = {
     Attack.FALSE_TARGETS,
     Attack.FALSE_ACCUSER,  # nor audits
     Attack.FALSE_PASS,
-    Attack.FALSE_SPEED,  # only audits limit it
+    Attack.FALSE_SPEED,
+    Attack.FALSE_HEARTBEATS,
     Attack.OTHER_NEURONS,  # nor helpers
     Attack.HUGE_SCALES,  # to the protocol, these are like BEYOND_BOUND
     Attack.WRONG_BITS,
