@@ -137,7 +137,6 @@ def test_honest_speeds_lose_next_to_nothing(world: World, speeds: str) -> None:
     order(world, OwnerAction.AMEND, amendment=Amendment(max_speed_ratio=0))
     world.until(lambda: founder.seen(events.PhaseEntered, phase="TRAIN", epoch=1))
     lifted_s = measure_round_s(world)
-    print("\nRES", speeds, capped_s, lifted_s)
     assert capped_s <= 1.05 * lifted_s
     assert not any(machine.seen(events.SpeedsCapped) for machine in world.machines)
 
