@@ -44,7 +44,7 @@ def start_at_speeds(
 
 
 def start_lying(world: World, liar: Machine, first_round: int) -> None:
-    """Claim a false speed and forge every update, from this round on."""
+    """Claim a false speed in this round, and forge every later update."""
     world.until(lambda: liar.seen(events.Trained, round=first_round - 1))
     liar.attack(Attack.FALSE_SPEED)
 
@@ -79,7 +79,7 @@ def measure_ending_s(world: World, founder: Machine) -> float:
 
 
 @pytest.mark.ci_cases("late")
-@pytest.mark.parametrize("first_round", [2, 5], ids=["early", "late"])
+@pytest.mark.parametrize("first_round", [1, 4], ids=["early", "late"])
 def test_liar_among_seven_equal_trainers_is_ejected_and_undone(
     world: World, first_round: int
 ) -> None:
@@ -89,8 +89,8 @@ def test_liar_among_seven_equal_trainers_is_ejected_and_undone(
     assert founder.seen(events.MemberChanged, peer=liar.id, what="ejected")
     (rewound,) = founder.seen(events.Rewound)
     assert rewound.to_round <= first_round < rewound.round
-    listed = founder.seen(events.MembersListed)
-    assert max(size for members in listed for size in members.samples) < 0.6 * _BATCH
+    (trained,) = founder.seen(events.Trained, round=first_round + 2)
+    assert trained.batch_end - trained.batch_start in (2, 3), "the liar counts as five of eleven"
 
 
 @pytest.mark.ci_cases("three")

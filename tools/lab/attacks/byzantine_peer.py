@@ -77,7 +77,7 @@ class ByzantineDriver(Driver):
 
     _old_work: Mapping[str, bytes] = MappingProxyType({})
     _last_batch: BatchInterval | None = None
-    _has_overstated = False
+    _overstated_in: RoundIndex | None = None
     _is_beating = False
 
     @property
@@ -128,7 +128,7 @@ class ByzantineDriver(Driver):
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Train):
-            self._overstate_speed()
+            self._overstate_speed(effect.opened.round)
             effect = replace(effect, slot=replace(effect.slot, batch=self._choose_batch(effect)))
         message, attack = effect.envelope.message if isinstance(effect, Send) else None, self.attack
         if (
@@ -164,16 +164,21 @@ class ByzantineDriver(Driver):
         join = replace(own, nonce=self._clock.time_ms(), ticket=None)
         self._send_as(Identity.generate(self._services.local.host.entropy), join)
 
-    def _overstate_speed(self) -> None:
+    def _overstate_speed(self, index: RoundIndex) -> None:
         """Join again with a false speed, which the log adopts at once, as the attack begins."""
         me = self.state.find_member(self._me)
-        is_attacking = self.attack is Attack.FALSE_SPEED
-        if me is not None and is_attacking and not self._has_overstated:
+        if self.attack is not Attack.FALSE_SPEED:
+            self._overstated_in = None
+        elif me is not None and self._overstated_in is None:
+            self._overstated_in = index
             stated = me.join.capabilities
             false = replace(stated, tokens_per_s=_OVERSTATEMENT * stated.tokens_per_s)
             join = replace(me.join, capabilities=false, nonce=self._clock.time_ms())
             self._send_as(self._services.local.identity, join)
-        self._has_overstated = is_attacking
+
+    def _is_share_inflated(self, index: RoundIndex) -> bool:
+        """Return True after the claim's own round, whose small share would be easy to audit."""
+        return self._overstated_in is not None and index > self._overstated_in
 
     def _choose_batch(self, train: Train) -> BatchInterval:
         """Return the batch to train on instead of the assigned one."""
@@ -188,7 +193,7 @@ class ByzantineDriver(Driver):
                 return last
             case Attack.HALF_BATCH:
                 return BatchInterval(own.start, own.start + (own.size + 1) // 2)
-            case Attack.FALSE_SPEED:  # it could not train its share in time
+            case Attack.FALSE_SPEED if self._is_share_inflated(train.opened.round):
                 return BatchInterval(own.start, own.start + min(own.size, train.opened.local_steps))
             case _:
                 return own
@@ -352,9 +357,10 @@ class ByzantineDriver(Driver):
         return replace(honest, tokens_per_s=1 << 60)
 
     def with_false_speed(self, honest: Commitment) -> Commitment:
-        """Negate the update, and keep up the false speed."""
-        negated = self.with_stripes(honest, forgery.negate)
-        return replace(negated, tokens_per_s=_OVERSTATEMENT * honest.tokens_per_s)
+        """Keep up the false speed, and negate the update once that has inflated its share."""
+        is_forged = self._is_share_inflated(honest.round)
+        made = self.with_stripes(honest, forgery.negate) if is_forged else honest
+        return replace(made, tokens_per_s=_OVERSTATEMENT * honest.tokens_per_s)
 
     def with_too_much_probability(self, honest: Commitment) -> Commitment:
         """Commit to teacher targets whose probabilities sum to more than 1."""

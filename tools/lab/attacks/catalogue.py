@@ -134,7 +134,7 @@ class Attack(Enum):
     BACKDOOR = "backdoor"
     """Trains on samples that teach the model to answer a trigger with a fixed text."""
     FALSE_SPEED = "false-speed"
-    """Claims 1,000 times its speed, trains on a few samples of its share, and negates that."""
+    """Claims 1,000 times its speed, and from the next round on negates an update of few samples."""
     FALSE_HEARTBEATS = "false-heartbeats"
     """At the run's end, signs no result and says for ever that it is auditing."""
     FALSE_TARGETS = "false-targets"
