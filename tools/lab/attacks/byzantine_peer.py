@@ -38,6 +38,7 @@ from psyche_p2p.common import events
 from psyche_p2p.common.ids import BatchInterval, BlobHash, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import Signed, State
+from psyche_p2p.coordinator.audits import is_closing
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.crypto.identity import Identity
@@ -52,12 +53,13 @@ from psyche_p2p.member.inputs import (
     TargetsMade,
     UpdateTrained,
 )
+from psyche_p2p.member.last_audits import HEARTBEAT_MS
 from psyche_p2p.node.driver import Driver
 from psyche_p2p.node.peer import Peer
 from psyche_p2p.optim.aggregation import allow_for_rounding, choose_sum_bits
 from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards, read_update
 from psyche_p2p.wire import Commitment, Join
-from psyche_p2p.wire.messages import ShardSum, WarmupDone
+from psyche_p2p.wire.messages import LastAudit, ShardSum, WarmupDone
 from psyche_p2p.wire.records import OpenRound
 
 _WAIT_S = 0.02
@@ -75,7 +77,8 @@ class ByzantineDriver(Driver):
 
     _old_work: Mapping[str, bytes] = MappingProxyType({})
     _last_batch: BatchInterval | None = None
-    _has_overstated = False
+    _overstated_in: RoundIndex | None = None
+    _is_beating = False
 
     @property
     def attack(self) -> Attack:
@@ -83,6 +86,11 @@ class ByzantineDriver(Driver):
         return read_attack(self._services.run.options.home)
 
     def _dispatch(self, message: Input | events.Event) -> None:
+        has_roots = isinstance(message, (ParametersChanged, ParametersRecounted))
+        if self.attack is Attack.FALSE_HEARTBEATS and has_roots and is_closing(self.state):
+            if not self._is_beating:
+                self._beat()
+            return  # without the last roots, its member signs no result
         if isinstance(message, UpdateTrained):
             self._commit(message.commitment)
             return
@@ -120,7 +128,7 @@ class ByzantineDriver(Driver):
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Train):
-            self._overstate_speed()
+            self._overstate_speed(effect.opened.round)
             effect = replace(effect, slot=replace(effect.slot, batch=self._choose_batch(effect)))
         message, attack = effect.envelope.message if isinstance(effect, Send) else None, self.attack
         if (
@@ -136,25 +144,41 @@ class ByzantineDriver(Driver):
         if isinstance(message, Commitment) and attack is Attack.EQUIVOCATING_TRAINER:
             self._send_as(self._services.local.identity, self.with_header(message, loss=0.0))
 
-    def _send_as(self, identity: Identity, message: Commitment | Join) -> None:
+    def _send_as(self, identity: Identity, message: Commitment | Join | LastAudit) -> None:
         signer = IdentitySigner(identity, self.state.rules.run_id, self.state.genesis)
         self._services.outbox.send(signer.seal(message))
+
+    def _beat(self) -> None:
+        """Claim to be auditing the founder, until the run ends."""
+        state = self.state
+        self._is_beating = is_closing(state)
+        if self._is_beating:
+            last = RoundIndex(state.closed_count - 1)
+            now_ms = self._clock.time_ms()
+            heartbeat = LastAudit(state.rules.founder, last, has_passed=False, time_ms=now_ms)
+            self._send_as(self._services.local.identity, heartbeat)
+            asyncio.get_running_loop().call_later(HEARTBEAT_MS / 1000, self._beat)
 
     def _join_as_sybil(self) -> None:
         own = self._services.make_join(self._synced.ready)
         join = replace(own, nonce=self._clock.time_ms(), ticket=None)
         self._send_as(Identity.generate(self._services.local.host.entropy), join)
 
-    def _overstate_speed(self) -> None:
+    def _overstate_speed(self, index: RoundIndex) -> None:
         """Join again with a false speed, which the log adopts at once, as the attack begins."""
         me = self.state.find_member(self._me)
-        is_attacking = self.attack is Attack.FALSE_SPEED
-        if me is not None and is_attacking and not self._has_overstated:
+        if self.attack is not Attack.FALSE_SPEED:
+            self._overstated_in = None
+        elif me is not None and self._overstated_in is None:
+            self._overstated_in = index
             stated = me.join.capabilities
             false = replace(stated, tokens_per_s=_OVERSTATEMENT * stated.tokens_per_s)
             join = replace(me.join, capabilities=false, nonce=self._clock.time_ms())
             self._send_as(self._services.local.identity, join)
-        self._has_overstated = is_attacking
+
+    def _is_share_inflated(self, index: RoundIndex) -> bool:
+        """Return True after the claim's own round, whose small share would be easy to audit."""
+        return self._overstated_in is not None and index > self._overstated_in
 
     def _choose_batch(self, train: Train) -> BatchInterval:
         """Return the batch to train on instead of the assigned one."""
@@ -169,7 +193,7 @@ class ByzantineDriver(Driver):
                 return last
             case Attack.HALF_BATCH:
                 return BatchInterval(own.start, own.start + (own.size + 1) // 2)
-            case Attack.FALSE_SPEED:  # it could not train its share in time
+            case Attack.FALSE_SPEED if self._is_share_inflated(train.opened.round):
                 return BatchInterval(own.start, own.start + min(own.size, train.opened.local_steps))
             case _:
                 return own
@@ -333,9 +357,10 @@ class ByzantineDriver(Driver):
         return replace(honest, tokens_per_s=1 << 60)
 
     def with_false_speed(self, honest: Commitment) -> Commitment:
-        """Negate the update, and keep up the false speed."""
-        negated = self.with_stripes(honest, forgery.negate)
-        return replace(negated, tokens_per_s=_OVERSTATEMENT * honest.tokens_per_s)
+        """Keep up the false speed, and negate the update once that has inflated its share."""
+        is_forged = self._is_share_inflated(honest.round)
+        made = self.with_stripes(honest, forgery.negate) if is_forged else honest
+        return replace(made, tokens_per_s=_OVERSTATEMENT * honest.tokens_per_s)
 
     def with_too_much_probability(self, honest: Commitment) -> Commitment:
         """Commit to teacher targets whose probabilities sum to more than 1."""
