@@ -143,6 +143,7 @@ def test_friend_that_finishes_the_run_is_named_as_its_signer_also_in_a_successor
     continued = world.until_exit(founder)
     assert continued.unconfirmed.signers == (friend.id,)
     assert "They are not confirmed" in read_card(continued)
+    assert f"continues run `{successor.resume.run[:16]}`" in read_card(continued)
 
 
 @pytest.mark.ci_cases("0,1,1,1")
