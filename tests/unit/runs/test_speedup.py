@@ -61,9 +61,9 @@ def test_each_side_pays_its_own_overhead_and_a_late_machine_helps_less(
 def test_forecast_applies_the_speed_cap_and_the_plan_names_its_cost(
     machines: str, ratio: int, cost: int
 ) -> None:
-    audited = {"committee.audit_fraction": 0.05, "rounds.global_batch_size": 48}
-    capped = predict(machines, **audited, **{"rounds.max_speed_ratio": ratio})
-    lifted = predict(machines, **audited, **{"rounds.max_speed_ratio": 0})
+    audited: dict[str, Any] = {"committee.audit_fraction": 0.05, "rounds.global_batch_size": 48}
+    capped = predict(machines, **audited | {"rounds.max_speed_ratio": ratio})
+    lifted = predict(machines, **audited | {"rounds.max_speed_ratio": 0})
     assert capped.cap_cost == pytest.approx(cost)
     assert capped.round_s / lifted.round_s == pytest.approx(cost, rel=0.1)
     planner = make_planner(speeds=parse_machines(machines))
