@@ -62,8 +62,8 @@ def test_forecast_applies_the_speed_cap_and_the_plan_names_its_cost(
     machines: str, ratio: int, cost: int
 ) -> None:
     audited: dict[str, Any] = {"committee.audit_fraction": 0.05, "rounds.global_batch_size": 48}
-    capped = predict(machines, **audited | {"rounds.max_speed_ratio": ratio})
-    lifted = predict(machines, **audited | {"rounds.max_speed_ratio": 0})
+    capped = predict(machines, 1e6, IDEAL, **audited, **{"rounds.max_speed_ratio": ratio})
+    lifted = predict(machines, 1e6, IDEAL, **audited, **{"rounds.max_speed_ratio": 0})
     assert capped.cap_cost == pytest.approx(cost)
     assert capped.round_s / lifted.round_s == pytest.approx(cost, rel=0.1)
     planner = make_planner(speeds=parse_machines(machines))
