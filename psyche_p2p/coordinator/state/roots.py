@@ -102,13 +102,15 @@ def note_unconfirmed(
     reported: Mapping[PeerId, tuple[ParamRoot, ...]],
 ) -> tuple[UnconfirmedRoot, ...]:
     """Return `State.unconfirmed` for the state that adopts the `agreed` roots."""
-    for place in range(count_known(agreed)):
+    for place, root in enumerate(agreed):
         if find_unconfirmed(state.unconfirmed, place) is not None:
             break
+        if root == UNHELD:  # forgers could still name a root for a larger model
+            continue
         signed = agreed[: place + 1]
         signers = [peer for peer in sorted(reported) if reported[peer][: place + 1] == signed]
         # An epoch's end may only repeat the log's last root, as it does after a rewind.
-        is_repeated = param_round == state.param_round and agreed[place] == state.param_roots[place]
+        is_repeated = param_round == state.param_round and root == state.param_roots[place]
         if not is_repeated and not can_vouch(state, signers):
             return (*state.unconfirmed, UnconfirmedRoot(place, param_round, tuple(signers)))
     return state.unconfirmed

@@ -8,7 +8,7 @@ import pytest
 
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import ParamRoot, PeerId, RoundIndex
-from psyche_p2p.coordinator import Signed, recount_statement
+from psyche_p2p.coordinator import UNHELD, Signed, recount_statement
 from psyche_p2p.coordinator.audits import count_needed_passes, is_convicting, needs_owner
 from psyche_p2p.coordinator.final_roots import find_vouching_deadline_ms, make_close_epoch
 from psyche_p2p.coordinator.membership import ban, invite
@@ -148,6 +148,13 @@ def test_sole_holder_logs_its_root_unconfirmed() -> None:
     forge(world, 2)
     assert world.state.param_root == FALSE_ROOT
     assert world.state.unconfirmed == (UnconfirmedRoot(2, RoundIndex(1), tuple(peers(2))),)
+
+
+def test_root_behind_an_erased_one_is_unconfirmed() -> None:
+    world = start(2, 0, 2, 2)
+    close_with_roots(world, peers(2), (param_roots(1)[0], UNHELD, FALSE_ROOT))
+    assert world.state.param_root == FALSE_ROOT
+    assert [root.place for root in world.state.unconfirmed] == [2]
 
 
 def test_old_root_is_not_confirmed_for_a_new_round() -> None:
