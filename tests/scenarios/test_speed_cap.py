@@ -126,7 +126,7 @@ def test_end_does_not_wait_for_a_slower_machine_to_replay_the_owners_long_round(
     alone_s = ROUND_TOKENS / founder.device.tokens_per_s
     assert measure_ending_s(world, founder) < alone_s + 30
     assert founder.seen(events.Audited, peer=friend.id, verdict="pass")
-    assert world.until_exit(founder).left_out == (founder.id,)
+    assert world.until_exit(founder).history.unchecked_shares.keys() == {founder.id}
 
 
 @pytest.mark.ci_cases("1:5:1:1")

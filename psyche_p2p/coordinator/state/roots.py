@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
 from psyche_p2p.common.ids import ParamRoot, PeerId, RoundIndex
+from psyche_p2p.coordinator.state.committee import select_deciding
 from psyche_p2p.coordinator.state.faults import can_vouch, count_faulty_seats, count_votes
 from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import UNHELD, State, count_known
@@ -72,7 +73,9 @@ def needs_recount(
         return False
     if state.rules.max_tier - place < state.full_tier:
         return False  # the owner has dropped this tier, so the run must not depend on it
-    if _outnumber_faulty(state, signers) and not can_vouch(state, recounters):
+    # A decider does not wait for the other voter's recount.
+    awaited = select_deciding(state, recounters)
+    if _outnumber_faulty(state, signers) and not can_vouch(state, awaited):
         return False  # a recount would prove no more
     # A model that nobody else has trained would need a recount in every epoch, on machines that
     # have chosen not to hold it. Its root is logged unconfirmed instead.

@@ -20,7 +20,6 @@ _WORDS = r"((?: (?:--?[a-z-]+|[A-Z\d][\w/.]*|\w+\.py|nf4|\.\.\.)(?![\w-]))*)"
 """Options, numbers and placeholders. Any other word is prose, and ends a command."""
 _OF_OTHER_PROGRAMS = {
     *("--max-logprobs", "--max-model-len"),  # vLLM
-    "--no-deps",  # pip
     "--revision",  # hf
 }
 

@@ -86,7 +86,7 @@ def test_event_names_are_stable() -> None:
         "peer_fault", "phase", "received", "reduced", "restarted", "resynced",
         "rewound", "root_agreed",
         "round_closed", "round_resized", "run_found", "sampled", "slowdown", "slowdown_ended",
-        "stalled", "started", "stopped",
+        "speeds_capped", "stalled", "started", "stopped",
         "traffic", "trained", "waiting", "weights_download_progress",
         "work_kept", "work_reviewed",
     ]  # fmt: skip
