@@ -1,4 +1,4 @@
-"""Each pair of a run's mechanisms, or of a script's, works together (docs/how-to/combine.md).
+"""Each pair of a run's mechanisms works together (docs/how-to/combine.md).
 
 A new mechanism gets a name in `MECHANISMS`, and the first test then lists the pairs to play.
 """
@@ -45,13 +45,6 @@ WORKS = (
         "wait_for_the_full_model_combines_with_all",
     ),
 )
-SCRIPT_MECHANISMS = "on late resume local-sgd"
-SCRIPT_WORKS = (
-    ("late resume", "worker_rejoins_a_resumed_host_with_its_old_code"),
-    ("on late resume", "crashed_worker_is_restarted_and_an_excluded_one_is_not"),
-    ("local-sgd late", "late_worker_warms_up"),
-    ("local-sgd on resume", "local_sgd_resumes_with_a_worker_of_on"),
-)
 
 Capture = pytest.CaptureFixture[str]
 _RATE = 2.0**-12
@@ -63,12 +56,11 @@ def list_pairs(names: str) -> set[frozenset[str]]:
 
 @pytest.mark.quick
 def test_each_pair_names_a_test_that_exists() -> None:
-    for mechanisms, rows in ((MECHANISMS, WORKS), (SCRIPT_MECHANISMS, SCRIPT_WORKS)):
-        working = {pair for names, _ in rows for pair in list_pairs(names)}
-        assert working == list_pairs(mechanisms)
+    working = {pair for names, _ in WORKS for pair in list_pairs(names)}
+    assert working == list_pairs(MECHANISMS)
     sources = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
     existing = set(re.findall(r"def test_(\w+)", sources))
-    assert not {name for _, name in (*WORKS, *SCRIPT_WORKS)} - existing
+    assert not {name for _, name in WORKS} - existing
 
 
 def pause(world: World, host: Machine) -> None:

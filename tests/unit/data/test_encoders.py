@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -104,7 +105,10 @@ def read_whole(folder: Path) -> list[int]:
     )
     nano = load_run_config(NANO)
     model = nano.model.model_copy(update={"vocab_size": 300})
-    samples = load_samples(nano.model_copy(update={"data": data, "model": model}), folder)
+    # Beside their about.json, packed tokens would be refused at this length.
+    plain = folder.with_name(f"{folder.name}-plain")
+    shutil.copytree(folder, plain, ignore=shutil.ignore_patterns("about.json"), dirs_exist_ok=True)
+    samples = load_samples(nano.model_copy(update={"data": data, "model": model}), plain)
     (row,) = samples.train_samples(BatchInterval(0, 1)).tolist()
     return list(map(int, row))
 

@@ -390,8 +390,14 @@ async def test_alarm_about_a_student_audits_its_teacher_unless_that_is_named(
         distillation={"enabled": True, "targets_wait_s": 5.0, "teachers": teachers},
     )
     make_suspect(harness, THIRD, monkeypatch)
+    # Teachers are drawn for each round, and a peer does not audit its own targets.
+    closed = next(
+        each
+        for each in reversed(harness.state.closed_rounds)
+        if all(slot.teacher != ME for slot in harness.history.slots_of(each.round))
+    )
     async with harness.running():
-        await harness.auditor.watch(harness.state.closed_rounds[-1])
+        await harness.auditor.watch(closed)
         await asyncio.sleep(ROUND_S)
     expected = ["update"] if teachers else ["update", "targets"]
     assert [audit.work for audit in harness.audits] == expected

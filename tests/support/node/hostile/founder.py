@@ -194,7 +194,9 @@ def _draft(model: str, data: str) -> dict[str, Any]:
     config = json.loads(_template()[1])
     draft: dict[str, Any] = {"config": config, "redirect": ""}
     draft["manifest"] = {"encoding": "uint16-le", "files": [["own.bin", len(TOKENS)]]}
-    place = {key: config["data"][key] for key in ("files", "mirrors", "token_bytes")}
+    place = {
+        key: config["data"][key] for key in ("files", "mirrors", "token_bytes", "heldout_tail")
+    }
     http = {"provider": "http", "mirrors": ["http://mirror.example/data/"]}
     local = {"provider": "tokens", "files": ["own.bin"]}
     parts = [
