@@ -83,7 +83,7 @@ def test_round_in_which_nobody_finishes_costs_no_bits(world: World) -> None:
 def test_partition_that_outlasts_a_round_costs_no_bits(world: World) -> None:
     start_run(world, (0, 0, 0), "rounds.max_round_train_s=10")
     world.until_round(1)
-    world.wait(0.3)
+    world.wait(0.6)  # while all three train
     for side, machine in enumerate(world.machines):
         machine.link.side = side
     world.wait(30)
