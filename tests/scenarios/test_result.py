@@ -10,6 +10,7 @@ from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
+from psyche_p2p.node.jobs.scheduler import TrainerScheduler
 from psyche_p2p.wire.messages import OwnerAction
 
 _HOLDS = "this machine holds the result"
@@ -114,4 +115,13 @@ def test_disk_that_fills_at_the_very_end_does_not_cost_the_final_model(world: Wo
     owner.fill_disk()
     world.until(lambda: owner.has_logged("until there is enough free disk space"), within_s=30)
     owner.free_disk()
+    require_final_model(world, world.until_exit(owner))
+
+
+def test_final_checkpoint_that_could_not_be_written_is_made_up_for_at_the_exit(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A disk that is full at the end of the last epoch may have room again moments later."""
+    (owner,) = start_run(world, (0,), lasting(5))
+    monkeypatch.setattr(TrainerScheduler, "_queue_epoch_end", lambda *_, **__: None)
     require_final_model(world, world.until_exit(owner))
