@@ -10,7 +10,7 @@ from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
-from psyche_p2p.node.jobs.scheduler import TrainerScheduler
+from psyche_p2p.node.jobs.work import Results
 from psyche_p2p.wire.messages import OwnerAction
 
 _HOLDS = "this machine holds the result"
@@ -123,5 +123,10 @@ def test_final_checkpoint_that_could_not_be_written_is_made_up_for_at_the_exit(
 ) -> None:
     """A disk that is full at the end of the last epoch may have room again moments later."""
     (owner,) = start_run(world, (0,), lasting(5))
-    monkeypatch.setattr(TrainerScheduler, "_queue_epoch_end", lambda *_, **__: None)
+    save = Results.save_checkpoint
+
+    async def fail_once(_results: Results) -> None:
+        monkeypatch.setattr(Results, "save_checkpoint", save)
+
+    monkeypatch.setattr(Results, "save_checkpoint", fail_once)
     require_final_model(world, world.until_exit(owner))
