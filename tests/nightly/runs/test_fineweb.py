@@ -121,7 +121,7 @@ def test_the_preset_at_its_real_size_trains_two_rounds_on_two_peers(hub: FineWeb
     community = Community(hub)
     community.do(
         "psyche-peer run create fineweb-124m --out trial --machines 2 "
-        f"--set members.min_members=2 --sequence-length {_LENGTH} --batch-size 2 "
+        f"--sequence-length {_LENGTH} --batch-size 2 "
         f"--set optimizer.local_steps=1 --tokens {4 * _LENGTH} --set checkpoint.eval_samples=2 "
         "--set checkpoint.final_eval_samples=2"
     )

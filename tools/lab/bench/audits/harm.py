@@ -78,11 +78,8 @@ def make_config(seed: int) -> RunConfig:
         "committee.audit_fraction": preset.committee.audit_fraction,
         "rounds.max_round_train_s": preset.rounds.max_round_train_s,
         "rounds.epoch_s": preset.rounds.epoch_s,
-        # The pause between epochs, in proportion to a round of five minutes.
-        "rounds.cooldown_s": preset.rounds.cooldown_s * _TRAINING_S / 300,
-        "members.waiting_for_members_extra_s": preset.members.waiting_for_members_extra_s
-        * _TRAINING_S
-        / 300,
+        "rounds.cooldown_s": preset.rounds.cooldown_s,
+        "members.waiting_for_members_extra_s": preset.members.waiting_for_members_extra_s,
         "rounds.global_batch_size": _SAMPLES,
         "rounds.max_batch_growth": 1,
         "optimizer.local_steps": _LOCAL_STEPS,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from operator import attrgetter
 from pathlib import Path
 from typing import Literal
 
@@ -44,8 +43,6 @@ _SMALL = {
     "rounds.global_batch_size": BATCH_SIZE,
     "rounds.max_batch_growth": _MAX_ROUND_TOKENS // (BATCH_SIZE * SEQUENCE_LENGTH),
 }
-_PAUSES = ("members.waiting_for_members_extra_s", "rounds.cooldown_s")
-"""The preset's pauses between membership periods, which shrink with its passes and transfers."""
 
 Act = Literal["joins", "crashes", "restarts", "sleeps", "wakes", "leaves"]
 
@@ -104,6 +101,5 @@ def make_config(tokens: int, rate: float, seed: int, folder: Path) -> RunConfig:
         "schedule.warmup_tokens": tokens // 50,
     }
     preset = load_run_config(Path("llama-100m"))
-    pauses = {key: _SIZE * attrgetter(key)(preset) for key in _PAUSES}
-    config = with_changes(preset, {**_SMALL, **pauses, **changes})
+    config = with_changes(preset, {**_SMALL, **changes})
     return pin_data(config, load_samples(config, folder))

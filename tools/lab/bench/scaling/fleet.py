@@ -59,7 +59,6 @@ _CROWD = 16
 _CROWDED = ("committee.witness_nodes=8", "members.min_members=8", "network.anti_entropy_s=4")
 """Fewer votes and comparisons, where more than `_CROWD` peers share this machine's cores."""
 _100M_CHANGES = (
-    "members.min_members=1",  # the preset waits for four
     "data.sequence_length=256",
     "data.heldout_fraction=0.001",  # 64 samples would take a third as long as the training
 )
