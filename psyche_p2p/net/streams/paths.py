@@ -56,8 +56,10 @@ _MEASURED_BYTES = 1 << 20
 _MAX_LISTED = 4096
 _KEPT_HUBS = 4
 """The number of listed hubs to which this peer stays connected."""
-_ASKED_HUBS = 4
-"""The most hubs that are asked for one hole punch or one splice."""
+_ASKED_TRUSTED = 4
+"""The most trusted peers that are asked for one hole punch or one splice."""
+_ASKED_STRANGERS = 2
+"""The most other peers that are asked as well. They never take the place of a trusted one."""
 _DIAL_HEAD_START_S = 0.3
 """The seconds that a plain dial gets before a hole punch is tried as well."""
 _PUNCH_TIMEOUT_S = 4
@@ -117,7 +119,9 @@ class _Route:
     spliced_at_s: float = 0.0
     """When `hub` was chosen, or was last blamed for a failed call."""
     failed_as_hub_at_s: float = -math.inf
-    """When the route's peer last failed us as a hub. The most recent failure is asked last."""
+    """When the route's peer last failed us as a hub."""
+    refused_at_s: dict[PeerId, float] = field(default_factory=dict)
+    """When each connected hub last refused a path to this peer."""
     refused_since_s: float | None = None
     """Since when the hubs have refused a path to this peer; None after any sign of life from it."""
     ask_hubs_at_s: float = 0.0
@@ -155,6 +159,8 @@ class Paths:
         self._routes: dict[PeerId, _Route] = {}
         self._services: dict[Service | None, tuple[Handler, CallLimiter]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._stranger_failed_at_s = -math.inf
+        """When a hub that is not trusted last failed us."""
         self.host = StreamHost(daemon)
         self.hub = hubs.Hub(self.host, self._is_served_as_hub)
         self.admitted: frozenset[PeerId] | None = None
@@ -215,7 +221,8 @@ class Paths:
         if route.hub is None or _now() < route.spliced_at_s + _SUSPECT_AFTER_S:
             return
         _log.warning("calls through a hub fail", hub=short_id(route.hub), peer=short_id(peer))
-        self._route(route.hub).failed_as_hub_at_s = route.spliced_at_s = _now()
+        self._blame(route.hub)
+        route.spliced_at_s = _now()
         # Leave the hub unless it still ranks first: a suspect hub is better than none.
         if self._rank_hubs(peer)[:1] != [route.hub]:
             route.leave_hub()
@@ -297,14 +304,31 @@ class Paths:
         return sorted(listed_hubs, key=rank)[:_KEPT_HUBS]
 
     def _rank_hubs(self, target: PeerId) -> list[PeerId]:
-        """Return the connected peers to ask for a path to `target`, the most promising first."""
+        """Return the connected peers to ask for a path to `target`, the most promising first.
 
-        def rank(peer: PeerId) -> tuple[float, bool, bool, PeerId]:
-            failed_at_s = self._route(peer).failed_as_hub_at_s
-            return failed_at_s, not self.is_trusted(peer), not self._is_hub(peer), peer
+        Hubs come before neighbours behind NAT, which rarely reach a peer that we cannot. Hubs take
+        turns: one that fails or refuses goes to the back, so a working one always comes up again.
+        """
+        refused_at_s = self._route(target).refused_at_s
+
+        def rank(peer: PeerId) -> tuple[bool, float, bool, float, PeerId]:
+            own_s = max(self._route(peer).failed_as_hub_at_s, refused_at_s.get(peer, -math.inf))
+            is_stranger = not self.is_trusted(peer)
+            # Identities are free, so all strangers share one turn.
+            turn_s = max(own_s, self._stranger_failed_at_s) if is_stranger else own_s
+            return not self._is_hub(peer), turn_s, is_stranger, own_s, peer
 
         known = [peer for peer in self.host.connections if peer != target and self._is_known(peer)]
-        return sorted(known, key=rank)[:_ASKED_HUBS]
+        known.sort(key=rank)
+        trusted = [peer for peer in known if self.is_trusted(peer)]
+        strangers = [peer for peer in known if not self.is_trusted(peer)]
+        return sorted(trusted[:_ASKED_TRUSTED] + strangers[:_ASKED_STRANGERS], key=rank)
+
+    def _blame(self, hub: PeerId) -> None:
+        """Note that a hub did not answer, or that a call through it failed."""
+        self._route(hub).failed_as_hub_at_s = _now()
+        if not self.is_trusted(hub):
+            self._stranger_failed_at_s = _now()
 
     def _route(self, peer: PeerId) -> _Route:
         if peer not in self._routes:
@@ -384,12 +408,15 @@ class Paths:
                 stream, reply = await hubs.ask_hub(self.host, hub, protocol, request)
             except STREAM_ERRORS as error:
                 _log.debug("a hub does not answer", hub=short_id(hub), cause=str(error))
-                self._route(hub).failed_as_hub_at_s = _now()
+                self._blame(hub)
                 continue
             if reply.is_granted:
                 route.on_alive()
                 return stream, reply.address
             stream.close()
+            route.refused_at_s[hub] = _now()
+            for gone in route.refused_at_s.keys() - self.host.connections.keys():
+                del route.refused_at_s[gone]
             is_refused = True
         if is_refused:  # and not merely unanswered, as when this peer itself is offline
             route.on_refused()

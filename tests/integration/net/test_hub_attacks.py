@@ -18,7 +18,7 @@ from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact
 from psyche_p2p.net.bulk.protocol import Busy, Unreachable
 from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool
-from psyche_p2p.net.limits import CallLimits
+from psyche_p2p.net.limits import CallLimiter, CallLimits
 from psyche_p2p.net.streams import hub as hubs
 from psyche_p2p.net.streams.stream import STREAM_ERRORS, Stream, splice
 from psyche_p2p.node.endpoints import bulk_endpoint
@@ -28,7 +28,7 @@ from psyche_p2p.node.endpoints.bulk_endpoint import (
     Credentials,
     ServedRun,
 )
-from psyche_p2p.wire.requests import HubRequest, Introduction, Service
+from psyche_p2p.wire.requests import HubReply, HubRequest, Introduction, Service
 from tests.support.coordinator.world import make_config
 from tests.support.net.builders import LONG_TIMEOUTS, RUN, make_blob, open_store
 from tests.support.net.real import until
@@ -269,6 +269,80 @@ async def test_hub_that_tampers_is_named_and_replaced(
         assert hostile.paths.hub.forwarded_bytes > 0
         assert honest.paths.hub.forwarded_bytes > BLOB.manifest.size_bytes
     assert "calls through a hub fail" in caplog.text
+
+
+async def add_neighbours(scene: Scene, node: Node, *, is_hub: bool) -> list[Node]:
+    """Connect a node to five listed peers that can reach nobody else."""
+    neighbours = [await scene.public(f"neighbour {number}") for number in range(5)]
+    for neighbour in neighbours:
+        node.paths.learn(neighbour.peer, neighbour.daemon.listen, is_hub=is_hub)
+        await until(partial(node.paths.connect, neighbour.peer))
+    return neighbours
+
+
+async def time_out_once(caller: Node, callee: Node, caplog: pytest.LogCaptureFixture) -> None:
+    """Report failed calls until the hub that is in use has been blamed."""
+
+    async def is_blamed() -> bool:
+        caller.paths.suspect(callee.peer)
+        return "calls through a hub fail" in caplog.text
+
+    caplog.clear()
+    await until(is_blamed)
+
+
+async def test_only_hub_keeps_its_streams_after_a_timeout_among_neighbours(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with open_scene() as scene:
+        hub = await scene.public("hub")
+        alice, bob = await scene.hidden("alice", hub), await scene.hidden("bob", hub)
+        neighbours = await add_neighbours(scene, alice, is_hub=False)
+        alice.paths.host.members = frozenset(neighbour.peer for neighbour in neighbours)
+        with closing(await alice.paths.open(bob.peer, Service.JOINERS)) as stream:
+            await time_out_once(alice, bob, caplog)
+            await stream.write(b"x")
+            assert await stream.read() == b"x"
+        await alice.echo(bob)
+
+
+@pytest.mark.ci_cases("strangers")
+@pytest.mark.parametrize("posers", ["strangers", "members"])
+async def test_peers_that_pose_as_hubs_and_refuse_do_not_crowd_out_the_real_one(
+    posers: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with open_scene() as scene:
+        hub = await scene.public("hub")
+        alice, bob = await scene.hidden("alice", hub), await scene.hidden("bob", hub)
+        await alice.echo(bob)
+        neighbours = await add_neighbours(scene, alice, is_hub=True)
+        if posers == "members":
+            alice.paths.host.members = frozenset(neighbour.peer for neighbour in neighbours)
+        await time_out_once(alice, bob, caplog)
+        if posers == "members":  # they get their turn first
+            await alice.can_echo(bob)
+        await alice.echo(bob)
+
+
+async def test_strangers_that_grant_streams_and_swallow_them_share_one_turn(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def swallow(caller: Stream) -> None:
+        await caller.receive(HubRequest)
+        await caller.send(HubReply(b"", is_granted=True))
+        await caller.linger()
+
+    async with open_scene() as scene:
+        hub = await scene.public("hub")
+        alice, bob = await scene.hidden("alice", hub), await scene.hidden("bob", hub)
+        await alice.echo(bob)
+        for poser in await add_neighbours(scene, alice, is_hub=True):
+            poser.paths.host.handle(hubs.SPLICE, swallow, CallLimiter(CallLimits()))
+        await time_out_once(alice, bob, caplog)
+        with closing(await alice.paths.open(bob.peer, Service.JOINERS)):
+            assert alice.paths.describe()[bob.peer].hub != hub.peer
+            await time_out_once(alice, bob, caplog)
+        await alice.echo(bob)
 
 
 async def test_hub_sees_only_ciphertext(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
