@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from psyche_p2p.config.schema import MembersConfig
+from psyche_p2p.net.bulk.client import Lane
 from psyche_p2p.net.bulk.rpc import MAX_CHANNELS
 
 (MAX_MEMBERS,) = (
@@ -11,4 +12,4 @@ from psyche_p2p.net.bulk.rpc import MAX_CHANNELS
 
 
 def test_a_peer_keeps_a_channel_to_every_member() -> None:
-    assert MAX_MEMBERS < MAX_CHANNELS
+    assert len(Lane) * MAX_MEMBERS < MAX_CHANNELS

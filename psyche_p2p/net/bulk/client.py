@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from itertools import islice
 from random import Random
@@ -84,6 +85,17 @@ class Contact:
         return self.certificate.peer
 
 
+class Lane(Enum):
+    """One of a client's two connections to a peer.
+
+    A connection delivers its bytes in order. Behind megabytes of chunks on a slow or relayed path,
+    a small answer would miss its deadline, and a live peer would seem to be gone.
+    """
+
+    CALLS = auto()
+    CHUNKS = auto()
+
+
 @dataclass(frozen=True, slots=True)
 class CallTimeouts:
     """Timeouts of a bulk client's calls."""
@@ -101,10 +113,10 @@ class Channels(Protocol):
     def service(self) -> Service:
         """The service that the channels lead to."""
 
-    def find(self, contact: Contact) -> grpc.aio.Channel:
+    def find(self, contact: Contact, lane: Lane, /) -> grpc.aio.Channel:
         """Return the channel to a peer, opened on demand; raise Unreachable if that fails."""
 
-    def on_status(self, contact: Contact, code: grpc.StatusCode) -> None:
+    def on_status(self, contact: Contact, lane: Lane, code: grpc.StatusCode) -> None:
         """Take note of how a call has ended."""
 
     async def close(self) -> None:
@@ -146,6 +158,7 @@ class BulkClient:
         blob_hash: BlobHash,
         indices: Sequence[int],
         stall_s: float | None = None,
+        lane: Lane = Lane.CHUNKS,
     ) -> AsyncGenerator[bytes, None]:
         """Stream chunks in the given order, unverified. Closing the generator cancels the call.
 
@@ -153,7 +166,7 @@ class BulkClient:
         """
         request = encode(ChunkRequest(blob_hash, tuple(compress_ranges(indices))))
         count = 0
-        chunks = self._stream(contact, "Fetch", request, len(indices), stall_s)
+        chunks = self._stream(contact, "Fetch", request, len(indices), stall_s, lane)
         async with aclosing(chunks):
             async for chunk in chunks:
                 count += 1
@@ -223,7 +236,7 @@ class BulkClient:
     async def data(self, contact: Contact, run_id: RunId, name: str, start: int) -> bytes:
         """Fetch a part of the run's data, unverified; raise NotHeld if the peer lacks it."""
         request = encode(DataRequest(run_id, name, start))
-        pieces = self._stream(contact, "Data", request, MAX_DATA_PIECES)
+        pieces = self._stream(contact, "Data", request, MAX_DATA_PIECES, lane=Lane.CHUNKS)
         return b"".join([piece async for piece in pieces])
 
     async def schema(self, contact: Contact, run_id: RunId) -> bytes:
@@ -260,10 +273,10 @@ class BulkClient:
 
     async def push(self, contact: Contact, envelopes: Iterable[bytes]) -> PushReply:
         """Send statements directly to the peer: the second delivery path beside gossip."""
-        call = self._method(contact, "stream_unary", "Push")(
+        call = self._method(contact, Lane.CALLS, "stream_unary", "Push")(
             iter(envelopes), timeout=self._timeouts.answer_s
         )
-        with self._translating_errors(contact):
+        with self._translating_errors(contact, Lane.CALLS):
             return _decode(contact, PushReply, await call)
 
     async def __aenter__(self) -> Self:
@@ -287,10 +300,10 @@ class BulkClient:
             return await self._call_once(contact, method, request)
 
     async def _call_once(self, contact: Contact, method: str, request: bytes) -> bytes:
-        call = self._method(contact, "unary_unary", method)(
+        call = self._method(contact, Lane.CALLS, "unary_unary", method)(
             request, timeout=self._timeouts.answer_s
         )
-        with self._translating_errors(contact):
+        with self._translating_errors(contact, Lane.CALLS):
             response: bytes = await call
         return response
 
@@ -301,13 +314,14 @@ class BulkClient:
         request: bytes,
         limit: int,
         stall_s: float | None = None,
+        lane: Lane = Lane.CALLS,
     ) -> AsyncGenerator[bytes, None]:
         """Yield the messages of a server-streaming call, at most `limit` of them."""
-        call = self._method(contact, "unary_stream", method)(request)
+        call = self._method(contact, lane, "unary_stream", method)(request)
         count = 0
         stall_s = stall_s or self._timeouts.stall_s
         try:
-            with self._translating_errors(contact), Watchdog(stall_s) as watchdog:
+            with self._translating_errors(contact, lane), Watchdog(stall_s) as watchdog:
                 while (message := await call.read()) is not grpc.aio.EOF:
                     if count == limit:
                         raise _misbehaviour(contact, f"more than the {limit} messages asked for")
@@ -318,25 +332,25 @@ class BulkClient:
         finally:
             call.cancel()
 
-    def _method(self, contact: Contact, kind: str, method: str) -> Any:
+    def _method(self, contact: Contact, lane: Lane, kind: str, method: str) -> Any:
         """Return the callable of a method; `kind` is gRPC's name for its form, as `unary_unary`."""
-        call = getattr(self._channels.find(contact), kind)(f"/{self._service}/{method}")
+        call = getattr(self._channels.find(contact, lane), kind)(f"/{self._service}/{method}")
         if self._make_pass is None:
             return call
         return partial(call, metadata=((PASS_METADATA, encode(self._make_pass(contact.peer))),))
 
     @contextmanager
-    def _translating_errors(self, contact: Contact) -> Iterator[None]:
+    def _translating_errors(self, contact: Contact, lane: Lane) -> Iterator[None]:
         """Translate errors, and report the call's status to its channel."""
         try:
             yield
         except grpc.aio.AioRpcError as error:
-            self._channels.on_status(contact, error.code())
+            self._channels.on_status(contact, lane, error.code())
             raise from_rpc_error(short_id(contact.peer), error) from error
         except asyncio.TimeoutError as error:
-            self._channels.on_status(contact, grpc.StatusCode.DEADLINE_EXCEEDED)
+            self._channels.on_status(contact, lane, grpc.StatusCode.DEADLINE_EXCEEDED)
             raise Unreachable(f"peer {short_id(contact.peer)}: {error}") from error
-        self._channels.on_status(contact, grpc.StatusCode.OK)
+        self._channels.on_status(contact, lane, grpc.StatusCode.OK)
 
 
 def compress_ranges(indices: Sequence[int]) -> list[ChunkRange]:

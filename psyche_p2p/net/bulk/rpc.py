@@ -11,7 +11,7 @@ import secrets
 import socket
 from collections import OrderedDict
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 import grpc
 
@@ -25,21 +25,22 @@ from psyche_p2p.net.bulk.auth import (
     member_server_credentials,
     open_channel,
 )
-from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact, MakePass
+from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact, Lane, MakePass
 from psyche_p2p.net.bulk.protocol import Unreachable
 from psyche_p2p.net.bulk.server import BulkServer, ServerLimits
 from psyche_p2p.net.streams.stream import STREAM_ERRORS, Stream, Transport, UnixListener, splice
 from psyche_p2p.net.tasks import spawn
 from psyche_p2p.wire.requests import Service
 
-MAX_CHANNELS = 320
+MAX_CHANNELS = 640
 """The most channels that a pool keeps open; they are opened on demand.
 
-If a run had more members than this, every round would close and reopen channels.
+If this were less than one for each member and lane, every round would close and reopen channels.
 """
 _EVICTED_S = 10.0
 """The seconds that calls in progress get to finish, once their channel has left the pool."""
 _log = get_logger(__name__)
+_Key: TypeAlias = tuple[Contact, Lane]
 
 
 class Server(Protocol):
@@ -107,49 +108,51 @@ class ChannelPool:
         self.service = Service.JOINERS if own is None else Service.MEMBERS
         self._own = own
         self._transport = transport
-        self._channels: OrderedDict[Contact, tuple[grpc.aio.Channel, UnixListener]] = OrderedDict()
-        self._broken: set[Contact] = set()
-        """The contacts to which a call has found no connection, and none has succeeded since."""
+        self._channels: OrderedDict[_Key, tuple[grpc.aio.Channel, UnixListener]] = OrderedDict()
+        self._broken: set[_Key] = set()
+        """The channels on which a call has found no connection, and none has succeeded since."""
         self._closing: set[asyncio.Task[None]] = set()
 
-    def find(self, contact: Contact) -> grpc.aio.Channel:
+    def find(self, contact: Contact, lane: Lane) -> grpc.aio.Channel:
         """Return the channel to a peer, and close the least recently used if there are too many."""
-        entry = self._channels.pop(contact, None) or self._open_channel(contact)
-        self._channels[contact] = entry
+        key = (contact, lane)
+        entry = self._channels.pop(key, None) or self._open_channel(contact, lane)
+        self._channels[key] = entry
         if len(self._channels) > MAX_CHANNELS:
             evicted, oldest = self._channels.popitem(last=False)
             self._broken.discard(evicted)
             spawn(self._closing, _close(*oldest, grace_s=_EVICTED_S))
         return entry[0]
 
-    def on_status(self, contact: Contact, code: grpc.StatusCode) -> None:
+    def on_status(self, contact: Contact, lane: Lane, code: grpc.StatusCode) -> None:
         """Report a stall to the transport, which may change the path, and note a broken channel."""
+        key = (contact, lane)
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             self._transport.suspect(contact.peer)
-        elif code is grpc.StatusCode.UNAVAILABLE and contact in self._channels:
-            self._broken.add(contact)
+        elif code is grpc.StatusCode.UNAVAILABLE and key in self._channels:
+            self._broken.add(key)
         elif code is grpc.StatusCode.OK:
-            self._broken.discard(contact)
+            self._broken.discard(key)
 
     async def close(self) -> None:
         channels = [_close(*entry, grace_s=None) for entry in self._channels.values()]
         self._channels.clear()
         await asyncio.gather(*channels, *self._closing)
 
-    def _open_channel(self, contact: Contact) -> tuple[grpc.aio.Channel, UnixListener]:
+    def _open_channel(self, contact: Contact, lane: Lane) -> tuple[grpc.aio.Channel, UnixListener]:
         path = self._transport.folder / f"c-{secrets.token_hex(8)}"
-        listener = UnixListener(path, partial(self._forward, contact))
+        listener = UnixListener(path, partial(self._forward, contact, lane))
         try:
             listener.listen()
         except OSError as error:
             raise Unreachable(f"no socket for peer {short_id(contact.peer)}: {error}") from error
         return open_channel(f"unix:{path}", contact.certificate, self._own), listener
 
-    async def _forward(self, contact: Contact, connection: socket.socket) -> None:
+    async def _forward(self, contact: Contact, lane: Lane, connection: socket.socket) -> None:
         """Carry one of gRPC's connections to the peer, in a new stream."""
         # A broken channel is reported here, once per connection, and not for each call: gRPC fails
         # every call at once for as long as it is reconnecting.
-        if contact in self._broken:
+        if (contact, lane) in self._broken:
             self._transport.suspect(contact.peer)
         try:
             await splice(Stream(connection), await self._open_stream(contact))

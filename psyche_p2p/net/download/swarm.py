@@ -35,7 +35,7 @@ from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.chunks import ChunkReader
-from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.bulk.client import BulkClient, Contact, Lane
 from psyche_p2p.net.bulk.protocol import Misbehaviour, NotHeld
 from psyche_p2p.net.download.swarm_plan import (
     LONGEST_STALL_S,
@@ -331,7 +331,7 @@ class Swarm:
         source = found.source
         try:
             with Watchdog(2 * self._rules.stall_s):
-                chunks = await self._fetch_chunks(source, blob_hash, count=1)
+                chunks = await self._fetch_chunks(source, blob_hash, found.manifest.size_bytes)
         except (PsycheError, asyncio.TimeoutError) as error:
             self._note_error(source, error)
             return None
@@ -340,16 +340,21 @@ class Swarm:
             return None
         return chunks
 
-    async def _fetch_chunks(self, source: Contact, blob_hash: BlobHash, count: int) -> list[bytes]:
-        """Fetch a blob's first `count` chunks in one call, unverified."""
+    async def _fetch_chunks(
+        self, source: Contact, blob_hash: BlobHash, size_bytes: int
+    ) -> list[bytes]:
+        """Fetch a blob of this size in one call, unverified."""
         began_s = self._clock.monotonic_s()
         # Only a whole chunk shows progress, so a source that has failed may just be slow. With the
         # same patience as before it would be cut off every time.
         stall_s = LONGEST_STALL_S if self.book.of(source.peer).failures else None
-        incoming = self._client.fetch(source, blob_hash, range(count), stall_s)
+        # A small blob, such as an update's index, must not wait behind other blobs' chunks.
+        lane = Lane.CALLS if size_bytes <= SMALL_BYTES else Lane.CHUNKS
+        indices = range(count_chunks(size_bytes))
+        incoming = self._client.fetch(source, blob_hash, indices, stall_s, lane)
         chunks = [data async for data in incoming]
-        size_bytes = max(sum(map(len, chunks)), 1)  # a faulty source may send empty chunks
-        self.book.note_speed(source.peer, size_bytes, self._clock.monotonic_s() - began_s)
+        received_bytes = max(sum(map(len, chunks)), 1)  # a faulty source may send empty chunks
+        self.book.note_speed(source.peer, received_bytes, self._clock.monotonic_s() - began_s)
         return chunks
 
     def _note_error(self, source: Contact, error: PsycheError | asyncio.TimeoutError) -> None:
@@ -417,13 +422,13 @@ class Swarm:
             return []
         size_bytes = max(sizes)
         if size_bytes <= SMALL_BYTES:
-            return await self._fetch_chunks(source, blob_hash, count=1)
+            return await self._fetch_chunks(source, blob_hash, size_bytes)
         record = self.book.of(source.peer)
         is_fast = record.bytes_per_s is not None and size_bytes <= record.bytes_per_s * _HEDGE_S
         if not (is_first and is_fast and size_bytes <= ONE_CALL_BYTES):
             return []
         try:
-            return await self._fetch_chunks(source, blob_hash, count_chunks(size_bytes))
+            return await self._fetch_chunks(source, blob_hash, size_bytes)
         except NotHeld:  # it may have some chunks, or the blob has fewer than were promised
             return []
         except (PsycheError, asyncio.CancelledError):

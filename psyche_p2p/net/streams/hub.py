@@ -35,12 +35,15 @@ PUNCH_LIMITS = CallLimits(calls_per_s=10.0, burst_s=5.0, concurrent_calls=32, to
 SPLICE_LIMITS = CallLimits(
     calls_per_s=10.0,
     burst_s=5.0,
-    concurrent_calls=64,
-    total_calls=512,
+    concurrent_calls=128,
+    total_calls=1024,
     bytes_per_s=32e6,
     total_bytes_per_s=128e6,
 )
-"""The limits on spliced streams. Each stream holds at most two reads of 128 KiB in memory."""
+"""The limits on spliced streams, of which a caller needs two for each peer.
+
+Each stream holds at most two reads of 128 KiB in memory.
+"""
 DIAL_BACK_LIMITS = CallLimits(calls_per_s=0.5, burst_s=16.0, concurrent_calls=8, total_calls=32)
 _DIAL_BACK_S = 4.0
 

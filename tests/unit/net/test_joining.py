@@ -67,7 +67,7 @@ class SlowLink:
         return [Holding(CHUNKS, bytes([2**CHUNKS - 1]))]
 
     async def fetch(
-        self, _contact: Contact, _blob: BlobHash, indices: Sequence[int], _stall_s: float
+        self, _contact: Contact, _blob: BlobHash, indices: Sequence[int], *_: object
     ) -> AsyncGenerator[bytes, None]:
         chunks = [bytes(chunk) for chunk in split_chunks(BLOB.pieces)]
         for index in indices:

@@ -49,7 +49,7 @@ class Holders:
         self._is_called = asyncio.Event()
 
     async def fetch(
-        self, contact: Contact, blob_hash: BlobHash, _: Sequence[int], _stall_s: float | None
+        self, contact: Contact, blob_hash: BlobHash, *_: object
     ) -> AsyncGenerator[bytes, None]:
         blob = await self._find("Fetch", contact, blob_hash)
         yield blob[::-1] if contact == self.corrupting else blob
@@ -171,7 +171,7 @@ class SlowHolder:
         return [Holding(CHUNKS, b"\xff") if contact == self.holder else Holding(0, b"")]
 
     async def fetch(
-        self, _contact: Contact, _blob_hash: BlobHash, chunks: Sequence[int], _stall_s: float
+        self, _contact: Contact, _blob_hash: BlobHash, chunks: Sequence[int], *_: object
     ) -> AsyncGenerator[bytes, None]:
         for chunk in chunks:
             await asyncio.sleep(3)

@@ -46,7 +46,7 @@ class Holders:
         self.fetcher.require_whole(BLOB)
 
     async def fetch(
-        self, _contact: Contact, _blob: BlobHash, indices: Sequence[int], _stall_s: float = 0
+        self, _contact: Contact, _blob: BlobHash, indices: Sequence[int], *_: object
     ) -> AsyncGenerator[bytes, None]:
         fault = None if self.calls else self._fault
         self.calls.append("Fetch")

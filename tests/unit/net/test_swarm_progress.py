@@ -52,7 +52,7 @@ class Trickle:
         return [Holding(chunk_count=CHUNKS, chunks=bytes([(1 << count) - 1]))]
 
     async def fetch(
-        self, _contact: object, _blob: object, indices: Sequence[int], _stall_s: object
+        self, _contact: object, _blob: object, indices: Sequence[int], *_: object
     ) -> AsyncGenerator[bytes, None]:
         chunks = list(split_chunks(BLOB.pieces))
         for index in indices:

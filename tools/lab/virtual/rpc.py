@@ -18,7 +18,7 @@ from lab.virtual.links import Port
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.crypto.certificate import TlsCertificate
 from psyche_p2p.net.bulk.auth import MemberTrust
-from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact, MakePass
+from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact, Lane, MakePass
 from psyche_p2p.net.bulk.server import ServerLimits
 from psyche_p2p.wire.requests import Service
 
@@ -93,13 +93,13 @@ class _Channels:
     def service(self) -> Service:
         return Service.JOINERS if self.own is None else Service.MEMBERS
 
-    def find(self, contact: Contact) -> SimpleNamespace:
+    def find(self, contact: Contact, _lane: Lane) -> SimpleNamespace:
         def bind(kind: str, method: str) -> Callable[..., _Call]:
             return partial(self._call, contact, kind, method)
 
         return SimpleNamespace(**{kind: partial(bind, kind) for kind in _KINDS})
 
-    def on_status(self, contact: Contact, code: StatusCode) -> None:
+    def on_status(self, contact: Contact, lane: Lane, code: StatusCode) -> None:
         pass
 
     async def close(self) -> None:
