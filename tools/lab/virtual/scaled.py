@@ -34,6 +34,19 @@ from psyche_p2p.node.endpoints import bulk_endpoint
 from psyche_p2p.wire import BlobKind, decode
 from psyche_p2p.wire.requests import ChunkRequest
 
+EVEN_MODEL = (
+    "model.max_tier=0",
+    "model.tie_word_embeddings=true",
+    "model.num_layers=1",
+    "model.hidden_size=16",
+    "model.intermediate_size=288",
+)
+"""A tiny model whose shards are about equal for up to 16 peers, like a large model's.
+
+The largest shard sets a round's pace.
+"""
+ENTROPY_RATIO = 0.96
+"""A real model's updates and sums take so many times the tiny one's bytes per parameter."""
 _PATIENCE_S = 6 * 3600.0
 _EXCERPT_BYTES = 200_000
 """A large model's stripe of 2^19 parameters at 3 bits, whatever the model's size."""

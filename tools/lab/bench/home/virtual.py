@@ -100,5 +100,4 @@ def _merge_logs(world: World) -> str:
         f"{m}: tier {m.options.tier}, {m.device.tokens_per_s:g} tokens/s, {m.link.mbit:g} Mbit/s"
         for m in world.machines
     ]
-    lines = [f"{machine} {line}" for machine in world.machines for line in machine.log]
-    return "\n".join(hardware + sorted(lines, key=lambda line: float(line.split()[1])))
+    return "\n".join([*hardware, world.merge_logs()])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lab.bench.figures import Result
-from lab.virtual.scaled import scale_up
+from lab.virtual.scaled import ENTROPY_RATIO, EVEN_MODEL, scale_up
 from lab.virtual.scenes import tiny_run
 from lab.virtual.world import open_world
 from psyche_p2p.config import RunConfig
@@ -12,15 +12,10 @@ from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.runs.creation.measure import Measurement
 
 TINY_MODELS = {
-    16: ("model.num_layers=1", "model.hidden_size=16", "model.intermediate_size=288"),
+    16: (),
     32: ("model.num_layers=4", "model.hidden_size=32", "model.intermediate_size=256"),
 }
-"""For each number of peers, a model whose shards are about equal, like a large model's.
-
-The largest shard sets a round's pace.
-"""
-_ENTROPY_RATIO = 0.96
-"""A real model's coarse updates and sums take so many times the tiny one's bytes per parameter."""
+"""For each number of peers, the changes to `EVEN_MODEL` that keep its shards about equal."""
 _SETTLING_ROUNDS = 1
 _STEADY_ROUNDS = 4
 """These include one evaluation of the preset."""
@@ -28,7 +23,7 @@ _STEADY_ROUNDS = 4
 
 def _shrink(config: RunConfig, peers: int) -> RunConfig:
     """Return a tiny run with the same settings and rounds, and a sample per peer and local step."""
-    tiny = tiny_run("model.max_tier=0", "model.tie_word_embeddings=true", *TINY_MODELS[peers])
+    tiny = tiny_run(*EVEN_MODEL, *TINY_MODELS[peers])
     batch = peers * config.optimizer.local_steps
     rounds = config.run.total_tokens // config.round_tokens
     sections = ("rounds", "optimizer", "committee", "checkpoint")
@@ -46,7 +41,7 @@ def measure_whole_nodes(config: RunConfig, measured: Measurement, peers: int, se
     tiny = _shrink(config, peers)
     parameters = count_parameters(config.model)
     tokens_per_s = tiny.round_tokens / (config.rounds.global_batch_size * measured.sample_s)
-    with open_world(seed) as world, scale_up(world, tiny, _ENTROPY_RATIO * parameters) as scaled:
+    with open_world(seed) as world, scale_up(world, tiny, ENTROPY_RATIO * parameters) as scaled:
         machines = [scaled.add(tokens_per_s=tokens_per_s) for _ in range(peers)]
         for machine in machines:
             machine.device.step_s = measured.step_s

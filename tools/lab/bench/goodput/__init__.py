@@ -1,0 +1,1 @@
+"""`tools/bench goodput`: the share of volunteers' GPU time that reaches the model."""
