@@ -75,7 +75,7 @@ class Machine:
         self.device = Device()
         self.is_honest = True
         """If False, the world's invariants neither protect nor believe this machine."""
-        self.driver_type = Driver
+        self.driver_type: type[Driver] = Driver
         self.stretch: Callable[[str, float], float] | None = None
         """See `VirtualLoop.stretch`."""
         self.log: list[str] = []
