@@ -117,6 +117,9 @@ def stop_on_signals() -> None:
     """Raise KeyboardInterrupt on SIGINT and SIGTERM, even if the parent process ignores them."""
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
+    # The peers have sessions of their own, and would outlive a closed terminal.
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, signal.default_int_handler)
 
 
 @contextmanager
