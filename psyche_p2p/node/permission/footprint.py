@@ -127,7 +127,9 @@ def compute_footprint(
     data_hub = (options.hub or HUB) if data.hub.dataset else None
     urls += [url for url in (base_url, data_hub) if url is not None]
     kept = config.checkpoint.keep
-    kept_weights_bytes = kept * _FLOAT_BYTES * count_parameters(model, options.tier)
+    weights_bytes = _FLOAT_BYTES * count_parameters(model, options.tier)
+    # One more checkpoint is being written, and the best one may be older than the kept ones.
+    kept_weights_bytes = (kept + 2) * weights_bytes
     tokenizers_bytes = (kept + _FURTHER_COPIES) * _sum_sizes(bundled_files(model))
     return Footprint(
         store_bytes=store_bytes,

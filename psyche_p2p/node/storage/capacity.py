@@ -24,6 +24,8 @@ KEPT_SNAPSHOTS = 2
 """The number of newest snapshots that a peer keeps for restarts, beside the rewind points."""
 POINTS_SHARE = 2
 """The store's budget, divided by this, is the room for snapshots that are never evicted."""
+STORE_SHARE = 0.75
+"""The part of the available disk space that a store may take. Other programs need some too."""
 DIRECTORY_BYTES = 2 << 20
 """The part of --store-gb that directories may take: 256 of blobs and as many of pins, of 4 kB."""
 _USUAL_BYTES = 16 << 30
@@ -97,14 +99,14 @@ def choose_store_bytes(config: RunConfig) -> int:
 
 
 def limit_to_disk(store_bytes: int, folder: Path, reserved_bytes: int = 0) -> int:
-    """Cap `store_bytes` at 3/4 of the available disk space; the rest is for checkpoints.
+    """Cap `store_bytes` at its share of the available disk space.
 
-    `reserved_bytes` of the free space are left for downloads.
+    `reserved_bytes` of the free space are left for downloads and checkpoints.
     """
     # What the store holds already counts as available, or each restart would shrink it.
     held_bytes = BlobStore.open(folder, store_bytes).measure_bytes()
     available_bytes = max(0, held_bytes + shutil.disk_usage(folder).free - reserved_bytes)
-    return min(store_bytes, available_bytes * 3 // 4)
+    return min(store_bytes, int(available_bytes * STORE_SHARE))
 
 
 def require_room(config: RunConfig, tier: Tier | None, store_bytes: int, folder: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,13 +14,14 @@ import pytest
 
 from psyche_p2p.common.errors import ConfigError, ModelError, StorageError
 from psyche_p2p.common.ids import Tier
-from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
 from psyche_p2p.model.spec.memory import estimate_bytes
 from psyche_p2p.node.founding import sign_run
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.consent import obtain_consent
+from psyche_p2p.node.permission.disk import require_disk
 from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.wire.messages import InviteCode
@@ -158,12 +160,17 @@ async def test_download_larger_than_the_disk_is_refused(
     assert is_untouched(options)
 
 
-async def test_restart_needs_space_only_for_the_rest(
+def pretend_free(monkeypatch: pytest.MonkeyPatch, free_bytes: float) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=int(free_bytes)))
+
+
+async def test_downloaded_data_needs_no_space_again(
     options: PeerOptions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config, operator = make_config(data=HTTP | PIN | {"size_bytes": 3 << 20}), Operator(agrees=True)
-    free = compute_footprint(config, options).weights_bytes + (2 << 20)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
+    config = make_config(data=HTTP | PIN | {"size_bytes": 3 << 20})
+    operator = Operator(agrees=True)
+    needed_bytes = require_disk(config, options, compute_footprint(config, options))
+    pretend_free(monkeypatch, needed_bytes - (1 << 20))
     data = Home(options.home).run_folder(run_id(config)).data
     data.mkdir()
     with (data / "a.bin").open("wb") as file:
@@ -172,6 +179,23 @@ async def test_restart_needs_space_only_for_the_rest(
         await obtain_consent(config, options, operator)
     (data / "a.bin").write_bytes(b"x" * (2 << 20))
     await obtain_consent(config, options, operator)
+    pretend_free(monkeypatch, 1 << 20)
+    await obtain_consent(config, options, None)  # a member's restart is not refused here
+
+
+@pytest.mark.parametrize(
+    ("free_gb", "store_gb", "fits"), [(27, 0, False), (35, 0, True), (35, 30, False), (35, 8, True)]
+)
+def test_disk_that_the_community_preset_would_fill_is_refused(
+    options: PeerOptions, monkeypatch: pytest.MonkeyPatch, free_gb: int, store_gb: int, fits: bool
+) -> None:
+    """Its tokens and one snapshot take only 22 GB."""
+    pins = {"data.manifest": HASH, "data.size_bytes": 20_700_000_000}
+    config = with_changes(load_run_config(Path("fineweb-124m")), pins)
+    options = replace(options, store_bytes=store_gb * 10**9)
+    pretend_free(monkeypatch, free_gb * 1e9)
+    with nullcontext() if fits else pytest.raises(StorageError, match="--home"):
+        require_disk(config, options, compute_footprint(config, options))
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,100 @@
+"""The disk space that a run needs on this machine, and the refusal of a disk that would fill."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.text import round_off
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.coordinator import rules_of
+from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.permission.footprint import Footprint
+from psyche_p2p.node.storage.capacity import (
+    KEPT_SNAPSHOTS,
+    STORE_SHARE,
+    count_spare_bytes,
+    estimate_update_bytes,
+    estimate_written_bytes,
+)
+from psyche_p2p.node.storage.home import Home, RunFolder
+
+_STAT_BLOCK_BYTES = 512  # the unit of `st_blocks`, whatever the file system's block size
+_UPDATES_PER_ROUND = 8  # about what a peer stores of a round, among any number of trainers
+
+
+def require_disk(config: RunConfig, options: PeerOptions, footprint: Footprint) -> int:
+    """Return the free space with which a peer can finish the run, or raise StorageError."""
+    folder = Home(options.home).locate_run(run_id(config))
+    store_bytes = count_missing(_choose_least_store_bytes(config, options, footprint), folder.store)
+    needed_bytes = count_reserved_bytes(footprint, folder) + store_bytes + count_spare_bytes(config)
+    free_bytes = measure_free_bytes(options.home)
+    if needed_bytes > free_bytes:
+        raise StorageError(
+            f"run {config.run.name} needs {show_bytes(needed_bytes)}, and the disk of "
+            f"{str(options.home)!r} has {show_bytes(free_bytes)} free",
+            "free some space, or choose a directory on a larger disk with --home",
+        )
+    return needed_bytes
+
+
+def _choose_least_store_bytes(config: RunConfig, options: PeerOptions, footprint: Footprint) -> int:
+    """Return the free space that the blob store needs.
+
+    A store with the operator's own budget grows up to it. Any other adapts to the disk, but has to
+    hold the kept snapshots, one that is being written, and the updates from one to the next.
+    """
+    stored_bytes = estimate_stored_bytes(config, footprint)
+    if options.store_bytes:
+        return min(options.store_bytes, stored_bytes)
+    rounds = rules_of(config).intervals.short_rounds
+    updates_bytes = rounds * _UPDATES_PER_ROUND * estimate_update_bytes(config)
+    snapshots_bytes = (KEPT_SNAPSHOTS + 1) * footprint.weights_bytes
+    return math.ceil(min(snapshots_bytes + updates_bytes, stored_bytes) / STORE_SHARE)
+
+
+def estimate_stored_bytes(config: RunConfig, footprint: Footprint) -> int:
+    """Estimate what the whole run would leave in a store that deletes nothing."""
+    rounds = math.ceil(config.run.total_tokens / config.round_tokens)
+    round_bytes = estimate_written_bytes(config, count_expected_trainers(config), bits=0)
+    return footprint.weights_bytes + rounds * round_bytes
+
+
+def count_expected_trainers(config: RunConfig) -> int:
+    """Return the number of trainers for which the consent prompt states its estimates."""
+    return max(2, config.members.init_min_members)
+
+
+def count_reserved_bytes(footprint: Footprint, folder: RunFolder) -> int:
+    """Return the disk space that the data, the base model and the checkpoints have yet to take."""
+    return (
+        count_missing(footprint.data_bytes, folder.data)
+        + count_missing(footprint.base_bytes, folder.base)
+        + count_missing(footprint.quantized_bytes, folder.quantized)
+        + count_missing(footprint.checkpoint_bytes, folder.checkpoints)
+    )
+
+
+def count_missing(size_bytes: int, directory: Path) -> int:
+    """Return how many of `size_bytes` a directory does not hold yet.
+
+    It counts allocated blocks and not file sizes, because partly downloaded files are sparse.
+    """
+    blocks = 0
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):  # the trainer renames the files that it has finished
+            blocks += path.lstat().st_blocks
+    return max(0, size_bytes - blocks * _STAT_BLOCK_BYTES)
+
+
+def measure_free_bytes(home: Path) -> int:
+    """Return the free space on the disk of a state directory, which need not exist yet."""
+    nearest = next(path for path in (home, *home.parents) if path.exists())
+    return shutil.disk_usage(nearest).free
+
+
+def show_bytes(size: int) -> str:
+    return f"{round_off(size / 1e9)} GB" if size >= 1e9 else f"{round_off(size / 1e6)} MB"
