@@ -160,7 +160,7 @@ class PeerView(logging.Handler):
         if not self._logger.isEnabledFor(logging.INFO):
             return
         history = self._read_history()
-        activity = current_activity()
+        activity = _find_activity(history)
         is_stalled = history.run_history.stall is not None and activity is None
         if not is_stalled or time.monotonic() - self._logged_s >= _STALLED_QUIET_S:
             self._logged_s = time.monotonic()
@@ -171,7 +171,7 @@ class PeerView(logging.Handler):
         return history
 
     def _draw(self, history: PeerHistory) -> None:
-        panel = render_status(history, current_activity(), self.dashboard_url, self._width)
+        panel = render_status(history, _find_activity(history), self.dashboard_url, self._width)
         with self._drawing, suppress(OSError):
             if self._asking.locked() or not is_foreground(self._stream):
                 return
@@ -186,6 +186,11 @@ class PeerView(logging.Handler):
         with self._drawing, suppress(OSError):
             self._live = None
             self._panel.close()
+
+
+def _find_activity(history: PeerHistory) -> Activity | None:
+    """Return what the peer is doing. A trainer that waits for its data only seems to be busy."""
+    return current_activity() if history.run_history.data_stall is None else None
 
 
 def log_status(history: PeerHistory, activity: Activity | None) -> None:

@@ -21,7 +21,7 @@ import select
 import ssl
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -43,15 +43,19 @@ HUB_TIMEOUT_S = 300.0
 _RATE_WINDOW_S = 300  # the Hub's, and the longest that one response makes us wait
 _MAX_REDIRECTS = 4
 _NAMED_MIRRORS = 4  # in an error message
-_RETRYABLE_STATUSES = frozenset({408, 425, 429})
+_RETRYABLE_STATUSES = frozenset({403, 408, 425, 429})
+"""Client errors that may pass. A CDN sometimes refuses the URLs that it has signed, with 403."""
 _CONTENT_RANGE = re.compile(r"bytes (\d{1,18})-(\d{1,18})/(\d{1,18}|\*)")
-_PAUSES_S = (0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
+_PAUSES_S = (0.0, 0.5, 1.0, 2.0, 4.0)
 """The pause, in seconds, before each pass over all the eligible mirrors."""
 _FAILURE_PENALTY_S = 10.0
 """Seconds for which a failed mirror is tried last. The penalty ends so that one failure does not
 leave the work to a slower mirror for good.
 """
-_RETRY_TIMEOUT_S = 60.0  # no retry after this long: the round would be over
+_RETRY_TIMEOUT_S = 15.0
+"""Seconds after the first failure in which a pass may begin. Without a network, a request thus
+fails within a minute.
+"""
 _EMA_WEIGHT = 0.2
 """The weight of the newest response time in a mirror's moving average."""
 _ASK_FOUNDER = "ask the run's founder for the right files and mirrors"
@@ -68,6 +72,14 @@ class MirrorFailed(Exception):
         self.is_lasting = is_lasting
         self.wait_s = wait_s
         """The time after which to ask again, if the mirror is only busy."""
+
+
+class MirrorsUnavailable(Unavailable):
+    """No mirror answers now. `wait_s` is the pause after which to ask again."""
+
+    def __init__(self, cause: str, wait_s: float) -> None:
+        super().__init__(cause, "check the network, and that the mirrors are up")
+        self.wait_s = wait_s
 
 
 class Mirror:
@@ -112,9 +124,10 @@ class Mirror:
         except HostRefused as error:
             raise MirrorFailed(str(error), is_lasting=True) from error
         except TimeoutError as error:
-            raise MirrorFailed(
-                f"no complete response within {self._timeout_s:g} s", is_lasting=False
-            ) from error
+            reason = "it does not respond"
+            if time.monotonic() >= deadline_s:
+                reason = f"no complete response within {self._timeout_s:g} s"
+            raise MirrorFailed(reason, is_lasting=False) from error
         except (OSError, httpcore2.ProtocolError, ValueError) as error:
             reason = str(error) or type(error).__name__
             raise MirrorFailed(reason.splitlines()[0][:120], is_lasting=False) from error
@@ -225,8 +238,8 @@ class Mirrors:
             record.mirror.close()
 
     def _get(self, name: str, what: str, request: Request, check: Check) -> bytes:
-        reasons: dict[str, str] = {}
-        give_up_s = time.monotonic() + _RETRY_TIMEOUT_S
+        failures: dict[str, MirrorFailed] = {}
+        give_up_s = math.inf
         pauses_s = list(_PAUSES_S)
         while pauses_s:
             if pause_s := pauses_s.pop(0):
@@ -235,14 +248,18 @@ class Mirrors:
                 try:
                     return self._try(record, request, check)
                 except MirrorFailed as failure:  # noqa: PERF203 - beside a download
-                    reasons[record.mirror.address] = failure.reason
+                    failures[record.mirror.address] = failure
                     self._note_failure(record, name, what, failure)
+                    give_up_s = min(give_up_s, time.monotonic() + _RETRY_TIMEOUT_S)
                     if self._is_patient and failure.wait_s is not None:
                         give_up_s = time.monotonic() + failure.wait_s + _RETRY_TIMEOUT_S
                         pauses_s = [failure.wait_s, *_PAUSES_S[2:]]
             if not self._candidates(name) or time.monotonic() > give_up_s:
                 break
-        raise self._exhausted_error(name, what, reasons)
+            # Early retries would ignore servers that have all asked for a longer pause.
+            if not self._is_patient and _choose_wait_s(failures.values()) > _PAUSES_S[-1]:
+                break
+        raise self._exhausted_error(name, what, failures)
 
     def _try(self, record: _Record, request: Request, check: Check) -> bytes:
         """Return one mirror's checked response, and note its speed. Raises MirrorFailed."""
@@ -280,7 +297,10 @@ class Mirrors:
         log = _log.warning if failure.is_lasting else _log.debug
         log("mirror failed", mirror=record.mirror.address, file=what, reason=failure.reason)
 
-    def _exhausted_error(self, name: str, what: str, reasons: dict[str, str]) -> PsycheError:
+    def _exhausted_error(
+        self, name: str, what: str, failures: dict[str, MirrorFailed]
+    ) -> PsycheError:
+        reasons = {address: failure.reason for address, failure in failures.items()}
         all_refused = all(name in record.refused for record in self._records)
         for record in self._records:
             reasons.setdefault(record.mirror.address, record.refused.get(name, ""))
@@ -291,7 +311,14 @@ class Mirrors:
         cause = f"no mirror could serve {what} ({listed})"
         if all_refused:
             return DataError(cause, _ASK_FOUNDER)
-        return Unavailable(cause, "check the network, and that the mirrors are up")
+        return MirrorsUnavailable(cause, _choose_wait_s(failures.values()))
+
+
+def _choose_wait_s(failures: Iterable[MirrorFailed]) -> float:
+    """Return the pause after which the first of these mirrors may answer again."""
+    usual_s = _PAUSES_S[-1]
+    waits_s = [failure.wait_s or usual_s for failure in failures if not failure.is_lasting]
+    return min(waits_s, default=usual_s)
 
 
 @dataclass
@@ -339,7 +366,8 @@ class _TimedStream(httpcore2.NetworkStream):
         self._sock = sock
 
     def read(self, max_bytes: int, *_: Any, **__: Any) -> bytes:
-        self._sock.settimeout(_find_time_left_s())
+        # A large piece has minutes, which a lost connection must not use up.
+        self._sock.settimeout(min(RESPONSE_TIMEOUT_S, _find_time_left_s()))
         return bytes(self._sock.recv(max_bytes))
 
     def write(self, buffer: bytes, *_: Any, **__: Any) -> None:
@@ -434,7 +462,7 @@ def _find_wait_s(response: _Response) -> float | None:
     # The Hub sends `RateLimit: "resolvers";r=0;t=55`, where t counts the seconds until the reset.
     stated = re.fullmatch(r"(\d{1,9})", response.header("Retry-After"))
     stated = stated or re.search(r";\s*t=(\d{1,9})", response.header("RateLimit"))
-    wait_s = min(int(stated[1]) + 1, _RATE_WINDOW_S) if stated else _RETRY_TIMEOUT_S
+    wait_s = min(int(stated[1]) + 1, _RATE_WINDOW_S) if stated else _PAUSES_S[-1]
     _log.info("a server limits the rate of our downloads", seconds=wait_s)
     return wait_s
 

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig
+from psyche_p2p.config.schema import HubConfig
 from psyche_p2p.data.builtin import load_builtin_samples
 from psyche_p2p.data.hosts import HostPolicy, find_hub
 from psyche_p2p.data.http import HUB_TIMEOUT_S, Mirrors
@@ -29,6 +30,8 @@ from psyche_p2p.data.samples import (
 )
 from psyche_p2p.data.tokens import (
     DATASET_INFO,
+    MANIFEST,
+    MAX_MANIFEST_BYTES,
     SHARDS,
     DatasetInfo,
     Progress,
@@ -71,13 +74,15 @@ class Downloads:
     """URLs of the peer's own loopback mirror, if token files come from the run's peers."""
     hub: str | None = None
     """The URL of the Hub that the operator accepted; None for that of the environment."""
+    waits_for_hub: bool = True
+    """False if the caller waits out the Hub's rate limits itself."""
 
     def open_hub(self, directory: str = "") -> Mirrors:
-        """Return a directory of the Hub, whose rate limits are waited out."""
+        """Return a directory of the Hub."""
         endpoint, allowed_hosts = find_hub(self.allowed_hosts)
         urls = [f"{self.hub or endpoint}/{directory}"]
         policy = HostPolicy.for_urls(urls, allowed_hosts)
-        return Mirrors(urls, policy, HUB_TIMEOUT_S, is_patient=True)
+        return Mirrors(urls, policy, HUB_TIMEOUT_S, is_patient=self.waits_for_hub)
 
 
 def load_samples(
@@ -179,6 +184,23 @@ def pin_hub_files(config: RunConfig, downloads: Downloads) -> RunConfig:
     """Return the configuration with the commit and the files of `data.hub` set."""
     hub = pin_files(config.data.hub, downloads.open_hub())
     return config.model_copy(update={"data": config.data.model_copy(update={"hub": hub})})
+
+
+def probe_hub(config: HubConfig, downloads: Downloads) -> None:
+    """Download one byte of a pinned file, which passes the Hub's redirects. Raises PsycheError."""
+    name, size, _ = config.files[0].split()
+    with closing(downloads.open_hub(_locate_files(config))) as hub:
+        hub.get_range(name, 0, 1, int(size), lambda _: None)
+
+
+def probe_mirror(url: str, downloads: Downloads) -> None:
+    """Download a mirror's manifest. Raises PsycheError."""
+    with closing(Mirrors([url], HostPolicy.for_urls([url], downloads.allowed_hosts))) as mirror:
+        mirror.get_file(MANIFEST, MAX_MANIFEST_BYTES)
+
+
+def _locate_files(config: HubConfig) -> str:
+    return f"datasets/{config.dataset}/resolve/{config.revision}"
 
 
 def pin_data(config: RunConfig, samples: SampleSource) -> RunConfig:
@@ -308,7 +330,7 @@ class _Loader:
 
     def _load_hub(self) -> SampleSource:
         data = self.data
-        hub = self.downloads.open_hub(f"datasets/{data.hub.dataset}/resolve/{data.hub.revision}")
+        hub = self.downloads.open_hub(_locate_files(data.hub))
         with ExitStack() as cleanup:
             folder = self._open_download_folder(cleanup)
             files = [HubFile(pin, folder, hub, self.vocab_size) for pin in data.hub.files]

@@ -24,11 +24,12 @@ from typing import NoReturn
 from psyche_p2p.common.awake import keep_awake
 from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.common.log import configure_logging
+from psyche_p2p.data.outages import OutageWaiter
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.devices.memory import share_one_heap, unmap_freed_tensors
 from psyche_p2p.training.devices.select import choose_devices, find_device_problem
 from psyche_p2p.training.dispatcher import CommandDispatcher, respond
-from psyche_p2p.training.ipc.messages import Failed, Setup, Warned
+from psyche_p2p.training.ipc.messages import Failed, Setup, Starved, Warned
 from psyche_p2p.training.ipc.pipe import MessagePipe, die_with_parent
 from psyche_p2p.training.ranks.leader import launch_ranks
 from psyche_p2p.training.replicator import Replicator
@@ -85,7 +86,8 @@ def _begin(pipe: MessagePipe, setup: Setup, stack: ExitStack) -> Callable[[objec
     if hint := find_device_problem(setup.device, choose_devices(setup.device)[0]):
         pipe.send(Warned(hint))
     launch = launch_ranks(setup, stack, _exit_on_rank_loss(pipe))  # they start while we load
-    state = open_training_state(setup, launch)
+    waiter = OutageWaiter(lambda cause: pipe.send(Starved(cause)))
+    state = open_training_state(setup, launch, waiter=waiter)
     if state.recomputes and state.device.type == "cpu":
         unmap_freed_tensors()
     trainer = Trainer(state, pipe.send)

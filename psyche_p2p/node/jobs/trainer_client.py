@@ -23,6 +23,7 @@ from psyche_p2p.common.errors import (
     Unavailable,
     local_error,
 )
+from psyche_p2p.common.events import DataAwaited
 from psyche_p2p.common.files import has_changed
 from psyche_p2p.common.log import Activity, activity, get_logger
 from psyche_p2p.training.ipc.messages import (
@@ -33,6 +34,7 @@ from psyche_p2p.training.ipc.messages import (
     Progressed,
     Ready,
     Setup,
+    Starved,
     TrainerCommand,
     TrainerEvent,
     UpdateStored,
@@ -93,7 +95,7 @@ class TrainerLink(Protocol):
 
     async def __aexit__(self, *_: object) -> None: ...
 
-    async def ready(self) -> Ready: ...
+    async def ready(self, on_starved: Callable[[Starved], None], /) -> Ready: ...
 
     async def send(self, command: TrainerCommand) -> None: ...
 
@@ -152,10 +154,13 @@ class TrainerProcess:
         if self._read_transport is not None:
             self._read_transport.close()
 
-    async def ready(self) -> Ready:
+    async def ready(self, on_starved: Callable[[Starved], None] = lambda _: None) -> Ready:
         """Wait until the model and data are loaded, or raise TrainerFailed."""
-        while isinstance(event := await self.receive(), Warned):
-            _log.warning(event.text)
+        while isinstance(event := await self.receive(), Warned | Starved):
+            if isinstance(event, Starved):
+                on_starved(event)
+            else:
+                _log.warning(event.text)
         if not isinstance(event, Ready):
             raise Unavailable(f"the trainer sent {type(event).__name__} before it was ready")
         self._was_ready = True
@@ -215,8 +220,15 @@ class TrainerClient:
     Without a `setup`, the process does its imports and then waits for `set_up`.
     """
 
-    def __init__(self, make_trainer: Callable[[], TrainerLink], setup: Setup | None = None) -> None:
+    def __init__(
+        self,
+        make_trainer: Callable[[], TrainerLink],
+        setup: Setup | None = None,
+        emit: Callable[[DataAwaited], None] = lambda _: None,
+    ) -> None:
         self._setup = setup
+        self._emit = emit
+        self._is_starved = False
         self._has_setup = asyncio.Event()
         self._make_trainer = make_trainer
         self._process: TrainerLink | None = None
@@ -387,10 +399,19 @@ class TrainerClient:
                 self._on_computed(event)
         elif isinstance(event, Warned):
             _log.warning(event.text)
+        elif isinstance(event, Starved):
+            self._on_starved(event)
         else:
             if isinstance(event, UpdateStored):
                 self._has_trained = True
             self._resolve(COMMAND_OF_RESPONSE[type(event)], event)
+
+    def _on_starved(self, event: Starved) -> None:
+        """Report the beginning and the end of a wait for data, and not each failed attempt."""
+        is_starved = event.cause is not None
+        if is_starved != self._is_starved:
+            self._is_starved = is_starved
+            self._emit(DataAwaited(event.cause or ""))
 
     def _resolve(self, command: str, response: TrainerEvent | BaseException) -> None:
         """Resolve the oldest pending call of this command type, unless it was cancelled."""
@@ -421,7 +442,7 @@ class TrainerClient:
             assert self._setup is not None, "set up"
             await process.send(self._setup)
             try:
-                self.ready = await process.ready()
+                self.ready = await process.ready(self._on_starved)
             except TrainerFailed as error:
                 raise error.as_local_error() from error
             # The run assigns this work from now on, whatever memory a later process finds free.
@@ -436,6 +457,7 @@ class TrainerClient:
     async def _replace(self, cause: str) -> None:
         """Restart the trainer, or raise ResourceError if it keeps dying."""
         await self._end_process()
+        self._on_starved(Starved(None))
         self.restarts += 1
         while True:
             self._count_death(cause)

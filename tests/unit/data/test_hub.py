@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import threading
 from collections.abc import Iterator
 from contextlib import closing
@@ -13,13 +14,15 @@ from typing import Any
 import numpy as np
 import pytest
 
+from psyche_p2p.api.doctor import examine_data
 from psyche_p2p.common.errors import ConfigError, DataError, Unavailable
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.data.hosts import HUB
-from psyche_p2p.data.http import Mirrors
+from psyche_p2p.data.hosts import HUB, find_hub
+from psyche_p2p.data.http import Mirrors, MirrorsUnavailable
 from psyche_p2p.data.load import Downloads, load_samples, pin_data, pin_hub_files
+from psyche_p2p.data.outages import OutageWaiter, PatientSamples
 from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.consent import describe_footprint
@@ -161,7 +164,7 @@ def test_throttling_costs_only_time(
     assert pauses == [201] * 4
 
 
-@pytest.mark.parametrize(("stated", "wait_s"), [("7", 8), ("999999", 300), ("soon", 60)])
+@pytest.mark.parametrize(("stated", "wait_s"), [("7", 8), ("999999", 300), ("soon", 4)])
 def test_a_throttled_peer_does_not_give_up(
     hub: FineWebHub, pauses: list[float], stated: str, wait_s: float
 ) -> None:
@@ -186,6 +189,82 @@ def test_an_outage_is_no_data_error_and_ends(hub: FineWebHub) -> None:
         read(samples)
     hub.cdn.behaviour = serve
     read(samples)
+
+
+def load_patiently(
+    hub: FineWebHub, pauses: list[float], reports: list[tuple[float, str | None]]
+) -> SampleSource:
+    """Load the samples as a peer's trainer does. `reports` gets each report with its time."""
+    downloads = Downloads(hub.folder.with_name("own"), (hub.cdn.host,), waits_for_hub=False)
+    waiter = OutageWaiter(lambda cause: reports.append((sum(pauses), cause)), pauses.append)
+    return PatientSamples(load_samples(pin(), downloads=downloads), waiter, math.inf)
+
+
+@pytest.mark.parametrize("status", [403, 429, 503, None])
+def test_a_trainer_outlasts_five_minutes_of_errors(
+    hub: FineWebHub, pauses: list[float], status: int | None
+) -> None:
+    reports: list[tuple[float, str | None]] = []
+    samples = load_patiently(hub, pauses, reports)
+    serve = hub.cdn.behaviour
+
+    def fail_at_first(request: Request) -> None:
+        if sum(pauses) >= 300:
+            serve(request)
+        elif status is None:
+            request.hang_up()
+        else:
+            request.answer(b"", status)
+
+    hub.cdn.behaviour = fail_at_first
+    assert len(read(samples)) == ROWS
+    named_s, cause = reports[0]
+    assert named_s <= 15, "a prefetch of the same file may fail first, and take as long"
+    assert (f"status {status}" if status else "disconnected") in str(cause)
+    resumed_s, cause = reports[-1]
+    assert cause is None
+    assert resumed_s <= 330
+
+
+def test_a_throttled_trainer_says_so_at_once_and_waits_as_long_as_asked(
+    hub: FineWebHub, pauses: list[float]
+) -> None:
+    reports: list[tuple[float, str | None]] = []
+    samples = load_patiently(hub, pauses, reports)
+    hub.quota = 1
+    read(samples)
+    assert [(time_s, cause is None) for time_s, cause in reports] == [(0, False), (300, True)]
+    assert hub.throttled == 1
+
+
+def test_a_trainer_does_not_wait_for_a_file_with_the_wrong_hash(
+    hub: FineWebHub, pauses: list[float]
+) -> None:
+    samples = load_patiently(hub, pauses, [])
+    write_tokens(hub.folder / FIRST, np.arange(8 * ROWS + 3))
+    with pytest.raises(DataError, match="does not have the hash"):
+        read(samples)
+    assert pauses == []
+
+
+def test_a_wait_with_a_limit_ends_with_the_outage_as_its_error() -> None:
+    def withhold() -> None:
+        raise MirrorsUnavailable("no peer serves the chunk", 4.0)
+
+    with pytest.raises(Unavailable, match="no peer serves"):
+        OutageWaiter(lambda _: None, pytest.fail).outlast(withhold, limit_s=0)  # type: ignore[arg-type]
+
+
+def test_doctor_follows_the_redirect_to_the_cdn(hub: FineWebHub) -> None:
+    config = pin()
+    endpoint, allowed_hosts = find_hub((hub.cdn.host,))
+    options = PeerOptions(hub=endpoint, allowed_hosts=allowed_hosts)
+    (served,) = examine_data(config, options)
+    assert served.remedy is None
+    hub.cdn.behaviour = lambda request: request.answer(b"", 403)
+    (refused,) = examine_data(config, options)
+    assert "status 403" in refused.detail
+    assert refused.remedy
 
 
 @pytest.mark.parametrize("count", [8 * ROWS + 3, 200])

@@ -216,7 +216,7 @@ ALL_FAULTS = [
 ]
 
 
-TEMPORARY = (truncate, truncate_without_length, be_overloaded, be_slow, Request.hang_up)
+TEMPORARY = (truncate, truncate_without_length, forbid, be_overloaded, be_slow, Request.hang_up)
 
 
 def with_hashes(corpus: Path, cache: Path) -> Path:
@@ -269,7 +269,7 @@ def test_error_lists_the_reasons_if_every_mirror_fails(
     assert "\n" not in message
     is_temporary = fault in TEMPORARY
     assert isinstance(caught.value, Unavailable if is_temporary else DataError)
-    assert pauses == ([0.5, 1.0, 2.0, 4.0, 8.0] if is_temporary else [])
+    assert pauses == ([0.5, 1.0, 2.0, 4.0] if is_temporary else [])
     mirrors.close()
 
 

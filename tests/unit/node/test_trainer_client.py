@@ -214,7 +214,7 @@ class _Answering:
     async def __aexit__(self, *_: object) -> None:
         pass
 
-    async def ready(self) -> Ready:
+    async def ready(self, _on_starved: object) -> Ready:
         await self._commands.get()  # the setup
         return replace(make_ready(), base_stamps=(self._stamp,))
 
