@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from psyche_p2p import __version__
 from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.common.ids import PeerId, short_id
+from psyche_p2p.common.text import make_printable
 from psyche_p2p.common.version import PROTOCOL_VERSION
+from psyche_p2p.config import RunConfig
 from psyche_p2p.crypto.identity import Identity
+from psyche_p2p.data.hosts import HUB, host_of
+from psyche_p2p.data.load import Downloads, list_places, probe_hub, probe_mirror
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
@@ -23,6 +27,9 @@ from psyche_p2p.net.streams.stream import STREAM_ERRORS
 from psyche_p2p.node.blocks.light_client import visit
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.joining.invite_code import addresses_of, parse_invite_code
+from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.permission.disk import measure_free_bytes, require_disk, show_bytes
+from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.training.devices.memory import available_bytes, choose_helper, choose_placement
 from psyche_p2p.training.devices.select import choose_device, describe_driver, find_device_problem
@@ -32,6 +39,7 @@ from psyche_p2p.wire.requests import Service
 
 _LOW_BYTES = 2e9
 _MAX_PEERS = 12
+_MAX_MIRRORS = 4
 _PEER_TIMEOUT_S = 20.0
 _FORWARD = "for direct paths enable UPnP, or forward one port (docs/how-to/nat.md)"
 
@@ -53,9 +61,7 @@ def examine_machine(home: Path) -> Iterator[Finding]:
     memory = available_bytes(device)
     remedy = "close other programs, or train with LoRA" if memory < _LOW_BYTES else None
     yield Finding("memory", f"{memory / 1e9:.1f} GB free on {device}", remedy)
-    # Before a peer's first start, its home does not exist.
-    nearest = next(path for path in (home, *home.parents) if path.exists())
-    disk = shutil.disk_usage(nearest).free
+    disk = measure_free_bytes(home)
     remedy = "free some space, or choose another --home" if disk < _LOW_BYTES else None
     yield Finding("disk", f"{disk / 1e9:.1f} GB free for {home}", remedy)
     try:
@@ -76,8 +82,8 @@ async def examine_upnp() -> Finding:
     return Finding("router", f"it offers {gateway.name}; its address is {gateway.outside}")
 
 
-async def examine_network(code: str) -> AsyncIterator[Finding]:
-    """Check the clock, the NAT, the memory and the paths to the peers of an invite code's run."""
+async def examine_network(code: str, options: PeerOptions) -> AsyncIterator[Finding]:
+    """Check the clock, the NAT, the paths to a run's peers, and what the run needs here."""
     async with AsyncExitStack() as stack:
         try:
             invited = parse_invite_code(code)
@@ -94,18 +100,28 @@ async def examine_network(code: str) -> AsyncIterator[Finding]:
         if not peers:
             yield Finding("run", "none of its peers is online", "ask its owner to start one")
             return
-        yield await examine_work(invited)
+        for finding in await examine_run(invited, options):
+            yield finding
         for peer in sorted(peers)[:_MAX_PEERS]:
             yield await _examine_path(discovery.paths, peer)
 
 
-async def examine_work(invited: InviteCode) -> Finding:
-    """Say what a peer would train in a run, with the memory that is free now."""
-    device = choose_device("auto")
+async def examine_run(invited: InviteCode, options: PeerOptions) -> list[Finding]:
+    """Check the memory, the disk and the data's servers for a trainer of a run."""
     try:
         async with visit(addresses_of(invited), invited.run_id.hex(), SystemHost()) as client:
             config = client.config
         require_possible_size(config.model)
+    except PsycheError as error:
+        return [Finding("work", error.cause, error.remedy)]
+    data = await asyncio.to_thread(list, examine_data(config, options))
+    return [_examine_work(config), _examine_disk(config, options), *data]
+
+
+def _examine_work(config: RunConfig) -> Finding:
+    """Say what a peer would train in a run, with the memory that is free now."""
+    device = choose_device("auto")
+    try:
         if config.model.lora.rank:
             choose_placement(config, device)  # raises if nothing fits
             return Finding("work", "this machine would train the LoRA adapters")
@@ -113,6 +129,34 @@ async def examine_work(invited: InviteCode) -> Finding:
     except PsycheError as error:
         return Finding("work", error.cause, error.remedy)
     return Finding("work", f"this machine would train {choice}")
+
+
+def _examine_disk(config: RunConfig, options: PeerOptions) -> Finding:
+    try:
+        footprint = compute_footprint(config, options)
+        needed = show_bytes(require_disk(config, options, footprint))
+    except PsycheError as error:
+        return Finding("run's disk", error.cause, error.remedy)
+    bound = show_bytes(footprint.disk_bytes)
+    return Finding("run's disk", f"the run needs {needed}, and uses up to {bound} if that is free")
+
+
+def examine_data(config: RunConfig, options: PeerOptions) -> Iterator[Finding]:
+    """Download a few bytes from each server of a run's data, within a trainer's host policy."""
+    downloads = Downloads(allowed_hosts=options.allowed_hosts, hub=options.hub, waits_for_hub=False)
+    if config.data.hub.files:
+        yield _probe(options.hub or HUB, partial(probe_hub, config.data.hub, downloads))
+    mirrors = [url for place in list_places(config.data) for url in place.mirrors]
+    for url in mirrors[:_MAX_MIRRORS]:
+        yield _probe(url, partial(probe_mirror, url, downloads))
+
+
+def _probe(url: str, request: Callable[[], None]) -> Finding:
+    try:
+        request()
+    except PsycheError as error:
+        return Finding("data", make_printable(error.cause), error.remedy)
+    return Finding("data", f"{host_of(url)} serves the run's data")
 
 
 async def _examine_nat(paths: Paths) -> Finding:

@@ -59,9 +59,11 @@ def test_doctor_shows_the_choice_and_a_refusal_names_what_works(
     join = f"{invitation} {friend.home}"
     ram.fit(25)
     monkeypatch.setattr(doctor, "SystemHost", lambda: friend.machine)
-    friend.machine.launch(doctor.examine_work(parse_invite_code(code)))
+    friend.machine.launch(doctor.examine_run(parse_invite_code(code), friend.machine.options))
     choice = "25% of each FFN, as a helper, because tier 0 needs about"
-    assert choice in world.until_exit(friend.machine).detail
+    work, disk = world.until_exit(friend.machine)
+    assert choice in work.detail
+    assert disk.detail.startswith("the run needs")
 
     for given in ("--tier 0", "--helper-fraction 0", "--helper-fraction 0.5"):
         error = refuse(friend, f"{join} {given}")
