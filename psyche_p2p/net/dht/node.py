@@ -288,13 +288,13 @@ class Dht:
 
     def _on_broken(self, task: asyncio.Future[None]) -> None:
         """Close the daemon connection once its reader or writer ends; the daemon then restarts."""
-        if not task.cancelled():
-            task.exception()  # mark as retrieved, so asyncio does not log it
+        _retrieve_error(task)
         self._p2p._client.control.close()
 
     async def _unless_gone(self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work`; raise Unavailable on timeout or as soon as the daemon dies."""
         task = asyncio.ensure_future(work)
+        task.add_done_callback(_retrieve_error)  # it may fail just as its caller gives up
         waited: set[asyncio.Future[Any]] = {task, self._gone}
         try:
             await asyncio.wait(waited, timeout=CALL_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
@@ -304,6 +304,12 @@ class Dht:
         if not is_done:
             raise daemon_gone() if self._gone.done() else Unavailable("the DHT call timed out")
         return _result_of(task)
+
+
+def _retrieve_error(task: asyncio.Future[Any]) -> None:
+    """Mark a finished task's exception as retrieved, so that asyncio does not log it."""
+    if not task.cancelled():
+        task.exception()
 
 
 def _result_of(task: asyncio.Future[T]) -> T:

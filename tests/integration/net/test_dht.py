@@ -13,7 +13,7 @@ import pytest
 
 from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.errors import Unavailable
-from psyche_p2p.net.dht.node import DHTID, Dht, DHTProtocol, PeerID, dht_pb2
+from psyche_p2p.net.dht.node import DHTID, Dht, DHTNode, DHTProtocol, PeerID, dht_pb2
 from psyche_p2p.net.dht.records import RecordValidator
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.wire.framing import encode_frame
@@ -96,6 +96,32 @@ async def test_response_racing_with_cancellation_does_not_break_other_calls() ->
         with pytest.raises(Unavailable, match="failed to find any peer"):
             await dht.meet(ghost)
         dht.abandon()
+
+
+async def test_call_that_fails_as_its_caller_gives_up_is_not_logged(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """asyncio would print a traceback for each bootstrap peer whose answer is no longer awaited."""
+    reports: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reports.append(context))
+    callers: list[asyncio.Task[None]] = []
+
+    async def fail_when_cancelled(*_: object) -> None:
+        callers.pop().cancel()
+        try:
+            await asyncio.Event().wait()
+        finally:  # as `asyncio.wait_for` can before Python 3.12
+            raise ConnectionError
+
+    validator = RecordValidator(identity_of("alice"), SystemClock())
+    async with daemon_of("alice") as daemon:
+        dht = await Dht.start(daemon.control.path, validator)
+        monkeypatch.setattr(DHTNode, "find_nearest_nodes", fail_when_cancelled)
+        callers.append(asyncio.create_task(dht.explore()))
+        await asyncio.gather(*callers, return_exceptions=True)
+        dht.abandon()
+    gc.collect()
+    assert not reports
 
 
 async def test_routing_table_is_bounded_with_one_entry_per_peer() -> None:
