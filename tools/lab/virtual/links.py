@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 
 from lab.virtual.loop import Timeline, VirtualLoop
@@ -37,6 +38,8 @@ class Link:
     """The delay of every message while scaled bulk data fills the uplink's buffer (bufferbloat)."""
     sent_bytes: int = 0
     received_bytes: int = 0
+    calls: Counter[str] = field(default_factory=Counter)
+    """The calls that the machine has made, by the RPC's name."""
 
 
 @dataclass

@@ -20,6 +20,8 @@ from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
+from lab.virtual.processor import Processor
+
 ResultT = TypeVar("ResultT")
 _START_MS = 1_800_000_000_000
 _TURN_S = 1e-5
@@ -73,8 +75,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
         With it, a turn also goes on until no callback is ready.
         """
+        self.processor = Processor()
         self.suspended_at_s: float | None = None
         self._timeline = timeline
+        self._owed_s = 0.0
+        self._busy_until_s = 0.0
         self._suspended_s = 0.0
         self._thread_id: int | None = None
         self._next_turn_s = math.inf
@@ -102,6 +107,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
         return self.create_task(job())
 
+    def charge(self, cpu_s: float) -> None:
+        """Add CPU time to the current turn. The next turn waits until the processor has done it."""
+        self._owed_s += cpu_s
+
     def suspend(self) -> None:
         """Take no more turns until `resume`."""
         self.suspended_at_s = self._timeline.now_s
@@ -117,6 +126,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         if not self.is_closed():
             self._timeline, self._next_turn_s = Timeline(self._timeline.now_s), math.inf
             self.may_write, self.suspended_at_s = False, None
+            self.processor = Processor()
+            self._busy_until_s = 0.0
             self.set_exception_handler(lambda *_: None)
             self._ask_for_turn(0.0)
             self._timeline.step()  # a coroutine that has never started cannot unwind
@@ -136,12 +147,19 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         if at_s != self._next_turn_s:  # an earlier turn has taken its place
             return
         self._next_turn_s = math.inf
-        if self.suspended_at_s is None and not self.is_closed():
-            if self.may_write:
+        if self.suspended_at_s is not None or self.is_closed():
+            return
+        if at_s < self._busy_until_s:
+            self._ask_for_turn(self._busy_until_s - at_s)
+            return
+        if self.may_write:
+            self._run_turn()
+        else:
+            with _refusing_writes():
                 self._run_turn()
-            else:
-                with _refusing_writes():
-                    self._run_turn()
+        if self._owed_s:
+            self._busy_until_s = self.processor.run(at_s, self._owed_s)
+            self._owed_s = 0.0
 
     def _run_turn(self) -> None:
         """Do one iteration of `run_forever`, at a fraction of its cost."""

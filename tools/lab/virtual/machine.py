@@ -15,6 +15,7 @@ from lab.attacks.catalogue import Attack, set_attack
 from lab.virtual.links import Link, Port
 from lab.virtual.loop import Timeline, VirtualLoop
 from lab.virtual.network import ADDRESS, Internet, VirtualNetwork
+from lab.virtual.processor import Processor
 from lab.virtual.trainer import Device, VirtualTrainer
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import PeerId
@@ -73,6 +74,7 @@ class Machine:
         self.identity = Identity.generate(entropy)
         self.link = Link()
         self.device = Device()
+        self.processor = Processor()
         self.is_honest = True
         """If False, the world's invariants neither protect nor believe this machine."""
         self.driver_type: type[Driver] = Driver
@@ -164,6 +166,7 @@ class Machine:
         loop = VirtualLoop(self.clock.timeline)
         loop.may_write = not self._is_disk_full
         loop.stretch = self.stretch
+        loop.processor = self.processor
         loop.set_exception_handler(self._on_unhandled)
         self._port = Port(self.link, loop, self.clock.timeline, self.entropy)
         self.process = loop.create_task(main)

@@ -9,6 +9,7 @@ from functools import partial
 from random import Random
 
 from lab.virtual.links import Port
+from lab.virtual.processor import MESSAGE_S
 from lab.virtual.rpc import VirtualRpc, VirtualServer
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import PeerId, RunId
@@ -133,7 +134,9 @@ class _Mesh:
         self.internet.subscribers.append(self)
         try:
             while True:
-                await on_message(*await self.inbox.get())
+                author, data = await self.inbox.get()
+                self.port.loop.charge(MESSAGE_S)
+                await on_message(author, data)
         finally:
             self.internet.subscribers.remove(self)
 

@@ -15,6 +15,7 @@ from grpc import StatusCode
 from grpc.aio import EOF, AioRpcError, Metadata
 
 from lab.virtual.links import Port
+from lab.virtual.processor import CALL_S, CHUNK_S, MESSAGE_S
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.crypto.certificate import TlsCertificate
 from psyche_p2p.net.bulk.auth import MemberTrust
@@ -26,6 +27,8 @@ _KINDS = ("unary_unary", "unary_stream", "stream_unary")
 _SEGMENT_BYTES = 1 << 14
 """A long message takes turns on its links with other traffic, in parts of this size."""
 _BULK_SEGMENT_BYTES = 1 << 19
+_ITEM_COSTS_S = {"Fetch": CHUNK_S, "Pull": MESSAGE_S}
+"""The CPU time that a caller pays for each item of these methods' responses."""
 
 
 @dataclass(frozen=True)
@@ -115,7 +118,10 @@ class _Channels:
         metadata: object = (),
     ) -> _Call:
         port, server = self.rpc.port, self.rpc.servers.get((contact.peer, self.service))
-        call = _Call(port, timeout)
+        name = method.rpartition("/")[2]
+        port.link.calls[name] += 1
+        port.loop.charge(CALL_S)
+        call = _Call(port, timeout, _ITEM_COSTS_S.get(name, 0.0))
         if server is None or not server.shakes_hands(contact, self.own):
             call.answer(port.draw_delay_s(port), _make_error(StatusCode.UNAVAILABLE))
         elif port.reaches(remote := server.rpc.port):
@@ -131,9 +137,10 @@ class _Channels:
 class _Call:
     """The client's side of a call."""
 
-    def __init__(self, port: Port, timeout_s: float | None) -> None:
+    def __init__(self, port: Port, timeout_s: float | None, item_cost_s: float) -> None:
         self.is_cancelled = False
         self._port = port
+        self._item_cost_s = item_cost_s
         self._answers = asyncio.Queue[object]()
         self._answered_s = 0.0
         self._timeout_s = timeout_s
@@ -150,6 +157,8 @@ class _Call:
             message = _make_error(StatusCode.DEADLINE_EXCEEDED)
         if isinstance(message, AioRpcError):
             raise message
+        if message is not EOF:
+            self._port.loop.charge(self._item_cost_s)
         return message
 
     def __await__(self) -> Generator[Any, None, object]:
@@ -172,6 +181,7 @@ class _Context:
     _task: asyncio.Task[None] | None = None
 
     def start(self, handler: Callable[..., Any], request: object) -> None:
+        self.port.loop.charge(CALL_S)
         self._task = asyncio.create_task(self._serve(handler, request))
 
     async def _serve(self, handler: Callable[..., Any], request: object) -> None:
@@ -212,7 +222,10 @@ class _Context:
             raise asyncio.CancelledError
 
     async def read(self) -> object:
-        return self.requests.pop(0) if self.requests else EOF
+        if not self.requests:
+            return EOF
+        self.port.loop.charge(MESSAGE_S)  # only `Push` streams its requests
+        return self.requests.pop(0)
 
     async def abort(self, code: StatusCode, details: str) -> None:
         raise _make_error(code, details)
