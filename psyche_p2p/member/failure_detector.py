@@ -87,6 +87,10 @@ class FailureDetector:
             for peer in peers
         )
 
+    def is_answering(self, peer: PeerId) -> bool:
+        """Return True if a peer was heard within the last turn, and no call has failed since."""
+        return peer not in self._failed_ms and self.has_heard_any([peer], self.turn_ms)
+
     def on_state(self, state: State) -> None:
         """Forget the peers that are neither members nor entrants."""
         if state is self._state:

@@ -269,6 +269,10 @@ class MemberCore:
         is_active = any(member.peer == peer for member in self.state.active_members)
         return is_active or any(entrant.peer == peer for entrant in self.state.entrants)
 
+    def is_answering(self, peer: PeerId) -> bool:
+        """Return True if the failure detector has a recent sign of life from a peer."""
+        return self._detector.is_answering(peer)
+
     def is_open(self, index: RoundIndex) -> bool:
         """Return True if this round still accepts work."""
         return self._rounds.is_open(index)

@@ -104,6 +104,20 @@ def test_long_round_is_no_stall(world: World) -> None:
     )
 
 
+def test_long_round_costs_no_calls_to_voters_that_answer_anti_entropy(world: World) -> None:
+    machines = start_run(world, [0] * 6)
+    world.until_round(0)
+    for machine in machines:
+        machine.device.step_s = 100
+    world.pass_rounds(1)
+    world.wait(15)
+    calls = machines[0].link.calls
+    calls.clear()
+    world.wait(60)
+    assert calls["Log"] <= 60 / 3 + 1, "one peer is asked for blocks every 3 s"
+    assert calls["Anchors"] <= 3 * 60 / 15
+
+
 def test_machine_without_the_whole_model_names_one_that_has_it(world: World) -> None:
     *lost, whole, small = start_run(world, (0, 0, 0, 1))
     world.until_round(1)

@@ -31,6 +31,8 @@ _WATCH_S = 3.0
 """Seconds without a new block after which a random peer is asked for blocks, in a small run."""
 _ANCHOR_WATCH_S = 15.0
 """Seconds without a new block after which peers are asked for anchors, in a small run."""
+_WATCHED_PEERS = 3
+"""The peers that are asked each time. They are few, since every long round looks like a stall."""
 _REPLAY_BATCH = 256
 """The number of blocks that a replay reads from the disk at a time."""
 _log = get_logger(__name__)
@@ -131,7 +133,8 @@ async def watch_anchors(log: BlockLog, client: BulkClient, directory: PeerDirect
         if log.height != height:
             continue
         contacts = list(directory.join_endpoints().values())
-        async with aclosing(fetch_old_epochs(client, contacts, log.epoch_start)) as epochs:
+        asked = client.entropy.sample(contacts, min(len(contacts), _WATCHED_PEERS))
+        async with aclosing(fetch_old_epochs(client, asked, log.epoch_start)) as epochs:
             async for epoch in epochs:
                 if epoch.end.height > log.height:
                     raise LeftBehind(
