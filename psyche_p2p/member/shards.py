@@ -24,8 +24,8 @@ from psyche_p2p.wire.messages import Dispute, Receipt, Reduction
 _MIN_POLL_MS = 200
 _MAX_POLL_MS = 5000
 """A round that lacks an update waits for this poll's receipts, however long it has trained."""
-_POLL_DIVISOR = 16
-"""The poll interval is a phase's age divided by this, so that long rounds need few receipts."""
+_POLLS_A_ROUND = 4
+"""The polls within a usual round. At a fixed interval, receipts would slow a slow round further."""
 
 
 class Shards:
@@ -152,4 +152,6 @@ class Shards:
         # Each of n reducers broadcasts a receipt per poll, to n peers.
         least_ms = int(_MIN_POLL_MS * self._slowdown**2)
         most_ms = int(_MAX_POLL_MS * self._slowdown)
-        return max(least_ms, min((self._actions.now_ms - began_ms) // _POLL_DIVISOR, most_ms))
+        age_ms = self._actions.now_ms - began_ms
+        round_ms = max(age_ms, self._mempool.state.usual_round_ms)
+        return max(least_ms, min(round_ms // _POLLS_A_ROUND, most_ms))

@@ -30,9 +30,14 @@ class Witness(Follower):
     """The spare voter, or a reducer, with a data plane that answers at once."""
 
     def __init__(
-        self, seat: int | None = None, voters: dict[int, Join] | int = 9, config: RunConfig = CONFIG
+        self,
+        seat: int | None = None,
+        voters: dict[int, Join] | int = 9,
+        config: RunConfig = CONFIG,
+        usual_round_ms: int = 0,
     ) -> None:
         world = start_sharded(voters, config)
+        world.state = replace(world.state, usual_round_ms=usual_round_ms)
         self.opened = world.state.open_rounds[0]
         self.seats = list_seats(self.opened.groups)
         (spare,) = set(self.opened.committee).difference(self.seats)
@@ -262,9 +267,9 @@ def test_seats_share_the_uploads_of_a_sum_that_two_have_signed(
     assert set(asked) == set(fetcher.seats[dissenters:4])
 
 
-def count_receipts(voters: int) -> int:
+def count_receipts(voters: int, usual_round_ms: int = 0) -> int:
     """Count a reducer's receipts while a commitment arrives every 500 ms."""
-    reducer = Witness(0, voters)
+    reducer = Witness(0, voters, usual_round_ms=usual_round_ms)
     state, opened = reducer.world.state, reducer.opened
     for slot in [slot for slot in opened.slots if slot.trainer != reducer.me][:8]:
         reducer.hear(slot.trainer, make_commitment(state, opened, slot))
@@ -275,6 +280,10 @@ def count_receipts(voters: int) -> int:
 @pytest.mark.slow
 def test_reducers_of_a_large_run_send_fewer_receipts() -> None:
     assert count_receipts(9) >= 3 * count_receipts(33) > 0
+
+
+def test_slow_round_has_no_more_receipts_than_four() -> None:
+    assert 0 < count_receipts(9, usual_round_ms=4000) <= 4
 
 
 @pytest.mark.slow
