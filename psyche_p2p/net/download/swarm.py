@@ -62,7 +62,7 @@ _RETRY_S = 0.25
 _LONGEST_RETRY_S = 2.0
 _HEDGE_S = 1.0
 """The seconds without an answer after which the next source is asked too. The wait then doubles."""
-SMALL_BYTES = 128 << 10
+SMALL_BYTES = 256 << 10
 """The size up to which a blob is requested at once, without first asking for its manifest.
 
 A hedged request may reach several sources. Several copies of a larger blob would waste a slow link.
@@ -353,8 +353,11 @@ class Swarm:
         indices = range(count_chunks(size_bytes))
         incoming = self._client.fetch(source, blob_hash, indices, stall_s, lane)
         chunks = [data async for data in incoming]
-        received_bytes = max(sum(map(len, chunks)), 1)  # a faulty source may send empty chunks
-        self.book.note_speed(source.peer, received_bytes, self._clock.monotonic_s() - began_s)
+        received_bytes = sum(map(len, chunks))
+        if received_bytes > SMALL_BYTES:
+            self.book.note_speed(source.peer, received_bytes, self._clock.monotonic_s() - began_s)
+        else:  # its time is mostly a round trip, so every index would make its source look slow
+            self.book.note_delivery(source.peer)
         return chunks
 
     def _note_error(self, source: Contact, error: PsycheError | asyncio.TimeoutError) -> None:

@@ -84,6 +84,11 @@ class SourceBook:
         # Average times, not speeds: if two chunks arrive back to back, the second would seem
         # infinitely fast.
         record.bytes_per_s = 1 / (known_s + _SMOOTHING * (measured_s - known_s))
+        self.note_delivery(peer)
+
+    def note_delivery(self, peer: PeerId) -> None:
+        """Clear the failures of a peer that has sent what was requested."""
+        record = self.of(peer)
         record.failures = 0
         record.last_problem = None
         record.standby_until = 0.0

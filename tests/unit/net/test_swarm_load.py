@@ -89,6 +89,17 @@ async def test_small_blobs_take_one_call_each_and_start_in_a_window(tmp_path: Pa
     assert [bytes(fetcher.store.read(hash_of(blob))) for blob in BLOBS] == BLOBS
 
 
+async def test_small_blob_clears_failures_and_is_no_measure_of_bandwidth(tmp_path: Path) -> None:
+    holders = Holders(CONTACTS[0])
+    fetcher, fetches = start(tmp_path, holders, BLOBS[:1])
+    record = fetcher.swarm.book.of(CONTACTS[0].peer)
+    record.bytes_per_s = 1e6
+    record.failures = 1
+    holders.is_ready.set()
+    await fetches
+    assert (record.bytes_per_s, record.failures) == (1e6, 0)
+
+
 @pytest.mark.parametrize(("sources", "started"), [(3, WINDOW), (15, 15), (31, 31), (255, 32)])
 async def test_one_large_download_per_source_starts_at_once_up_to_a_limit(
     sources: int, started: int, tmp_path: Path

@@ -11,7 +11,6 @@ a blob has about as many as the large model's would, and each takes the time of 
 from __future__ import annotations
 
 import functools
-import math
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -141,10 +140,8 @@ class _ScaledSwarm(swarm.Swarm):
         count = manifest.count_chunks(size_bytes)
         if count <= 1 or self._scaled.find_blob_factor(blob_hash) > 1:
             return await super()._fetch_at_once(source, blob_hash, is_first=is_first)
-        began_s = self._clock.monotonic_s()
         received = [chunk async for chunk in self._client.fetch(source, blob_hash, range(count))]
-        shrunken_bytes = math.ceil(size_bytes / self._scaled.factor)
-        self.book.note_speed(source.peer, shrunken_bytes, self._clock.monotonic_s() - began_s)
+        self.book.note_delivery(source.peer)
         return received
 
 
