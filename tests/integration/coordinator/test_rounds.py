@@ -164,6 +164,14 @@ def test_no_member_is_dropped_when_all_slow_down(factor: float) -> None:
     assert all(member.missed_rounds == 0 for member in world.state.members)
 
 
+def test_round_after_a_general_slowdown_waits_for_all_updates() -> None:
+    world, needs_s = steady(4)
+    train(world, dict.fromkeys(needs_s, 80.0))
+    slower = {peer: 8 * needed for peer, needed in needs_s.items()}
+    assert train(world, slower) == pytest.approx(max(slower.values()), abs=0.2)
+    assert all(member.missed_rounds == 0 for member in world.state.members)
+
+
 def test_no_member_is_dropped_after_a_one_round_outage_of_all() -> None:
     world, needs_s = steady(6)
     world.dead.update(needs_s)
