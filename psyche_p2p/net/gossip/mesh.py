@@ -136,8 +136,8 @@ class StreamMesh:
         self._is_eager = is_eager
         self._subscribers: dict[PeerId, _Subscriber] = {}
         self._sources: dict[PeerId, _Source] = {}
-        self._seen: OrderedDict[bytes, int] = OrderedDict()
-        """The signatures of recent frames, with the time at which they arrived."""
+        self._seen: OrderedDict[tuple[PeerId, bytes], int] = OrderedDict()
+        """The authors and signatures of recent frames, with the time at which they arrived."""
         self._arrivals = asyncio.Queue[GossipFrame](1)
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -205,7 +205,7 @@ class StreamMesh:
 
     def _forward(self, frame: GossipFrame) -> None:
         """Pass a validated frame on to the subscribers that do not hear its author."""
-        encoded = None  # on demand: in a small run, all peers hear the author
+        receivers = []
         for peer, subscriber in self._subscribers.items():
             if peer == frame.author or frame.author in subscriber.heard:
                 continue
@@ -213,8 +213,11 @@ class StreamMesh:
             # the subscriber gets about `COPIES` copies in all.
             sources = len(subscriber.heard)
             if sources <= COPIES or SYSTEM_ENTROPY.randrange(sources) < COPIES:
-                if encoded is None:
-                    encoded = encode_frame(encode(frame))
+                receivers.append(subscriber)
+        # A false signature would make them close their streams to us, and not to its author.
+        if receivers and self._is_signed(frame):
+            encoded = encode_frame(encode(frame))
+            for subscriber in receivers:
                 subscriber.send(encoded)
 
     # Subscribing
@@ -294,20 +297,28 @@ class StreamMesh:
     def _open_frame(self, raw: bytes, source: PeerId) -> GossipFrame | None:
         """Decode a frame and remember it as seen; return None if it is stale or was seen before.
 
-        Raises WireError if it is malformed, or if its author did not sign it.
+        Raises WireError if it is malformed, or forwarded without its author's signature.
         """
         frame = decode(GossipFrame, raw)
         now_ms = self._meshes.clock.time_ms()
         self._forget_old_frames(now_ms)
-        # A frame that comes from its author is no replay, whatever the two clocks say.
-        is_stale = frame.author != source and abs(now_ms - frame.time_ms) > FRESH_MS
-        if is_stale or frame.signature in self._seen:
+        # With the author in the key, a peer that copies a signature suppresses no other's frame.
+        key = (frame.author, frame.signature)
+        if key in self._seen:
             return None
-        signed = self._make_signed(frame.time_ms, frame.data)
-        if not verify(frame.author, _CONTEXT, signed, frame.signature):
-            raise WireError(WireCode.BAD_SIGNATURE, "a frame that its author did not sign")
-        self._seen[frame.signature] = now_ms
+        # libp2p authenticates the source. So a frame that comes from its author is neither forged
+        # nor replayed, whatever its signature and the two clocks say.
+        if frame.author != source:
+            if abs(now_ms - frame.time_ms) > FRESH_MS:
+                return None
+            if not self._is_signed(frame):
+                raise WireError(WireCode.BAD_SIGNATURE, "a frame that its author did not sign")
+        self._seen[key] = now_ms
         return frame
+
+    def _is_signed(self, frame: GossipFrame) -> bool:
+        signed = self._make_signed(frame.time_ms, frame.data)
+        return verify(frame.author, _CONTEXT, signed, frame.signature)
 
     def _forget_old_frames(self, now_ms: int) -> None:
         # A frame is fresh from `FRESH_MS` before its timestamp until as long after it. So it can

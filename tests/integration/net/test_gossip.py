@@ -9,13 +9,14 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from itertools import count
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from psyche_p2p import wire
 from psyche_p2p.common.errors import Unavailable, WireError
 from psyche_p2p.common.ids import BatchInterval, BlobHash, PeerId, RunId
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.gossip.pubsub import (
     ACCEPTED,
     GossipLimits,
@@ -230,6 +231,27 @@ async def test_neighbour_can_neither_replay_nor_forge_an_authors_frames() -> Non
         assert bob.mesh._open_frame(wire.encode(replace(frame, time_ms=1)), neighbour) is None
         with pytest.raises(WireError, match="did not sign"):
             bob.mesh._open_frame(wire.encode(replace(frame, time_ms=frame.time_ms + 1)), neighbour)
+
+
+async def test_frame_that_its_author_sends_with_a_false_signature_is_not_forwarded() -> None:
+    """The next peer would close its stream to the honest peer that had forwarded it."""
+    async with gossips("alice", "bob") as ((_, bob), peers), daemon_of("dave") as dave:
+        at_alice, at_bob = peers
+        await dave.control.connect(bob.peer_id, bob.listen)
+        with closing(await StreamHost(dave).open(bob.peer_id, GOSSIP_PROTOCOL)) as stream:
+            await stream.send(Subscription(RUN, ()))
+            assert await stream.read() == wire.encode_frame(b"")
+            sign = Identity.sign
+
+            def sign_frames_falsely(key: Identity, context: str, message: bytes) -> bytes:
+                return sign(key, context, b"" if context == "gossip" else message)
+
+            with patch.object(Identity, "sign", sign_frames_falsely):
+                await at_alice.publish(vote(1))
+            sent = await at_alice.publish(vote(2))
+            assert await heights(at_bob, 2) == {1, 2}
+            while (frame := await stream.receive(GossipFrame)).data != sent.raw:
+                assert wire.open_envelope(frame.data, RUN).message != vote(1)
 
 
 async def test_author_whose_clock_is_off_is_heard_directly() -> None:
