@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from lab.bench.scaling.fleet import SCENES, list_changes
+from lab.bench.scaling.fleet import SCENES, judge, list_changes
 from lab.localnet.plan import Plan, make_run_config
 
 from psyche_p2p.config import load_run_config
@@ -17,3 +17,13 @@ def test_scene_at_its_full_size_is_a_valid_run(name: str) -> None:
     base = load_run_config(Path(scene.config))
     config = make_run_config(base, Plan((0,) * scene.peers), scene.rounds, list_changes(scene))
     assert config.members.init_min_members == config.rounds.global_batch_size == scene.peers
+    assert config.committee == base.committee
+    assert config.network == base.network
+
+
+@pytest.mark.parametrize(
+    ("messages", "calls", "misses"), [(200, 100, 0), (201, 99, 1), (201, 101, 2)]
+)
+def test_costs_have_bars(messages: int, calls: int, misses: int) -> None:
+    figures = {"accepted": 1, "messages": messages, "calls": calls}
+    assert len(list(judge(SCENES["costs"], figures))) == misses

@@ -16,7 +16,7 @@ BENCHMARKS = {
     "demo": "Time, held-out loss and text of the README's tools/localnet.",
     "distill": "Three-stage distillation of tiny models, against training only on the data.",
     "endurance": "Growth of memory, open files, round time and disk over 20,000 rounds.",
-    "fleet": "Consistency, loss and traffic with 32 real peers, or with 100M parameters.",
+    "fleet": "Consistency, loss and costs with up to 32 real peers, or 100M parameters.",
     "goodput": "Simulated share of volunteers' GPU time that reaches the model in a night.",
     "gpu": "Estimated GPU memory and time, from a simulated GPU.",
     "grid": "Simulated throughput against the fastest machine, by speeds and bandwidth.",
