@@ -1,4 +1,4 @@
-"""The files that a peer serves to joining peers: token files, and the LoRA base model.
+"""The files that a peer serves to joining peers: token files, tokenizer and LoRA base model.
 
 Every response is checked against the hashes that the run pins, right before it is sent. So a file
 that was replaced, redirected by a link or only partly downloaded leaks no other content.
@@ -28,12 +28,12 @@ from psyche_p2p.data.manifest import (
 from psyche_p2p.data.tokens import MANIFEST, are_hashes_of
 
 PIECE_BYTES = 1 << 20
-"""The size, in bytes, of the pieces in which base model files are hashed and served."""
+"""The size, in bytes, of the pieces in which pinned files are hashed and served."""
 _READ_BYTES = 16 << 20
 
 
-class BaseModelServer:
-    """Serves the pinned files of a base model; safe to use from threads."""
+class PinnedFileServer:
+    """Serves the files of a base model or a tokenizer; safe to use from threads."""
 
     def __init__(self, folder: Path, file_lines: Sequence[str]) -> None:
         """`file_lines` holds name, size and BLAKE3 of each file, as in `model.lora.files`."""

@@ -16,6 +16,7 @@ from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.node.blocks.catch_up import follow_one_log, replay_own
 from psyche_p2p.node.blocks.genesis import OtherPeers, make_genesis, require_matching_genesis
 from psyche_p2p.node.founding import BEGIN_ANEW, record_founding
+from psyche_p2p.node.joining.tokenizer import TokenizerFetcher
 from psyche_p2p.node.services import RunServices
 from psyche_p2p.node.status.stalls import MOVING, advise_continuing
 from psyche_p2p.node.storage.block_log import BlockLog
@@ -95,6 +96,10 @@ async def sync_log(services: RunServices) -> SyncedLog:
     # The directory trusts the members of the last state that it was shown.
     services.follow(state)
     await directory.refresh_with_retries()
+    # Before the log's head is sought, which would be stale after a long download.
+    entropy = services.local.host.entropy
+    fetcher = TokenizerFetcher(served.run_id, client, directory.join_endpoints, entropy)
+    await services.run.model.obtain_tokenizer(served, fetcher)
     if not others.silent:  # else the search for the genesis has just waited for them
         await others.call_roll()
     contacts = others.list_contacts()

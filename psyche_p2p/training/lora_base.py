@@ -23,7 +23,7 @@ from psyche_p2p.model.spec.lora import BaseForm, without_adapter
 from psyche_p2p.model.spec.placement import plan_placement
 from psyche_p2p.model.spec.schema import describe_schema_difference, model_schema
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
+from psyche_p2p.model.spec.tokenizer_files import TokenizerFiles
 from psyche_p2p.training.base_files import download_base, fetch_base, write_file_index
 from psyche_p2p.training.devices.memory import choose_placement, plan_for, return_freed_memory
 from psyche_p2p.training.ipc.messages import Setup
@@ -141,12 +141,14 @@ def load_adapted(
 
 
 def save_adapters(
-    folder: Path, model: ModelConfig, masters: Mapping[str, Tensor], base: FrozenBase | None
+    folder: Path,
+    model: ModelConfig,
+    masters: Mapping[str, Tensor],
+    base: FrozenBase | None,
+    tokenizer_files: TokenizerFiles,
 ) -> None:
-    """Write the adapters' master weights in peft's format, with the base model's tokenizer."""
-    if base is None:
-        write_adapter(folder, model, masters, model.pretrained.name, {})
-        return
-    place = base.checkpoint.folder
-    name = model.pretrained.name or str(place.resolve())
-    write_adapter(folder, model, masters, name, read_tokenizer_files(place))
+    """Write the adapters' master weights in peft's format, naming their base model if possible."""
+    name = model.pretrained.name
+    if not name and base is not None:
+        name = str(base.checkpoint.folder.resolve())
+    write_adapter(folder, model, masters, name, tokenizer_files)

@@ -19,6 +19,7 @@ from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.tokenizer_files import read_pinned_tokenizer
 from psyche_p2p.training.devices.memory import has_spare_ram
 from psyche_p2p.training.ipc.messages import (
     Apply,
@@ -136,15 +137,19 @@ class Replicator:
         folder = Path(command.folder)
         # The last root belongs to this peer's own tier.
         saved = Saved(self.roots[-1], self._optimizer_roots)
-        if state.config.model.lora.rank:
-            save_adapters(folder, state.config.model, state.masters, state.base)
+        model = state.config.model
+        if model.lora.rank:
+            save_adapters(folder, model, state.masters, state.base, state.read_tokenizer_files())
             return saved
+        # Checked each time, so that a damaged file does not spoil a checkpoint unnoticed.
+        place = state.tokenizer_dir
+        files = {} if place is None else read_pinned_tokenizer(place, model)
         options = WriteOptions(
             replace=True,
-            tokenizer_files=state.tokenizer_files,
+            tokenizer_files=files,
             suffix_gate=compute_gate(state.config, state.replica.rounds),
         )
-        write_checkpoint(folder, state.config.model, state.masters, state.tier, options)
+        write_checkpoint(folder, model, state.masters, state.tier, options)
         return saved
 
     def snapshot(self, command: Snapshot) -> Snapshotted:

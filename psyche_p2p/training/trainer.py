@@ -30,7 +30,6 @@ from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.moe import measure_loads
 from psyche_p2p.model.nn.quantized import choose_nf4_backend
-from psyche_p2p.model.spec.tokenizer_files import bundled_files
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.optimizer import split_samples
 from psyche_p2p.training.audits.precision import PrecisionTest
@@ -116,7 +115,6 @@ class Trainer(Replicator):
             helper=state.helper,
             choice=state.choice,
             data_files=encode_manifest(state.samples.manifest).decode(),
-            lacks_tokenizer=bool(bundled_files(state.config.model)) and not state.tokenizer_files,
             heldout_count=state.samples.heldout_count,
             base="" if state.base is None else str(state.base.checkpoint.folder),
             base_stamps=state.base_stamps,

@@ -241,7 +241,7 @@ class DescribeMethods:
 
 
 class DataMethods:
-    """The RPC Data, which streams parts of the run's data files and of its base model's files."""
+    """The RPC Data, which streams parts of the run's data, tokenizer and base model."""
 
     def __init__(self, source: DataSource | None) -> None:
         self._source = source

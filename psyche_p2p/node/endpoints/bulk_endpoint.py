@@ -24,7 +24,7 @@ from psyche_p2p.coordinator import State, rules_of
 from psyche_p2p.coordinator.log_format import LogHead
 from psyche_p2p.crypto.certificate import TlsCertificate
 from psyche_p2p.crypto.identity import Identity
-from psyche_p2p.data.serving import BaseModelServer, DataServer
+from psyche_p2p.data.serving import DataServer, PinnedFileServer
 from psyche_p2p.model.spec.schema import encode_schema, model_schema
 from psyche_p2p.net.bulk.auth import (
     AddressGate,
@@ -86,8 +86,8 @@ class ServedRun:
         """The encoded manifest of the local training data; None until a trainer has loaded it."""
         self.data: DataServer | None = None
         """The token files that this peer serves, if any."""
-        self.base: BaseModelServer | None = None
-        """The LoRA base model that this peer serves, if any."""
+        self.model_files: PinnedFileServer | None = None
+        """The tokenizer or the LoRA base model that this peer serves, if any."""
         self.model_schema = model_schema(config.model)
 
     @cached_property
@@ -111,7 +111,8 @@ class ServedRun:
     def read_data(self, name: str, start: int) -> bytes:
         if self.is_loading:
             raise Busy("this peer is still loading the model")
-        server = self.base if self.base is not None and name in self.base else self.data
+        files = self.model_files
+        server = files if files is not None and name in files else self.data
         if server is not None:
             with suppress(DataError, StorageError):  # their messages name local paths
                 return server.read(name, start)

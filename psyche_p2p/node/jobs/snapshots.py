@@ -30,11 +30,6 @@ from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.param_root import ParamTree, bind_roots
-from psyche_p2p.model.spec.tokenizer_files import (
-    bundled_files,
-    describe_tokenizer_files,
-    split_tokenizer_files,
-)
 from psyche_p2p.net.download.parameters import ParameterOffers, select_kept
 from psyche_p2p.node.jobs.contributions import Contributions
 from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS, POINTS_SHARE
@@ -360,23 +355,18 @@ def find_parameters_fault(
     if roots is None:
         return f"the log names no parameters of round {offer.param_round}"
     tree = ParamTree(config.model, offer.tier)
-    tokenizer_files: dict[str, bytes] = {}
     optimizer_state: dict[str, NDArray[np.generic]] = {}
 
     def on_tensor(name: str, tensor: NDArray[np.generic]) -> None:
         if name.startswith(STATE_PREFIX):
             optimizer_state[name] = tensor
-            return
-        parameters, files = split_tokenizer_files({name: tensor})
-        tree.update(parameters)
-        tokenizer_files.update(files)
+        else:
+            tree.update({name: tensor})
 
     wanted = expect_parameters(config, offer.tier, offer.param_round, offer.size_bytes)
     reasons = validate_blob(store.read(offer.blob_hash), wanted, on_tensor)
     if reasons:
         return str(reasons[0])
-    if describe_tokenizer_files(tokenizer_files) != bundled_files(config.model):
-        return "the tokenizer's files in it are not those of the run"
     # The log's root covers the optimizer's state too. Lists of roots run from the smallest model to
     # the largest, so the snapshot's own tier is the last in its list.
     optimizer_roots = compute_optimizer_roots(config.model, offer.tier, optimizer_state)

@@ -30,7 +30,7 @@ from psyche_p2p.model.spec.placement import (
     list_precisions,
 )
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.model.spec.tokenizer_files import bundled_files
+from psyche_p2p.model.spec.tokenizer_files import list_shared_files
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.cached_base import CachedBase
 from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_update_bytes
@@ -40,10 +40,10 @@ _NODE_BYTES = 200 << 20
 """The bytes of memory that the node and its libp2p daemon take, apart from updates."""
 _UPDATE_COPIES = 8
 """The number of updates that the node has in memory at one time, to validate and serve them."""
-_FURTHER_COPIES = 3
+_FURTHER_COPIES = 4
 """The number of copies of the tokenizer beyond those in the kept checkpoints.
 
-They are in a checkpoint that is being written, in the result, and in the best checkpoint.
+They are the run's own, and those in an unfinished checkpoint, the result and the best checkpoint.
 """
 _LOCAL_PROVIDERS = ("tokens", "parquet")
 
@@ -130,7 +130,7 @@ def compute_footprint(
     weights_bytes = _FLOAT_BYTES * count_parameters(model, options.tier)
     # One more checkpoint is being written, and the best one may be older than the kept ones.
     kept_weights_bytes = (kept + 2) * weights_bytes
-    tokenizers_bytes = (kept + _FURTHER_COPIES) * _sum_sizes(bundled_files(model))
+    tokenizers_bytes = (kept + _FURTHER_COPIES) * _sum_sizes(list_shared_files(model))
     return Footprint(
         store_bytes=store_bytes,
         hosts=HostPolicy.for_urls(urls, options.allowed_hosts),

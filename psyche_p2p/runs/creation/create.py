@@ -380,15 +380,15 @@ def _write_weights(
         if base is not None:
             link_beside(request.out, BASE_FOLDER, base.folder)
         return config, initial_roots(config.model, config.run.seed)[-1]
-    # Peers compute random weights from the seed. Pretrained weights and tokenizer files have to be
-    # downloaded instead, and are checked by their hashes.
-    is_downloaded = base is not None or bool(checkpoint.tokenizer_files)
-    if is_downloaded:
+    # A seed gives neither pretrained weights nor a tokenizer. With either, the run is pinned to its
+    # checkpoint, which the founder must bring. Joiners still compute random weights themselves.
+    is_pinned = base is not None or bool(checkpoint.tokenizer_files)
+    if is_pinned:
         config = _pin_tokenizer_files(config, checkpoint.tokenizer_files)
     folder = request.out / CHECKPOINT_FOLDER
     options = WriteOptions(tokenizer_files=checkpoint.tokenizer_files)
     root = write_checkpoint(folder, config.model, checkpoint.state, options=options).param_root
-    if is_downloaded:
+    if is_pinned:
         config = pin_initial_weights(config, open_checkpoint(folder))
     return config, root
 

@@ -37,7 +37,6 @@ from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, without_adapter
 from psyche_p2p.model.spec.placement import Placement
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.runs.creation.fit import count_multiplied
 from psyche_p2p.runs.progress import Progress
@@ -423,7 +422,7 @@ def _open_state(
         samples=samples,
         store=BlobStore.open(scratch / "store", MAX_BLOB_BYTES),
         first_roots=(),
-        tokenizer_files=dict(read_tokenizer_files(base.folder)) if base and scorer else {},
+        tokenizer_dir=None if base is None else base.folder,
         scorer=scorer,
     )
 

@@ -16,14 +16,13 @@ from psyche_p2p.model.spec.schema import (
     parameter_shapes,
     schema_hash,
 )
-from psyche_p2p.model.spec.tokenizer_files import tokenizer_file_entries
 from psyche_p2p.optim.replica import STATE_PREFIX, STEP_COUNT, make_optimizer
 from psyche_p2p.wire import BlobHeader, BlobKind, OpenRound, Slot, TensorEntry, max_encoded_bytes
 
 ANY_EPOCH = EpochIndex(0)
 """The epoch in weight blobs: weights are identified by their round count alone."""
 _BESIDE_BYTES = 256 << 20
-"""The bytes that a snapshot reserves for its header and the tokenizer's files."""
+"""The bytes that a snapshot reserves for its header."""
 _PARAMETER_BYTES = 3 * 4
 """The most bytes per parameter in a snapshot: a weight and AdamW's two moments, in fp32."""
 MAX_PARAMETERS = (MAX_BLOB_BYTES - _BESIDE_BYTES) // _PARAMETER_BYTES
@@ -103,7 +102,7 @@ def expect_parameters(
     moment_shapes = {STATE_PREFIX + name: flat for name in moments}
     shapes = {**parameter_shapes(config.model, tier), **moment_shapes}
     step_count = TensorEntry(STEP_COUNT, (1,), "uint32")
-    entries = (*tokenizer_file_entries(config.model), *list_tensors(shapes), step_count)
+    entries = (*list_tensors(shapes), step_count)
     return Expectation(
         max_bytes=size_bytes,
         kind=BlobKind.PARAMETERS,

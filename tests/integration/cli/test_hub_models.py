@@ -155,7 +155,7 @@ def test_lone_adapter_keeps_its_base_when_the_hub_has_newer_weights(hub: ModelHu
     run(f"{CREATE} --lora-rank 1")
     model = load_run_config(Path("run/run.toml")).model
     adapter = Path("adapter")
-    save_adapters(adapter, model, initial_state(model, 0), base=None)
+    save_adapters(adapter, model, initial_state(model, 0), base=None, tokenizer_files={})
 
     weights = load_file(old / WEIGHTS)
     new = shutil.copytree(old, hub.add_commit(), dirs_exist_ok=True)

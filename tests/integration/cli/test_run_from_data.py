@@ -497,7 +497,8 @@ def test_run_shuffles_chats_with_its_seed_and_a_successor_holds_out_the_same(
     default, seeded = configs
     assert default.data.manifest != seeded.data.manifest
     wish = resume.Continuation(data=str(chats))
-    successor = resume._replace_data(seeded, wish, model, tmp_path / "next", SILENT)
+    tokenizer = model / "tokenizer.json"
+    successor = resume._replace_data(seeded, wish, tokenizer, tmp_path / "next", SILENT)
     before = load_samples(seeded, tmp_path / "7" / "tokens").heldout_samples(0, 80)
     after = load_samples(successor, tmp_path / "next" / "tokens").heldout_samples(0, 80)
     assert before.tolist() == after.tolist() != []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -19,6 +20,7 @@ from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.node.jobs.snapshots import find_parameters_fault
+from psyche_p2p.node.joining.tokenizer import copy_tokenizer
 from psyche_p2p.runs.creation.lora_defaults import describe_lora
 from psyche_p2p.training.ipc.messages import Load, Save, Snapshot
 from psyche_p2p.training.state import open_training_state
@@ -30,7 +32,7 @@ BITS = learning_rate_to_bits(1e-3)
 
 
 def make_trainer(
-    folder: Path, config: RunConfig, tier: int, checkpoint: Path | None = None
+    folder: Path, config: RunConfig, tier: int, checkpoint: Path | None = None, **places: Any
 ) -> Trainer:
     setup = make_setup(
         folder,
@@ -40,6 +42,7 @@ def make_trainer(
         micro_batch=4,
         checkpoint=checkpoint,
         data_dir=folder / "tokens",
+        **places,
     )
     return Trainer(open_training_state(setup), lambda _: None)
 
@@ -74,7 +77,7 @@ def test_unsliceable_model_trains_whole_and_refuses_lora(tmp_path: Path) -> None
         describe_lora(open_checkpoint(tmp_path / "known"), 4)
 
 
-def test_joining_peer_gets_the_tokenizer_with_the_weights(tmp_path: Path) -> None:
+def test_joining_peer_saves_only_with_the_runs_tokenizer(tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM
 
     config = make_pretrained_run(tmp_path, "qwen3")
@@ -83,8 +86,11 @@ def test_joining_peer_gets_the_tokenizer_with_the_weights(tmp_path: Path) -> Non
     offer, roots = snapshot.offer, founder.ready(0.0).roots
     store = founder._state.store
     assert find_parameters_fault(store, config, offer, {RoundIndex(0): roots}) is None
-    joiner = make_trainer(tmp_path, config, 0)
+    joiner = make_trainer(tmp_path, config, 0, tokenizer_dir=tmp_path / "fetched")
     joiner.load(Load(snapshot.offer.blob_hash))
+    with pytest.raises(ModelError, match="not those that the run was made with"):
+        joiner.save(Save(str(tmp_path / "taken")))
+    copy_tokenizer(tmp_path / "run" / "checkpoint", tmp_path / "fetched", config.model)
     joiner.save(Save(str(tmp_path / "taken")))
     for name in ("tokenizer.json", "chat_template.jinja"):
         assert (tmp_path / "taken" / name).read_bytes() == (tmp_path / "known" / name).read_bytes()

@@ -10,7 +10,7 @@ import pytest
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.manifest import BLOCK_BYTES, Manifest, decode_manifest, digest_of_blocks
-from psyche_p2p.data.serving import PIECE_BYTES, BaseModelServer, DataServer
+from psyche_p2p.data.serving import PIECE_BYTES, DataServer, PinnedFileServer
 from psyche_p2p.data.tokens import open_token_files
 
 SIZE = 5 * BLOCK_BYTES // 2
@@ -66,11 +66,11 @@ def test_base_model_file_is_served_only_with_its_pinned_content(tmp_path: Path) 
     path, content = tmp_path / "model.safetensors", bytes(range(256)) * (PIECE_BYTES // 200)
     lines = [f"{path.name} {len(content)} {hash_bytes(content).hex()}"]
     path.write_bytes(content)
-    server = BaseModelServer(tmp_path, lines)
+    server = PinnedFileServer(tmp_path, lines)
     assert server.read(path.name, 0) + server.read(path.name, PIECE_BYTES) == content
     assert server.read(path.name, len(content) - 3) == content[-3:]
     for other in (b"s" * len(content), content[:-1] + b"s", b""):
         path.write_bytes(other)
-        for either in (server, BaseModelServer(tmp_path, lines)):
+        for either in (server, PinnedFileServer(tmp_path, lines)):
             with pytest.raises(DataError, match="no verified piece"):
                 either.read(path.name, PIECE_BYTES)

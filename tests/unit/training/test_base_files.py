@@ -13,7 +13,7 @@ from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import LoRAConfig, ModelConfig
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.crypto.hashing import hash_bytes
-from psyche_p2p.data.serving import PIECE_BYTES, BaseModelServer
+from psyche_p2p.data.serving import PIECE_BYTES, PinnedFileServer
 from psyche_p2p.model.checkpoint.base_model import describe_base, find_tokenizer, open_base
 from psyche_p2p.model.checkpoint.peft import ADAPTER_CONFIG
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
@@ -42,7 +42,7 @@ class Peers:
 
     def __init__(self, folder: Path) -> None:
         (folder / NAME).write_bytes(DATA)
-        self._server = BaseModelServer(folder, [LINE])
+        self._server = PinnedFileServer(folder, [LINE])
         self.serves_corrupt = False
         self.given: list[int] = []
         """The offsets of the pieces served."""

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from psyche_p2p.common.errors import ConfigError, ModelError, ResourceError
-from psyche_p2p.common.ids import RoundIndex, Tier
 from psyche_p2p.config import RunConfig
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
@@ -19,10 +18,8 @@ from psyche_p2p.model.nn.hf_decoder import build_hf_model
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.tokenizer_files import describe_tokenizer_files, read_tokenizer_files
 from psyche_p2p.training.state import (
-    load_parameters,
     open_replica_state,
     open_training_state,
-    seal_parameters,
 )
 from tests.support.coordinator.world import make_config
 from tests.support.model import pretrained_models
@@ -91,7 +88,7 @@ def test_every_call_of_transformers_refuses_remote_code() -> None:
 
 
 @pytest.mark.slow
-def test_run_create_pins_sanitized_settings_and_a_joiner_refuses_others(
+def test_run_create_pins_sanitized_settings(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def store(directory: Path, family: str) -> None:
@@ -103,17 +100,6 @@ def test_run_create_pins_sanitized_settings_and_a_joiner_refuses_others(
     written = read_tokenizer_files(tmp_path / "run" / "checkpoint")
     assert json.loads(written["tokenizer_config.json"]) == {"eos_token": "a"}
     assert config.model.pretrained.files == describe_tokenizer_files(written)
-
-    hostile = read_tokenizer_files(tmp_path / "known")
-    config = with_model(config, "pretrained", files=describe_tokenizer_files(hostile))
-    founder, joiner = (
-        open_replica_state(make_setup(tmp_path, config, 0, only_applies=True)) for _ in range(2)
-    )
-    founder.tokenizer_files.update(hostile)
-    sealed = seal_parameters(founder, RoundIndex(0), Tier(0))
-    with pytest.raises(ModelError, match=r"tokenizer_config\.json sets 'auto_map'"):
-        load_parameters(joiner, joiner.store.add(sealed))
-    assert not joiner.tokenizer_files
 
 
 @pytest.mark.slow

@@ -81,8 +81,7 @@ def test_cached_generation_leaves_the_next_update_unchanged(
     writer, auditor = (Trainer(state, lambda _: None) for state in states)
     with pytest.raises(DataError):  # the tokenizer is invalid
         writer.generate(Generate(UNLIMITED_S))
-    tokenizer = write_tokenizer(tmp_path / "known" / "tokenizer.json")
-    states[0].tokenizer_files[tokenizer.name] = tokenizer.read_bytes()
+    write_tokenizer((tmp_path / "known" if lora else checkpoint) / "tokenizer.json")
     sample = writer.generate(Generate(UNLIMITED_S))
     assert sample.prompt
     assert sample.text

@@ -56,7 +56,7 @@ def _write_tokens(vocab_size: int, path: Path) -> Tokenizer:
 
 
 def _write_initial_checkpoint(config: RunConfig, tokenizer: Tokenizer, folder: Path) -> RunConfig:
-    """Write and pin the random weights with the tokenizer, which every checkpoint then inherits."""
+    """Write and pin the random weights with the tokenizer, which joiners then fetch."""
     files = make_tokenizer_files(tokenizer.to_str().encode(), end_of_text="")
     pins = {
         "model.pretrained.files": describe_tokenizer_files(files),

@@ -44,6 +44,7 @@ from psyche_p2p.config import RunConfig, decode_run_config, run_id
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
 from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.model.spec.tokenizer_files import list_shared_files
 from psyche_p2p.node.jobs.local_model import load_model
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.consent import obtain_consent
@@ -145,8 +146,11 @@ class Machine:
             trainer = Trainer(state := open_training_state(settle_setup(setup)), lambda _: None)
         trainer.ready(0.0)
         yield "built"
-        files = {} if config.model.lora.rank else run.tokenizer
-        weights = seal_parameters(replace(state, tokenizer_files=files), RoundIndex(0), state.tier)
+        if list_shared_files(config.model):  # as if a peer had served them
+            directory.tokenizer.mkdir(exist_ok=True)
+            for name, data in run.tokenizer.items():
+                (directory.tokenizer / name).write_bytes(data)
+        weights = seal_parameters(state, RoundIndex(0), state.tier)
         trainer.load(Load(state.store.add(weights)))
         if isinstance(trainer, Trainer):
             # A batch is read whole. Between the two sizes, training would only take time.
