@@ -1,4 +1,4 @@
-"""The links between virtual machines: latency, bandwidth, loss and partitions."""
+"""The links between virtual machines: latency, bandwidth, loss, relays and partitions."""
 
 from __future__ import annotations
 
@@ -36,10 +36,14 @@ class Link:
     """
     queue_s: float = 0.05
     """The delay of every message while scaled bulk data fills the uplink's buffer (bufferbloat)."""
+    hub: Link | None = None
+    """The link of the machine that relays all of this one's streams, as behind a symmetric NAT."""
     sent_bytes: int = 0
     received_bytes: int = 0
     calls: Counter[str] = field(default_factory=Counter)
     """The calls that the machine has made, by the RPC's name."""
+    port: Port | None = field(default=None, repr=False, compare=False)
+    """The end of the machine's latest process."""
 
 
 @dataclass
@@ -54,6 +58,7 @@ class Port:
     """One process's end of its machine's link."""
 
     def __init__(self, link: Link, loop: VirtualLoop, timeline: Timeline, rng: Random) -> None:
+        link.port = self
         self.link = link
         self.loop = loop
         self.timeline = timeline
@@ -62,14 +67,27 @@ class Port:
         self._messages = _Lane()
         self._bulk = _Lane()
 
+    def find_hub(self, other: Port) -> Port | None:
+        """Return the process that relays the streams to another; None if the path is direct."""
+        hub = self.link.hub or other.link.hub
+        if hub is None or hub is self.link or hub is other.link or self.link is other.link:
+            return None
+        return hub.port
+
     def reaches(self, other: Port) -> bool:
         """Return whether a message sent now gets to the other process."""
+        if (hub := self.find_hub(other)) is not None:
+            return self.reaches(hub) and hub.reaches(other)
         since_s = other.loop.suspended_at_s
         is_away = since_s is not None and self.timeline.now_s > since_s + _BACKLOG_S
         return self.is_open and other.is_open and self.link.side == other.link.side and not is_away
 
     def transmit(self, other: Port, size_bytes: int, *, is_bulk: bool = False) -> float:
         """Queue bytes on our uplink and the other's downlink; return the seconds until both end."""
+        if (hub := self.find_hub(other)) is not None:
+            # A hub forwards a stream as it arrives, so the slower of the two hops sets the pace.
+            first_s = self.transmit(hub, size_bytes, is_bulk=is_bulk)
+            return max(first_s, hub.transmit(other, size_bytes, is_bulk=is_bulk))
         now_s, mbit = self.timeline.now_s, 8e-6 * size_bytes
         self.link.sent_bytes += size_bytes
         other.link.received_bytes += size_bytes
@@ -84,6 +102,9 @@ class Port:
         return self._rng.random() >= (1 - self.link.loss) * (1 - other.link.loss)
 
     def draw_delay_s(self, other: Port, *, retransmits: bool = False) -> float:
+        if (hub := self.find_hub(other)) is not None:
+            first_s = self.draw_delay_s(hub, retransmits=retransmits)
+            return first_s + hub.draw_delay_s(other, retransmits=retransmits)
         delay_s = (self.link.delay_s + other.link.delay_s) * (1 + self._rng.expovariate(1.0))
         if self._bulk.sends_until_s > self.timeline.now_s:
             delay_s += self.link.queue_s

@@ -21,6 +21,7 @@ from psyche_p2p.wire.requests import Service
 
 ADDRESS = parse_multiaddr("/ip4/127.0.0.1/tcp/4001")
 """Every peer's address. Messages find their way by peer id."""
+_PATHS_POLL_S = 10.0
 
 
 @dataclass
@@ -44,7 +45,7 @@ class Internet:
 
 
 class VirtualNetwork:
-    """One process's `Network`. All peers can dial each other, and need no bootstrap peer."""
+    """One process's `Network`. It needs no bootstrap peer."""
 
     def __init__(self, internet: Internet, peer: PeerId, port: Port, entropy: Random) -> None:
         self.discovery = _Registry(internet, peer, port)
@@ -61,10 +62,21 @@ class VirtualNetwork:
         """Do nothing: connections are not limited."""
 
     def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:
-        """Do nothing: every path is direct."""
+        """Do nothing: no call fails for lack of a path."""
 
     async def report_traffic(self, emit: Callable[[events.Event], None]) -> None:
-        """Do nothing: the machine's `Link` counts its bytes."""
+        """Emit the paths whenever the relayed peers change. The `Link` counts the bytes."""
+        port = self.rpc.port
+        reported: tuple[PeerId, ...] = ()
+        while True:
+            await asyncio.sleep(_PATHS_POLL_S)
+            ports = {mesh.peer: mesh.port for mesh in self._internet.subscribers}
+            reached = [p for p in sorted(ports) if p != self.rpc.peer and port.reaches(ports[p])]
+            relayed = tuple(peer for peer in reached if port.find_hub(ports[peer]) is not None)
+            if relayed != reported:
+                reported = relayed
+                direct = tuple(peer for peer in reached if peer not in relayed)
+                emit(events.PathsChanged(direct, relayed))
 
 
 @dataclass(frozen=True)
