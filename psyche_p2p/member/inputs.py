@@ -210,6 +210,13 @@ class Speed:
 
 
 @dataclass(frozen=True, slots=True)
+class PeersRelayed:
+    """The peers that this peer now reaches only through a hub."""
+
+    peers: frozenset[PeerId]
+
+
+@dataclass(frozen=True, slots=True)
 class ClockStepped:
     """The wall clock was set, or the monotonic clock has stood still in a sleep."""
 
@@ -251,6 +258,7 @@ Input: TypeAlias = (
     | ParametersRecounted
     | HeldoutMeasured
     | Speed
+    | PeersRelayed
     | ClockStepped
     | TimerFired
     | LeaveRequested

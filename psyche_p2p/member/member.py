@@ -34,6 +34,7 @@ from psyche_p2p.coordinator.state.signed import as_signed
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.audits import AuditDuties
 from psyche_p2p.member.catch_up import CatchUp
+from psyche_p2p.member.connection import ConnectionWatch
 from psyche_p2p.member.differences import Differences
 from psyche_p2p.member.distillation import DistillationDuties
 from psyche_p2p.member.effects import (
@@ -69,6 +70,7 @@ from psyche_p2p.member.inputs import (
     ParametersChanged,
     ParametersMissing,
     ParametersRecounted,
+    PeersRelayed,
     PieceFetched,
     ShardReduced,
     Speed,
@@ -194,11 +196,14 @@ class MemberCore:
         )
         self._seen_before = HeightBound()
         """A bound on the height of any block that opened the round of a commitment that we lost."""
+        self._connection = ConnectionWatch(self.peer, state, actions, self._on_connection_changed)
         self._shards = Shards(
-            self.peer, keys.sign, self._own, self.mempool, actions, self._detector
+            self.peer, keys.sign, self._own, self.mempool, actions, self._detector, self._connection
         )
         self._audits = AuditDuties(self.peer, LastAudits(self.peer, history, actions), actions)
-        self._membership = Membership(self.peer, join, self._own, self._audits, actions)
+        self._membership = Membership(
+            self.peer, join, self._own, self._audits, self._connection, actions
+        )
         self._differences = Differences(actions)
         self._catch_up = CatchUp(self.peer, history, self._own, actions)
         self._voting = Voting(self.peer, self._run, core, self.mempool, actions)
@@ -329,6 +334,8 @@ class MemberCore:
             case UpdateTrained(commitment) | TargetsMade(commitment):
                 self._rounds.commit(commitment)
                 self._shards.on_commitments(commitment.round)
+            case PeersRelayed(peers):
+                self._connection.on_paths(peers)
             case LeaveRequested(reason):
                 self._membership.leave(self.state, reason)
             case _:
@@ -361,6 +368,9 @@ class MemberCore:
         # Not at once: the other parts may not have seen the newest state yet.
         self._actions.after(0, self._rounds.attest_if_deserted)
         self._voting.poll_soon()
+
+    def _on_connection_changed(self) -> None:
+        self._membership.on_connection(self.state)
 
     def _on_height(self, peer: PeerId, height: Height) -> None:
         self._follow(self._voting.on_height(peer, height))
@@ -504,6 +514,7 @@ class MemberCore:
         self._rounds.on_state(state)
         if self._rounds.may_have_committed:
             self._bound_lost_commitments()
+        self._connection.on_state(state)
         self._shards.on_state(state)
         self._audits.on_state(state)
         self._membership.on_state(state)

@@ -13,6 +13,7 @@ from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state.signed import as_signed
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.member.actions import Actions
+from psyche_p2p.member.connection import ConnectionWatch
 from psyche_p2p.member.failure_detector import FailureDetector
 from psyche_p2p.member.inputs import BlobHeld, PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.member.parameters import OwnParameters
@@ -39,6 +40,7 @@ class Shards:
         mempool: Mempool,
         actions: Actions,
         detector: FailureDetector,
+        connection: ConnectionWatch,
     ) -> None:
         self._me = me
         self._sign = sign
@@ -46,6 +48,7 @@ class Shards:
         self._mempool = mempool
         self._actions = actions
         self._detector = detector
+        self._connection = connection
         self._pieces: dict[RoundIndex, Pieces] = {}
         self._sums: dict[RoundIndex, Sums] = {}
         self._epoch = 0
@@ -77,6 +80,7 @@ class Shards:
         if state.sealed is not None and state.sealed.closed.round not in self._sums:
             index = state.sealed.closed.round
             self._pieces[index].seal()
+            self._connection.on_sealed(self._pieces[index])
             self._sums[index] = Sums(
                 self._me, state, self._pieces[index], mempool, actions, self._detector, self._spared
             )
@@ -123,6 +127,7 @@ class Shards:
                 sums.on_reduced(event)
             case SumFetched():
                 sums.on_fetched(event)
+                self._connection.on_download(sums.measure_download_rate())
             case SumsChecked():
                 sums.on_checked(event)
 

@@ -22,6 +22,7 @@ from typing import TypeAlias
 
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import PeerId, RoundIndex
+from psyche_p2p.config.optimizers import MIN_SUM_BITS
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state.faults import count_faulty
@@ -147,6 +148,14 @@ class Sums:
         """Return False if only a new statement or an answer of the driver can advance a shard."""
         has_duty = self._is_witness or shard.index == self._pieces.shard
         return has_duty or Fetch.MISSING in shard.fetches.values()
+
+    def measure_download_rate(self) -> float:
+        """Return the bits per parameter and millisecond at which sums have arrived so far."""
+        held = [shard for shard in self._shards if Fetch.HELD in shard.fetches.values()]
+        now_ms = self._actions.now_ms
+        began_ms = min((shard.fetch_ms for shard in held), default=now_ms)
+        bits = max(self._closed.bits, MIN_SUM_BITS) * len(held) / len(self._shards)
+        return bits / max(1, now_ms - began_ms)
 
     # Inputs
 

@@ -11,7 +11,7 @@ from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.member.inputs import Input, MessageReceived
+from psyche_p2p.member.inputs import Input, MessageReceived, PeersRelayed
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.gossip.pubsub import Gossip, Validation, ignore, validate_sender
 from psyche_p2p.net.gossip.statement_pool import StatementPool
@@ -48,6 +48,12 @@ class Dispatcher:
         self.history.on_event(events.Recorded(self._clock.time_ms(), event))
         self.waits.on_event(event)
         self._sink(event)
+
+    def on_traffic(self, event: events.Event) -> None:
+        """Emit a report of the network, and tell the member which peers are relayed."""
+        self.emit(event)
+        if isinstance(event, events.PathsChanged):
+            self.dispatch(PeersRelayed(frozenset(event.relayed)))
 
 
 class Inbox:

@@ -26,7 +26,7 @@ from psyche_p2p.coordinator.state.replicated import State
 def count_faulty(state: State) -> int:
     """Return f, the number of Byzantine voters that the run assumes."""
     minority = (len(state.voters) - 1) // 2
-    return min(_count_attackers(state), minority)
+    return min(count_attackers(state), minority)
 
 
 def count_faulty_seats(state: State) -> int:
@@ -48,11 +48,11 @@ def can_vouch(state: State, signers: Container[PeerId]) -> bool:
     is_founder_trusted = state.is_owners_peer(rules.founder) or rules.fixed_decider is not None
     if is_founder_trusted and rules.founder in signers:
         return True
-    attackers = min(_count_attackers(state), _count_tolerated_seats(state))
+    attackers = min(count_attackers(state), _count_tolerated_seats(state))
     return count_votes(state, signers) > max(1, attackers)
 
 
-def _count_attackers(state: State) -> int:
+def count_attackers(state: State) -> int:
     """Return F. A successor starts with the bound of the run that it continues."""
     return max_faulty(max(len(state.voters), len(state.invitees), state.rules.earlier_invitees))
 

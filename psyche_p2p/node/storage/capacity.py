@@ -14,9 +14,11 @@ from psyche_p2p.common.files import storage_error
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.common.text import round_off
 from psyche_p2p.config import RunConfig
-from psyche_p2p.config.optimizers import estimate_encoded_bits
+from psyche_p2p.config.optimizers import MIN_SUM_BITS, estimate_encoded_bits
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.rewinds import MAX_POINTS
+from psyche_p2p.coordinator.state.groups import choose_group_size
+from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.model.spec.memory import FLOAT_BYTES, count_spilled_bytes, count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 
@@ -39,7 +41,6 @@ _AUDITED_UPDATES = 0.5
 """The updates per round that are added for those that audits fetch, and for eviction's margin."""
 _SPARE_BYTES = 16 << 20
 _DISK_POLL_S = 2.0
-_COARSEST_SUM_BITS = 2
 
 
 def estimate_update_bytes(config: RunConfig, bits: float = 0) -> int:
@@ -53,13 +54,12 @@ def estimate_update_bytes(config: RunConfig, bits: float = 0) -> int:
 
 def estimate_round_bytes(config: RunConfig, members: int, bits: float = 0) -> int:
     """Estimate the bytes that each of `members` trainers sends in a round; it receives as many."""
-    rules = rules_of(config)
-    group_size = rules.group_size
+    group_size = choose_group_size(rules_of(config), members, max_faulty(members))
     update_bytes = estimate_update_bytes(config, bits)
     # Without shards, each update goes to all others.
-    if members < 2 * group_size or rules.fixed_decider is not None:
+    if group_size is None:
         return (members - 1) * update_bytes
-    sum_bytes = max(update_bytes, estimate_update_bytes(config, _COARSEST_SUM_BITS))
+    sum_bytes = max(update_bytes, estimate_update_bytes(config, MIN_SUM_BITS))
     # A peer sends no piece to itself, and a group's own reducers need no copy of its sum.
     pieces_bytes = group_size * update_bytes * (members - 1) // members
     return pieces_bytes + sum_bytes * (members - group_size) // members
@@ -85,7 +85,8 @@ def choose_store_bytes(config: RunConfig) -> int:
     With groups of r reducers, a round takes at most the size of max(2r - 1, 1.5r + 1) updates. A
     run with too few peers for two groups stores all updates. In a larger run a peer stores its own
     update, the sums, and its shard of the others' updates, which is worth at most 1.5r - 1. With
-    very large groups, or many peers and a fixed decider, the store evicts the earliest rounds.
+    very large groups, many excused reducers, or many peers and a fixed decider, the store evicts
+    the earliest rounds.
     """
     rules = rules_of(config)
     updates: float = min(_PEERS, config.members.max_members)

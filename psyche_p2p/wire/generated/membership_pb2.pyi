@@ -77,7 +77,7 @@ PHASE_PAUSED: Phase
 PHASE_FINISHED: Phase
 
 class Capabilities(_message.Message):
-    __slots__ = ("tokens_per_s", "memory_bytes", "device", "step_ms", "uplink_mbps", "environment", "update_parameters")
+    __slots__ = ("tokens_per_s", "memory_bytes", "device", "step_ms", "uplink_mbps", "environment", "update_parameters", "is_relayed", "has_slow_downlink")
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
@@ -85,6 +85,8 @@ class Capabilities(_message.Message):
     UPLINK_MBPS_FIELD_NUMBER: _ClassVar[int]
     ENVIRONMENT_FIELD_NUMBER: _ClassVar[int]
     UPDATE_PARAMETERS_FIELD_NUMBER: _ClassVar[int]
+    IS_RELAYED_FIELD_NUMBER: _ClassVar[int]
+    HAS_SLOW_DOWNLINK_FIELD_NUMBER: _ClassVar[int]
     tokens_per_s: int
     memory_bytes: int
     device: str
@@ -92,7 +94,9 @@ class Capabilities(_message.Message):
     uplink_mbps: int
     environment: str
     update_parameters: int
-    def __init__(self, tokens_per_s: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., device: _Optional[str] = ..., step_ms: _Optional[int] = ..., uplink_mbps: _Optional[int] = ..., environment: _Optional[str] = ..., update_parameters: _Optional[int] = ...) -> None: ...
+    is_relayed: bool
+    has_slow_downlink: bool
+    def __init__(self, tokens_per_s: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., device: _Optional[str] = ..., step_ms: _Optional[int] = ..., uplink_mbps: _Optional[int] = ..., environment: _Optional[str] = ..., update_parameters: _Optional[int] = ..., is_relayed: _Optional[bool] = ..., has_slow_downlink: _Optional[bool] = ...) -> None: ...
 
 class Invitation(_message.Message):
     __slots__ = ("run_id", "inviter", "key", "expires_ms", "uses")

@@ -40,9 +40,9 @@ def make_settlement(
 
 @pytest.mark.parametrize(
     ("voters", "is_open", "sizes"),
-    [(7, False, []), (11, False, [4, 4]), (15, True, []), (16, True, [8, 8])],
+    [(5, False, []), (7, False, [3, 3]), (11, False, [4, 4]), (15, True, []), (16, True, [8, 8])],
 )
-def test_groups_have_four_seats_or_eight_in_an_open_run(
+def test_groups_have_up_to_four_seats_or_eight_in_an_open_run(
     voters: int, is_open: bool, sizes: list[int]
 ) -> None:
     config = make_config(members={"open": is_open}, committee={"group_size": 0})

@@ -48,6 +48,28 @@ def test_attackers_in_one_group_change_no_sum_and_get_no_member_dropped(attack: 
     assert bool(counts["strikes"]) == (attack in (Attack.FALSE_SUM, Attack.IDLE_REDUCER))
 
 
+@pytest.mark.ci_cases("0")
+@pytest.mark.parametrize("seed", range(4))
+def test_two_attackers_of_seven_settle_no_false_sum_when_their_third_seat_crashes(
+    seed: int,
+) -> None:
+    """The worst draw. With these seeds the first false sum is wrong in a single stripe.
+
+    The four honest witnesses are no quorum, so the attackers can still void shards.
+    """
+    schedule = replace(
+        CALM, seed=6 * seed + 3, peers=7, rounds=2, optimizer="muloco", batch_ms=2000
+    )
+    *attackers, third = list_first_group(schedule)
+    assert len(attackers) == 2
+    byzantine = tuple((seat, (Attack.FALSE_SUM,)) for seat in attackers)
+    crash = Fault(FaultKind.CRASH, 900, 60_000, (third,))
+    world = play(replace(schedule, byzantine=byzantine, faults=(crash,)), 200_000)
+    assert world.shards.counts["false sums signed"]
+    assert world.shards.counts["shards reduced by witnesses"]
+    assert not world.shards.counts["false sums settled"]
+
+
 def test_false_receipts_for_withheld_pieces_void_a_shard_and_cost_the_seats() -> None:
     world = play(conspire(3, Attack.FALSE_RECEIPT, Attack.WITHHELD_PIECES, rounds=6))
     assert 0 < world.shards.counts["void shards"] <= 3

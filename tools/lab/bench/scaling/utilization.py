@@ -16,7 +16,6 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from itertools import cycle, islice
 from pathlib import Path
-from statistics import median_low
 
 import click
 
@@ -33,6 +32,8 @@ from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.config.optimizers import COARSE_BITS
 from psyche_p2p.coordinator import State, rules_of
+from psyche_p2p.coordinator.state.groups import choose_group_size
+from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
 from psyche_p2p.member.effects import Train
 from psyche_p2p.model.spec.schema import count_parameters
@@ -198,9 +199,9 @@ def _simulate(cell: Cell, config: RunConfig, seed: int) -> list[State]:
     uplinks_mbit = cell.list_uplinks_mbit()
     peers = len(uplinks_mbit)
     parameters = count_parameters(config.model)
-    group_size = rules_of(config).group_size
-    reducers = sum(2 * mbit >= median_low(uplinks_mbit) for mbit in uplinks_mbit)
-    decoded = 1 if reducers >= 2 * group_size else cell.peers
+    rules = rules_of(config)
+    is_sharded = choose_group_size(rules, peers, max_faulty(peers)) is not None
+    decoded = 1 if is_sharded else cell.peers
     apply_ns = (_OUTER_STEP_NS + decoded * _DECODE_NS) * parameters
     schedule = Schedule(
         seed=seed,
@@ -215,7 +216,7 @@ def _simulate(cell: Cell, config: RunConfig, seed: int) -> list[State]:
         parameters=parameters,
         apply_ms=round(1000 * job.copying_s + apply_ns / 1e6),
         reduce_ms=round(_REDUCE_NS * parameters / 1e6),
-        group_size=group_size,
+        group_size=rules.group_size,
         audit_fraction=config.committee.audit_fraction,
         # With speeds, this only spaces the polls of idle peers.
         batch_ms=round(1000 * config.rounds.max_round_train_s),
