@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
+from psyche_p2p.common import events
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import Height, PeerId, RoundIndex, Signature, Tier, View, Workload
 from psyche_p2p.config import DistillationConfig
@@ -365,6 +366,7 @@ class MemberCore:
     def _on_gone_changed(self) -> None:
         """Look again at the waits that the failure detector ends. Those of shards poll."""
         self.mempool.gone = self._detector.gone
+        self._actions.do(Report(events.Suspected(tuple(sorted(self._detector.gone)))))
         # Not at once: the other parts may not have seen the newest state yet.
         self._actions.after(0, self._rounds.attest_if_deserted)
         self._voting.poll_soon()

@@ -7,12 +7,13 @@ from dataclasses import replace
 import pytest
 
 from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.events import Suspected
 from psyche_p2p.common.ids import View
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import Statements, build_block, due_commands, proposer_at
 from psyche_p2p.coordinator.audits import compute_closing_ms
 from psyche_p2p.coordinator.final_roots import skip_closing_wait
-from psyche_p2p.member.effects import AuditAtOnce
+from psyche_p2p.member.effects import AuditAtOnce, Report
 from psyche_p2p.member.failure_detector import STALL_MS
 from psyche_p2p.member.inputs import (
     AuditEnded,
@@ -55,9 +56,9 @@ def test_peer_is_gone_after_a_failed_call_and_silence_until_its_next_chunk() -> 
         peer.handle(CallFailed(CHEAT))
         peer.wait(DETECTION_MS)
         assert not mempool.gone
-    peer.wait(1000)
+    assert Report(Suspected((CHEAT,))) in peer.wait(1000)
     assert mempool.gone == {CHEAT}, "the others are as silent, but no call to them has failed"
-    peer.handle(ChunkReceived(CHEAT))
+    assert Report(Suspected(())) in peer.handle(ChunkReceived(CHEAT))
     assert not mempool.gone
 
 
