@@ -12,8 +12,8 @@ import heapq
 import random
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from enum import IntEnum
+from dataclasses import dataclass
+from typing import NamedTuple, TypeAlias
 
 BYTES_PER_MBIT = 125_000
 MAX_IN_FLIGHT_BYTES = 256 << 20
@@ -24,6 +24,8 @@ _NUMBER = re.compile(r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)([a-z%]*)")
 _DELAY_UNITS = {"": 1.0, "ms": 1.0, "s": 1000.0}
 _LOSS_UNITS = {"": 1.0, "%": 0.01}
 _RATE_UNITS = {"": 1.0, "mbit": 1.0, "kbit": 0.001, "gbit": 1000.0}
+_Queued: TypeAlias = tuple[float, int, int, bytes]
+"""A packet's due time, its number in the order of sending, its target and its bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,8 +85,7 @@ def _require(is_met: bool, what: str) -> None:
         raise ValueError(f"{what} is not allowed")
 
 
-@dataclass(frozen=True, slots=True)
-class Delivery:
+class Delivery(NamedTuple):
     """A packet that has arrived."""
 
     target: int
@@ -102,11 +103,6 @@ class Counters:
     """Dropped at random, at the profile's loss rate."""
     overflowed: int = 0
     """Dropped by a full queue."""
-
-
-class _Stage(IntEnum):
-    AT_DOWNLINK = 0
-    AT_TARGET = 1
 
 
 class Link:
@@ -131,31 +127,47 @@ class Link:
 
 
 @dataclass(slots=True)
-class _Peer:
-    profile: PathProfile
-    up: Link
-    down: Link
-    last_arrival_s: dict[int, float] = field(default_factory=dict)
-    """By source: later packets of the same source do not overtake."""
+class _Path:
+    """The way from one peer's uplink to another's downlink."""
+
+    delay_s: float
+    jitter_s: float
+    loss: float
+    last_arrival_s: float = 0.0
+    """Later packets do not overtake."""
+
+    @classmethod
+    def between(cls, first: PathProfile, second: PathProfile) -> _Path:
+        """Let each end contribute half, so that equal links give their profile's figures."""
+        return cls(
+            delay_s=(first.delay_ms + second.delay_ms) / 2000,
+            jitter_s=(first.jitter_ms + second.jitter_ms) / 2000,
+            loss=1 - ((1 - first.loss) * (1 - second.loss)) ** 0.5,
+        )
 
 
 class ShapedNetwork:
-    """All peers' links and the packets in flight."""
+    """All peers' links and the packets in flight.
+
+    Eight home connections carry 20,000 packets a second, so nothing is computed per packet that
+    can be computed once.
+    """
 
     def __init__(self, profiles: Sequence[PathProfile], seed: int = 0) -> None:
-        self._peers = [
-            _Peer(
-                profile,
-                Link(profile.up_mbit, profile.queue_ms),
-                Link(profile.down_mbit, profile.queue_ms),
-            )
-            for profile in profiles
-        ]
+        self._uplinks = [Link(profile.up_mbit, profile.queue_ms) for profile in profiles]
+        self._downlinks = [Link(profile.down_mbit, profile.queue_ms) for profile in profiles]
+        self._paths = [[_Path.between(first, second) for second in profiles] for first in profiles]
         self._random = random.Random(seed)
-        self._heap: list[tuple[float, int, _Stage, int, bytes]] = []
-        self._sequence = 0
+        self._travelling: list[_Queued] = []
+        """A heap of the packets that have not reached their downlink."""
+        self._arriving: list[_Queued] = []
+        """A heap of the packets in downlinks."""
         self._in_flight_bytes = 0
         self.counters = Counters()
+
+    @property
+    def packets_in_flight(self) -> int:
+        return len(self._travelling) + len(self._arriving)
 
     def send(self, source: int, target: int, packet: bytes, now_s: float) -> None:
         """Queue a packet on its sender's uplink."""
@@ -163,57 +175,40 @@ class ShapedNetwork:
         if self._in_flight_bytes + len(packet) > MAX_IN_FLIGHT_BYTES:
             self.counters.overflowed += 1
             return
-        left_s = self._peers[source].up.pass_through(len(packet), now_s)
+        path = self._paths[source][target]
+        left_s = self._uplinks[source].pass_through(len(packet), now_s)
         if left_s is None:
             self.counters.overflowed += 1
-        elif self._is_lost(source, target):
+        elif path.loss and self._random.random() < path.loss:
             self.counters.lost += 1
         else:
             self._in_flight_bytes += len(packet)
-            arrival_s = self._arrival_s(source, target, left_s)
-            self._push(arrival_s, _Stage.AT_DOWNLINK, target, packet)
+            arrival_s = left_s + path.delay_s
+            if path.jitter_s:
+                arrival_s += self._random.uniform(-path.jitter_s, path.jitter_s)
+                arrival_s = path.last_arrival_s = max(arrival_s, path.last_arrival_s)
+            heapq.heappush(self._travelling, (arrival_s, self.counters.sent, target, packet))
 
     def advance(self, now_s: float) -> list[Delivery]:
         """Return the packets that have arrived by now, in order of arrival."""
-        deliveries = []
-        while self._heap and self._heap[0][0] <= now_s:
-            at_s, _, stage, target, packet = heapq.heappop(self._heap)
-            if stage is _Stage.AT_DOWNLINK:
-                self._enter_downlink(at_s, target, packet)
-            else:
+        while self._travelling and self._travelling[0][0] <= now_s:
+            at_s, number, target, packet = heapq.heappop(self._travelling)
+            arrived_s = self._downlinks[target].pass_through(len(packet), at_s)
+            if arrived_s is None:
                 self._in_flight_bytes -= len(packet)
-                self.counters.delivered += 1
-                deliveries.append(Delivery(target, packet, at_s))
+                self.counters.overflowed += 1
+            else:
+                heapq.heappush(self._arriving, (arrived_s, number, target, packet))
+        deliveries = []
+        while self._arriving and self._arriving[0][0] <= now_s:
+            at_s, _, target, packet = heapq.heappop(self._arriving)
+            self._in_flight_bytes -= len(packet)
+            deliveries.append(Delivery(target, packet, at_s))
+        self.counters.delivered += len(deliveries)
         return deliveries
 
     def next_deadline(self) -> float | None:
         """Return when `advance` next has work, or None if no packet is in flight."""
-        return self._heap[0][0] if self._heap else None
-
-    def _enter_downlink(self, at_s: float, target: int, packet: bytes) -> None:
-        arrived_s = self._peers[target].down.pass_through(len(packet), at_s)
-        if arrived_s is None:
-            self._in_flight_bytes -= len(packet)
-            self.counters.overflowed += 1
-        else:
-            self._push(arrived_s, _Stage.AT_TARGET, target, packet)
-
-    def _is_lost(self, source: int, target: int) -> bool:
-        """Sample a loss; each end contributes half, so that equal links give the profile's rate."""
-        survives = (1 - self._peers[source].profile.loss) * (1 - self._peers[target].profile.loss)
-        return survives < 1 and self._random.random() >= survives**0.5
-
-    def _arrival_s(self, source: int, target: int, left_s: float) -> float:
-        ends = (self._peers[source].profile, self._peers[target].profile)
-        jitter_ms = sum(end.jitter_ms for end in ends) / 2
-        delay_ms = sum(end.delay_ms for end in ends) / 2
-        if jitter_ms:
-            delay_ms += self._random.uniform(-jitter_ms, jitter_ms)
-        last_s = self._peers[target].last_arrival_s
-        arrival_s = max(left_s + delay_ms / 1000, last_s.get(source, 0.0))
-        last_s[source] = arrival_s
-        return arrival_s
-
-    def _push(self, at_s: float, stage: _Stage, target: int, packet: bytes) -> None:
-        self._sequence += 1
-        heapq.heappush(self._heap, (at_s, self._sequence, stage, target, packet))
+        return min(
+            (heap[0][0] for heap in (self._travelling, self._arriving) if heap), default=None
+        )

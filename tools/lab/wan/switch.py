@@ -47,7 +47,15 @@ _IFF_UP = 0x1
 _TX_QUEUE_PACKETS = 2000
 _KILL_S = 5.0
 _LIFELINE_FD = 0
-_PACKETS_PER_TURN = 64
+_PACKETS_PER_TURN = 256
+_BUSY_PACKETS = 256
+_BUSY_PAUSE_S = 0.004
+"""With over `_BUSY_PACKETS` in flight, the switch pauses this long between turns.
+
+Waking for every packet would cost several times the CPU, here and in the receivers.
+"""
+_NICENESS = -10
+"""A switch that waits for the peers' CPU time would add latency that no profile has."""
 _MAX_PACKET_BYTES = 65536
 _IPV4 = 4
 
@@ -77,6 +85,8 @@ class Switch:
                 if device != _LIFELINE_FD:
                     self._read(device)
             self._deliver()
+            if self._network.packets_in_flight > _BUSY_PACKETS:
+                time.sleep(_BUSY_PAUSE_S)
 
     def _wait_s(self) -> float | None:
         deadline_s = self._network.next_deadline()
@@ -84,6 +94,7 @@ class Switch:
 
     def _read(self, device: int) -> None:
         source = self._peer_of_device[device]
+        now_s = time.monotonic()
         for _ in range(_PACKETS_PER_TURN):
             try:
                 packet = os.read(device, _MAX_PACKET_BYTES)
@@ -91,13 +102,14 @@ class Switch:
                 return
             target = _target_peer(packet, self._prefix, len(self._devices))
             if target is not None and target != source:
-                self._network.send(source, target, packet, time.monotonic())
+                self._network.send(source, target, packet, now_s)
 
     def _deliver(self) -> None:
-        for delivery in self._network.advance(time.monotonic()):
-            # the device's own queue is full: a real network would drop it, too
-            with suppress(BlockingIOError):
-                os.write(self._devices[delivery.target], delivery.packet)
+        for target, packet, _ in self._network.advance(time.monotonic()):
+            try:
+                os.write(self._devices[target], packet)
+            except BlockingIOError:  # noqa: PERF203 - `suppress` costs far more per packet
+                continue  # the device's queue is full: a real network would drop it too
 
 
 def _target_peer(packet: bytes, prefix: bytes, peers: int) -> int | None:
@@ -202,6 +214,8 @@ def _interface_ioctl(request: int, device: str, value: bytes) -> bytes:
 def main(arguments: list[str]) -> int:
     wanted: dict[str, Any] = json.loads(arguments[0])
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the starter decides when the network goes
+    with suppress(PermissionError):  # root in a container may lack this right
+        os.nice(_NICENESS)
     profiles = [PathProfile(**profile) for profile in wanted["profiles"]]
     namespaces: list[Namespace] = []
     prefix: str = wanted["prefix"]
