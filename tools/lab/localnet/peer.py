@@ -63,6 +63,10 @@ class Tally:
     """The accepted trainers of each closed round."""
     closed_ms: dict[int, int] = field(default_factory=dict)
     """The time at which it first reported each round closed."""
+    trained_ms: dict[int, int] = field(default_factory=dict)
+    """The time at which its update of each round was ready."""
+    applied_ms: dict[int, int] = field(default_factory=dict)
+    """The time at which it had applied each number of rounds."""
     last_round: int | None = None
     param_round: int | None = None
     losses: dict[int, float] = field(default_factory=dict)
@@ -123,8 +127,10 @@ class Tally:
                 self.closed_ms.setdefault(number, recorded.time_ms)
                 self._on_round_closed(number, trainers)
             case Trained() as trained:
+                self.trained_ms[trained.round] = recorded.time_ms
                 self._on_trained(trained)
             case Applied(param_round=number, roots=roots):
+                self.applied_ms[number] = recorded.time_ms
                 self._on_applied(number, roots)
             case RootAgreed(param_round=number, roots=roots):
                 self.agreed_roots[number] = roots

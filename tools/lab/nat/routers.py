@@ -107,11 +107,13 @@ def why_unavailable() -> str:
 
 
 class Internet:
-    """Sites of the given kinds, inside `with`."""
+    """Sites of the given kinds, inside `with`. Without `links`, each has a `HOME_LINK`."""
 
-    def __init__(self, kinds: Sequence[Nat], link: PathProfile = HOME_LINK, seed: int = 0) -> None:
+    def __init__(
+        self, kinds: Sequence[Nat], links: Sequence[PathProfile] | None = None, seed: int = 0
+    ) -> None:
         self._kinds = kinds
-        self._wan = network.Wan([link] * len(kinds), seed=seed, prefix=_PREFIX)
+        self._wan = network.Wan(links or [HOME_LINK] * len(kinds), seed=seed, prefix=_PREFIX)
         self._stack = ExitStack()
         self._homes: list[list[str]] = []
         """For each site, the command prefix that enters its innermost namespace."""

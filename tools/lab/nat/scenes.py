@@ -9,13 +9,15 @@ from itertools import combinations
 from pathlib import Path
 from typing import TypeVar
 
+from typing_extensions import Self
+
 from lab.localnet.peer import Peer, Tally
 from lab.localnet.plan import PSYCHE_PEER, Plan, identity_of, make_run_config, write_run_file
 from lab.nat.routers import Internet, Nat
 from lab.trainer.options import TrainerOptions
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import LocalError
-from psyche_p2p.config import load_run_config
+from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.crypto.identity import save_key
 
 _NANO = Path(__file__).parents[3] / "configs" / "nano.toml"
@@ -29,7 +31,7 @@ Figures = dict[str, float]
 
 
 class Homes:
-    """One trainer in each of the first sites, with rounds of about a second."""
+    """One trainer in each of the first sites. The peers are killed at the end of `with`."""
 
     def __init__(
         self,
@@ -37,18 +39,24 @@ class Homes:
         trainers: int,
         folder: Path,
         seed: int,
-        changes: Sequence[str],
+        config: RunConfig,
         pace: TrainerOptions,
     ) -> None:
         self.internet = internet
         self._folder = folder
         self._pace = pace
         self._commands: dict[int, list[str]] = {}
-        plan = Plan((0,) * trainers, seed=seed)
-        config = make_run_config(load_run_config(_NANO), plan, 100_000, changes)
         write_run_file(config, folder / "run.toml")
         self.peers = [self._make_peer(site, seed) for site in range(len(internet.addresses))]
         self.trainers = self.peers[:trainers]
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for peer in self.peers:
+            peer.kill()
+            peer.close()
 
     def start_bootstrap(self) -> str:
         """Start a bootstrap peer at the last site, and return its multiaddr."""
@@ -62,14 +70,17 @@ class Homes:
         """Start the founder, and return its invite code."""
         founder, run_file = self.peers[0], str(self._folder / "run.toml")
         self._start_trainer(founder, ["start", "--run-file", run_file, *options])
-        self.wait("there is an invite code", lambda: bool(_list(founder, events.Invited)))
-        return _list(founder, events.Invited)[-1].invitation
+        self.wait("there is an invite code", lambda: bool(list_events(founder, events.Invited)))
+        return list_events(founder, events.Invited)[-1].invitation
 
     def join(self, code: str) -> float:
         """Start all other trainers, and return the seconds until three rounds count them all."""
+        self.start_joiners(code)
+        return self.wait_for_rounds(3)
+
+    def start_joiners(self, code: str) -> None:
         for peer in self.trainers[1:]:
             self._start_trainer(peer, ["join", code])
-        return self.wait_for_rounds(3)
 
     def restart(self, peer: Peer) -> None:
         peer.kill()
@@ -89,14 +100,14 @@ class Homes:
 
     def is_direct(self) -> bool:
         """Return True if every two trainers are connected without a hub."""
-        paths = {peer: _list(peer, events.PathsChanged)[-1:] for peer in self.trainers}
+        paths = {peer: list_events(peer, events.PathsChanged)[-1:] for peer in self.trainers}
         return all(
             any(second.tally.peer in path.direct for path in paths[first])
             for first, second in combinations(self.trainers, 2)
         )
 
     def count_drops(self) -> int:
-        changes = _list(self.peers[0], events.MemberChanged)
+        changes = list_events(self.peers[0], events.MemberChanged)
         return sum(change.what == "dropped" for change in changes)
 
     def count_forks(self) -> int:
@@ -107,21 +118,21 @@ class Homes:
             for index in rounds
         )
 
-    def wait(self, goal: str, is_reached: Callable[[], bool]) -> float:
+    def wait(self, goal: str, is_reached: Callable[[], bool], limit_s: float = _GIVE_UP_S) -> float:
         """Return the seconds until a goal is reached; raise if a peer exits, or at a timeout."""
         began_s = time.monotonic()
         while not is_reached():
             for peer in self.peers:
                 if peer.update():
                     raise LocalError(f"peer {peer.number} exited: {peer.last_log_line()}")
-            if time.monotonic() > began_s + _GIVE_UP_S:
+            if time.monotonic() > began_s + limit_s:
                 raise LocalError(f"gave up waiting until {goal}", f"see the logs in {self._folder}")
             time.sleep(_POLL_S)
         return round(time.monotonic() - began_s, 1)
 
     def _make_peer(self, site: int, seed: int) -> Peer:
         home, identity = self._folder / f"peer{site}", identity_of(seed, site)
-        home.mkdir()
+        home.mkdir(exist_ok=True)
         save_key(identity, home / "peer.key")
         return Peer(site, Tally(identity.peer_id, 0, "trainer"), home)
 
@@ -135,7 +146,7 @@ class Homes:
         peer.start(self._commands[peer.number])
 
 
-def _list(peer: Peer, kind: type[EventT]) -> list[EventT]:
+def list_events(peer: Peer, kind: type[EventT]) -> list[EventT]:
     return [event for event in peer.tally.noted if isinstance(event, kind)]
 
 
@@ -148,14 +159,14 @@ def open_homes(
     changes: Sequence[str] = _CHANGES,
     pace: TrainerOptions = _PACE,
 ) -> Iterator[Homes]:
-    with Internet(kinds, seed=seed) as internet:
-        homes = Homes(internet, trainers, folder, seed, changes, pace)
-        try:
-            yield homes
-        finally:
-            for peer in homes.peers:
-                peer.kill()
-                peer.close()
+    """Yield the homes of a tiny run, by default with rounds of about a second."""
+    plan = Plan((0,) * trainers, seed=seed)
+    config = make_run_config(load_run_config(_NANO), plan, 100_000, changes)
+    with (
+        Internet(kinds, seed=seed) as internet,
+        Homes(internet, trainers, folder, seed, config, pace) as homes,
+    ):
+        yield homes
 
 
 def play_three_homes(folder: Path, seed: int) -> Figures:

@@ -1,0 +1,28 @@
+"""Eight real peers on home connections, with a quarter of the updates of `tools/bench links`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from lab.bench.links import CASES
+from lab.nat.exchanges import PEERS, open_home_run
+from lab.nat.routers import why_unavailable
+
+REASON = why_unavailable()
+pytestmark = pytest.mark.skipif(bool(REASON), reason=REASON)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_no_update_is_lost_and_only_badly_connected_peers_stop_reducing(
+    case: str, tmp_path: Path
+) -> None:
+    troubles = CASES[case].troubles
+    with open_home_run(troubles, size=0.25, folder=tmp_path, seed=0) as run:
+        run.start()
+        exchanges = [run.wait_for_round(index) for index in range(3)]
+        assert run.count_forks() == 0
+    assert [exchange.accepted for exchange in exchanges] == [PEERS] * 3
+    assert exchanges[-1].suspected == []
+    resting = set(range(PEERS)) - set(exchanges[-1].reducers)
+    assert resting == {*troubles.relayed, *troubles.slow}
