@@ -79,7 +79,7 @@ def test_event_names_are_stable() -> None:
     assert sorted(EVENTS) == [
         "accused", "amended", "applied", "attested", "audit_result", "bandwidth_needed",
         "catching_up", "checkpoint_uploaded", "checkpoint_written",
-        "continued", "difference_reported", "diverged", "evaluated",
+        "continued", "data_awaited", "difference_reported", "diverged", "evaluated",
         "finished", "former_points", "full_model_dropped",
         "idle", "invited", "join_refused", "joiner_helped", "log_summary",
         "member", "members", "metrics", "paths",
