@@ -11,6 +11,7 @@ from typing import Any
 
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import PeerId, StateRoot, short_id
+from psyche_p2p.coordinator.absences import apply_record_absence
 from psyche_p2p.coordinator.audits import apply_record_verdict
 from psyche_p2p.coordinator.blocks import (
     compute_block_hash,
@@ -70,6 +71,7 @@ _HANDLERS: dict[type[Any], Callable[[State, Any, Verify], State]] = {
     wire.Enter: apply_enter,
     wire.RecordVerdict: apply_record_verdict,
     wire.Revoke: apply_revoke,
+    wire.RecordAbsence: apply_record_absence,
 }
 
 

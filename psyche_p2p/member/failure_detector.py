@@ -6,7 +6,7 @@ a call nor sent a chunk. Any other wait ends after `STALL_MS` without progress. 
 remain as bounds for peers that answer and do not work (docs/concepts/round.md, "Outages").
 
 An attacker can make an honest peer seem gone. So the detector may only cost that peer its place in
-a round or an epoch, and never decides what is true.
+a round or an epoch, or its vote until it returns. It never decides what is true.
 """
 
 from __future__ import annotations
@@ -90,6 +90,12 @@ class FailureDetector:
     def is_answering(self, peer: PeerId) -> bool:
         """Return True if a peer was heard within the last turn, and no call has failed since."""
         return peer not in self._failed_ms and self.has_heard_any([peer], self.turn_ms)
+
+    def list_gone_since(self, since_ms: int) -> list[PeerId]:
+        """Return the gone peers to which every call has failed, since this time or earlier."""
+        return sorted(
+            peer for peer in self.gone if max(self._failed_ms[peer], self.woke_ms) <= since_ms
+        )
 
     def on_state(self, state: State) -> None:
         """Forget the peers that are neither members nor entrants."""

@@ -32,6 +32,7 @@ from psyche_p2p.consensus.wal import HeightBound
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state.signed import as_signed
+from psyche_p2p.member.absences import AbsenceReports
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.audits import AuditDuties
 from psyche_p2p.member.catch_up import CatchUp
@@ -185,6 +186,7 @@ class MemberCore:
         self._detector = FailureDetector(
             self.peer, state, actions, self._on_gone_changed, config.anti_entropy_ms
         )
+        self._absences = AbsenceReports(self.peer, state, actions, self._detector)
         self._rounds = Rounds(
             self.peer,
             state,
@@ -367,6 +369,7 @@ class MemberCore:
         """Look again at the waits that the failure detector ends. Those of shards poll."""
         self.mempool.gone = self._detector.gone
         self._actions.do(Report(events.Suspected(tuple(sorted(self._detector.gone)))))
+        self._absences.watch()
         # Not at once: the other parts may not have seen the newest state yet.
         self._actions.after(0, self._rounds.attest_if_deserted)
         self._voting.poll_soon()
@@ -513,6 +516,7 @@ class MemberCore:
         """Show the state to each part of the member. Progress restarts the retransmissions."""
         state = self.state
         self._detector.on_state(state)
+        self._absences.on_state(state)
         self._rounds.on_state(state)
         if self._rounds.may_have_committed:
             self._bound_lost_commitments()

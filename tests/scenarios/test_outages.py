@@ -8,13 +8,14 @@ from contextlib import ExitStack
 import pytest
 from lab.attacks.byzantine_peer import ByzantineDriver
 from lab.attacks.catalogue import Attack
+from lab.virtual.collusions import forge_weights
 from lab.virtual.machine import Machine
 from lab.virtual.scaled import scale_up
 from lab.virtual.scenes import list_dropped, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
-from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.errors import ResourceError, RootContradicted
 from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.coordinator import State
 from psyche_p2p.member.effects import AppendBlock, Effect
@@ -39,7 +40,13 @@ class LongRun:
         """The state after each block."""
         self.forged: set[ShardSum] = set()
 
-    def start(self, peers: int, *changes: str, parameters: float = PARAMETERS) -> list[Machine]:
+    def start(
+        self,
+        peers: int,
+        *changes: str,
+        parameters: float = PARAMETERS,
+        training_s: float = TRAINING_S,
+    ) -> list[Machine]:
         config = tiny_run(
             "model.max_tier=0",
             "optimizer.bits=2",
@@ -65,7 +72,7 @@ class LongRun:
 
         scaled = self._stack.enter_context(scale_up(world, config, parameters))
         for _ in range(peers):
-            machine = scaled.add(tokens_per_s=SHARE_TOKENS / TRAINING_S)
+            machine = scaled.add(tokens_per_s=SHARE_TOKENS / training_s)
             machine.driver_type = Observed
             # A real round has far more samples than the held-out set, and this one has fewer.
             machine.device.evaluation_share = 0.0
@@ -165,6 +172,87 @@ def test_peer_that_reconnects_within_seconds_keeps_its_update(run: LongRun, peer
     run.world.reset_connections(friend, down_s=12)
     run.world.until_round(0)
     assert friend.id in run.world.rounds[0].trainers
+
+
+@pytest.mark.ci_cases("1200")
+@pytest.mark.parametrize("training_s", [218, 1200])
+def test_four_lids_7_5_minutes_apart_leave_four_of_eight_training(
+    run: LongRun, training_s: int
+) -> None:
+    machines = run.start(8, training_s=training_s)
+    world = run.world
+    for sleeper in machines[4:]:
+        sleeper.close_lid()
+        world.wait(450)
+    assert len(run.states[-1].voters) == 4
+    world.pass_rounds(1)
+    assert set(world.rounds[world.last_round].trainers) == {awake.id for awake in machines[:4]}
+    assert not machines[0].has_logged("run stalled")
+
+
+def test_peer_that_reboots_within_a_round_has_its_vote_back_at_once_and_keeps_its_update(
+    run: LongRun,
+) -> None:
+    founder, *_, friend = run.start(3)
+    friend.kill()
+    run.world.until(lambda: founder.seen(events.MemberChanged, what="absent"), 3 * MOST_LOST_S)
+    friend.device.tokens_per_s *= 2  # so that it can still be on time
+    friend.start()
+    run.world.until(lambda: founder.seen(events.MemberChanged, what="back"), 2 * MOST_LOST_S)
+    run.world.until_round(0)
+    assert friend.id in run.world.rounds[0].trainers
+
+
+def test_halt_ends_by_itself_when_a_quorum_of_its_last_voters_is_back(run: LongRun) -> None:
+    founder, friend, second, third, first = run.start(5)
+    world = run.world
+    first.close_lid()
+    world.until(lambda: len(run.states[-1].voters) == 4)
+    second.close_lid()
+    third.close_lid()
+    world.wait(TRAINING_S + 2 * MOST_LOST_S)
+    assert not world.rounds
+    second.open_lid()
+    world.until(
+        lambda: world.rounds and len(run.states[-1].voters) == 3, TRAINING_S + 2 * MOST_LOST_S
+    )
+    assert set(world.rounds[0].trainers) >= {founder.id, friend.id}
+
+
+@pytest.mark.ci_cases("3-1")
+@pytest.mark.parametrize(("peers", "apart"), [(3, 1), (4, 2), (7, 2)])
+def test_partition_of_a_whole_round_leaves_one_log(run: LongRun, peers: int, apart: int) -> None:
+    """The founder is cut off. It would decide alone if it could take the others' votes."""
+    machines = run.start(peers)
+    world = run.world
+    world.partition(*machines[:apart])
+    world.wait(TRAINING_S + 2 * MOST_LOST_S)
+    assert not machines[0].seen(events.MemberChanged, what="absent")
+    assert not machines[0].seen(events.RoundClosed)
+    assert bool(world.rounds) == (2 * apart < peers)
+    world.partition()
+    world.until(lambda: machines[0].seen(events.RoundClosed), 2 * MOST_LOST_S)
+    world.until(lambda: len(run.states[-1].voters) == peers, 2 * MOST_LOST_S)
+
+
+@pytest.mark.nightly
+def test_colluders_that_silence_the_others_get_no_forgery_confirmed(run: LongRun) -> None:
+    *honest, first, second = run.start(7)
+    founder = honest[0]
+    world = run.world
+    world.may_log_forgery = True
+    forge_weights(world, first, second)
+    for silenced in range(1, len(honest) + 1):
+        world.partition(*honest[:silenced])
+        world.until(lambda left=7 - silenced: len(run.states[-1].voters) == left)
+    world.until(lambda: run.states[-1].param_round > 0)
+    assert run.states[-1].unconfirmed
+
+    world.partition()
+    world.until(lambda: founder.process is not None and founder.process.done())
+    assert isinstance(world.until_exit(founder).failure, RootContradicted)
+    assert not any(machine.seen(events.Resynced) for machine in honest)
+    assert all(state.unconfirmed for state in run.states if state.param_round > 0)
 
 
 def test_download_of_minutes_is_neither_aborted_nor_taken_for_silence(run: LongRun) -> None:

@@ -8,7 +8,7 @@ that failed (docs/concepts/sharding.md).
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from psyche_p2p.common.errors import Rejected
@@ -16,10 +16,10 @@ from psyche_p2p.common.ids import PeerId, short_id
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.rounds import close_sealed
 from psyche_p2p.coordinator.shards.statements import is_well_formed, tally_sums
-from psyche_p2p.coordinator.state.committee import get_present
-from psyche_p2p.coordinator.state.faults import count_faulty_seats
+from psyche_p2p.coordinator.state.committee import get_present, select_deciding
+from psyche_p2p.coordinator.state.faults import can_vouch, count_faulty_seats
 from psyche_p2p.coordinator.state.groups import list_seats
-from psyche_p2p.coordinator.state.quorum import compute_quorum
+from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_epoch, require_rising
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
@@ -59,7 +59,8 @@ def _require_decided(
         _require_attested(state, command, witnessing, present, verify)
         for witnessing in command.witnessings
     ]
-    sums, undecided = tally_sums(opened, attestations, compute_quorum(len(present)))
+    witnesses = (opened.committee[witnessing.witness] for witnessing in command.witnessings)
+    sums, undecided = _tally(state, dict(zip(witnesses, attestations, strict=True)))
     if undecided and state.time_ms < state.sealed.deadline_ms:
         raise Rejected(f"shard {min(undecided)} is undecided before the deadline")
     faults = Counter(seat for said in attestations for seat in list_held(said.faulty))
@@ -67,6 +68,28 @@ def _require_decided(
     # Among more than f witnesses one is honest, so Byzantine ones cannot unseat an honest reducer.
     faulty = count_faulty_seats(state)
     return sums, {seats[index] for index, count in faults.items() if count > faulty}
+
+
+def _tally(
+    state: State, attestations: Mapping[PeerId, SumAttestation]
+) -> tuple[tuple[ShardSum, ...], set[int]]:
+    """Return the sums that a quorum holds and an honest witness attests, and the undecided shards.
+
+    Voters that leave or are silenced during the round shrink the quorum, perhaps to the attackers.
+    No audit would find their false sum, so the round's whole committee sets the fault bound.
+    """
+    opened = state.open_rounds[0]
+    deciding = select_deciding(state, get_present(state, opened.committee))
+    counted = [said for witness, said in attestations.items() if witness in deciding]
+    sums, undecided = tally_sums(opened, counted, compute_quorum(len(deciding)))
+    settled = []
+    for shard_sum in sums:
+        holders = [witness for witness, said in attestations.items() if shard_sum in said.sums]
+        if len(holders) > max_faulty(len(opened.committee)) or can_vouch(state, holders):
+            settled.append(shard_sum)
+        else:
+            undecided.add(shard_sum.shard)
+    return tuple(settled), undecided
 
 
 def _require_attested(

@@ -27,6 +27,7 @@ class CommandKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COMMAND_KIND_ENTER: _ClassVar[CommandKind]
     COMMAND_KIND_RECORD_VERDICT: _ClassVar[CommandKind]
     COMMAND_KIND_REVOKE: _ClassVar[CommandKind]
+    COMMAND_KIND_RECORD_ABSENCE: _ClassVar[CommandKind]
     COMMAND_KIND_SETTLE_ROUND: _ClassVar[CommandKind]
 
 class MemberStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
@@ -69,6 +70,7 @@ COMMAND_KIND_REWIND: CommandKind
 COMMAND_KIND_ENTER: CommandKind
 COMMAND_KIND_RECORD_VERDICT: CommandKind
 COMMAND_KIND_REVOKE: CommandKind
+COMMAND_KIND_RECORD_ABSENCE: CommandKind
 COMMAND_KIND_SETTLE_ROUND: CommandKind
 MEMBER_STATUS_UNSPECIFIED: MemberStatus
 MEMBER_STATUS_ACTIVE: MemberStatus
@@ -132,6 +134,24 @@ class Release(_message.Message):
     withdraw: _membership_pb2.Withdraw
     signature: bytes
     def __init__(self, peer: _Optional[bytes] = ..., withdraw: _Optional[_Union[_membership_pb2.Withdraw, _Mapping]] = ..., signature: _Optional[bytes] = ...) -> None: ...
+
+class DatedSignature(_message.Message):
+    __slots__ = ("peer", "time_ms", "signature")
+    PEER_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    peer: bytes
+    time_ms: int
+    signature: bytes
+    def __init__(self, peer: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
+
+class RecordAbsence(_message.Message):
+    __slots__ = ("peer", "reports")
+    PEER_FIELD_NUMBER: _ClassVar[int]
+    REPORTS_FIELD_NUMBER: _ClassVar[int]
+    peer: bytes
+    reports: _containers.RepeatedCompositeFieldContainer[DatedSignature]
+    def __init__(self, peer: _Optional[bytes] = ..., reports: _Optional[_Iterable[_Union[DatedSignature, _Mapping]]] = ...) -> None: ...
 
 class OwnerCommand(_message.Message):
     __slots__ = ("order", "signature")
@@ -380,7 +400,7 @@ class PassedAudit(_message.Message):
     def __init__(self, round: _Optional[int] = ..., auditor: _Optional[bytes] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "is_invited", "pardon_height", "pardon_round", "is_proven", "passes", "passed_rounds", "first_round", "lowest_tier", "samples_since", "suspect_round", "widest_percent", "vesting", "name", "ended_epochs", "next_vote_round", "helped_rounds")
+    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "is_invited", "pardon_height", "pardon_round", "is_proven", "passes", "passed_rounds", "first_round", "lowest_tier", "samples_since", "suspect_round", "widest_percent", "vesting", "name", "ended_epochs", "next_vote_round", "helped_rounds", "has_voted")
     PEER_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     POINTS_FIELD_NUMBER: _ClassVar[int]
@@ -404,6 +424,7 @@ class Account(_message.Message):
     ENDED_EPOCHS_FIELD_NUMBER: _ClassVar[int]
     NEXT_VOTE_ROUND_FIELD_NUMBER: _ClassVar[int]
     HELPED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
+    HAS_VOTED_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     nonce: int
     points: int
@@ -427,7 +448,8 @@ class Account(_message.Message):
     ended_epochs: int
     next_vote_round: int
     helped_rounds: int
-    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., is_proven: _Optional[bool] = ..., passes: _Optional[_Iterable[_Union[PassedAudit, _Mapping]]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., samples_since: _Optional[_Iterable[int]] = ..., suspect_round: _Optional[int] = ..., widest_percent: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ..., ended_epochs: _Optional[int] = ..., next_vote_round: _Optional[int] = ..., helped_rounds: _Optional[int] = ...) -> None: ...
+    has_voted: bool
+    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., is_proven: _Optional[bool] = ..., passes: _Optional[_Iterable[_Union[PassedAudit, _Mapping]]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., samples_since: _Optional[_Iterable[int]] = ..., suspect_round: _Optional[int] = ..., widest_percent: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ..., ended_epochs: _Optional[int] = ..., next_vote_round: _Optional[int] = ..., helped_rounds: _Optional[int] = ..., has_voted: _Optional[bool] = ...) -> None: ...
 
 class InvitationRecord(_message.Message):
     __slots__ = ("id", "expires_ms", "admitted", "is_revoked")

@@ -22,6 +22,7 @@ class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     KIND_HELDOUT_LOSS: _ClassVar[Kind]
     KIND_DIFFERENCE: _ClassVar[Kind]
     KIND_LAST_AUDIT: _ClassVar[Kind]
+    KIND_ABSENCE: _ClassVar[Kind]
     KIND_RECEIPT: _ClassVar[Kind]
     KIND_REDUCTION: _ClassVar[Kind]
     KIND_DISPUTE: _ClassVar[Kind]
@@ -41,6 +42,7 @@ KIND_REVOCATION: Kind
 KIND_HELDOUT_LOSS: Kind
 KIND_DIFFERENCE: Kind
 KIND_LAST_AUDIT: Kind
+KIND_ABSENCE: Kind
 KIND_RECEIPT: Kind
 KIND_REDUCTION: Kind
 KIND_DISPUTE: Kind

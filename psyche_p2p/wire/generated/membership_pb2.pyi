@@ -192,6 +192,14 @@ class Recount(_message.Message):
     param_roots: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, epoch: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
+class Absence(_message.Message):
+    __slots__ = ("peer", "time_ms")
+    PEER_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    peer: bytes
+    time_ms: int
+    def __init__(self, peer: _Optional[bytes] = ..., time_ms: _Optional[int] = ...) -> None: ...
+
 class Amendment(_message.Message):
     __slots__ = ("epoch", "total_tokens", "learning_rate", "max_speed_ratio")
     EPOCH_FIELD_NUMBER: _ClassVar[int]

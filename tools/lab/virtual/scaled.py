@@ -69,7 +69,8 @@ _HOUSEKEEPING_S = 300.0
 _ALERT_S = 40.0
 """For this long before its update is ready a machine calls the others at the shipped rate.
 
-Until then it waits for no other machine, so its failure detector decides nothing.
+Until then it waits for no other machine. But it finds an absent voter minutes later than a real
+peer does, so runs halt more easily here.
 """
 
 
