@@ -2,8 +2,8 @@
 
 The driver feeds in messages, timer events and the signal that a block is due, and performs the
 effects in order. The algorithm, and the line numbers cited here, are those of arXiv 1807.04938. The
-additions (blocks on demand, retransmission, view skipping, memory bounds) are described in
-docs/reference/protocol.md.
+additions (blocks on demand, view skipping, memory bounds) are described in
+docs/reference/protocol.md. Messages are sent once: the driver's anti-entropy repairs any loss.
 
 A *view* is the paper's round. The *valid block* is its validValue: the latest block for which this
 peer saw a quorum of prevotes. That block's *proof* is its proposal with those prevotes.
@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from math import ceil
 
 from psyche_p2p.common.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.consensus import rules
@@ -42,7 +41,7 @@ from psyche_p2p.consensus.height import (
     ViewStep,
 )
 from psyche_p2p.consensus.signing import SignatureChecker, Signer
-from psyche_p2p.consensus.timeouts import Timeouts, TimerKind, compute_spacing
+from psyche_p2p.consensus.timeouts import Timeouts, TimerKind
 from psyche_p2p.consensus.wal import WalState
 from psyche_p2p.wire import DecidedBlock, Envelope, Proposal, Vote, VoteStep
 from psyche_p2p.wire.envelope import Outcome
@@ -152,9 +151,16 @@ class ConsensusCore:
         """Replay the write-ahead log after a restart, so that this peer cannot equivocate."""
         self._later_records = [record for record in records if record.height > self._state.height]
         if restore_statements(self._state, records, self._app):
+            # The crash may have come before they were sent, and it has emptied the statement pool.
+            restored = {
+                envelope.id: envelope
+                for record in records
+                if record.height == self._state.height
+                for envelope in (*record.reasons, record.own)
+            }
+            self._rebroadcast(restored.values())
             self._activate(now_ms)
             self._advance(now_ms)
-            self._resend()
 
     def _handle_other_height(self, envelope: Envelope) -> Validation:
         height = envelope.message.height
@@ -308,30 +314,27 @@ class ConsensusCore:
             self._relay_proof()
         elif kind is TimerKind.PRECOMMIT:
             self._enter_view(View(state.view + 1), now_ms)
-        elif kind is TimerKind.RESEND:
-            self._resend()
-            state.resends += 1
-            self._start_timer(TimerKind.RESEND, now_ms)
 
     def _activate(self, now_ms: int) -> None:
         if not self._state.is_active:
             self._state.is_active = True
             self._begin_view(now_ms)
-            self._start_timer(TimerKind.RESEND, now_ms)
 
     def _enter_view(self, view: View, now_ms: int) -> None:
+        """Vote nil in the steps of the previous view that this peer has missed, and move on.
+
+        This peer may have advanced on Byzantine votes that no other peer will ever see. Those that
+        stay behind then need the vote of every honest peer to end their view.
+        """
         state = self._state
+        state.view = View(view - 1)
+        for step in VoteStep:
+            self._cast(step, None)
         state.view = view
         state.step = ViewStep.PROPOSE
         state.is_active = True
-        # Only the retransmission timer outlasts a view.
-        resend_at = state.deadlines.get(TimerKind.RESEND)
         state.deadlines.clear()
         self._begin_view(now_ms)
-        if resend_at is None:
-            self._start_timer(TimerKind.RESEND, now_ms)
-        else:
-            state.deadlines[TimerKind.RESEND] = resend_at
 
     def _begin_view(self, now_ms: int) -> None:
         state = self._state
@@ -384,27 +387,15 @@ class ConsensusCore:
     def _rebroadcast(self, envelopes: Iterable[Envelope]) -> None:
         self._effects += [Broadcast(envelope, is_repeat=True) for envelope in envelopes]
 
-    def _resend(self) -> None:
-        """Retransmit the messages that other peers may need to finish this view."""
-        state = self._state
-        me = self._signer.peer
-        own = (state.votes.find(me, state.view, step) for step in VoteStep)
-        repeats = list_repeats(state, [vote for vote in own if vote is not None])
-        self._relay(repeats, state.resends, ceil(compute_spacing(state.committee.audience)))
-
     def _relay_proof(self) -> None:
         """Spread the valid block's proof, of which this peer may be the only honest holder.
 
         That happens once in a failed view, so every voter of a run of up to 19 can afford it.
         """
         state = self._state
-        self._relay(state.list_proof(), state.view, int(state.committee.slowdown**2))
-
-    def _relay(self, envelopes: Iterable[Envelope], turn: int, period: int) -> None:
-        """Retransmit our own messages among these, and the others' if it is our turn."""
         me = self._signer.peer
-        is_our_turn = self._state.committee.is_relay(me, turn, period)
-        self._rebroadcast(each for each in envelopes if is_our_turn or each.sender == me)
+        is_our_turn = state.committee.is_relay(me, state.view, int(state.committee.slowdown**2))
+        self._rebroadcast(each for each in state.list_proof() if is_our_turn or each.sender == me)
 
     def _hint(self, peer: PeerId, height: Height) -> None:
         """Ask a peer for the missing blocks, at most once per peer and height."""
@@ -533,16 +524,3 @@ def _restore_step_and_lock(state: HeightState, own: Envelope) -> None:
         rules.lock(state, message.block_hash)
         state.valid = state.find_block(message.block_hash)
         state.valid_view = state.view if state.valid is not None else None
-
-
-def list_repeats(state: HeightState, own_votes: Sequence[Envelope]) -> list[Envelope]:
-    """Return the messages to retransmit so that this view can end, without duplicates.
-
-    They are the proposal and this peer's votes; the proof of its valid block, for peers locked on
-    another; and the previous view's precommits, for peers that are still in that view.
-    """
-    held = state.proposals.get(state.view)
-    proposal = [held.envelope] if held is not None else []
-    ended = state.votes.precommits_before(state.view)
-    everything = (*proposal, *own_votes, *state.list_proof(), *ended)
-    return list({envelope.id: envelope for envelope in everything}.values())

@@ -54,7 +54,7 @@ class Committee:
         return len(self.members) - self.quorum + self.fault_bound + 1
 
     def is_relay(self, peer: PeerId, turn: int, period: int) -> bool:
-        """Return True if this peer retransmits the others' votes in this turn.
+        """Return True if this peer relays the others' votes of a proof in this turn.
 
         Each does so once in `period` turns. If all of 32 did, a turn would cause 1,000 broadcasts.
         """

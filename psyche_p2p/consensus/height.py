@@ -5,7 +5,6 @@ Storage is bounded per sender, so a Byzantine peer can neither exhaust memory no
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import IntEnum
 
@@ -125,11 +124,6 @@ class VoteBook:
             return None
         return sorted(self._highest.values(), reverse=True)[count - 1]
 
-    def precommits_before(self, view: View) -> Iterator[Envelope]:
-        """Yield the precommits of the previous view."""
-        if view > 0:
-            yield from self.tally(View(view - 1), VoteStep.PRECOMMIT).voters.values()
-
     def _make_room(self, voter: PeerId, views: set[View], view: View, current: View) -> None:
         """Evict a voter's lowest view if it has too many; future views are bounded apart."""
         same_side = [known for known in views if (known > current) == (view > current)]
@@ -215,8 +209,6 @@ class HeightState:
     unplaced: dict[PeerId, list[Envelope]] = field(default_factory=dict)
     """Equivocators' extra votes for blocks unknown here. Other peers' locks may rest on them."""
     deadlines: dict[TimerKind, int] = field(default_factory=dict)
-    resends: int = 0
-    """The number of retransmissions at this height."""
     accused: set[PeerId] = field(default_factory=set)
     """Peers caught equivocating at this height; one proof each is enough."""
     decidable: tuple[View, BlockHash] | None = None
@@ -264,7 +256,7 @@ class HeightState:
         return len(self.votes.tally(view, step).voters) >= self.committee.quorum
 
     def list_proof(self) -> tuple[Envelope, ...]:
-        """Return the proposal and prevotes that justify the valid block, for retransmission."""
+        """Return the proposal and prevotes that justify the valid block."""
         if self.valid is None or self.valid_view is None:
             return ()
         tally = self.votes.tally(self.valid_view, VoteStep.PREVOTE)

@@ -10,8 +10,8 @@ from psyche_p2p.common.ids import View
 DUPLICATE_MS = 500
 """Gossip's deduplication window, in milliseconds.
 
-It is below `resend_ms`, so that a retransmission reaches a peer that could not use the message
-before.
+It is short, so that a relayed proof or a repeated join reaches a peer that could not use the
+message before.
 """
 
 
@@ -28,8 +28,9 @@ def compute_slowdown(peers: int) -> float:
 def compute_spacing(peers: int) -> float:
     """Return the factor on the intervals of repetitions: 1 up to 8 peers, and 16 from 32 on.
 
-    Retransmissions and lookups go from every peer to every other, and do not slow down when those
-    are overloaded. A run without faults waits for neither, so they thin out before timeouts grow.
+    Repeated statements and lookups go from every peer to every other, and do not slow down when
+    those are overloaded. A run without faults waits for neither, so they thin out before timeouts
+    grow.
     """
     return min(max(1.0, (peers / 8) ** 2), 16.0)
 
@@ -45,8 +46,6 @@ class TimerKind(Enum):
     """Half of the precommit timeout: rebroadcast the valid block's proof for the next proposer."""
     PRECOMMIT = "precommit"
     """No block was decided: enter the next view."""
-    RESEND = "resend"
-    """No progress: retransmit, in case messages were lost."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,22 +53,17 @@ class Timeouts:
     """Timeouts in milliseconds: a step of view v waits `min(base + v * growth, maximum)`.
 
     For liveness a view must outlast a few message delays (docs/reference/protocol.md, "Bounds");
-    the growth reaches that length if the base is too low. Retransmissions back off alike: where
-    congestion makes the views fail, a fixed rate would sustain the congestion for ever.
+    the growth reaches that length if the base is too low.
     """
 
     propose_ms: int = 1000
     vote_ms: int = 500
     growth_ms: int = 250
     maximum_ms: int = 60_000
-    resend_ms: int = 1000
 
     def duration_ms(self, kind: TimerKind, view: View, voters: int) -> int:
         """Return the timeout of this timer in this view, in a run with this many voters."""
         factor = compute_slowdown(voters)
         base_ms = self.propose_ms if kind is TimerKind.PROPOSE else self.vote_ms
-        if kind is TimerKind.RESEND:  # anti-entropy is cheaper, and comes first
-            base_ms = self.resend_ms
-            factor = compute_spacing(voters)
         wait_ms = min(int((base_ms + view * self.growth_ms) * factor), self.maximum_ms)
         return wait_ms // 2 if kind is TimerKind.PROOF else wait_ms

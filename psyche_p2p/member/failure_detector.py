@@ -27,7 +27,7 @@ LEEWAY_MS = 15_000
 _ANSWER_MS = 3000
 """The time, in milliseconds, within which a machine that is there answers a call."""
 _CALL_INTERVAL_MS = 2000
-"""Anti-entropy calls the members in turn, and waits this long at most for a call that hangs."""
+"""The least time allowed for each call of a turn: twice anti-entropy's default period."""
 _CHECK_MS = 1000
 _SLOW_BYTES_PER_MS = 125
 """The rate, 1 Mbit/s, that an upload is allowed on a link that may not have been measured yet."""

@@ -93,7 +93,7 @@ from psyche_p2p.wire.messages import Difference, HeldoutLoss, LastAudit, Receipt
 from psyche_p2p.wire.records import Applicant
 
 REPEAT_MS = 2000
-"""The minimum time without progress, in ms, after which this peer retransmits its statements."""
+"""The minimum time without progress, in ms, after which membership statements are repeated."""
 _SLEEP_MS = 5000
 """A timer that is this late, or a wall clock that jumps this far, shows a system suspend."""
 _Notice: TypeAlias = HeldoutLoss | Difference | LastAudit
@@ -273,9 +273,11 @@ class MemberCore:
         return self._run.is_member(peer)
 
     def is_awaited(self, peer: PeerId) -> bool:
-        """Return True for the peers that the run may wait for: active members and entrants."""
-        is_active = any(member.peer == peer for member in self.state.active_members)
-        return is_active or any(entrant.peer == peer for entrant in self.state.entrants)
+        """Return True for a peer that the run may wait for: a voter, active member or entrant."""
+        state = self.state
+        return any(
+            each.peer == peer for each in (*state.voters, *state.active_members, *state.entrants)
+        )
 
     def is_answering(self, peer: PeerId) -> bool:
         """Return True if the failure detector has a recent sign of life from a peer."""
@@ -556,12 +558,10 @@ class MemberCore:
         self._actions.after(delay_ms if is_active else REPEAT_MS, self._repeat, progress)
 
     def _repeat(self, progress: tuple[object, ...]) -> None:
-        """Retransmit this peer's statements if there has been no progress since."""
+        """Repeat the statements that anti-entropy does not carry, unless there was progress."""
         if progress != self._progress:
             return
-        rounds = self._rounds.list_repeats()
-        membership = self._membership.list_repeats(self.state)
-        for envelope in (*rounds, *self._shards.list_repeats(), *membership):
+        for envelope in self._membership.list_repeats(self.state):
             self._actions.do(Send(envelope, is_repeat=True))
         self._audits.repeat()
         self._update_duties()

@@ -135,11 +135,6 @@ class Shards:
         """Return and clear the updates that a witness may now attest."""
         return [held for pieces in self._pieces.values() for held in pieces.take_complete()]
 
-    def list_repeats(self) -> list[Envelope]:
-        """Return this peer's statements about the open rounds, for retransmission."""
-        receipts = [pieces.receipt for pieces in self._pieces.values() if pieces.receipt]
-        return receipts + [e for sums in self._sums.values() for e in sums.published.values()]
-
     def _poll_pieces(self, index: RoundIndex, began_ms: int) -> None:
         if index in self._pieces and index not in self._sums:
             interval_ms = self._compute_interval_ms(began_ms)

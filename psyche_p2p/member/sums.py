@@ -34,7 +34,7 @@ from psyche_p2p.member.effects import CheckSums, FetchSum, ReduceShard, Report
 from psyche_p2p.member.failure_detector import FailureDetector
 from psyche_p2p.member.inputs import ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.member.pieces import Fetch, Pieces
-from psyche_p2p.wire import Envelope, Role
+from psyche_p2p.wire import Role
 from psyche_p2p.wire.messages import Dispute, Reduction, ShardSum, SumAttestation
 
 _MIN_FETCH_MS = 60_000
@@ -113,7 +113,8 @@ class Sums:
             for index, group in enumerate(self._closed.groups)
         ]
         self._was_down = False
-        self.published: dict[type, Envelope] = {}
+        self._published: set[type] = set()
+        """The kinds of statement that this peer has made about the sums."""
 
     def begin(self, secret: int, *, was_down: bool) -> None:
         """Start on all shards.
@@ -389,7 +390,8 @@ class Sums:
         return self._spared.setdefault(seat, self._closed.round) == self._closed.round
 
     def _has(self, kind: type) -> bool:
-        return kind in self.published
+        return kind in self._published
 
     def _publish(self, message: Reduction | Dispute | SumAttestation) -> None:
-        self.published[type(message)] = self._actions.publish(message)
+        self._published.add(type(message))
+        self._actions.publish(message)

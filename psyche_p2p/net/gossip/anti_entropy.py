@@ -4,6 +4,9 @@ Each period a peer compares its digest with that of one member; where they diffe
 with the union. This is push-pull (Demers et al., 1987): if a fraction `p` of the peers lack a
 statement, about `p * p` lack it one exchange later. Each peer calls the members in turn, in a
 random order of its own, so that one which has not answered for a whole turn is probably gone.
+
+This is the only repair of lost votes and round statements, so no partner may hold it up: exchanges
+begin on schedule, beside those that hang.
 """
 
 from __future__ import annotations
@@ -31,8 +34,6 @@ _PENALTY_S = 60.0
 _LONGEST_PENALTY_S = 3600.0
 EXCHANGE_S = 60.0
 """The seconds that one exchange may take, so that a trickling peer cannot block anti-entropy."""
-_AWAITED_S = 2.0
-"""The seconds after which the next exchange begins beside one that hangs, as with a sleeper."""
 _log = get_logger(__name__)
 FindMembers = Callable[[], Mapping[PeerId, Contact]]
 OnBlocks = Callable[[PeerId, Sequence[DecidedBlock]], None]
@@ -52,18 +53,27 @@ class Exchange:
 
 
 class AntiEntropy:
-    """Sans-IO core of anti-entropy: scheduling, partner choice and backoff."""
+    """Sans-IO core of anti-entropy: scheduling, partner choice and backoff.
+
+    Args:
+        is_awaited: Tells whether the run may wait for a member. Such a member is never in backoff,
+            or an attacker that makes a few calls fail could cut it off for an hour.
+    """
 
     def __init__(
         self,
         pool: StatementPool,
         period_s: float,
         choose: Callable[[Sequence[PeerId]], PeerId],
+        is_awaited: Callable[[PeerId], bool],
     ) -> None:
         self._pool = pool
         self._period_s = period_s
         self._choose = choose
+        self._is_awaited = is_awaited
         self._next_at: float | None = None
+        self._in_progress: set[PeerId] = set()
+        """The members with which an exchange has begun, and has not ended."""
         self._called_at: dict[PeerId, float] = {}
         self._strikes: dict[PeerId, int] = {}
         self._backoff_until: dict[PeerId, float] = {}
@@ -73,9 +83,13 @@ class AntiEntropy:
         return self._next_at
 
     def on_due(self, members: Sequence[PeerId], now: float) -> PeerId | None:
-        """Choose the member whose last call is the oldest, of those that are not in backoff."""
+        """Begin an exchange with the available member whose last call is the oldest.
+
+        The caller ends it with `on_success` or `on_failure`.
+        """
         self._next_at = now + self._period_s
-        partners = [peer for peer in members if self._backoff_until.get(peer, 0.0) <= now]
+        self._pool.begin_period()
+        partners = [peer for peer in members if self._is_available(peer, now)]
         if not partners:
             return None
         # A member that is new, or back from a failure, queues behind the others.
@@ -83,7 +97,13 @@ class AntiEntropy:
         oldest = min(self._called_at.values())
         partner = self._choose([peer for peer in partners if self._called_at[peer] == oldest])
         self._called_at[partner] = self._next_at
+        self._in_progress.add(partner)
         return partner
+
+    def _is_available(self, peer: PeerId, now: float) -> bool:
+        if peer in self._in_progress:
+            return False
+        return self._backoff_until.get(peer, 0.0) <= now or self._is_awaited(peer)
 
     def on_digest(self, theirs: AntiEntropyDigest) -> Exchange:
         """Compare a member's digest with ours and plan the exchange."""
@@ -108,6 +128,9 @@ class AntiEntropy:
 
     def on_failure(self, peer: PeerId, now: float) -> None:
         """Count a failed exchange; repeated failures put the member in exponential backoff."""
+        self._in_progress.discard(peer)
+        if self._is_awaited(peer):
+            return
         strikes = self._strikes.get(peer, 0) + 1
         self._strikes[peer] = strikes
         if strikes >= _STRIKES:  # each further failure renews the backoff
@@ -119,11 +142,12 @@ class AntiEntropy:
             self._backoff_until[peer] = now + min(penalty_s, _LONGEST_PENALTY_S)
 
     def on_success(self, peer: PeerId) -> None:
-        """Reset a member's failure count after a successful exchange."""
-        self._strikes.pop(peer, None)
+        """End a successful exchange, which clears the member's failures."""
+        self._in_progress.discard(peer)
+        self.forgive(peer)
 
     def forgive(self, peer: PeerId) -> None:
-        """Clear a member's failures and backoff, because its route has changed."""
+        """Clear a member's failures and backoff, as when its route has changed."""
         self._strikes.pop(peer, None)
         self._backoff_until.pop(peer, None)
 
@@ -152,22 +176,20 @@ class Reconciler:
         self._on_failure = on_failure
 
     async def run(self) -> None:
-        """Run until cancelled; a failed exchange costs one period."""
-        exchanges: dict[PeerId, asyncio.Task[None]] = {}
+        """Begin an exchange in every period, until cancelled."""
+        exchanges: list[asyncio.Task[None]] = []
         try:
             while True:
                 await self._wait_until_due()
-                for ended in [peer for peer, task in exchanges.items() if task.done()]:
-                    exchanges.pop(ended).result()
+                for ended in [task for task in exchanges if task.done()]:
+                    exchanges.remove(ended)
+                    ended.result()
                 members = self._find_members()
-                peer = self._core.on_due(
-                    sorted(members.keys() - exchanges), self._clock.monotonic_s()
-                )
+                peer = self._core.on_due(sorted(members), self._clock.monotonic_s())
                 if peer is not None:
-                    exchanges[peer] = asyncio.create_task(self._compare_with(members[peer]))
-                    await asyncio.wait([exchanges[peer]], timeout=_AWAITED_S)
+                    exchanges.append(asyncio.create_task(self._compare_with(members[peer])))
         finally:
-            await cancel_all(exchanges.values())
+            await cancel_all(exchanges)
 
     async def _wait_until_due(self) -> None:
         due_at = self._core.next_deadline()

@@ -246,8 +246,8 @@ class GossipFilter:
     def remember(self, data: bytes, now: float) -> None:
         """Add an accepted message to the duplicate cache.
 
-        A copy counts as a duplicate only for `DUPLICATE_MS`. Consensus drops messages that arrive
-        too early, and relies on a later retransmission getting through.
+        A copy counts as a duplicate only for `DUPLICATE_MS`. A member drops what it cannot use
+        yet, and a relayed proof or a repeated join must then get through.
         """
         message_id = hash_bytes(data)
         self._seen[message_id] = now

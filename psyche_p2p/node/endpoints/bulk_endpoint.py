@@ -53,7 +53,7 @@ from psyche_p2p.node.joining.admission import Gatekeeper, make_pass
 from psyche_p2p.node.joining.knock import Doorman
 from psyche_p2p.node.status.reporting import report_losses
 from psyche_p2p.observe.run_history import RunHistory
-from psyche_p2p.wire import DecidedBlock, Phase, encode
+from psyche_p2p.wire import DecidedBlock, encode
 from psyche_p2p.wire.messages import Ticket
 from psyche_p2p.wire.requests import RunDescription
 
@@ -97,13 +97,7 @@ class ServedRun:
     def follow(self, state: State, view: View, *, is_recovering: bool) -> None:
         """Move the statement pool's frontier to the state's height and open rounds."""
         self.height = state.height
-        rounds = [(state.epoch, opened.round) for opened in state.open_rounds]
-        if state.phase is Phase.COOLDOWN:  # the final attestations name the round after the last
-            rounds.append((state.epoch, state.next_round))
-        frontier = Frontier(
-            state.height, state.block_hash, view, tuple(rounds), state.genesis, is_recovering
-        )
-        self.statements.move_to(frontier)
+        self.statements.move_to(Frontier.from_state(state, view, is_recovering=is_recovering))
 
     def data_files(self) -> bytes:
         return self.manifest or b""

@@ -101,7 +101,9 @@ class Node:
             self.blocks += blocks
             self.changed.set()
 
-        core = AntiEntropy(self.pool, period_s, Random(self.host.person.peer).choice)
+        core = AntiEntropy(
+            self.pool, period_s, Random(self.host.person.peer).choice, lambda _: True
+        )
         return Reconciler(
             self.pool,
             core,

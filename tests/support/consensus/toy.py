@@ -175,6 +175,14 @@ class ToyNetwork:
             peer.core.on_due(self.now_ms)
         self.settle()
 
+    def heal(self) -> None:
+        """Reconnect all peers, and deliver every message that was signed, as anti-entropy does."""
+        self.cut = set()
+        for peer in self.peers:
+            peer.collect()
+            peer.sent = [record.own for record in peer.wal]
+        self.settle()
+
     def settle(self) -> None:
         while any(self._deliver_from(peer) for peer in self.reachable()):
             pass

@@ -59,11 +59,15 @@ def make_statement(author: Identity, index: int) -> bytes:
             return seal(vote, RUN, author)
 
 
-def count_held(pool: StatementPool) -> int:
-    """Count the statements that a pool would send to a peer with none."""
+def list_held(pool: StatementPool) -> list[bytes]:
+    """List the statements that a pool would send to a peer with none."""
     keys = pool.frontier.open_sets()
     nothing = tuple(StatementSet(key.topic, key.epoch, key.index, ()) for key in keys)
-    return len(pool.lacking(PullRequest(nothing)))
+    return pool.lacking(PullRequest(nothing))
+
+
+def count_held(pool: StatementPool) -> int:
+    return len(list_held(pool))
 
 
 DELAY_S = 0.05
@@ -81,7 +85,7 @@ class Peer:
     ) -> None:
         self.identity = identity
         self.pool = StatementPool(RUN, members.__contains__, FRONTIER, on_new)
-        self.core = AntiEntropy(self.pool, PERIOD_S, random.choice)
+        self.core = AntiEntropy(self.pool, PERIOD_S, random.choice, members.__contains__)
 
 
 class GossipWorld:
@@ -149,6 +153,7 @@ class GossipWorld:
 
     def _compare(self, peer: Peer, other: Peer, theirs: AntiEntropyDigest) -> None:
         exchange = peer.core.on_digest(theirs)
+        peer.core.on_success(other.identity.peer_id)  # nothing fails here
         if exchange.pull is not None:
             request = exchange.pull
             self.exchanges += 1

@@ -11,7 +11,6 @@ from psyche_p2p.consensus.certificates import find_certificate_fault
 from psyche_p2p.consensus.effects import Halted
 from psyche_p2p.consensus.height import MAX_UNPLACED_VOTES
 from psyche_p2p.consensus.run_application import make_follower
-from psyche_p2p.consensus.timeouts import TimerKind
 from psyche_p2p.coordinator.blocks import compute_block_hash
 from psyche_p2p.wire import Envelope, Phase, Proposal, VoteStep
 from tests.support.consensus.toy import (
@@ -62,15 +61,6 @@ def test_a_large_committee_waits_longer_for_a_proposal() -> None:
     assert sorted(network.heights()) == [0] + [1] * 31
 
 
-def test_retransmissions_back_off_as_views_fail() -> None:
-    """A committee of 8 once failed 30 views in a row, drowned in its own retransmissions."""
-    peer, *others = ToyNetwork(4).peers
-    for other in others[:2]:
-        peer.core.on_message(make_vote(other.signer, PREVOTE, None, view=12), 0)
-    assert peer.core.state.view == 12
-    assert peer.core.state.deadlines[TimerKind.RESEND] == 4 * TIMEOUTS.resend_ms
-
-
 def test_a_small_committee_has_the_slowdown_of_its_run() -> None:
     members = {"min_members": 4, "init_min_members": 4}
     world = World.start(make_config(committee={"witness_nodes": 4}, members=members), 24)
@@ -94,22 +84,12 @@ def lose_precommits(count: int) -> list[ToyPeer]:
     return peers
 
 
-def count_retransmissions_per_s(count: int) -> float:
-    """Return the broadcasts per second of all voters together, while a height is stuck."""
-    peers = lose_precommits(count)
-    sent = 0
-    for now_ms in range(50, 16_001, 50):
-        for peer in peers:
-            peer.core.on_timer(now_ms)
-            sent += len(peer.take_sent())
-    return sent / 16
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("count", [9, 11, 12, 16, 19, 24, 32])
-def test_larger_committees_retransmit_less_than_one_of_eight(count: int) -> None:
-    """Every peer receives every broadcast, and twelve once had no time left for new votes."""
-    assert 0 < count_retransmissions_per_s(count) < count_retransmissions_per_s(8)
+def test_a_stuck_height_sends_nothing_again() -> None:
+    """Timers that add work when machines are slow once kept every round from closing."""
+    for peer in lose_precommits(4):
+        peer.core.on_timer(3_600_000)
+        assert peer.take_sent() == []
+        assert peer.core.next_deadline() is None
 
 
 @pytest.mark.slow
@@ -128,29 +108,44 @@ def test_every_holder_spreads_the_proof_of_a_failed_view(count: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("count", "drawn_from", "turns", "at_once"),
-    [(4, 4, 1, 4), (8, 8, 1, 8), (16, 16, 4, 4), (32, 32, 16, 2), (8, 32, 16, 1)],
-)
-def test_voters_take_turns_to_relay_the_votes_of_others(
-    count: int, drawn_from: int, turns: int, at_once: int, monkeypatch: pytest.MonkeyPatch
+def test_voters_of_a_large_run_take_turns_to_spread_a_proof(
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    committee = replace(ToyNetwork(count).peers[0].app.committee(), drawn_from=drawn_from)
+    committee = replace(ToyNetwork(8).peers[0].app.committee(), drawn_from=32)
     monkeypatch.setattr(ToyApplication, "committee", lambda _: committee)
-    peers = lose_precommits(count)
-    relays = set()
-    for turn in range(1, turns + 1):
-        senders = {}
-        for peer in peers:
-            peer.core.on_timer(turn * turns * TIMEOUTS.resend_ms - 1)
-            assert not peer.take_sent()
-            peer.core.on_timer(turn * turns * TIMEOUTS.resend_ms)
-            senders[peer.signer.peer] = {envelope.sender for envelope in peer.take_sent()}
-        assert all(peer in sent for peer, sent in senders.items()), "each repeats its own votes"
-        relaying = {peer for peer, sent in senders.items() if len(sent) > 1}
-        assert len(relaying) == at_once
-        relays |= relaying
-    assert len(relays) == count
+    peers = lose_precommits(8)
+    nil_votes = [make_vote(peer.signer, PRECOMMIT, None) for peer in peers]
+    relaying = set()
+    for peer in peers:
+        for vote in nil_votes:
+            if vote.sender != peer.signer.peer:
+                peer.core.on_message(vote, 0)
+        if len({envelope.sender for envelope in peer.take_sent()}) > 1:
+            relaying.add(peer.signer.peer)
+    assert relaying == {committee.members[0], peers[0].app.proposer(View(1))}
+
+
+def test_votes_that_only_one_peer_ever_sees_strand_no_other() -> None:
+    """An attacker lets one peer end a view before it has voted, and then falls silent.
+
+    It can keep its vote out of anti-entropy, by a flood that uses up its quota in the pools.
+    """
+    network = ToyNetwork(4)
+    attacker = network.find(network.peers[0].app.proposer(View(0)))
+    network.cut.add(attacker.signer.peer)
+    first, second, hurried = network.reachable()
+    for peer in (first, second):
+        peer.core.on_due(0)
+        peer.core.on_timer(TIMEOUTS.propose_ms)
+    prevotes = [make_vote(peer.signer, PREVOTE, None) for peer in (attacker, first, second)]
+    for peer in (first, second):
+        for vote in prevotes:
+            peer.core.on_message(vote, TIMEOUTS.propose_ms)
+    hurried.core.on_message(make_vote(attacker.signer, PRECOMMIT, None), TIMEOUTS.propose_ms)
+    network.now_ms = TIMEOUTS.propose_ms
+    network.settle()
+    network.pass_time(60_000)
+    assert sorted(network.heights()) == [0, 1, 1, 1]
 
 
 def test_a_dead_proposer_costs_one_wait_for_its_proposal() -> None:
@@ -183,8 +178,7 @@ def test_without_a_quorum_nothing_is_decided_and_afterwards_it_is() -> None:
     network.run_due()
     network.pass_time(60_000)
     assert network.heights() == [0] * 4
-    network.cut = set()
-    network.run_due()
+    network.heal()
     network.pass_time(120_000)
     assert network.heights() == [1] * 4
 
@@ -246,9 +240,9 @@ class TestLocking:
         second = compute_block_hash(other)
         repeat = self.signers[0].seal(Proposal(other.height, View(3), View(1), other))
         self.feed(repeat)
-        assert self.peer.votes(PREVOTE) == [hash_of(self.first)]
+        assert self.peer.votes(PREVOTE) == [hash_of(self.first), None]  # of views 0 and 2
         self.feed(*(make_vote(self.signers[i], PREVOTE, second, view=1) for i in (0, 1, 2)))
-        assert self.peer.votes(PREVOTE) == [hash_of(self.first), second]
+        assert self.peer.votes(PREVOTE) == [hash_of(self.first), None, second]
 
     def test_a_lock_does_not_yield_to_an_earlier_quorum(self) -> None:
         """The quorum named by the repeated block is older than our lock."""

@@ -89,10 +89,11 @@ def test_a_lock_and_its_proof_survive_a_restart() -> None:
 
 def test_a_restart_repeats_what_may_not_have_been_sent() -> None:
     _, effects = _script()
-    (record, *_) = [effect.record for effect in effects if isinstance(effect, Persist)]
+    records = [effect.record for effect in effects if isinstance(effect, Persist)]
     again = ToyPeer(SIGNERS[3], MEMBERS)
-    again.core.restore([record], 0)
-    assert record.own in again.take_sent()
+    again.core.restore(records, 0)
+    logged = {envelope for record in records for envelope in (*record.reasons, record.own)}
+    assert logged <= set(again.take_sent())
 
 
 def test_restarted_proposer_of_a_skipped_to_view_does_not_equivocate() -> None:
@@ -101,10 +102,10 @@ def test_restarted_proposer_of_a_skipped_to_view_does_not_equivocate() -> None:
     view = 2 + 4 * MAX_PROPOSAL_VIEWS_AHEAD
     for other in SIGNERS[:2]:
         peer.core.on_message(make_vote(other, VoteStep.PREVOTE, None, view), 0)
-    (record, *_) = [effect.record for effect in peer.collect() if isinstance(effect, Persist)]
-    assert isinstance(record.own.message, Proposal)
+    peer.collect()
+    (record,) = [record for record in peer.wal if isinstance(record.own.message, Proposal)]
     again = ToyPeer(SIGNERS[3], MEMBERS)
-    again.core.restore([record], 1000)
+    again.core.restore(peer.wal[: peer.wal.index(record) + 1], 1000)
     proposals = [
         envelope for envelope in again.take_sent() if isinstance(envelope.message, Proposal)
     ]

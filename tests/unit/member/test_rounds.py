@@ -37,7 +37,7 @@ from psyche_p2p.wire.records import OpenRound, Slot
 from tests.support.coordinator.closing import head
 from tests.support.coordinator.recorded import certify_last
 from tests.support.coordinator.world import identity, make_commitment, make_config
-from tests.support.member.follower import Follower, in_training, of_kind, published, repeated
+from tests.support.member.follower import Follower, in_training, of_kind, published
 
 CONFIG = make_config(run={"total_rounds": 40})
 TIERS = {1: 0, 2: 0, 3: 0, 4: 0}
@@ -224,35 +224,15 @@ def test_commitments_to_old_rounds_are_forgotten() -> None:
     assert len(kept) == KEPT_COMMITMENT_ROUNDS + 1
 
 
-def test_commitment_is_retransmitted_while_there_is_no_progress() -> None:
+def test_commitment_is_sent_once() -> None:
     bench = Bench()
     bench.member.start()
-    bench.member.handle(UpdateTrained(bench.ours))
-    bench.member.wait(REPEAT_MS - 1)
-    bench.member.follow()
-    opened = head(bench.world)
-    slot = next(slot for slot in opened.slots if slot.trainer == bench.me)
-    made = make_commitment(bench.world.state, opened, slot)
-    bench.member.handle(UpdateTrained(made))
-    assert repeated(Commitment, bench.member.wait(REPEAT_MS - 1)) == []
-    assert repeated(Commitment, bench.member.wait(1)) == [made]
-    assert repeated(Commitment, bench.member.wait(REPEAT_MS)) == [made]
+    assert published(Commitment, bench.member.handle(UpdateTrained(bench.ours))) == [bench.ours]
+    sent = of_kind(Send, bench.member.wait(10 * REPEAT_MS))
+    assert not any(isinstance(send.envelope.message, Commitment) for send in sent)
 
 
-def test_twelve_voters_retransmit_less_often() -> None:
-    config = make_config(members={"min_members": 12, "init_min_members": 12})
-    world = in_training(config, dict.fromkeys(range(1, 13), 0))
-    opened = head(world)
-    slot = opened.slots[0]
-    made = make_commitment(world.state, opened, slot)
-    member = Follower(world, config, slot.trainer)
-    member.start()
-    member.handle(UpdateTrained(made))
-    assert repeated(Commitment, member.wait(2 * REPEAT_MS)) == []
-    assert repeated(Commitment, member.wait(REPEAT_MS // 4)) == [made]
-
-
-def test_long_rounds_retransmit_eight_times() -> None:
+def test_long_rounds_retry_eight_times() -> None:
     state = Bench().world.state
     long = replace(state, usual_round_ms=160_000, rules=replace(state.rules, max_round_ms=600_000))
     assert compute_retry_ms(long, 0, REPEAT_MS) == 20_000

@@ -40,13 +40,17 @@ def other_of(world: World) -> PeerId:
     return next(member.peer for member in world.state.members if member.peer != proposer_of(world))
 
 
+def receive_statements(member: Follower) -> None:
+    statements = member.world.statements()
+    for signed in (*statements.commitments, *statements.attestations):
+        member.receive(signed)
+
+
 def ready_to_close(world: World, me: PeerId, persisted: PersistedState | None = None) -> Follower:
     """Return a member that has just received all statements needed to close the round."""
     member = Follower(world, CONFIG, me, persisted)
     member.start()
-    statements = world.statements()
-    for signed in (*statements.commitments, *statements.attestations):
-        member.receive(signed)
+    receive_statements(member)
     return member
 
 
@@ -67,7 +71,10 @@ def test_restarted_proposer_repeats_its_proposal_and_signs_no_other(world: World
     before = ready_to_close(world, proposer_of(world)).wait(PROPOSER_POLL_MS)
     records = [effect.record for effect in of_kind(Persist, before)]
     world.wait(1)  # a new block would have another time
-    after = ready_to_close(world, proposer_of(world), PersistedState(records)).wait(5000)
+    member = Follower(world, CONFIG, proposer_of(world), PersistedState(records))
+    after = member.start()
+    receive_statements(member)
+    after += member.wait(5000)
     sent = [send.envelope.message for send in of_kind(Send, after)]
     assert {m for m in sent if isinstance(m, Proposal)} == {*published(Proposal, before)}
 

@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 from psyche_p2p import wire
 from psyche_p2p.common.ids import PeerId, RunId
 from psyche_p2p.common.version import PROTOCOL_VERSION
-from psyche_p2p.consensus import Timeouts
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.gossip.pubsub import (
     ACCEPTED,
@@ -67,9 +66,8 @@ def test_ignored_message_can_be_accepted_later() -> None:
 
 def test_duplicate_is_accepted_again_after_expiry() -> None:
     """Consensus may have dropped the first copy as premature."""
-    resend_s = Timeouts().resend_ms / 1000
     filter_ = make_filter(limits=GossipLimits())
-    outcomes = [outcome(filter_, ALICE.peer_id, vote(1), now) for now in (0.0, 0.1, resend_s)]
+    outcomes = [outcome(filter_, ALICE.peer_id, vote(1), now) for now in (0.0, 0.1, 1.0)]
     assert outcomes == [Outcome.ACCEPT, Outcome.IGNORE, Outcome.ACCEPT]
 
 

@@ -13,6 +13,8 @@ from psyche_p2p.wire import DecidedBlock, Envelope
 
 _REORDERED_DELAYS = 4
 """A message that is overtaken arrives up to this many link delays late."""
+_RETRANSMISSION_MS = 200
+"""The least retransmission timeout of TCP on Linux."""
 _PULL_BYTES = 60
 _SIGNATURE_BYTES = 100
 _BLOCK_BYTES = 300
@@ -54,16 +56,13 @@ class Pull:
     """A request for the decided blocks from `height` on."""
 
     height: Height
-    wants_height: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Blocks:
-    """The response to a `Pull`: the sender's next height and the requested blocks."""
+    """The response to a `Pull`."""
 
-    height: Height
     blocks: tuple[DecidedBlock, ...]
-    is_recovering: bool = False
 
 
 def size_bytes(message: Any) -> int:
@@ -136,16 +135,23 @@ class Network:
                 continue
             if loss and draw() < loss:
                 continue
-            arriving.setdefault(self._draw_delay_ms(), []).append(target)
+            arriving.setdefault(self._draw_delay_ms(draw), []).append(target)
             if duplication and draw() < duplication:
-                arriving.setdefault(self._draw_delay_ms(), []).append(target)
+                arriving.setdefault(self._draw_delay_ms(draw), []).append(target)
         for delay_ms, reached in arriving.items():
             self._loop.call_at(
                 self._loop.now_ms + delay_ms, self._deliver_to, source, reached, message
             )
 
-    def _draw_delay_ms(self) -> int:
-        links, draw = self.links, self._rng.random
+    def send_reliably(self, size_bytes: int, rng: random.Random) -> int:
+        """Count one message of a call, and return its delay, to which a loss adds."""
+        self.message_count += 1
+        self.byte_count += size_bytes
+        delay_ms = self._draw_delay_ms(rng.random)
+        return delay_ms + _RETRANSMISSION_MS if rng.random() < self.loss else delay_ms
+
+    def _draw_delay_ms(self, draw: Callable[[], float]) -> int:
+        links = self.links
         delay_ms = links.latency_ms + int(draw() * (links.jitter_ms + 1))
         if links.reordering and draw() < links.reordering:
             delay_ms += int(draw() * _REORDERED_DELAYS * links.latency_ms)

@@ -153,7 +153,7 @@ class Schedule:
     reduce_ms: int = 20
     stripe_count: int = 128
     has_long_rounds: bool = False
-    """True for timeouts of minutes, and for the calls that feed the members' failure detectors."""
+    """True for timeouts of minutes."""
 
     @property
     def byzantine_indices(self) -> frozenset[int]:

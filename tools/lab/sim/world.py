@@ -90,6 +90,8 @@ class World:
         self.config = config or make_config(schedule)
         self.run_id = run_id(self.config)
         self.notary = Notary(self.run_id, schedule.has_real_signatures)
+        self.sealed: dict[bytes, Envelope] = {}
+        """The envelopes in the peers' pools, by their bytes."""
         self.unavailable: set[BlobHash] = set()
         self.bad_targets: set[BlobHash] = set()
         self.false_work: set[tuple[PeerId, int]] = set()

@@ -12,6 +12,7 @@ from lab.sim.schedule import Fault, FaultKind, Schedule
 from lab.sim.trace import Mark, Trace
 from lab.sim.world import World
 
+from psyche_p2p.config.schema import NetworkConfig
 from psyche_p2p.consensus import Timeouts
 from psyche_p2p.coordinator import max_faulty
 from psyche_p2p.member.effects import SetTimer
@@ -27,7 +28,7 @@ def bound_ms(peers: int, view: int, delay_ms: int) -> int:
     """docs/reference/protocol.md, "Bounds": the time from healing to the decision."""
     timeouts = Timeouts()
     faulty = max_faulty(peers) + 1
-    views = range(view, view + faulty + 1)
+    views = range(max(0, view - 1), view + faulty + 1)
     lasting = sum(
         timeouts.propose_ms
         + 2 * timeouts.vote_ms
@@ -35,7 +36,8 @@ def bound_ms(peers: int, view: int, delay_ms: int) -> int:
         + 3 * delay_ms
         for later_view in views
     )
-    return timeouts.resend_ms + delay_ms + lasting
+    period_ms = round(1000 * NetworkConfig().anti_entropy_s)
+    return (peers - 1) * period_ms + 7 * delay_ms + lasting
 
 
 @pytest.mark.ci_cases("1", "2", "4")
