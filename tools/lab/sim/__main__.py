@@ -24,6 +24,7 @@ from lab.sim.schedule import (
     Schedule,
     collusion_schedule,
     conviction_schedule,
+    large_schedule,
     random_schedule,
     return_schedule,
     sharded_schedule,
@@ -43,11 +44,14 @@ _LONG_LIMIT_MS = 4 * 3_600_000
 PROGRESS_S = 2.0
 _COLLUDING_DIGITS = (2, 5, 8)
 """The last digits of the seeds that are collusions, unless an option chooses the kind or size."""
+_LARGE_ENDINGS = (31, 81)
+"""Likewise, the last two digits of the seeds that have 16 or 32 peers."""
 _KINDS = {
     "convictions": conviction_schedule,
     "collusions": collusion_schedule,
     "shards": sharded_schedule,
     "returns": return_schedule,
+    "large": large_schedule,
 }
 
 
@@ -126,6 +130,12 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
     help="With --random: runs of 3 peers, of which one returns as another goes offline.",
 )
 @click.option(
+    "--large",
+    "kind",
+    flag_value="large",
+    help="With --random: short runs of 16 or 32 peers.",
+)
+@click.option(
     "--clean-links",
     is_flag=True,
     help="With --random: connections have latency, but no other faults.",
@@ -151,14 +161,18 @@ def simulate(
     The simulation uses a virtual clock, and is deterministic for a given seed. Runs are
     invitation-only. With --random, some are open or centralized, and seeds that end in 9 have
     rounds of five minutes if their run has at most 8 peers. Seeds that end in 2, 5 or 8 are those
-    of --collusions, unless you choose another kind or a size. The exit code is 11 if an invariant
-    is violated or one of several --schedules is stuck, and 0 otherwise.
+    of --collusions, and seeds that end in 31 or 81 those of --large, unless you choose another kind
+    or a size. The exit code is 11 if an invariant is violated or one of several --schedules is
+    stuck, and 0 otherwise.
     """
     exits = click.get_current_context().exit
 
     def choose_kind(seed: int) -> str:
-        is_mixed = not kind and peers is None and byzantine is None
-        return "collusions" if is_mixed and seed % 10 in _COLLUDING_DIGITS else kind or ""
+        if kind or peers is not None or byzantine is not None:
+            return kind or ""
+        if seed % 100 in _LARGE_ENDINGS:
+            return "large"
+        return "collusions" if seed % 10 in _COLLUDING_DIGITS else ""
 
     def draw(seed: int) -> Schedule:
         if chosen := choose_kind(seed):
@@ -261,6 +275,7 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         "invitation-only": not world.schedule.is_open,
         "with an owner that decides": world.schedule.owner_decides,
         "with a peer that joined and got a vote": voters - first_voters,
+        "with 16 or more peers": world.peer_count >= 16,
         "with long rounds": world.schedule.has_long_rounds,
         "with a dispute of 64 rounds": unsettled_rounds >= 64,
         "with an attacker that left and returned": (entering & first_voters) - monitor.honest,

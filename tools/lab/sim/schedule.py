@@ -234,6 +234,7 @@ _DAMAGED_SHARE = 0.5
 _OPEN_SHARE = 0.15
 _CENTRALIZED_SHARE = 0.15
 _JOINED_SHARE = 0.5
+_SHARDED_SHARE = 0.5
 _SPEEDS = (200, 600, 1000, 4000)
 _RARE = 0.2
 _ROUND_MS = 600
@@ -243,6 +244,8 @@ _RETURN_ROUNDS = 28
 _DISPUTE_ROUNDS = 68
 """Enough for a dispute to outlast two rewind points, and to end its epoch."""
 _COMEBACK_ROUNDS = 10
+_LARGE_ROUNDS = 2
+"""The most rounds of a `large_schedule`, whose cost grows with the square of its peers."""
 _LONG_BATCH_MS = 300_000
 _TIERS: tuple[int | None, ...] = (0, 0, 1, 1, 2, None)
 
@@ -410,7 +413,7 @@ def _draw_comebacks(rng: random.Random, peer: int) -> list[Fault]:
     return absences
 
 
-def sharded_schedule(seed: int, rounds: int = 4) -> Schedule:
+def sharded_schedule(seed: int, rounds: int = 4, peers: int | None = None) -> Schedule:
     """Draw a schedule with groups of four, whose attackers aim at sharded aggregation.
 
     A third have one attacker and at most one crash, which no shard may notice. The others have as
@@ -418,7 +421,7 @@ def sharded_schedule(seed: int, rounds: int = 4) -> Schedule:
     """
     rng = random.Random(f"shards {seed}")
     is_mild, has_outages = seed % 3 == 0, seed % 3 == 1
-    count = rng.choice((8, 8, 9) if is_mild else (8, 10, 10, 13))
+    count = peers or rng.choice((8, 8, 9) if is_mild else (8, 10, 10, 13))
     drawn = random_schedule(seed, count, 1 if is_mild else max_faulty(count), rounds)
     shared = [attack for attack in SHARD_ATTACKS if rng.random() < _FALSE_SHARE]
     byzantine = []
@@ -440,6 +443,18 @@ def sharded_schedule(seed: int, rounds: int = 4) -> Schedule:
         faults=tuple(outages) if has_outages else ((crash,) if rng.random() >= _RARE else ()),
         checks_determinism=False,
     )
+
+
+def large_schedule(seed: int, rounds: int = 4) -> Schedule:
+    """Draw a short schedule of 16 peers, or for every seventh seed of 32. Half are sharded.
+
+    Timeouts grow from 17 voters on, and a turn of anti-entropy grows with every peer.
+    """
+    count = 32 if seed % 7 == 5 else 16
+    rounds = min(rounds, _LARGE_ROUNDS)
+    if random.Random(f"large {seed}").random() < _SHARDED_SHARE:
+        return sharded_schedule(seed, rounds, count)
+    return replace(random_schedule(seed, count, None, rounds), checks_determinism=False)
 
 
 def return_schedule(seed: int, rounds: int = 4) -> Schedule:
