@@ -181,3 +181,13 @@ def test_witness_gives_up_on_a_trainer_that_only_answers(
 
     assert not gives_up_within(60_000 * (minutes or 20) - 4000)
     assert gives_up_within(4000) == (minutes is not None)
+
+
+def test_dropped_voter_is_still_awaited() -> None:
+    """A quorum may need its vote, so anti-entropy must not leave it out after failed calls."""
+    world = start(Phase.TRAIN)
+    world.dead.add(CHEAT)
+    world.run_until(Phase.TRAIN, rounds=6)
+    assert CHEAT not in {member.peer for member in world.state.active_members}
+    assert CHEAT in {voter.peer for voter in world.state.voters}
+    assert Follower(world, CONFIG, JUDGE).member.is_awaited(CHEAT)
