@@ -38,6 +38,8 @@ PROPOSER_POLL_MS = 5
 """The delay, in ms, from a change to the proposer's check; simultaneous statements share one."""
 FOLLOWER_POLL_MS = 600
 """The delay, in ms, of the other voters' check. By then a live proposer has made it needless."""
+_GLANCE_MS = FOLLOWER_POLL_MS // 4
+"""The first part of that delay, after which a cheap check tells whether a block may be due."""
 MAX_BACK_DATED_MS = 1000
 """How far a block may be back-dated, in ms. A quarter of a usual round applies if that is more.
 
@@ -167,7 +169,7 @@ class Voting:
         self._not_due_until_ms = 0
         if self._due_height != self._run.height:
             is_proposer = self._run.proposer(View(0)) == self._me
-            delay_ms = PROPOSER_POLL_MS if is_proposer else FOLLOWER_POLL_MS // 4
+            delay_ms = PROPOSER_POLL_MS if is_proposer else _GLANCE_MS
             self._poll_at(self._actions.now_ms + delay_ms)
 
     def _poll_at(self, time_ms: int) -> None:
@@ -183,7 +185,10 @@ class Voting:
         elif not self._may_be_due(now_ms):
             due_ms = self._run.next_due_ms(now_ms)
             self._poll_at(next_poll_ms if due_ms is None else min(due_ms, next_poll_ms))
-        elif self._is_our_turn_to_poll(now_ms) and self._is_due(now_ms):
+        elif not self._is_our_turn_to_poll(now_ms):
+            _, since_ms = self._may_be_due_since
+            self._poll_at(since_ms + FOLLOWER_POLL_MS)  # new statements must not prolong the delay
+        elif self._is_due(now_ms):
             self._due_height = self._run.height
             self._core.on_due(now_ms)
         else:
@@ -216,7 +221,7 @@ class Voting:
             return True
         height, since_ms = self._may_be_due_since
         if height != self._run.height:
-            self._may_be_due_since = (self._run.height, now_ms)
+            self._may_be_due_since = (self._run.height, now_ms - _GLANCE_MS)
             return False
         return now_ms - since_ms >= FOLLOWER_POLL_MS
 
