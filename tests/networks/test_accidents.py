@@ -117,7 +117,7 @@ def write_corpus(folder: Path) -> None:
     """Write so many chunks that every early round needs a new one."""
     text = folder.with_suffix(".txt")
     text.write_bytes(np.random.default_rng(0).integers(32, 127, 32 << 20, np.uint8).tobytes())
-    prepare(Preparation(find_sources([text]).sources, "text", ByteEncoder(), 1 << 30), folder)
+    prepare(Preparation(find_sources([text]).sources, "text", ByteEncoder(), 1 << 17), folder)
 
 
 def find_time_s(events: Path, kind: type, after_s: float) -> float:
@@ -138,6 +138,8 @@ def test_peers_outlast_five_minutes_without_their_data(
         server = enter(closing(WebServer(tmp_path / "corpus")))
         allow = f"--allow-host {server.host}"
         data = f"--set data.provider=http --set 'data.mirrors=[\"{server.address}\"]'"
+        # `muloco` would first count the tokens of so many samples that it downloads every chunk.
+        data += " --set optimizer.name=adamw"
         owner.do(
             f"psyche-peer run create nano --out run {_SMALL} {data} {allow} {_ENDLESS} --machines 2"
         )
