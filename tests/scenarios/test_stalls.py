@@ -114,7 +114,7 @@ def test_long_round_costs_no_calls_to_voters_that_answer_anti_entropy(world: Wor
     calls = machines[0].link.calls
     calls.clear()
     world.wait(60)
-    assert calls["Log"] <= 60 / 3 + 1, "one peer is asked for blocks every 3 s"
+    assert calls["Log"] == 0
     assert calls["Anchors"] <= 3 * 60 / 15
 
 

@@ -27,6 +27,10 @@ from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock
 from psyche_p2p.wire.requests import PullRequest
 
 MAX_BLOCKS_AT_ONCE = 64
+_LATE_S = 0.05
+"""A timer that fires this late shows that this machine is short of CPU time."""
+_RESPITE_S = 1.0
+"""The seconds by which such a machine postpones an exchange. The failure detector allows them."""
 _STRIKES = 3
 """The number of failed exchanges in a row after which a member is left out for a while."""
 _PENALTY_S = 60.0
@@ -193,8 +197,14 @@ class Reconciler:
 
     async def _wait_until_due(self) -> None:
         due_at = self._core.next_deadline()
-        if due_at is not None:
-            await asyncio.sleep(max(0.0, due_at - self._clock.monotonic_s()))
+        if due_at is None:
+            return
+        await asyncio.sleep(max(0.0, due_at - self._clock.monotonic_s()))
+        # Under overload, most statements that an exchange finds missing wait in a queue, and it
+        # would only delay them further. A slow answer is no such sign: its sender may intend it.
+        late_s = self._clock.monotonic_s() - due_at
+        if _LATE_S < late_s < _RESPITE_S:
+            await asyncio.sleep(_RESPITE_S - late_s)
 
     async def _compare_with(self, contact: Contact) -> None:
         try:

@@ -180,7 +180,9 @@ class BlockPuller:
             await asyncio.sleep(_WATCH_S * compute_slowdown(len(self._directory.members())))
             contacts = sorted(self._directory.join_endpoints())
             if contacts and self._member.state.height == height:
-                self.pull_from(self._endpoint.client.entropy.choice(contacts))
+                peer = self._endpoint.client.entropy.choice(contacts)
+                if not self._member.is_answering(peer):  # else anti-entropy compares our logs
+                    self.pull_from(peer)
 
     async def _pull(self, peer: PeerId) -> None:
         endpoint = self._endpoint

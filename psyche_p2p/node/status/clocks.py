@@ -16,7 +16,7 @@ from psyche_p2p.node.peer_directory import PeerDirectory
 
 _WATCH_S = 10.0
 """Seconds between two comparisons, in a small run."""
-_ASKED_PEERS = 4
+_ASKED_PEERS = 2
 _REMEDY = "synchronize the clock that is wrong, for example with: timedatectl set-ntp true"
 _log = get_logger(__name__)
 
