@@ -532,7 +532,7 @@ class MemberCore:
         progress = (state.phase, state.epoch, state.closed_count)
         if progress != self._progress:
             self._progress = progress
-            self._audits.repeat()
+            self._audits.repeat(with_pass=True)
             self._repeat_later(progress)
 
     def _bound_lost_commitments(self) -> None:
@@ -563,7 +563,8 @@ class MemberCore:
             return
         for envelope in self._membership.list_repeats(self.state):
             self._actions.do(Send(envelope, is_repeat=True))
-        self._audits.repeat()
+        # No round waits for a pass, so one repeat for each round suffices.
+        self._audits.repeat(with_pass=not self.state.open_rounds)
         self._update_duties()
         self._voting.poll_soon()
         self._repeat_later(progress)

@@ -74,13 +74,14 @@ def test_replaced_accusations_queue_no_replays() -> None:
     assert (first.work, second.work) == (make_verdict(CHEAT, 0), make_verdict(CHEAT, 2))
 
 
-def test_a_verdict_is_repeated_until_the_log_has_it() -> None:
+def test_a_pass_is_repeated_once_a_round_until_the_log_has_it() -> None:
     world = start(Phase.TRAIN)
     peer, verdict = Follower(world, CONFIG, JUDGE), make_verdict(CHEAT, 2)
     peer.start()
     assert published(Verdict, peer.handle(AuditEnded(verdict))) == [verdict]
-    assert verdict in published(Verdict, peer.wait(10_000))
-    effects = [*peer.follow(sign_verdict(world, JUDGE, verdict)), *peer.wait(10_000)]
+    assert published(Verdict, peer.wait(10_000)) == []
+    assert published(Verdict, peer.follow()) == [verdict]
+    effects = [*peer.follow(sign_verdict(world, JUDGE, verdict)), *peer.follow()]
     assert published(Verdict, [*effects, *peer.handle(AuditEnded(verdict))]) == []
 
 
@@ -91,7 +92,7 @@ def test_passes_are_published_one_at_a_time_and_a_failure_at_once() -> None:
     peer.start()
     ended = [AuditEnded(verdict) for verdict in (first, second, failure())]
     assert [published(Verdict, peer.handle(each)) for each in ended] == [[first], [], [failure()]]
-    assert set(published(Verdict, peer.wait(10_000))) == {first, failure()}
+    assert set(published(Verdict, peer.wait(10_000))) == {failure()}
     assert published(Verdict, peer.follow(sign_verdict(world, JUDGE, first))) == [second]
 
 

@@ -338,6 +338,16 @@ def test_a_witness_attests_once_it_holds_everything() -> None:
     assert published(Attestation, bench.member.wait(3 * ATTEST_TIMEOUT_MS)) == []
 
 
+def test_witness_attests_no_incomplete_set_in_the_first_half_of_a_usual_round() -> None:
+    bench = Bench()
+    bench.world.state = replace(bench.world.state, usual_round_ms=16_000)
+    member = bench.restart()
+    member.start()
+    member.handle(UpdateTrained(bench.ours))
+    assert published(Attestation, member.wait(7000)) == []
+    assert len(published(Attestation, member.wait(2000))) == 1
+
+
 def test_witness_attests_an_incomplete_round_after_a_timeout() -> None:
     bench = Bench()
     bench.member.start()
