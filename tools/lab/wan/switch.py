@@ -48,14 +48,14 @@ _TX_QUEUE_PACKETS = 2000
 _KILL_S = 5.0
 _LIFELINE_FD = 0
 _PACKETS_PER_TURN = 256
-_BUSY_PACKETS = 256
-_BUSY_PAUSE_S = 0.004
-"""With over `_BUSY_PACKETS` in flight, the switch pauses this long between turns.
+_BUSY_PACKETS = 8
+"""With more packets in flight, the switch pauses between turns.
 
 Waking for every packet would cost several times the CPU, here and in the receivers.
 """
-_NICENESS = -10
-"""A switch that waits for the peers' CPU time would add latency that no profile has."""
+_MAX_PAUSE_S = 0.004
+_PAUSE_PER_DELAY = 0.2
+"""A pause adds latency, so it is at most this fraction of the shortest delay."""
 _MAX_PACKET_BYTES = 65536
 _IPV4 = 4
 
@@ -68,7 +68,10 @@ def address_of(peer: int, prefix: str) -> str:
 class Switch:
     """The loop that moves packets between the TUN devices and the shaper."""
 
-    def __init__(self, namespaces: list[Namespace], network: ShapedNetwork, prefix: str) -> None:
+    def __init__(
+        self, namespaces: list[Namespace], network: ShapedNetwork, prefix: str, pause_s: float
+    ) -> None:
+        self._pause_s = pause_s
         self._network = network
         self._prefix = bytes(map(int, prefix.split(".")))
         self._devices = [namespace.tun_fd for namespace in namespaces]
@@ -86,7 +89,7 @@ class Switch:
                     self._read(device)
             self._deliver()
             if self._network.packets_in_flight > _BUSY_PACKETS:
-                time.sleep(_BUSY_PAUSE_S)
+                time.sleep(self._pause_s)
 
     def _wait_s(self) -> float | None:
         deadline_s = self._network.next_deadline()
@@ -214,18 +217,22 @@ def _interface_ioctl(request: int, device: str, value: bytes) -> bytes:
 def main(arguments: list[str]) -> int:
     wanted: dict[str, Any] = json.loads(arguments[0])
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the starter decides when the network goes
-    with suppress(PermissionError):  # root in a container may lack this right
-        os.nice(_NICENESS)
+    # A switch that waits for the peers' CPU time would add latency that no profile has.
+    if sys.platform == "linux":
+        with suppress(PermissionError):  # root in a container may lack this right
+            os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
     profiles = [PathProfile(**profile) for profile in wanted["profiles"]]
     namespaces: list[Namespace] = []
     prefix: str = wanted["prefix"]
     network = ShapedNetwork(profiles, wanted["seed"])
+    shortest_delay_s = min(profile.delay_ms for profile in profiles) / 1000
+    pause_s = min(_MAX_PAUSE_S, _PAUSE_PER_DELAY * shortest_delay_s)
     try:
         namespaces += [
             make_namespace(address_of(peer, prefix), wanted["mtu"]) for peer in range(len(profiles))
         ]
         _say({"namespaces": [[each.namespace_fd, each.inode] for each in namespaces]})
-        Switch(namespaces, network, prefix).run()
+        Switch(namespaces, network, prefix, pause_s).run()
     except OSError as error:
         _say({"error": str(error)})
         return 1
