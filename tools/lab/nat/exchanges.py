@@ -22,6 +22,7 @@ from lab.wan.links import PathProfile
 from psyche_p2p.common import events
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.model.spec.tokenizer_files import describe_tokenizer_files
 from psyche_p2p.node.storage.home import Home
 
 PEERS = 8
@@ -32,6 +33,8 @@ _SLOW_DOWNLINK_MBIT = 12
 _TOKENS_PER_S = 77_000
 """The speed of a simulated RTX 4090 with this model."""
 _ROUND_LIMIT_S = 900.0
+_TOKENIZER = {"merges.txt": bytes(3_500_000)}
+"""As large as all of GPT-2's tokenizer files together. No trainer reads it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,13 +71,14 @@ class Exchange:
 class HomeRun:
     """The run of the eight peers."""
 
-    def __init__(self, homes: Homes) -> None:
+    def __init__(self, homes: Homes, checkpoint: Path) -> None:
         self._homes = homes
+        self._checkpoint = checkpoint
 
     def start(self) -> float:
         """Start the founder, then all others at once; return their seconds until round 0 opens."""
         homes = self._homes
-        homes.start_joiners(homes.found())
+        homes.start_joiners(homes.found("--checkpoint", str(self._checkpoint)))
         return homes.wait(
             "round 0 opens", lambda: all(peer.tally.has_trained for peer in homes.peers)
         )
@@ -121,6 +125,10 @@ def open_home_run(troubles: Troubles, size: float, folder: Path, seed: int) -> I
     """
     config = _make_config(size, folder, seed)
     pace = TrainerOptions(sample_s=config.data.sequence_length / _TOKENS_PER_S, stand_in=True)
+    checkpoint = folder / "checkpoint"
+    checkpoint.mkdir()
+    for name, content in _TOKENIZER.items():
+        (checkpoint / name).write_bytes(content)
     kinds = [troubles.choose_nat(site) for site in range(PEERS)]
     links = [troubles.choose_link(site) for site in range(PEERS)]
     try:
@@ -128,7 +136,7 @@ def open_home_run(troubles: Troubles, size: float, folder: Path, seed: int) -> I
             Internet(kinds, links, seed) as internet,
             Homes(internet, PEERS, folder, seed, config, pace) as homes,
         ):
-            yield HomeRun(homes)
+            yield HomeRun(homes, checkpoint)
     finally:
         for store in list(folder.glob("peer*/runs/*/store")):
             shutil.rmtree(store)
@@ -152,6 +160,7 @@ def _make_config(size: float, folder: Path, seed: int) -> RunConfig:
         # An exchange does not depend on the batch, so the rounds stay short.
         "rounds.max_batch_growth": 1,
         "committee.audit_fraction": 0.0,  # noise cannot be replayed
+        "model.pretrained.files": describe_tokenizer_files(_TOKENIZER),
         "model.num_layers": max(1, round(size * preset.model.num_layers)),
         "model.vocab_size": round(size * preset.model.vocab_size),
     }
