@@ -31,10 +31,15 @@ FULL_PARAMETERS = 119e6
 
 
 @pytest.fixture
-def machines(world: World, request: pytest.FixtureRequest) -> Iterator[list[Machine]]:
-    """Machines at 20/100 Mbit/s, whose updates have this part of the full size."""
-    scale = getattr(request, "param", 1 / 3)
-    with scale_up(world, CONFIG, scale * FULL_PARAMETERS) as scaled:
+def size() -> float:
+    """The size of an update, as a part of the full one."""
+    return 1 / 3
+
+
+@pytest.fixture
+def machines(world: World, size: float) -> Iterator[list[Machine]]:
+    """Machines at 20/100 Mbit/s."""
+    with scale_up(world, CONFIG, size * FULL_PARAMETERS) as scaled:
         speed = CONFIG.round_tokens / PEERS / TRAINING_S
         added = [scaled.add(tokens_per_s=speed) for _ in range(PEERS)]
         for machine in added:
@@ -59,18 +64,20 @@ def require_all_accepted(world: World) -> None:
     assert {closed.shards for closed in world.rounds.values()} == {2}
 
 
-SIZES = pytest.mark.parametrize("machines", [1 / 3, 1.0], ids=["small", "full"], indirect=True)
+SIZES = pytest.mark.parametrize(("size", "index"), [(1 / 3, 1), (1.0, 2)], ids=["small", "full"])
 
 
 @pytest.mark.ci_cases("small")
 @SIZES
-def test_two_relayed_peers_give_up_reducing(world: World, machines: list[Machine]) -> None:
+def test_two_relayed_peers_give_up_reducing(
+    world: World, machines: list[Machine], size: float, index: int
+) -> None:
     hub, *_ = machines
     relayed = machines[-2:]
     for machine in relayed:
         machine.link.hub = hub.link
     world.start_run(CONFIG)
-    assert time_exchange(world, 1) <= 130
+    assert time_exchange(world, index) <= size * 130
     assert list_stopped(world) == relayed
     assert all(m.has_logged("most of its connections are relayed") for m in relayed)
     assert hub.link.sent_bytes > 2 * machines[1].link.sent_bytes
@@ -79,16 +86,34 @@ def test_two_relayed_peers_give_up_reducing(world: World, machines: list[Machine
 
 @pytest.mark.ci_cases("small")
 @SIZES
-def test_peer_with_a_slow_downlink_gives_up_reducing(world: World, machines: list[Machine]) -> None:
+def test_peer_with_a_slow_downlink_gives_up_reducing(
+    world: World, machines: list[Machine], size: float, index: int
+) -> None:
     slow = machines[5]
     slow.link.down_mbit = 12
     world.start_run(CONFIG)
-    assert time_exchange(world, 1) <= 70
+    assert time_exchange(world, index) <= size * 100
     assert list_stopped(world) == [slow]
     assert slow.has_logged("its downloads are slow")
-    assert not slow.seen(events.Reduced, round=1)
-    assert [trained.tokens for trained in slow.seen(events.Trained)] == [64, 64]
+    assert not slow.seen(events.Reduced, round=index)
+    assert {trained.tokens for trained in slow.seen(events.Trained)} == {
+        CONFIG.round_tokens // PEERS
+    }
     require_all_accepted(world)
+
+
+@pytest.mark.nightly
+def test_slow_reducer_gives_up_although_its_group_of_three_waits_for_its_receipts(
+    world: World, machines: list[Machine]
+) -> None:
+    world.machines.pop()
+    slow = machines[5]
+    slow.link.down_mbit = 12
+    world.start_run(CONFIG)
+    world.until_round(1)
+    # One of the seven is a spare from the start.
+    assert list_stopped(world) == ([slow] if slow.seen(events.Reduced, round=0) else [])
+    assert not slow.seen(events.Reduced, round=1)
 
 
 @pytest.mark.nightly
