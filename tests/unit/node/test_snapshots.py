@@ -44,6 +44,8 @@ from psyche_p2p.node.jobs.snapshots import (
 )
 from psyche_p2p.node.storage.capacity import (
     choose_store_bytes,
+    estimate_round_bytes,
+    estimate_update_bytes,
     limit_to_disk,
     require_room,
 )
@@ -275,6 +277,16 @@ def test_store_has_room_for_a_run_of_any_size(size: int, name: str, snapshot: fl
     sections = {"model": large, "committee": committee, "optimizer": optimizer}
     config = CONFIG.model_copy(update=sections)
     assert needed < choose_store_bytes(config) < 1.3 * needed
+
+
+@pytest.mark.parametrize(
+    ("members", "updates"), [(5, 4), (6, 3 * 5 / 6 + 3 / 6), (8, 4 * 7 / 8 + 4 / 8)]
+)
+def test_traffic_of_a_round_follows_the_size_of_the_groups(members: int, updates: float) -> None:
+    committee = CONFIG.committee.model_copy(update={"group_size": 0})
+    config = CONFIG.model_copy(update={"committee": committee})
+    expected = updates * estimate_update_bytes(config)
+    assert estimate_round_bytes(config, members) == pytest.approx(expected, abs=2)
 
 
 def test_a_store_leaves_a_quarter_of_the_disk_to_others(
