@@ -7,6 +7,9 @@ An offer is only a claim. The blob is verified against its hash chunk by chunk, 
 parameter root in the verified log; if that fails, the next offer is tried. An offer backed by at
 most f peers is abandoned as soon as another has more than f, because Byzantine peers could serve it
 so slowly that the download takes hours.
+
+Members that do not back an offer are sources too. They may be downloading the same snapshot, and
+serve the chunks that they have, so that joiners together need about one copy from its backers.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ WANTED_FOR_S = 60.0
 ASK_AGAIN_S = 10.0
 """The seconds between polls for better offers, while one with at most f backers is downloaded."""
 _REMEMBERED = 64
-"""The number of latest offers whose blobs `was_made` recognizes."""
+"""The number of latest snapshots that `is_snapshot` recognizes."""
 _MIN_POLLS = 3
 """The fewest polls of the sources, without a chunk, before a download counts as stalled."""
 _log = get_logger(__name__)
@@ -45,6 +48,8 @@ Ask = Callable[[], Awaitable[Sequence[Description]]]
 """Fetches all peers' run descriptions, which also asks them for a snapshot if they have none."""
 FindWanted = Callable[[], "Wanted"]
 """Returns which snapshots are acceptable now. More become so as the log advances."""
+ListMembers = Callable[[], Sequence[Contact]]
+"""Returns the present members, in random order: a download uses only the first few."""
 FindFault = Callable[[ParameterOffer], str | None]
 """Returns why an offer's downloaded blob does not match the log, or None if it matches.
 
@@ -80,14 +85,14 @@ class ParameterOffers:
         self._wanted_for_s = wanted_for_s
         self._offers: dict[Tier, tuple[ParameterOffer, ...]] = {}
         self._asked_at: dict[Tier, float] = {}
-        self._made: deque[BlobHash] = deque(maxlen=_REMEMBERED)
+        self._snapshots: deque[BlobHash] = deque(maxlen=_REMEMBERED)
 
     def offer(self, new: ParameterOffer, agreed: Container[int] = ()) -> tuple[ParameterOffer, ...]:
         """Offer a stored blob, and return the displaced offers whose blobs may be evicted.
 
         `agreed` are the rounds for which the log has a root.
         """
-        self._made.append(new.blob_hash)
+        self.note_snapshot(new.blob_hash)
         others = [offer for offer in self._offers.get(new.tier, ()) if offer != new]
         newest_first = sorted([new, *others], key=lambda offer: offer.param_round, reverse=True)
         self._offers[new.tier] = select_kept(newest_first, KEPT_PER_TIER, agreed)
@@ -107,9 +112,14 @@ class ParameterOffers:
         """Return whether a blob is on offer, so that non-members may fetch it."""
         return any(offer.blob_hash == blob_hash for offer in self.current())
 
-    def was_made(self, blob_hash: BlobHash) -> bool:
-        """Return whether a blob is or recently was on offer; downloads of it may be running."""
-        return blob_hash in self._made
+    def note_snapshot(self, blob_hash: BlobHash) -> None:
+        """Record that a blob is a snapshot, of which this peer holds at least some chunks."""
+        if blob_hash not in self._snapshots:
+            self._snapshots.append(blob_hash)
+
+    def is_snapshot(self, blob_hash: BlobHash) -> bool:
+        """Return whether a blob is a recent snapshot, which other peers may be downloading."""
+        return blob_hash in self._snapshots
 
     def note_wanted(self, tier: Tier) -> None:
         """Record a request for parameters of a tier."""
@@ -164,8 +174,15 @@ class Outnumbered(Unavailable):
 class ParameterFetcher:
     """Snapshot downloader that remembers invalid offers and their backers across attempts."""
 
-    def __init__(self, swarm: Swarm, find_fault: FindFault, stall_s: float = 30.0) -> None:
+    def __init__(
+        self,
+        swarm: Swarm,
+        find_fault: FindFault,
+        stall_s: float = 30.0,
+        list_members: ListMembers = tuple,
+    ) -> None:
         self._swarm = swarm
+        self._list_members = list_members
         self._find_fault = find_fault
         self._stall_s = stall_s
         self._abandoned: set[BlobHash] = set()
@@ -243,7 +260,7 @@ class ParameterFetcher:
         if offer in self.refused:
             raise Unavailable(self.refused[offer].fault)
         snapshot_sources = _SnapshotSources(
-            donors, self._swarm.book, self._stall_s, watcher, on_progress
+            donors, self._list_members, self._swarm.book, self._stall_s, watcher, on_progress
         )
         begun_at = asyncio.get_running_loop().time()
         # No deadline while chunks arrive: a slow link is no reason to give up.
@@ -333,12 +350,14 @@ class _SnapshotSources:
     def __init__(
         self,
         donors: Sequence[Contact],
+        list_members: ListMembers,
         book: SourceBook,
         stall_s: float,
         watcher: _OfferWatcher | None,
         on_progress: OnProgress | None,
     ) -> None:
         self._donors = donors
+        self._list_members = list_members
         self._book = book
         self._stall_s = stall_s
         self._watcher = watcher
@@ -348,7 +367,7 @@ class _SnapshotSources:
         self._stalled_s = 0.0
 
     async def find_sources(self) -> Sequence[Contact]:
-        """Return the unbanned sources; raise Unavailable if there are none, or on a stall."""
+        """Return backers, then other members; raise Unavailable without a backer, or on a stall."""
         if self._watcher is not None:
             await self._watcher.poll()
         honest = [donor for donor in self._donors if donor.peer not in self._book.banned]
@@ -363,7 +382,8 @@ class _SnapshotSources:
                 for donor in self._donors
             ]
             raise Unavailable("; ".join(reasons))
-        return honest
+        backers = {donor.peer for donor in self._donors}
+        return honest + [other for other in self._list_members() if other.peer not in backers]
 
     def on_progress(self, progress: FetchProgress) -> None:
         """Record a received chunk and reset the stall timer."""

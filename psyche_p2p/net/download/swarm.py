@@ -303,7 +303,10 @@ class Swarm:
             if partial is not None:
                 self._reader.share(blob_hash, partial)
                 chunk_bytes = min(CHUNK_BYTES, manifest.size_bytes)
-                plan = SwarmPlan(chunk_bytes, partial.missing(), self.book, self._rules)
+                missing = partial.missing()
+                # Peers that fetched in the same order would have nothing to give each other.
+                self._client.entropy.shuffle(missing)
+                plan = SwarmPlan(chunk_bytes, missing, self.book, self._rules)
                 download = _Download(
                     wanted, partial, plan, self._client, self.book, self._clock, writers
                 )

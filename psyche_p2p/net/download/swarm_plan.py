@@ -8,7 +8,7 @@ ones expected last (endgame mode), and the first copy to arrive is kept.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from heapq import nsmallest
@@ -185,16 +185,21 @@ class _Source:
 
 
 class SwarmPlan:
-    """The state of one download."""
+    """The state of one download. Equally rare chunks are requested in the order of `missing`."""
 
     def __init__(
-        self, chunk_bytes: int, missing: Iterable[int], book: SourceBook, rules: PlanRules
+        self, chunk_bytes: int, missing: Sequence[int], book: SourceBook, rules: PlanRules
     ) -> None:
         self._chunk_bytes = chunk_bytes
         self._book = book
         self._rules = rules
         self._missing = set(missing)
         self._unrequested = set(self._missing)
+        self._ranks = {chunk: (0, place) for place, chunk in enumerate(missing)}
+        """Each chunk's number of partial holders, and its place in `missing`. The lowest is next.
+
+        A source that has every chunk makes none rarer than another.
+        """
         self._copies: dict[int, int] = {}
         """For each chunk in flight, the number of open orders that ask for it."""
         self._sources: dict[PeerId, _Source] = {}
@@ -218,16 +223,16 @@ class SwarmPlan:
 
     def add_source(self, peer: PeerId, chunks: Collection[int] | None = None) -> None:
         """Record the chunks that a peer holds; None means all of them."""
-        held = None if chunks is None else set(chunks)
-        if peer in self._sources:
-            self._sources[peer].chunks = held
-        else:
-            self._sources[peer] = _Source(held)
+        source = self._sources.setdefault(peer, _Source(chunks=None))
+        self._note_holding(source, None if chunks is None else set(chunks))
 
     def drop_source(self, peer: PeerId) -> list[int]:
         """Remove a source, and return the numbers of its orders, which the caller cancels."""
         source = self._sources.pop(peer, None)
-        numbers = list(source.orders) if source else []
+        if source is None:
+            return []
+        self._note_holding(source, None)
+        numbers = list(source.orders)
         for number in numbers:
             self.close_order(number)
         return numbers
@@ -294,6 +299,18 @@ class SwarmPlan:
                 self._book.of(order.source).standby_until = now + _STANDBY_S
         return orders
 
+    def _note_holding(self, source: _Source, held: set[int] | None) -> None:
+        """Replace a source's chunks, and update the ranks of those that it has gained or lost.
+
+        Counting all holders again for each order would take minutes of CPU for a large snapshot.
+        """
+        before = source.chunks or set()
+        after = held or set()
+        for chunk in (before ^ after) & self._missing:
+            holders, place = self._ranks[chunk]
+            self._ranks[chunk] = (holders + 1 if chunk in after else holders - 1, place)
+        source.chunks = held
+
     def _choose(self, peer: PeerId) -> tuple[int, ...]:
         """Choose the rarest unrequested chunks, up to this peer's share."""
         source = self._sources[peer]
@@ -301,12 +318,7 @@ class SwarmPlan:
             self._unrequested if source.chunks is None else self._unrequested & source.chunks
         )
         size = min(self._order_size(peer), self._share(peer, len(candidates)))
-        # If all sources hold everything, no chunk is rarer than another.
-        if all(other.chunks is None for other in self._sources.values()):
-            return tuple(nsmallest(size, candidates))
-        return tuple(
-            nsmallest(size, candidates, key=lambda chunk: (self._count_holders(chunk), chunk))
-        )
+        return tuple(nsmallest(size, candidates, key=self._ranks.__getitem__))
 
     def _choose_endgame(self, peer: PeerId, now: float) -> tuple[int, ...]:
         """Choose the in-flight chunk that is expected last, if this peer should be faster."""
@@ -359,9 +371,6 @@ class SwarmPlan:
         """Return a peer's share of the chunks, such that all sources finish together."""
         total = sum(self._speed(other) for other in self._sources)
         return ceil(candidates * self._speed(peer) / total)
-
-    def _count_holders(self, chunk: int) -> int:
-        return sum(source.has(chunk) for source in self._sources.values())
 
     def _speed(self, peer: PeerId) -> float:
         return self._book.of(peer).bytes_per_s or _UNKNOWN_SPEED

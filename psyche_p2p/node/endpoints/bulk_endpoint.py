@@ -166,7 +166,8 @@ class BulkEndpoint:
         offers = served.offers
         reader = ChunkReader(served.store)
         self.reader = reader
-        pace = BlobRateLimiter(parameters_bytes_per_s, offers.was_made)
+        self.offers = offers
+        pace = BlobRateLimiter(parameters_bytes_per_s, offers.is_snapshot)
         cache = ChunkCache()  # shared: members may fetch all that joining peers may
         self.gatekeeper = Gatekeeper(rules_of(served.config), identity.peer_id, clock, doorman)
 

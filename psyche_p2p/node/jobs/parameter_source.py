@@ -15,8 +15,8 @@ from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex, Tier
 from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.member.history import RoundHistory
-from psyche_p2p.net.bulk.client import BulkClient
-from psyche_p2p.net.download.parameters import ParameterFetcher, Wanted
+from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.download.parameters import ParameterFetcher, ParameterOffers, Wanted
 from psyche_p2p.net.download.run_description import Description
 from psyche_p2p.net.download.swarm import FetchProgress, Swarm
 from psyche_p2p.node.jobs.contributions import Members
@@ -34,6 +34,7 @@ class Downloader(Protocol):
 
     client: BulkClient
     swarm: Swarm
+    offers: ParameterOffers
 
 
 class ParameterSource:
@@ -53,10 +54,13 @@ class ParameterSource:
         self._tier = tier
         self._store = store
         self._client = endpoint.client
+        self._offers = endpoint.offers
         self._directory = directory
         self._history = history
         self._emit = emit
-        self._fetcher = ParameterFetcher(endpoint.swarm, self.find_fault)
+        self._fetcher = ParameterFetcher(
+            endpoint.swarm, self.find_fault, list_members=self._shuffle_members
+        )
 
     async def fetch(self, min_round: int = 0) -> ParameterOffer:
         """Fetch the newest snapshot that has an agreed root and whose later rounds are known."""
@@ -81,6 +85,8 @@ class ParameterSource:
             download.done = progress.chunks_here
             download.total = progress.chunks_total
             reporter.on_progress(progress)
+            # The operator's upload limit also covers the chunks that other joiners get from here.
+            self._offers.note_snapshot(progress.blob_hash)
 
         with activity("downloading the weights", unit="MiB") as download:
             fetched = await self._fetcher.fetch(ask, find_wanted, on_progress)
@@ -99,6 +105,11 @@ class ParameterSource:
             )
         )
         return fetched.offer
+
+    def _shuffle_members(self) -> list[Contact]:
+        contacts = list(self._directory.members().values())
+        self._client.entropy.shuffle(contacts)
+        return contacts
 
     def _find_wanted(self, min_round: int) -> Wanted:
         """Describe the snapshots that are of use now: their tier, rounds and largest size."""

@@ -35,8 +35,10 @@ from psyche_p2p.model.checkpoint import reader as checkpoint
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_tensor
 from psyche_p2p.model.spec.init import initial_roots
+from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
 from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.node.run_directory import add_files_beside
+from psyche_p2p.node.succession.successor import save_last_model
 from psyche_p2p.runs import resume
 from psyche_p2p.runs.creation import create as run_create
 from psyche_p2p.runs.creation import datasets, measure
@@ -518,6 +520,11 @@ def test_successor_changes_the_quantization_and_keeps_the_adapter(
         world.until_exit(founder)
         words = ("--home", founder.options.home, "--quantization", "nf4", "--no-start")
         assert shell.run("run", "continue", first, *words) == 0
+        earlier = resume.find_predecessor(first, founder.options.home)
+        founder.launch(save_last_model(earlier, tmp_path / "left-behind", founder))
+        world.until_exit(founder)
+    assert has_chat_template(read_tokenizer_files(tmp_path / "left-behind"))
+    assert (tmp_path / "left-behind" / "tokenizer.json").exists()
     successor = tmp_path / "first-2"
     config = load_run_config(successor / "run.toml")
     assert config.model.lora.quantization is Quantization.NF4

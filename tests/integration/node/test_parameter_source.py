@@ -22,6 +22,7 @@ from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact
+from psyche_p2p.net.download.parameters import ParameterOffers
 from psyche_p2p.net.download.swarm import Swarm, SwarmLimits
 from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.node.jobs.parameter_source import ParameterSource
@@ -86,6 +87,7 @@ class Joiner:
         self.store = open_store(folder / "joiner")
         reader, limits = ChunkReader(self.store), SwarmLimits(1 << 30)
         self.swarm = Swarm(self.store, reader, self.client, SystemClock(), limits)
+        self.offers = ParameterOffers(SystemClock())
         known = Known({host.person.peer: host.contact() for host in self.hosts})
         self.source = ParameterSource(
             CONFIG, Tier(0), self.store, self, known, agreed(), self._emit
@@ -95,6 +97,7 @@ class Joiner:
         """Fetch the verified snapshot."""
         assert await self.source.fetch() == OFFER
         assert self.store.has(SEALED.blob_hash)
+        assert self.offers.is_snapshot(SEALED.blob_hash), "so the upload limit covers its chunks"
 
     def _emit(self, event: Event) -> None:
         self.events.append(event)
