@@ -13,6 +13,7 @@ from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import LogHead, begin_log, sign_genesis
 from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.node.blocks.catch_up import follow_one_log, replay_own
 from psyche_p2p.node.blocks.genesis import OtherPeers, make_genesis, require_matching_genesis
 from psyche_p2p.node.founding import BEGIN_ANEW, record_founding
@@ -22,6 +23,7 @@ from psyche_p2p.node.status.stalls import MOVING, advise_continuing
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.storage.log_backup import read_backup
 from psyche_p2p.node.storage.wal import CommitmentFile, FileWal, open_wal
+from psyche_p2p.node.succession.inheritance import Inheritance
 from psyche_p2p.training.ipc.messages import Ready
 
 _POLL_S = 1.0
@@ -80,7 +82,8 @@ async def sync_log(services: RunServices) -> SyncedLog:
     replay = ReplayObserver()
     if folder.read_permit() and not folder.log.exists():
         _invite_before_founding(services)
-    ready = await services.run.model.wait_until_loaded(served)
+    inheritance = Inheritance(served, folder)
+    ready = await _wait_for_model(services, inheritance)
     commitments = CommitmentFile(folder.commitments)
     wal = open_wal(folder.wal, run_id(config))
     if folder.read_permit():
@@ -93,6 +96,7 @@ async def sync_log(services: RunServices) -> SyncedLog:
     if not config.run.owner:  # with an owner, a later block may admit or pardon this peer
         _require_welcome(services, state)
     await require_matching_genesis(log.head, config, ready, services.schema, others)
+    await inheritance.adopt(log.head.genesis, replay.history)
     # The directory trusts the members of the last state that it was shown.
     services.follow(state)
     await directory.refresh_with_retries()
@@ -118,6 +122,19 @@ async def sync_log(services: RunServices) -> SyncedLog:
     is_returning = is_founder or has_run_here or has_taken_part(services.local.peer_id, state)
     is_compared = bool(contacts) and not others.silent
     return SyncedLog(state, replay.history, log, wal, commitments, ready, is_returning, is_compared)
+
+
+async def _wait_for_model(services: RunServices, inheritance: Inheritance) -> Ready | None:
+    """Wait for the trainer, and meanwhile rebuild a successor's initial state if this home can."""
+    rebuild = inheritance.rebuild(services.run.options, services.local.host.make_trainer)
+    rebuilding = asyncio.create_task(rebuild, name="rebuild")
+    try:
+        ready = await services.run.model.wait_until_loaded(services.served)
+        with activity("rebuilding the last state"):
+            await rebuilding
+        return ready
+    finally:
+        await cancel_all([rebuilding])
 
 
 def _invite_before_founding(services: RunServices) -> None:

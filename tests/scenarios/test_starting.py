@@ -9,13 +9,14 @@ from pathlib import Path
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.scaled import scale_up
-from lab.virtual.scenes import pin_checkpoint, tiny_run
+from lab.virtual.scenes import continue_on, pin_checkpoint, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.node.storage.home import OWNER_KEY
 from psyche_p2p.wire import decode, encode
 from psyche_p2p.wire.requests import HaveReply, Holding
 
@@ -99,3 +100,32 @@ def test_joiners_share_pretrained_weights(world: World, count: int, lie: str) ->
         # A liar gives nothing back for what it takes from the founder's uplink.
         assert time_first_round(world, machines) < (1.5 + len(liars) / 2) * COPY_S
         assert all(joiner.seen(events.Resynced) for joiner in machines[1:])
+
+
+@pytest.mark.ci_cases("2-2")
+@pytest.mark.parametrize(("awake", "asleep"), [(2, 2), (5, 3)])
+def test_members_of_a_successor_train_within_three_minutes(
+    world: World, awake: int, asleep: int
+) -> None:
+    """Too many machines are suspended for a quorum, and the owner continues the run."""
+    with start(world, awake + asleep) as machines:
+        world.until_round(1)
+        owner, *members = machines[:awake]
+        for sleeper in machines[awake:]:
+            sleeper.close_lid()
+        world.until(lambda: owner.has_logged("no quorum"))
+        owner.interrupt()
+        world.until_exit(owner)
+        began_s = world.now_s
+        sent_bytes = owner.link.sent_bytes
+        first = continue_on(world, owner, key_path=world.folder / OWNER_KEY).resume.round
+        known = [len(member.seen(events.Trained, round=first)) for member in members]
+        world.until(
+            lambda: all(
+                len(member.seen(events.Trained, round=first)) > count
+                for member, count in zip(members, known, strict=True)
+            )
+        )
+        assert world.now_s - began_s < 180
+        assert owner.link.sent_bytes - sent_bytes < WEIGHTS_BYTES / 10
+        assert not any(member.seen(events.Resynced) for member in members)

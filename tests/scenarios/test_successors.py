@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 import numpy as np
@@ -87,6 +88,48 @@ def test_owners_successor_carries_bans_and_retires_the_run_on_a_machine_that_ret
     founder.start()
     world.until_training(founder)
     assert len(founder.seen(events.RunFound, run_id=old)) == known, "it is never started again"
+
+
+def test_members_reuse_their_state_unless_they_are_behind(world: World) -> None:
+    owner, ahead, small, behind = start_run(world, (0, 0, 1, 0), *ADAMW)
+    world.until_round(1)
+    behind.kill()
+    world.pass_rounds(4)
+    kept = world.last_round
+    world.pass_rounds(2)
+    owner.kill()
+    continue_on(world, owner, key_path=world.folder / OWNER_KEY, at_most=kept)
+    behind.start()
+    world.until_training(owner, ahead, small, behind)
+    world.expect_one_root()
+    assert not ahead.seen(events.Resynced)
+    assert not small.seen(events.Resynced)
+    assert behind.has_logged("cannot be reused")
+
+
+def test_member_downloads_a_state_that_differs_from_the_successors(world: World) -> None:
+    owner, member = start_run(world, (0, 0))
+    world.until_round(2)
+    owner.kill()
+    member.device.bit_flips = math.inf  # in each round that it applies to rebuild the state
+    continue_on(world, owner, key_path=world.folder / OWNER_KEY)
+    world.until(lambda: member.has_logged("cannot be reused"))
+    member.device.bit_flips = 0
+    world.until_training(owner, member)
+    world.expect_one_root()
+    assert member.seen(events.Resynced)
+
+
+def test_strangers_run_gets_no_weights_by_naming_a_members_run(world: World) -> None:
+    """A run's id and roots are public, but its weights are only for its members."""
+    *_, member, maker = machines = start_run(world, (0, 0, 0))
+    world.until_round(2)
+    for machine in machines:
+        machine.kill()
+    continue_on(world, maker)  # without the owner's key, so any stranger could have signed it
+    world.owner = maker.open_home().owner_key(maker.entropy)
+    world.until_training(world.join(member))
+    assert not member.has_logged("reusing the weights")
 
 
 def test_successor_without_the_owners_key_is_its_makers_and_no_member_joins_it(
