@@ -147,7 +147,7 @@ class MakeTargets:
 
 @dataclass(frozen=True, slots=True)
 class AuditAtOnce:
-    """Audit a trainer at full speed, beside our own rounds: `AuditEnded`."""
+    """Audit a trainer before any routine audit, beside our own rounds: `AuditEnded`."""
 
     peer: PeerId
     work: Verdict | None = None
@@ -157,6 +157,11 @@ class AuditAtOnce:
     """
     last_rounds: tuple[RoundIndex, ...] = ()
     """The rounds from which a last audit draws, ascending."""
+    due_round: int | None = 0
+    """The first round that the audit may delay by more than a routine one; None for never."""
+
+    def is_due(self, index: RoundIndex) -> bool:
+        return self.due_round is not None and index >= self.due_round
 
 
 @dataclass(frozen=True, slots=True)
