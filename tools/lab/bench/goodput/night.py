@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -52,6 +53,10 @@ _POLLS_S = {"anti-entropy": 2.0, "directory": 30.0, "successor": 300.0}
 _IDLE_POLL_S = 120.0
 """Their interval in a halt that has outlasted every timeout, until the next act nears."""
 _IDLE_AFTER_S = 700.0
+_WARNING_S = 40.0
+"""The longest interval between the calls of a scaled machine that is training."""
+_DETECTION_S = 100.0
+"""The time within which a voter that has vanished loses its vote."""
 
 
 class Use(Enum):
@@ -115,6 +120,7 @@ class Night:
         self.world = world
         self.account = Account()
         self._acts = deque(acts)
+        self._acted_s = -math.inf
         self._organizer: Driver | None = None
         self._uses: list[Use] = []
         """What each online GPU has been doing since `_counted_s`."""
@@ -177,6 +183,7 @@ class Night:
         return bool(self._acts) and self._acts[0].at_s <= self.world.now_s + within_s
 
     def _perform(self, act: Act) -> None:
+        self._acted_s = self.world.now_s
         machine = self.world.machines[act.machine]
         machine.log.append(f"{self.world.now_s:8.3f} CHURN this machine {act.verb}")
         if machine.process is None:  # its peer has exited, or has seen the run's end
@@ -212,9 +219,15 @@ class Night:
             self.account.halts_s.append(now_s - self._halted_at_s)
             self._halted_at_s = None
 
+    def _is_eventful(self) -> bool:
+        """Return True around an act, when the failure detectors must work as fast as real ones."""
+        return self.world.now_s < self._acted_s + _DETECTION_S or self._is_act_due(_WARNING_S)
+
     def _stretch(self, usual: Callable[[str, float], float], task: str, delay_s: float) -> float:
         if task not in _POLLS_S:
             return usual(task, delay_s)
+        if task == "anti-entropy" and self._is_eventful():
+            return max(delay_s, _POLLS_S[task])
         since_s = self._halted_at_s
         is_idle = since_s is not None and self.world.now_s > since_s + _IDLE_AFTER_S
         if is_idle and not self._is_act_due(within_s=2 * _IDLE_POLL_S):
