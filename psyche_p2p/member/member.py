@@ -369,7 +369,7 @@ class MemberCore:
 
     def _on_gone_changed(self) -> None:
         """Look again at the waits that the failure detector ends. Those of shards poll."""
-        self.mempool.gone = self._detector.gone
+        self.mempool.note_gone(self._detector.gone)
         self._actions.do(Report(events.Suspected(tuple(sorted(self._detector.gone)))))
         self._absences.watch()
         # Not at once: the other parts may not have seen the newest state yet.

@@ -203,7 +203,9 @@ class Voting:
             return False
         is_due = self._run.is_due(now_ms)
         self._not_due_until_ms = self._run.next_due_ms(now_ms)
-        if not self._run.state.usual_round_ms:  # the first round's attestations set its timeout
+        # The state does not tell the timeout of the first round, nor of one after an interruption.
+        is_interrupted = self._mempool.interrupted_ms > self._run.state.head_since_ms
+        if is_interrupted or not self._run.state.usual_round_ms:
             wall_ms = self._run.wall_ms(now_ms)
             retry_at_ms = now_ms + compute_retry_ms(self._run.state, wall_ms, POLL_INTERVAL_MS)
             if self._not_due_until_ms is None or retry_at_ms < self._not_due_until_ms:

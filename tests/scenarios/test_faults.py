@@ -50,8 +50,7 @@ def test_laptop_sleeps_until_it_is_dropped_and_trains_again(world: World) -> Non
 
 @pytest.mark.nightly
 def test_joiner_waits_for_a_sleeping_machine_only_once(world: World) -> None:
-    # The wait for the laptop can make the batch grow, and one round would then exceed the limit.
-    *_, laptop = start_run(world, (0, 0, 0), "rounds.max_batch_growth=1")
+    *_, laptop = start_run(world, (0, 0, 0))
     world.until_round(0)
     laptop.close_lid()
     world.pass_rounds(2)

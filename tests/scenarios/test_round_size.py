@@ -89,5 +89,18 @@ def test_partition_that_outlasts_a_round_costs_no_bits(world: World) -> None:
     world.wait(30)
     world.partition()
     world.pass_rounds(2)
-    assert not all(closed.accepted for closed in world.rounds.values())
+    assert all(closed.accepted for closed in world.rounds.values())
     assert list_bits(world) == {4}
+
+
+@pytest.mark.parametrize("sleepers", [1, 2], ids=["a wait", "a halt"])
+def test_sleeping_machines_are_no_communication_overhead(world: World, sleepers: int) -> None:
+    founder, *friends = start_run(world, (0, 0, 0))
+    world.until_round(0)
+    for friend in friends[:sleepers]:
+        friend.close_lid()
+    if sleepers == 2:
+        world.wait(30)
+        friends[0].open_lid()
+    world.until_round(3)
+    assert not founder.seen(events.RoundResized)

@@ -66,6 +66,27 @@ def test_proposer_cannot_set_the_flag_for_a_witness(world: World) -> None:
         world.decide(replace(command, witnessings=forged))
 
 
+@pytest.mark.parametrize(("is_halted", "missed_rounds"), [(False, 1), (True, 0)])
+def test_trainer_that_attests_and_declines_misses_the_round_unless_it_was_halted(
+    world: World, is_halted: bool, missed_rounds: int
+) -> None:
+    """So a member cannot shirk by declining all its slots."""
+    opened = head(world)
+    shirker, *others = commitments_of(world)
+    updates = [(signed.sender, signed.message) for signed in others]
+    attestations = []
+    for witness in opened.committee:
+        said = world.attestation(opened, updates, witness)
+        said = replace(said, is_deserted=True, is_interrupted=is_halted)
+        attestations.append(world.sign(witness, said))
+    if is_halted:
+        pass_grace(world)
+    statements = replace(world.statements(), attestations=tuple(attestations))
+    state = world.decide(make_close_round(world.state, opened, statements))
+    assert {m.peer: m.missed_rounds for m in state.members}[shirker.sender] == missed_rounds
+    assert sum(member.missed_rounds for member in state.members) == missed_rounds
+
+
 @pytest.mark.parametrize(("sleepers", "is_measured"), [(1, True), (2, False)])
 def test_round_is_not_measured_if_its_quorum_needed_a_sleeper(
     world: World, sleepers: int, is_measured: bool
