@@ -25,6 +25,8 @@ from psyche_p2p.wire.messages import ShardSum
 MOST_LOST_S = 60.0
 TRAINING_S = 560.0
 SHARE_TOKENS = 4 * 32
+EXACT_S = SHARE_TOKENS
+"""A training time that the run plans exactly, since the log holds whole tokens per second."""
 PARAMETERS = 127e6
 """The tiny model's updates compress better than a real one's. This gives them the bytes of 100M."""
 PAIRS = "committee.group_size=2"
@@ -190,17 +192,115 @@ def test_four_lids_7_5_minutes_apart_leave_four_of_eight_training(
     assert not machines[0].has_logged("run stalled")
 
 
-def test_peer_that_reboots_within_a_round_has_its_vote_back_at_once_and_keeps_its_update(
-    run: LongRun,
+@pytest.mark.parametrize("reboots", [False, True], ids=["offline", "reboots"])
+def test_peer_that_returns_within_a_round_has_its_vote_back_at_once(
+    run: LongRun, reboots: bool
 ) -> None:
+    """It keeps its update if it has gone on training, and so is on time."""
     founder, *_, friend = run.start(3)
-    friend.kill()
-    run.world.until(lambda: founder.seen(events.MemberChanged, what="absent"), 3 * MOST_LOST_S)
-    friend.device.tokens_per_s *= 2  # so that it can still be on time
-    friend.start()
-    run.world.until(lambda: founder.seen(events.MemberChanged, what="back"), 2 * MOST_LOST_S)
-    run.world.until_round(0)
-    assert friend.id in run.world.rounds[0].trainers
+    world = run.world
+    if reboots:
+        friend.kill()
+    else:
+        world.partition(friend)
+    world.until(lambda: founder.seen(events.MemberChanged, what="absent"), 3 * MOST_LOST_S)
+    if reboots:
+        friend.start()
+    else:
+        world.partition()
+    world.until(lambda: founder.seen(events.MemberChanged, what="back"), 2 * MOST_LOST_S)
+    world.until_round(0)
+    assert (friend.id in world.rounds[0].trainers) == (not reboots)
+
+
+def restart(world: World, machine: Machine, after_s: float) -> None:
+    world.wait(after_s)
+    machine.kill()
+    machine.start()
+
+
+@pytest.mark.ci_cases("4")
+@pytest.mark.parametrize("peers", [4, 8])
+def test_restart_costs_one_update_and_no_wait(run: LongRun, peers: int) -> None:
+    *_, friend = run.start(peers, training_s=EXACT_S)
+    world = run.world
+    usual_s = run.time_round()
+    assert run.time_round(lambda: restart(world, friend, after_s=40)) <= usual_s + 10
+    assert world.rounds[1].missed == (friend.id,)
+    assert run.time_round() <= usual_s + 10
+    assert not world.rounds[2].missed
+
+
+def test_trainer_that_declines_ends_no_wait_for_another(run: LongRun) -> None:
+    *_, slow, friend = run.start(4, training_s=EXACT_S)
+    slow.device.tokens_per_s *= 0.7
+    run.time_round()
+    run.time_round(lambda: restart(run.world, friend, after_s=40))
+    assert run.world.rounds[1].missed == (friend.id,)
+
+
+def test_one_of_two_trainers_is_worth_the_wait_after_its_restart(run: LongRun) -> None:
+    _, friend = run.start(2, training_s=EXACT_S)
+    run.time_round()
+    run.time_round(lambda: restart(run.world, friend, after_s=10))
+    assert not run.world.rounds[1].missed
+
+
+@pytest.mark.ci_cases("sleep")
+@pytest.mark.parametrize("fault", ["sleep", "partition"])
+def test_halt_beyond_the_deadline_loses_no_update_and_drops_nobody_who_stayed(
+    run: LongRun, fault: str
+) -> None:
+    machines = run.start(4, "rounds.max_round_train_s=300", training_s=EXACT_S)
+    *stayers, sleeper, lost = machines
+    world = run.world
+    run.time_round()
+    world.wait(10)
+    if fault == "sleep":
+        sleeper.close_lid()
+        lost.close_lid()
+    else:
+        world.partition(sleeper, lost)
+    world.wait(500)
+    if fault == "sleep":
+        sleeper.open_lid()
+    else:
+        world.partition()
+        stayers = machines
+    world.until_round(3)
+    for index in (1, 2, 3):
+        assert set(world.rounds[index].trainers) >= {machine.id for machine in stayers}
+    assert set(list_dropped(world)).isdisjoint(stayers)
+
+
+def start_with_slow_replays(run: LongRun) -> list[Machine]:
+    machines = run.start(4, "committee.audit_fraction=0.15", training_s=EXACT_S)
+    for machine in machines:
+        machine.device.replay_factor = 1.6
+        machine.device.pauses_anywhere = True
+    return machines
+
+
+def test_last_audit_of_a_leaver_delays_no_round(run: LongRun) -> None:
+    *others, leaver = start_with_slow_replays(run)
+    run.time_round()
+    leaver.interrupt()
+    run.world.until_exit(leaver)
+    run.world.until_round(1)
+    while not any(auditor.seen(events.Audited, peer=leaver.id) for auditor in others):
+        training_s = run.states[-1].open_rounds[0].planned_ms / 1000
+        assert run.time_round() <= training_s + MOST_LOST_S
+    assert run.world.last_round < 10
+
+
+@pytest.mark.nightly
+def test_cheater_that_leaves_is_convicted_although_replays_are_slow(run: LongRun) -> None:
+    founder, *_, cheater = start_with_slow_replays(run)
+    cheater.attack(Attack.OTHER_TEXT)
+    run.world.until_round(2)
+    cheater.interrupt()
+    run.world.until_exit(cheater)
+    run.world.until(lambda: founder.seen(events.Rewound))
 
 
 def test_halt_ends_by_itself_when_a_quorum_of_its_last_voters_is_back(run: LongRun) -> None:
