@@ -86,7 +86,7 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         payouts=(Payout(state.epoch, state.epoch, state.seed),),
         amendments=(Amendment(learning_rate=1.0),),
         returned_batches=(BatchInterval(0, 1),),
-        epoch_since_round=RoundIndex(1),
+        seating=(identity(1).peer_id,),
         accusations=(Accusation(Verdict(identity(1).peer_id, RoundIndex(0), Tier(0)), ()),),
         rewind_points=(),
         rewinds=(RewindRound(RoundIndex(1), RoundIndex(0)),),
