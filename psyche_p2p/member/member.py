@@ -275,9 +275,8 @@ class MemberCore:
     def is_awaited(self, peer: PeerId) -> bool:
         """Return True for a peer that the run may wait for: a voter, active member or entrant."""
         state = self.state
-        return any(
-            each.peer == peer for each in (*state.voters, *state.active_members, *state.entrants)
-        )
+        is_needed = any(member.peer == peer for member in (*state.voters, *state.active_members))
+        return is_needed or any(entrant.peer == peer for entrant in state.entrants)
 
     def is_answering(self, peer: PeerId) -> bool:
         """Return True if the failure detector has a recent sign of life from a peer."""
