@@ -25,6 +25,7 @@ from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.config.optimizers import MIN_SUM_BITS
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.mempool import Mempool
+from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.coordinator.state.faults import count_faulty
 from psyche_p2p.coordinator.state.groups import count_needed, count_needed_signers, list_seats
 from psyche_p2p.coordinator.state.rules import find_size_fault
@@ -142,8 +143,27 @@ class Sums:
         is_starved = ours is not None and ours.own is None and not ours.is_reducing
         if is_starved and self._actions.now_ms >= self._abstain_ms and not self._has(Reduction):
             self._publish(Reduction(self._state.epoch, self._closed.round, None))
-        if self._is_witness and self._is_impatient:
+        if self._is_witness and (self._is_impatient or self._lacks_only_lost_shards()):
             self._attest()
+
+    def _lacks_only_lost_shards(self) -> bool:
+        """Return True if a decider could settle the round, but for shards that nobody can sum.
+
+        Its run must not wait for machines that are gone. Under a quorum the patience stays, since
+        attackers could void shards by silencing a few peers.
+        """
+        if find_decider(self._state) is None:
+            return False
+        lacking = [shard for shard in self._shards if shard.believed is None]
+        return bool(lacking) and all(map(self._is_lost, lacking))
+
+    def _is_lost(self, shard: _Shard) -> bool:
+        may_have_sum = any(
+            self._statements.sums.get(seat) and seat not in self._detector.gone
+            for seat in shard.seats
+        )
+        lost = (self._pieces.is_lost(shard.index, blob) for blob in self._closed.accepted)
+        return not may_have_sum and any(lost)
 
     def _may_need_poll(self, shard: _Shard) -> bool:
         """Return False if only a new statement or an answer of the driver can advance a shard."""

@@ -30,6 +30,9 @@ EXACT_S = SHARE_TOKENS
 PARAMETERS = 127e6
 """The tiny model's updates compress better than a real one's. This gives them the bytes of 100M."""
 PAIRS = "committee.group_size=2"
+OWNER_DECIDES = "committee.owner_decides=true"
+PRESET_TRAINING_S = 218
+"""A round of `fineweb-124m` trains this long on eight RTX 4090s."""
 
 
 class LongRun:
@@ -177,7 +180,7 @@ def test_peer_that_reconnects_within_seconds_keeps_its_update(run: LongRun, peer
 
 
 @pytest.mark.ci_cases("1200")
-@pytest.mark.parametrize("training_s", [218, 1200])
+@pytest.mark.parametrize("training_s", [PRESET_TRAINING_S, 1200])
 def test_four_lids_7_5_minutes_apart_leave_four_of_eight_training(
     run: LongRun, training_s: int
 ) -> None:
@@ -340,19 +343,78 @@ def test_colluders_that_silence_the_others_get_no_forgery_confirmed(run: LongRun
     *honest, first, second = run.start(7)
     founder = honest[0]
     world = run.world
+    world.patience_s = 3 * TRAINING_S
     world.may_log_forgery = True
-    forge_weights(world, first, second)
+    forge_weights(world, first, second)  # their root of round 2 is the first false one
     for silenced in range(1, len(honest) + 1):
         world.partition(*honest[:silenced])
         world.until(lambda left=7 - silenced: len(run.states[-1].voters) == left)
-    world.until(lambda: run.states[-1].param_round > 0)
+    world.until(lambda: run.states[-1].param_round >= 2)
     assert run.states[-1].unconfirmed
 
     world.partition()
     world.until(lambda: founder.process is not None and founder.process.done())
     assert isinstance(world.until_exit(founder).failure, RootContradicted)
     assert not any(machine.seen(events.Resynced) for machine in honest)
-    assert all(state.unconfirmed for state in run.states if state.param_round > 0)
+    assert all(state.unconfirmed for state in run.states if state.param_round >= 2)
+
+
+@pytest.mark.ci_cases("uploading")
+@pytest.mark.parametrize("moment", ["training", "uploading", "uploaded", "reducing"])
+def test_six_lids_at_once_lengthen_a_deciding_owners_round_by_a_fifth_at_most(
+    run: LongRun, moment: str
+) -> None:
+    owner, *others = run.start(8, OWNER_DECIDES, training_s=PRESET_TRAINING_S)
+    world = run.world
+    usual_s = run.time_round()
+    assert world.rounds[0].shards == 2
+    # The worst case: a whole group falls asleep.
+    (seats,) = (g.seats for g in run.states[-1].open_rounds[0].groups if owner.id in g.seats)
+    friend = next(machine for machine in others if machine.id in seats)
+    others.remove(friend)
+
+    def close_lids() -> None:
+        if moment == "training":
+            world.wait(PRESET_TRAINING_S - 1)
+        elif moment == "uploading":
+            run.until_trained(owner)
+            world.wait(20)
+        elif moment == "uploaded":
+            world.until(lambda: owner.seen(events.Attested, round=1, held=8))
+            assert run.states[-1].sealed is None
+        else:
+            run.until_state(lambda state: state.sealed)
+        for sleeper in others:
+            sleeper.close_lid()
+
+    assert run.time_round(close_lids) <= 1.2 * usual_s
+    assert {owner.id, friend.id} <= set(world.rounds[1].trainers)
+    assert run.time_round() <= usual_s
+    assert set(world.rounds[2].trainers) == {owner.id, friend.id}
+    assert not world.rounds[2].void_shards
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("moment", ["training", "uploading", "reducing"])
+def test_reboot_of_a_deciding_owner_loses_two_rounds_at_most(run: LongRun, moment: str) -> None:
+    owner, *_ = run.start(8, OWNER_DECIDES, training_s=PRESET_TRAINING_S)
+    world = run.world
+    usual_s = run.time_round()
+    began_s = world.now_s
+    if moment == "training":
+        world.wait(PRESET_TRAINING_S - 1)
+        owner.kill()
+    else:
+        run.crash(owner, moment)
+        owner.link.tamper = None
+    world.wait(70)
+    owner.start()
+    world.until_round(3)
+    whole = [closed for closed in world.rounds.values() if not closed.void_shards]
+    trained_rounds = sum(closed.accepted for closed in whole) / 8 - 1
+    assert (world.now_s - began_s) / usual_s - trained_rounds <= 2
+    assert world.rounds[3].accepted == 8
+    assert not list_dropped(world)
 
 
 def test_download_of_minutes_is_neither_aborted_nor_taken_for_silence(run: LongRun) -> None:

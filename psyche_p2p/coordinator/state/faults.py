@@ -52,6 +52,15 @@ def can_vouch(state: State, signers: Container[PeerId]) -> bool:
     return count_votes(state, signers) > max(1, attackers)
 
 
+def lacks_decider(state: State, signers: Container[PeerId], able: Container[PeerId]) -> bool:
+    """Return True if the run's fixed decider is among those able to sign, and has not signed.
+
+    Its run goes on however few honest voters are awake, so no number of others can replace it.
+    """
+    decider = state.rules.fixed_decider
+    return decider is not None and decider in able and decider not in signers
+
+
 def count_attackers(state: State) -> int:
     """Return F. A successor starts with the bound of the run that it continues."""
     return max_faulty(max(len(state.voters), len(state.invitees), state.rules.earlier_invitees))

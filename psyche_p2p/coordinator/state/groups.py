@@ -34,8 +34,6 @@ def choose_group_size(rules: Rules, reducers: int, attackers: int) -> int | None
     Args:
         attackers: The fault bound F.
     """
-    if rules.fixed_decider is not None:  # it must not wait for the sums of the gone
-        return None
     sizes = (rules.group_size, _find_smallest_size(rules, attackers))
     return next((size for size in sizes if reducers >= _MIN_GROUPS * size), None)
 

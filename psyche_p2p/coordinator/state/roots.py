@@ -13,7 +13,12 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from psyche_p2p.common.ids import ParamRoot, PeerId, RoundIndex
 from psyche_p2p.coordinator.state.committee import select_deciding
-from psyche_p2p.coordinator.state.faults import can_vouch, count_faulty_seats, count_votes
+from psyche_p2p.coordinator.state.faults import (
+    can_vouch,
+    count_faulty_seats,
+    count_votes,
+    lacks_decider,
+)
 from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import UNHELD, State, count_known
 from psyche_p2p.wire.records import UnconfirmedRoot
@@ -55,7 +60,7 @@ def is_settling(state: State, signers: frozenset[PeerId], holders: frozenset[Pee
     A proposer can leave out a holder that disagrees, so silence must count as disagreement.
     """
     signers &= holders
-    if len(signers) < compute_quorum(len(holders)):
+    if len(signers) < compute_quorum(len(holders)) or lacks_decider(state, signers, holders):
         return False
     invited = {peer for peer in holders if state.is_invited(peer)}
     return _outnumber_faulty(state, signers) or signers >= (invited or holders)

@@ -85,13 +85,11 @@ def choose_store_bytes(config: RunConfig) -> int:
     With groups of r reducers, a round takes at most the size of max(2r - 1, 1.5r + 1) updates. A
     run with too few peers for two groups stores all updates. In a larger run a peer stores its own
     update, the sums, and its shard of the others' updates, which is worth at most 1.5r - 1. With
-    very large groups, many excused reducers, or many peers and a fixed decider, the store evicts
-    the earliest rounds.
+    very large groups or many excused reducers, the store evicts the earliest rounds.
     """
     rules = rules_of(config)
-    updates: float = min(_PEERS, config.members.max_members)
-    if rules.fixed_decider is None:  # else the run has no groups
-        updates = min(updates, max(2 * rules.group_size - 1, 1.5 * rules.group_size + 1))
+    most_updates = max(2 * rules.group_size - 1, 1.5 * rules.group_size + 1)
+    updates = min(_PEERS, config.members.max_members, most_updates)
     round_bytes = round((updates + _AUDITED_UPDATES) * estimate_update_bytes(config))
     snapshots_bytes = (KEPT_SNAPSHOTS + MAX_POINTS) * count_state_bytes(config)
     needed_bytes = snapshots_bytes + rules.intervals.kept_rounds * round_bytes

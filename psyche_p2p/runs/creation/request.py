@@ -25,8 +25,7 @@ RANK_KEY = "model.lora.rank"
 RATE_KEY = "schedule.learning_rate"
 OWNER_DECIDES_PRICE = (
     "the owner decides: the founding machine never waits for the votes of other peers. In return, "
-    "they wait while that machine is offline, that machine cannot be ejected, and runs of 8 or "
-    "more machines do not use sharded aggregation"
+    "they wait while that machine is offline, and cannot eject it"
 )
 
 

@@ -16,7 +16,7 @@ from psyche_p2p.coordinator.audits import is_convicting
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.shards.settlement import make_settle_round
 from psyche_p2p.coordinator.state.roots import find_unconfirmed
-from psyche_p2p.wire import Phase, Role
+from psyche_p2p.wire import Phase, Role, Withdraw
 from psyche_p2p.wire.commands import DatedSignature, RecordAbsence
 from psyche_p2p.wire.messages import Absence
 from tests.support.coordinator.audits import make_verdict
@@ -218,3 +218,23 @@ def test_colluders_that_have_silenced_the_others_settle_no_false_sum() -> None:
         world.decide(settlement)
     world.wait(2 * 3600)
     assert world.decide(settlement).closed_rounds[0].void_shards == (0, 1)
+
+
+def test_former_voter_that_keeps_leaving_and_joining_gets_two_blocks_in_a_round() -> None:
+    world = start()
+    pool = Mempool(world.state)
+    for _ in range(3):
+        first_height = world.state.height
+        for _ in range(5):
+            world.wait(1)
+            pool.forget_before(world.state)
+            pool.time_ms = world.clock_ms
+            pool.take(world.envelope(SLEEPER, Withdraw(world.state.epoch, "", world.clock_ms)))
+            pool.take(world.envelope(SLEEPER, make_join(nonce=world.clock_ms + 1)))
+            pool.take(world.envelope(SLEEPER, Withdraw(world.state.epoch, "", world.clock_ms + 2)))
+            if commands := due_commands(world.state, pool.statements(), world.clock_ms):
+                world.decide(*commands)
+        assert world.state.height - first_height == 2
+        close_rounds(world, 1)
+        assert world.state.is_voter(SLEEPER)
+    assert world.state.epoch == 0

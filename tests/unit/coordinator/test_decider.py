@@ -9,14 +9,19 @@ import pytest
 
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import ParamRoot, PeerId, Tier
-from psyche_p2p.coordinator import State, committee_at
+from psyche_p2p.coordinator import State, Statements, committee_at, due_commands, due_times_ms
+from psyche_p2p.coordinator.audits import is_convicting
 from psyche_p2p.coordinator.final_roots import final_attestation, make_close_epoch
 from psyche_p2p.coordinator.membership import ban, eject, with_members
 from psyche_p2p.coordinator.proposal import make_close_round
+from psyche_p2p.coordinator.shards.settlement import make_settle_round
 from psyche_p2p.coordinator.state.committee import find_decider, select_committee
+from psyche_p2p.coordinator.state.roots import is_settling
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import MemberStatus
+from tests.support.coordinator.audits import make_verdict
 from tests.support.coordinator.closing import commitments_of, head, holding, in_training
+from tests.support.coordinator.shards import SUMS, attest_sums, make_sum
 from tests.support.coordinator.world import World, identity, make_config
 
 FOUNDER = identity(1).peer_id
@@ -117,13 +122,46 @@ def start_deciding(voters: int, **committee: int) -> World:
 
 
 @pytest.mark.parametrize("voters", [2, 3, 8])
-def test_deciding_owner_signs_alone_witnesses_every_round_and_needs_no_reducer(voters: int) -> None:
+def test_deciding_owner_signs_alone_and_witnesses_every_round(voters: int) -> None:
     world = start_deciding(voters, group_size=4)
     assert committee_at(world.state) == (FOUNDER,)
-    assert not head(world).groups
+    assert bool(head(world).groups) == (voters == 8)
     sampling = replace(world.state.rules, witness_nodes=2)
     for seed in range(8):
         assert FOUNDER in select_committee(sampling, world.state.voters, bytes([seed]))
+
+
+def test_no_number_of_voters_replaces_the_deciding_owner_for_a_root_or_a_conviction() -> None:
+    world = start_deciding(8)
+    everyone = frozenset(voter.peer for voter in world.state.voters)
+    others = everyone - {FOUNDER}
+    assert is_settling(world.state, everyone, everyone)
+    assert not is_settling(world.state, others, everyone)
+    verdict = make_verdict(identity(8).peer_id, 0, 0, is_failed=True)
+    assert is_convicting(world.state, verdict, everyone)
+    assert not is_convicting(world.state, verdict, others)
+
+    world.wait(world.state.rules.epoch_ms / 1000)
+    world.run_until(Phase.COOLDOWN)
+    world.is_recounting = True
+    assert make_close_epoch(world.state, (), world.statements().recounts) is not None
+    world.dead = {FOUNDER}
+    assert make_close_epoch(world.state, (), world.statements().recounts) is None
+
+
+def test_deciding_owner_settles_its_own_sums_and_waits_only_for_witnesses_that_answer() -> None:
+    world = start_deciding(8, group_size=4)
+    assert world.step()
+    others = frozenset(head(world).committee) - {FOUNDER}
+    false_sums = attest_sums(world, others, (make_sum(0, b"false"), make_sum(1, b"false")))
+    with pytest.raises(Rejected, match="undecided"):
+        world.decide(make_settle_round(world.state, false_sums))
+
+    own = Statements(sum_attestations=tuple(attest_sums(world, [FOUNDER])))
+    assert not due_commands(world.state, own, world.clock_ms)
+    assert due_commands(world.state, own, due_times_ms(world.state)[0])
+    world.decide(*due_commands(world.state, replace(own, gone=others), world.clock_ms))
+    assert world.state.closed_rounds[0].sums == SUMS
 
 
 def test_deciding_owner_is_never_removed() -> None:

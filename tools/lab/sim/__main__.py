@@ -276,6 +276,9 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         "with an owner that decides": world.schedule.owner_decides,
         "with a peer that joined and got a vote": voters - first_voters,
         "with 16 or more peers": world.peer_count >= 16,
+        "with an absent voter": any(
+            state.is_absent(member.peer) for state in states for member in state.members
+        ),
         "with long rounds": world.schedule.has_long_rounds,
         "with a dispute of 64 rounds": unsettled_rounds >= 64,
         "with an attacker that left and returned": (entering & first_voters) - monitor.honest,

@@ -436,7 +436,6 @@ def sharded_schedule(seed: int, rounds: int = 4, peers: int | None = None) -> Sc
     return replace(
         drawn,
         newcomers=0,
-        owner_decides=False,  # the centralized mode has no shards
         group_size=4,
         links=replace(drawn.links, loss=min(drawn.links.loss, 0.1 if has_outages else 0.02)),
         byzantine=tuple(byzantine),
