@@ -126,10 +126,12 @@ def test_strangers_run_gets_no_weights_by_naming_a_members_run(world: World) -> 
     world.until_round(2)
     for machine in machines:
         machine.kill()
-    continue_on(world, maker)  # without the owner's key, so any stranger could have signed it
+    # Of a round that the member has too, and without the owner's key, as any stranger could.
+    continue_on(world, maker, at_most=1)
     world.owner = maker.open_home().owner_key(maker.entropy)
     world.until_training(world.join(member))
     assert not member.has_logged("reusing the weights")
+    assert member.seen(events.Resynced)
 
 
 def test_successor_without_the_owners_key_is_its_makers_and_no_member_joins_it(
