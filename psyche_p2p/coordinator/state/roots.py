@@ -41,12 +41,15 @@ def find_agreed(
         for peer, vector in reported.items():
             if peer in peers and vector[:place] == agreed:
                 signers[vector[place]] |= {peer}
-        # A quorum is a majority, so at most one root is settled.
+        # A quorum is a majority and honest holders agree, so at most one root is settled.
         settled = [
             root
-            for root in signers
-            if is_settling(state, signers[root], peers)
-            and not needs_recount(state, signers[root], place, recounters)
+            for root, theirs in signers.items()
+            if is_restoring(state, theirs, peers, place)
+            or (
+                is_settling(state, theirs, peers)
+                and not needs_recount(state, theirs, place, recounters)
+            )
         ]
         if peers and not settled:
             return None
@@ -64,6 +67,21 @@ def is_settling(state: State, signers: frozenset[PeerId], holders: frozenset[Pee
         return False
     invited = {peer for peer in holders if state.is_invited(peer)}
     return _outnumber_faulty(state, signers) or signers >= (invited or holders)
+
+
+def is_restoring(
+    state: State, signers: frozenset[PeerId], holders: frozenset[PeerId], place: int
+) -> bool:
+    """Return True if the log has lost a tier's root, and these holders vouch for a new one.
+
+    No recount covers a lost tier. If this took a quorum, one lying holder could keep it lost.
+    """
+    is_lost = place >= count_known(state.param_roots)
+    return (
+        is_lost
+        and can_vouch(state, signers & holders)
+        and not lacks_decider(state, signers, holders)
+    )
 
 
 def needs_recount(

@@ -335,6 +335,21 @@ def test_holders_outside_the_closing_committee_attest_tiers_that_it_lacks() -> N
     assert world.state.param_roots == param_roots(2)
 
 
+@pytest.mark.parametrize("liars", [(3,), (2, 3)])
+def test_holders_that_vouch_restore_a_lost_tier_in_spite_of_liars(liars: tuple[int, ...]) -> None:
+    world = cooling(0, 0, 0, 1, 1, 1, 1)
+    lost = (*world.state.param_roots[:2], UNHELD)
+    world.state = replace(world.state, param_roots=lost)
+    false_roots = (*param_roots(2)[:2], FALSE_ROOT)
+    statements = with_roots(world, {peer(liar): false_roots for liar in liars})
+    without_owner = [signed for signed in statements.attestations if signed.sender != peer(1)]
+    assert make_close_epoch(world.state, without_owner, ()) is None
+    command = make_close_epoch(world.state, statements.attestations, ())
+    assert command is not None
+    closed = apply_command(replace(world.state, time_ms=world.clock_ms + 60_000), command, verify)
+    assert closed.param_roots == param_roots(2)
+
+
 def test_voters_recount_a_root_that_two_holders_dispute() -> None:
     """Of f + 1 matching recounts one is honest, and the result is deterministic."""
     world = cooling(0, 0, 1, None)
