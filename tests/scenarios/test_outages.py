@@ -94,6 +94,9 @@ class LongRun:
             self.world.timeline.step()  # a seal has no event, and the world checks them all later
         return self.states[-1]
 
+    def until_voters(self, count: int, within_s: float | None = None) -> None:
+        self.world.until(lambda: len(self.states[-1].voters) == count, within_s)
+
     def time_round(self, fault: Callable[[], object] = lambda: None) -> float:
         """Return the duration of the round that has just opened."""
         began_s = self.world.now_s
@@ -310,7 +313,7 @@ def test_halt_ends_by_itself_when_a_quorum_of_its_last_voters_is_back(run: LongR
     founder, friend, second, third, first = run.start(5)
     world = run.world
     first.close_lid()
-    world.until(lambda: len(run.states[-1].voters) == 4)
+    run.until_voters(4)
     second.close_lid()
     third.close_lid()
     world.wait(TRAINING_S + 2 * MOST_LOST_S)
@@ -335,7 +338,7 @@ def test_partition_of_a_whole_round_leaves_one_log(run: LongRun, peers: int, apa
     assert bool(world.rounds) == (2 * apart < peers)
     world.partition()
     world.until(lambda: machines[0].seen(events.RoundClosed), 2 * MOST_LOST_S)
-    world.until(lambda: len(run.states[-1].voters) == peers, 2 * MOST_LOST_S)
+    run.until_voters(peers, 2 * MOST_LOST_S)
 
 
 @pytest.mark.nightly
@@ -348,7 +351,7 @@ def test_colluders_that_silence_the_others_get_no_forgery_confirmed(run: LongRun
     forge_weights(world, first, second)  # their root of round 2 is the first false one
     for silenced in range(1, len(honest) + 1):
         world.partition(*honest[:silenced])
-        world.until(lambda left=7 - silenced: len(run.states[-1].voters) == left)
+        run.until_voters(7 - silenced)
     world.until(lambda: run.states[-1].param_round >= 2)
     assert run.states[-1].unconfirmed
 
