@@ -19,7 +19,7 @@ from psyche_p2p.coordinator.shards.statements import is_well_formed, tally_sums
 from psyche_p2p.coordinator.state.committee import get_present, select_deciding
 from psyche_p2p.coordinator.state.faults import can_vouch, count_faulty_seats
 from psyche_p2p.coordinator.state.groups import list_seats
-from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
+from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_epoch, require_rising
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
@@ -76,16 +76,18 @@ def _tally(
     """Return the sums that a quorum holds and an honest witness attests, and the undecided shards.
 
     Voters that leave or are silenced during the round shrink the quorum, perhaps to the attackers.
-    No audit would find their false sum, so the round's whole committee sets the fault bound.
+    No audit would find their false sum, so holders that cannot vouch must be at least half of the
+    round's whole committee.
     """
     opened = state.open_rounds[0]
     deciding = select_deciding(state, get_present(state, opened.committee))
     counted = [said for witness, said in attestations.items() if witness in deciding]
     sums, undecided = tally_sums(opened, counted, compute_quorum(len(deciding)))
+    minority = (len(opened.committee) - 1) // 2
     settled = []
     for shard_sum in sums:
         holders = [witness for witness, said in attestations.items() if shard_sum in said.sums]
-        if len(holders) > max_faulty(len(opened.committee)) or can_vouch(state, holders):
+        if len(holders) > minority or can_vouch(state, holders):
             settled.append(shard_sum)
         else:
             undecided.add(shard_sum.shard)

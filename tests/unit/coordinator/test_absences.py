@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -185,18 +185,18 @@ def test_mempool_keeps_only_the_statements_of_voters_about_voters() -> None:
     assert pool.has_urgent
 
 
-def silence_until_three_vote(world: World, colluders: Iterable[PeerId]) -> None:
+def silence_all_but_one(world: World, colluders: Sequence[PeerId]) -> None:
     """Cut off one honest voter after another, the founder first."""
     honest = [peer for peer in PEERS if world.state.is_voter(peer) and peer not in colluders]
     for peer in honest[:-1]:
         fall_asleep(world, peer)
-    assert len(world.state.voters) == 3
+    assert len(world.state.voters) == len(colluders) + 1
 
 
 def test_colluders_that_have_silenced_the_others_confirm_no_root_and_convict_nobody() -> None:
     colluders = (SECOND, THIRD)
     world = start(7)
-    silence_until_three_vote(world, colluders)
+    silence_all_but_one(world, colluders)
     world.dead.add(PEERS[6])
     world.wait(3600)
     world.run_until(Phase.TRAIN, rounds=1)
@@ -208,11 +208,17 @@ def test_colluders_that_have_silenced_the_others_confirm_no_root_and_convict_nob
     assert not is_convicting(world.state, verdict, frozenset(colluders))
 
 
-def test_colluders_that_have_silenced_the_others_settle_no_false_sum() -> None:
-    colluders = (SECOND, THIRD)
+@pytest.mark.parametrize(("invitees", "attackers"), [(8, 2), (10, 3)])
+def test_colluders_that_have_silenced_the_others_settle_no_false_sum(
+    invitees: int, attackers: int
+) -> None:
+    colluders = PEERS[1 : 1 + attackers]
     world = start(8, committee={"group_size": 4})
+    world.state = replace(
+        world.state, invitees=tuple(sorted(identity(i + 1).peer_id for i in range(invitees)))
+    )
     assert world.step()
-    silence_until_three_vote(world, colluders)
+    silence_all_but_one(world, colluders)
     settlement = make_settle_round(world.state, attest_sums(world, colluders))
     with pytest.raises(Rejected, match="undecided"):
         world.decide(settlement)
