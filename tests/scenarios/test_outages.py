@@ -306,7 +306,7 @@ def test_cheater_that_leaves_is_convicted_although_replays_are_slow(run: LongRun
     run.world.until_round(2)
     cheater.interrupt()
     run.world.until_exit(cheater)
-    run.world.until(lambda: founder.seen(events.Rewound))
+    run.world.until(lambda: founder.seen(events.MemberChanged, what="ejected"), 20 * 2 * EXACT_S)
 
 
 def test_halt_ends_by_itself_when_a_quorum_of_its_last_voters_is_back(run: LongRun) -> None:
