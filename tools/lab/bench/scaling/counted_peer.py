@@ -36,7 +36,8 @@ class _Counters:
     def on_message(self, *_: object) -> None:
         self._counts["messages"] += 1
 
-    def on_call(self, _contact: object, _lane: object, _kind: str, method: str) -> None:
+    def on_call(self, *arguments: object) -> None:
+        *_, method = arguments
         self._counts["calls"] += 1
         self._counts[f"calls.{method}"] += 1
 
