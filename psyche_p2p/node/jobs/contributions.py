@@ -406,33 +406,8 @@ class Contributions:
             check_update(self.config, request.opened, view)
         except BlobError as error:
             return [Reason(Flaw.CONTENT, str(error))]
-        fault = self._find_targets_fault(header, request)
+        fault = find_targets_fault(self.config, self.genesis, header, request.opened, request.slot)
         return [] if fault is None else [Reason(Flaw.UNEXPECTED, f"targets: {fault}")]
-
-    def _find_targets_fault(
-        self, header: BlobHeader, request: FetchUpdate | FetchPiece
-    ) -> str | None:
-        """Check a student's reference to its teacher's signed targets; return the fault or None.
-
-        Without that reference a student's update could not be audited.
-        """
-        targets_commitment = header.targets_commitment
-        slot = request.slot
-        if not is_student(self.config.distillation, request.opened, slot):
-            return None if targets_commitment is None else "this trainer has no teacher"
-        if targets_commitment is None or slot.teacher is None:
-            return "a student's update names its teacher's targets"
-        targets = targets_commitment.commitment
-        is_same_round = targets.epoch == header.epoch and targets.round == header.round
-        if not is_same_round or targets.batch != header.batch:
-            return "these targets are for another batch"
-        try:
-            require_signed(
-                verify, self.genesis, slot.teacher, targets, targets_commitment.signature
-            )
-        except Rejected as rejected:
-            return rejected.cause
-        return None
 
     def _expect(self, request: FetchUpdate | FetchTargets) -> Expectation:
         commitment: Commitment = request.signed.message
@@ -479,6 +454,29 @@ class Contributions:
         batch = slot.batch
         tokens = batch.size * self.config.data.sequence_length
         return Received(header.round, slot.trainer, batch.start, batch.end, header.loss, tokens)
+
+
+def find_targets_fault(
+    config: RunConfig, genesis: BlockHash, header: BlobHeader, opened: OpenRound, slot: Slot
+) -> str | None:
+    """Check a student's reference to its teacher's signed targets; return the fault or None.
+
+    Without that reference a student's update could not be audited.
+    """
+    targets_commitment = header.targets_commitment
+    if not is_student(config.distillation, opened, slot):
+        return None if targets_commitment is None else "this trainer has no teacher"
+    if targets_commitment is None or slot.teacher is None:
+        return "a student's update names its teacher's targets"
+    targets = targets_commitment.commitment
+    is_same_round = targets.epoch == header.epoch and targets.round == header.round
+    if not is_same_round or targets.batch != header.batch:
+        return "these targets are for another batch"
+    try:
+        require_signed(verify, genesis, slot.teacher, targets, targets_commitment.signature)
+    except Rejected as rejected:
+        return rejected.cause
+    return None
 
 
 def _list_pieces(data: memoryview) -> list[PieceEntry]:

@@ -30,7 +30,13 @@ from typing import NamedTuple
 from typing_extensions import Self
 
 from psyche_p2p.common.errors import DiskFull, StorageError, WireError
-from psyche_p2p.common.files import storage_error, sync_data, translate_os_errors, write_atomically
+from psyche_p2p.common.files import (
+    open_regular_file,
+    storage_error,
+    sync_data,
+    translate_os_errors,
+    write_atomically,
+)
 from psyche_p2p.common.ids import BlockHash, Height
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus.anchors import AnchorBuilder, find_first_needed_round
@@ -307,20 +313,23 @@ def read_log_head(path: Path) -> LogHead:
     """Read the head of a log that a running peer may be writing."""
     if (backup := read_backup(path)) is not None:
         return backup.head
-    with translate_os_errors("cannot read", path), path.open("rb") as file:
-        frames = _list_frames(file.fileno(), 0, os.fstat(file.fileno()).st_size)
-        return decode_log_head(frame for _, frame in frames)
+    return decode_log_head(read_frames(path))
+
+
+def read_frames(path: Path) -> Iterator[bytes]:
+    """Yield the whole frames of a log, which may be untrusted or still growing."""
+    with translate_os_errors("cannot read", path), open_regular_file(path) as file:
+        for _, frame in _list_frames(file.fileno(), 0, os.fstat(file.fileno()).st_size):
+            yield frame
 
 
 def read_config_frame(path: Path) -> bytes:
     """Read a log's configuration without decoding it. It is empty if it cannot be read."""
     try:
-        with path.open("rb") as file:
-            frames = _list_frames(file.fileno(), 0, os.fstat(file.fileno()).st_size)
-            next(frames, None)  # the magic
-            _, config = next(frames, (0, b""))
-            return config
-    except OSError:
+        frames = read_frames(path)
+        next(frames, None)  # the magic
+        return next(frames, b"")
+    except StorageError:
         return b""  # a command that needs this log reports the error
 
 

@@ -51,8 +51,33 @@ class PastWeights:
         return weights
 
 
+class HeldWeights:
+    """Like `PastWeights`, for an auditor that holds the full state from which the work began.
+
+    `own` is a state like the producer's, whose replica is overwritten.
+    """
+
+    def __init__(self, own: ReplicaState, held: Replica, work: Work) -> None:
+        self.work = work
+        self.header = read_header(own, work)
+        self._own = own
+        self._held = held
+
+    def read(self, _pause: Callable[[], None]) -> Tensors:
+        """Return the weights. Raises StorageError if the work began from another state."""
+        own = self._own
+        rounds = self.header.param_round
+        if rounds != self._held.rounds:
+            raise StorageError(f"the state after {rounds} rounds cannot be rebuilt here")
+        own.replica.load(self._held.to_arrays(own.tier), own.tier, rounds)
+        if self.work.is_targets:  # a teacher does not look ahead
+            return own.masters
+        return find_start(own, recall_command(own, self.work, self.header))
+
+
 def _rebuild(own: ReplicaState, work: Work, header: BlobHeader) -> Iterator[Tensors | None]:
     """Yield None before each step, and at last the weights."""
+    assert work.snapshot is not None, "the auditor has chosen one"
     snapshot = read_layout(own.store.read(work.snapshot))
     shapes = parameter_shapes(own.config.model, header.tier).items()
     weights = allocate_like(own.store, {name: torch.empty(s, device="meta") for name, s in shapes})

@@ -37,7 +37,7 @@ from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.training.audits.coroutine import Coroutine
 from psyche_p2p.training.audits.distance import FAR, measure_distance
-from psyche_p2p.training.audits.past import PastWeights, read_header, recall_command
+from psyche_p2p.training.audits.past import HeldWeights, PastWeights, read_header, recall_command
 from psyche_p2p.training.audits.spill import copy_to_host
 from psyche_p2p.training.batches import RoundBatch, read_batch
 from psyche_p2p.training.devices.memory import (
@@ -219,7 +219,10 @@ class Replay:
     """
 
     def __init__(
-        self, state: TrainingState, past: PastWeights, pause: Callable[[], None] = lambda: None
+        self,
+        state: TrainingState,
+        past: PastWeights | HeldWeights,
+        pause: Callable[[], None] = lambda: None,
     ) -> None:
         self._state = state
         self._past = past
