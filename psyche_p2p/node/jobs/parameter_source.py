@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -62,7 +63,7 @@ class ParameterSource:
             endpoint.swarm, self.find_fault, list_members=self._shuffle_members
         )
 
-    async def fetch(self, min_round: int = 0) -> ParameterOffer:
+    async def fetch(self, min_round: int = 0, max_round: float = math.inf) -> ParameterOffer:
         """Fetch the newest snapshot that has an agreed root and whose later rounds are known."""
         if not self._directory.members():
             raise Unavailable("no member of the run has been found yet", "wait a moment")
@@ -77,7 +78,7 @@ class ParameterSource:
             rounds.update(rounds_offered(descriptions))
             return descriptions
 
-        find_wanted = partial(self._find_wanted, min_round)
+        find_wanted = partial(self._find_wanted, min_round, max_round)
         reporter = ProgressReporter(rounds, self._emit)
 
         def on_progress(progress: FetchProgress) -> None:
@@ -111,12 +112,12 @@ class ParameterSource:
         self._client.entropy.shuffle(contacts)
         return contacts
 
-    def _find_wanted(self, min_round: int) -> Wanted:
+    def _find_wanted(self, min_round: int, max_round: float) -> Wanted:
         """Describe the snapshots that are of use now: their tier, rounds and largest size."""
         history = self._history
         # Older weights cannot be brought up to date: their next rounds are pruned or rewound.
         first = max(min_round, history.first_round, history.find_branch_start(history.closed_count))
-        agreed = frozenset(index for index in history.agreed_roots if index >= first)
+        agreed = frozenset(index for index in history.agreed_roots if first <= index <= max_round)
         # Only `most_bytes` is read. It follows from the tier's tensors, whatever `size_bytes` is.
         expected = expect_parameters(self._config, self._tier, param_round=None, size_bytes=0)
         return Wanted(self._tier, agreed, expected.most_bytes)
