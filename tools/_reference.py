@@ -38,7 +38,17 @@ _RECORDS = (
     *("objective.reward_hash", "objective.stop_tokens"),
 )
 """The keys and sections that commands write into a run file, and that users need not set."""
-_API_ORDER = ("create_run", "train", "join", "Result", "PeerOptions", "load_model", "Run")
+_API_ORDER = (
+    "create_run",
+    "train",
+    "join",
+    "Result",
+    "PeerOptions",
+    "load_model",
+    "verify",
+    "Verification",
+    "Run",
+)
 """The exported names in the order in which a user meets them. Any other comes last."""
 _BUILDING_BLOCKS = {*("order", "submit", "ask", "load_key", "find_folder", "find_finished")}
 """The methods of `Run` that are public only for the command line."""

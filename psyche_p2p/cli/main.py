@@ -32,6 +32,11 @@ _COMMANDS = {
         "Evaluate a model, and compare it with its base model.",
         is_slow=True,
     ),
+    "verify": LazyCommand(
+        "psyche_p2p.cli.verify:verify",
+        "Verify how a model was trained, from its run's archive.",
+        is_slow=True,
+    ),
     "dashboard": LazyCommand(
         "psyche_p2p.cli.inspection.dashboard:dashboard",
         "Show a run in the browser, or write an HTML report.",

@@ -48,6 +48,7 @@ class ExitCode(IntEnum):
     RESOURCES = 10
     INVALID = 11
     DIVERGED = 12
+    INCOMPLETE = 13
     INTERRUPTED = 130
 
 

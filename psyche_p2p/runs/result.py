@@ -30,7 +30,8 @@ from psyche_p2p.common.log import get_logger
 from psyche_p2p.common.text import is_printable
 from psyche_p2p.config import run_id
 from psyche_p2p.data.prepare.encoders import ChatTemplate
-from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
+from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, read_manifest
+from psyche_p2p.model.spec.json_file import read_json_object
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
@@ -46,13 +47,14 @@ _MARK = "\N{OBJECT REPLACEMENT CHARACTER}"
 system message.
 """
 _STAMP_FILE = "result.json"
+_MAX_STAMP_BYTES = 4096
 _LARGE_PARAMETERS = 1_000_000_000
 """From this size on, a merge takes more than a few seconds, and gigabytes of disk."""
 _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class _Stamp:
+class Stamp:
     """The run and the number of rounds that an exported model was trained for.
 
     It is stored beside the weights, because weights saved at Ctrl-C do not record their origin.
@@ -90,7 +92,7 @@ def export_result(
         parts = (out / name for name in (ADAPTER_FOLDER, MODELFILE, MODEL_FOLDER, BEST_FOLDER))
         yield from filter(Path.exists, parts)
         return
-    stamp = _Stamp(run_id(trained.config).hex(), trained.rounds)
+    stamp = Stamp(run_id(trained.config).hex(), trained.rounds)
     _set_longer_aside(_locate_weights(trained, out), stamp)
     remove_folder(out / BEST_FOLDER)
     if trained.base is not None:
@@ -108,6 +110,7 @@ def export_result(
             _link(trained.newest, out / MODEL_FOLDER, stamp)
         else:
             _merge(trained.newest, trained.base, out / MODEL_FOLDER, on_progress)
+            _write_stamp(out / MODEL_FOLDER, stamp)
         if trained.config.model.pretrained.config:
             write_atomically(out / MODELFILE, make_modelfile(out / MODEL_FOLDER).encode())
             yield out / MODELFILE
@@ -115,6 +118,7 @@ def export_result(
     if trained.best is not None:
         if trained.base is not None and merges and not is_large:
             _merge(trained.best, trained.base, out / BEST_FOLDER, on_progress)
+            _write_stamp(out / BEST_FOLDER, find_stamp(trained.best))
         else:
             _link(trained.best, out / BEST_FOLDER, None)
         yield out / BEST_FOLDER
@@ -136,7 +140,7 @@ def find_newer_result(trained: TrainedModel, out: Path) -> int | None:
     return stored.rounds if stored.rounds > trained.rounds else None
 
 
-def _set_longer_aside(weights: Path, new: _Stamp) -> None:
+def _set_longer_aside(weights: Path, new: Stamp) -> None:
     """Keep the result of another run, such as a predecessor, that was trained for more rounds."""
     stored = _read_stamp(weights)
     if stored is None or stored.run == new.run or stored.rounds <= new.rounds:
@@ -150,9 +154,26 @@ def _locate_weights(trained: TrainedModel, out: Path) -> Path:
     return out / (MODEL_FOLDER if trained.base is None else ADAPTER_FOLDER)
 
 
-def _read_stamp(weights: Path) -> _Stamp | None:
+def find_stamp(folder: Path) -> Stamp | None:
+    """Return the run and the rounds that an untrusted model claims to be the result of, if any."""
+    manifest = read_manifest(folder)
+    if manifest is not None and manifest.origin is not None:
+        return Stamp(manifest.origin.run_id.hex(), manifest.origin.param_round)
+    if (folder / _STAMP_FILE).exists():
+        match read_json_object(folder / _STAMP_FILE, _MAX_STAMP_BYTES):
+            case {"run": str(run), "rounds": int(rounds)} if run.isalnum():
+                return Stamp(run, rounds)
+    return None
+
+
+def _write_stamp(folder: Path, stamp: Stamp | None) -> None:
+    if stamp is not None:
+        write_atomically(folder / _STAMP_FILE, json.dumps(asdict(stamp)).encode())
+
+
+def _read_stamp(weights: Path) -> Stamp | None:
     restore_folder(weights)
-    return read_record(_Stamp, weights / _STAMP_FILE)
+    return read_record(Stamp, weights / _STAMP_FILE)
 
 
 def make_modelfile(model: Path) -> str:
@@ -181,7 +202,7 @@ def _find_system_message(model: Path) -> str:
     return plain[len(before) : len(plain) - len(after)] if is_default else ""
 
 
-def _link(checkpoint: Path, target: Path, stamp: _Stamp | None) -> None:
+def _link(checkpoint: Path, target: Path, stamp: Stamp | None) -> None:
     """Copy a checkpoint; the weights are hard-linked where the file system allows it."""
     with new_folder(target, replace=True) as partial:
         for path in checkpoint.iterdir():
@@ -189,8 +210,7 @@ def _link(checkpoint: Path, target: Path, stamp: _Stamp | None) -> None:
                 link_or_copy(path, partial / path.name)
             else:
                 shutil.copyfile(path, partial / path.name)
-        if stamp is not None:
-            (partial / _STAMP_FILE).write_text(json.dumps(asdict(stamp)))
+        _write_stamp(partial, stamp)
 
 
 def _merge(

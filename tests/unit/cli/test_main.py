@@ -248,6 +248,7 @@ def test_only_commands_that_need_a_model_import_torch_for_their_help() -> None:
         "inspect audit",
         "inspect model",
         "run continue",
+        "verify",
     )
     paths = [path for path in list_paths(cli) if not path.startswith(need_a_model)]
     code = (
@@ -272,5 +273,5 @@ def test_there_are_at_most_31_commands_and_help_leads_with_the_common_ones() -> 
     assert len(list_commands(cli)) <= 31
     common = peer("--help").stdout.split("Commands:\n")[1].split("More commands:")[0]
     names = re.findall(r"^  (\w+)", common, re.MULTILINE)
-    assert names == ["run", "start", "join", "generate", "eval", "dashboard", "doctor"]
+    assert names == ["run", "start", "join", "generate", "eval", "verify", "dashboard", "doctor"]
     assert peer("start", "--help").stdout.split("Options:\n")[1].startswith("  --device")

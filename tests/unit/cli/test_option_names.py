@@ -16,8 +16,10 @@ pytestmark = pytest.mark.slow  # some commands import transformers
 
 _MEANINGS = {
     "--against": "this checkpoint",
+    "--allow-host": "Allow downloads",
     "--announce": "public (address|multiaddr)",
     "--api": "server's API",
+    "--archive": "archive of|run's log",
     "--base": "base model",
     "--canary": "Out-of-domain text",
     "--dashboard-port": "http://127.0.0.1:PORT",

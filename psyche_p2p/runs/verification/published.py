@@ -1,0 +1,143 @@
+"""Comparing a published model with recomputed weights.
+
+The model is written again, by the code that peers use, and the files are compared byte for byte.
+Comparing parsed values would miss whatever another library parses differently.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import torch
+
+from psyche_p2p.common.errors import ModelError, StorageError
+from psyche_p2p.common.files import translate_os_errors
+from psyche_p2p.config import ModelConfig
+from psyche_p2p.model.checkpoint.base_model import merge_adapter, open_base, write_merged
+from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
+from psyche_p2p.model.checkpoint.peft import is_adapter, read_base_name, write_adapter
+from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
+from psyche_p2p.model.checkpoint.writer import WriteOptions, stream_checkpoint, write_checkpoint
+from psyche_p2p.model.nn.feed_forward import compute_gate
+from psyche_p2p.model.nn.hf_config import read_values, without_own_keys
+from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.model.spec.tokenizer_files import (
+    TOKENIZER_FILE_NAMES,
+    TokenizerFiles,
+    describe_tokenizer_files,
+    read_tokenizer_files,
+)
+from psyche_p2p.training.state import ReplicaState
+
+_INERT = (
+    *(MANIFEST_FILE, "result.json", "eval_results.json", "archive"),
+    *("*.md", "LICENSE", "LICENSE.txt", ".git", ".gitattributes", ".cache", ".DS_Store"),
+)
+"""The entries that say nothing about a model's outputs. A loader may prefer any other file."""
+_MAX_TOKENIZER_BYTES = 256 << 20
+_MERGE_ERROR = 2**-20
+"""The error of a merge in float32, relative to the matrix's largest value: 8 units of rounding."""
+
+
+def require_small_tokenizer(folder: Path) -> None:
+    """Raise ModelError if the tokenizer's files, which are read whole, could exhaust memory."""
+    paths = [folder / name for name in TOKENIZER_FILE_NAMES]
+    if sum(path.stat().st_size for path in paths if path.exists()) > _MAX_TOKENIZER_BYTES:
+        raise ModelError(f"the tokenizer's files in {folder} are larger than any run's")
+
+
+def compare_model(folder: Path, state: ReplicaState, base: Path | None, scratch: Path) -> str:
+    """Raise an error unless a directory holds this state's model; return what was compared."""
+    if state.config.model.lora.rank:
+        ours, form = _write_adapted(folder, state, base, scratch)
+    else:
+        ours, form = _write_full(folder, state, scratch)
+    expected = {path.name for path in ours.iterdir()} - {MANIFEST_FILE}
+    for name in sorted(expected):
+        path = folder / name
+        if not path.is_file():
+            raise ModelError(f"{path} is missing")
+        is_same_size = path.stat().st_size == (ours / name).stat().st_size
+        if not is_same_size or digest_file(path) != digest_file(ours / name):
+            raise ModelError(f"{path} is not the run's result after {state.replica.rounds} rounds")
+    with translate_os_errors("cannot list", folder):
+        for path in sorted(folder.iterdir()):
+            if path.name not in expected and not any(map(path.match, _INERT)):
+                raise StorageError(f"{path} is not from the run, and may be loaded", "remove it")
+    return form
+
+
+def _write_full(folder: Path, state: ReplicaState, scratch: Path) -> tuple[Path, str]:
+    """Write the weights at the tier and in the dtype of the published model."""
+    model = state.config.model
+    theirs = open_checkpoint(folder, base_width=model.intermediate_size, verify_hashes=False)
+    tier = theirs.held_tier
+    gate = compute_gate(state.config, state.replica.rounds)
+    files = _read_tokenizer(folder, model)
+    options = WriteOptions(tokenizer_files=files, suffix_gate=gate)
+    write_checkpoint(scratch / "full", model, state.masters, options=options)
+    values = read_values(folder)
+    is_export = values == without_own_keys(values)
+    if (tier, theirs.dtype, is_export) == (UNIVERSAL, "float32", False):
+        return scratch / "full", "the weights"
+    full = open_checkpoint(scratch / "full", verify_hashes=False)
+    full.require_tier(tier)
+    read = full.read_without_gates if is_export else full.read_tensor
+    if is_export:  # as in `checkpoint export`, which folds the gates into the weights
+        model = full.config.model_copy(update={"learned_gate_tier": 0})
+        gate = None
+    options = WriteOptions(theirs.dtype, tokenizer_files=files, plain=is_export, suffix_gate=gate)
+    stream_checkpoint(scratch / "model", model, lambda name: read(name, tier), tier, options)
+    return scratch / "model", f"the weights of tier {tier} in {theirs.dtype}"
+
+
+def _write_adapted(
+    folder: Path, state: ReplicaState, base_folder: Path | None, scratch: Path
+) -> tuple[Path, str]:
+    """Write the adapter, or its merge if that is what was published."""
+    model = state.config.model
+    if base_folder is None:
+        raise StorageError(
+            "a LoRA run's model is compared with its base model", "give it as --base"
+        )
+    try:
+        base = open_base(model, base_folder)
+        files = _read_tokenizer(base_folder, model)
+    except ModelError as error:  # the verifier's mistake, which refutes nothing
+        raise StorageError(error.cause, "give the run's base model as --base") from error
+    name = model.pretrained.name
+    if not name and is_adapter(folder):
+        # The peer wrote its own path. A name on the hub would make peft load a stranger's model.
+        name = str(Path("/", read_base_name(folder)))
+    adapter = scratch / "adapter"
+    write_adapter(adapter, model, state.masters, name, files)
+    if is_adapter(folder):
+        return adapter, "the adapter"
+    theirs = open_checkpoint(folder, verify_hashes=False)
+    config, merge = merge_adapter(adapter, base)
+
+    def read(name: str) -> torch.Tensor:
+        is_adapted = name.removesuffix("weight") + "lora_A.weight" in state.masters
+        return _take_if_close(theirs, name, merge(name)) if is_adapted else merge(name)
+
+    write_merged(scratch / "model", config, read, base, replace=False, adapter=adapter)
+    return scratch / "model", "the merged weights (within rounding)"
+
+
+def _take_if_close(theirs: Checkpoint, name: str, ours: torch.Tensor) -> torch.Tensor:
+    """Return the published matrix if another machine may have rounded ours to it; else ours."""
+    if name not in theirs.tensors or theirs.tensors[name].shape != ours.shape:
+        return ours
+    stated = theirs.read_tensor(name)
+    error = _MERGE_ERROR * ours.abs().max()
+    # The bounds are rounded, not widened: one unit of bf16 can exceed all that an adapter adds.
+    lowest = (ours - error).to(stated.dtype)
+    highest = (ours + error).to(stated.dtype)
+    return stated if ((lowest <= stated) & (stated <= highest)).all() else ours
+
+
+def _read_tokenizer(folder: Path, model: ModelConfig) -> TokenizerFiles:
+    files = read_tokenizer_files(folder)
+    if differing := set(describe_tokenizer_files(files)) ^ set(model.pretrained.files):
+        raise ModelError(f"{folder / min(differing).split()[0]} is not the file that the run pins")
+    return files
