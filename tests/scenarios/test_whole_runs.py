@@ -9,6 +9,7 @@ from unittest.mock import patch
 import pytest
 import torch
 from lab.virtual.machine import Machine
+from lab.virtual.promises import verify_result
 from lab.virtual.scenes import (
     ADAMW,
     lasting,
@@ -36,6 +37,11 @@ _SHAPES = {
 }
 
 
+@pytest.fixture(autouse=True)
+def _keep_archive(world: World) -> None:
+    world.archive = world.folder / "archive"
+
+
 def finish(world: World, trainers: list[Machine]) -> list[Any]:
     """Let the run end, with each trainer in every round and a lower loss; return their results."""
     results = [world.until_exit(machine) for machine in trainers]
@@ -46,6 +52,9 @@ def finish(world: World, trainers: list[Machine]) -> list[Any]:
     assert all(set(closed.trainers) == everyone for closed in world.rounds.values())
     first, *_, last = trainers[0].seen(events.Evaluated, tier=0)
     assert last.loss < first.loss
+    if world.archive is not None:
+        found = verify_result(world, results[0].newest, replay=4)
+        assert found.verdict == "verified", found
     return results
 
 

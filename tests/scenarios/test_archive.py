@@ -1,0 +1,312 @@
+"""Archives that peers keep through faults, and what `verify` finds in them."""
+
+from __future__ import annotations
+
+import shutil
+import tracemalloc
+from collections.abc import Iterable
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+import torch
+from lab.attacks.catalogue import Attack
+from lab.virtual.machine import Machine
+from lab.virtual.promises import verify_result
+from lab.virtual.scenes import (
+    ADAMW,
+    SHORT_EPOCHS,
+    continue_on,
+    lasting,
+    order,
+    start_run,
+    tiny_run,
+    until_rewound,
+)
+from lab.virtual.world import World
+from safetensors.torch import load_file
+from torch import Tensor
+
+from psyche_p2p import Verification
+from psyche_p2p.annotators.targets import make_targets
+from psyche_p2p.codec import Quantized, Stripe
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import Helper
+from psyche_p2p.config import RunConfig
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.model.nn.precision import Precision
+from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.optim.aggregation import WeightedMean
+from psyche_p2p.runs.progress import Progress, Tracker
+from psyche_p2p.runs.result import export_result
+from psyche_p2p.wire.messages import Amendment, OwnerAction
+from tests.support.model.chat_model import write_chat_model
+from tests.support.model.pretrained_models import make_pretrained_run
+from tests.support.training.grpo import create_grpo_run
+
+_SHARDED = "committee.group_size=2"
+_NO_AUDITS = "committee.audit_fraction=0.0"
+
+
+@pytest.fixture(autouse=True)
+def archive(world: World) -> Path:
+    world.archive = world.folder / "archive"
+    return world.archive
+
+
+def require_verified(world: World, model: Path, **options: Any) -> Verification:
+    found = verify_result(world, model, **{"replay": "all"} | options)
+    assert (found.verdict, found.faults, found.gaps) == ("verified", [], [])
+    return found
+
+
+def start_with_witness(world: World, tiers: Iterable[int], *changes: str) -> list[Machine]:
+    """Start a run whose last machine is a witness, and keeps the only archive."""
+    machines = [world.add(tier, archive=None) for tier in tiers]
+    machines.append(world.add(None, archive=world.archive))
+    world.start_run(tiny_run(*changes))
+    return machines
+
+
+def finish_all(world: World) -> Any:
+    """Let all running peers end, and return the first machine's result."""
+    running = [machine for machine in world.machines if machine.is_running]
+    return [world.until_exit(machine) for machine in running][0]  # noqa: RUF015
+
+
+def has_line(lines: list[str], *parts: str) -> bool:
+    return any(all(part in line for part in parts) for line in lines)
+
+
+@pytest.mark.ci_cases("adamw")
+def test_witness_archives_shards_and_fetches_what_it_missed(
+    world: World, optimizer: tuple[str, ...], archive: Path
+) -> None:
+    *_, witness = start_with_witness(world, (0, 0, 0, 1), _SHARDED, lasting(12), *optimizer)
+    world.until_round(2)
+    witness.kill()
+    world.pass_rounds(4)
+    witness.start()
+    model = finish_all(world).newest
+    assert witness.has_logged("its updates can reveal the training data")
+    require_verified(world, model)
+
+    (updates,) = archive.glob("*/updates")
+    shutil.rmtree(updates)
+    found = verify_result(world, model, replay=3)
+    assert found.verdict == "incomplete"
+    assert has_line(found.proved, "the weights", "are the run's result"), "the sums give them"
+
+
+@pytest.mark.nightly
+def test_others_stay_until_a_slow_archive_has_the_last_round(world: World) -> None:
+    *_, witness = start_with_witness(world, (0, 0, 0, 0), _SHARDED, _NO_AUDITS, lasting(4))
+    witness.link.down_mbit = 0.1
+    require_verified(world, finish_all(world).newest, replay=1)
+
+
+@pytest.mark.nightly
+def test_blocks_that_a_returning_peer_skips_are_fetched(world: World) -> None:
+    changes = (*SHORT_EPOCHS, _NO_AUDITS, lasting(30))
+    *_, witness = start_with_witness(world, (0, 0, 0), *changes)
+    world.until_round(1)
+    witness.kill()
+    world.until_round(26)
+    witness.start()
+    require_verified(world, finish_all(world).newest, replay=1)
+
+
+def test_gap_is_reported_while_the_run_goes_on(world: World) -> None:
+    founder = world.add(archive=None)
+    founder.device.tokens_per_s /= 4
+    world.start_run(tiny_run())
+    world.until_round(5)
+    (pin,) = founder.options.home.glob("runs/*/store/pins/*03/*")
+    (pin.parents[2] / "blobs" / pin.name[:2] / pin.name).unlink()
+    witness = world.join(world.add(None, archive=world.archive))
+    world.until(lambda: witness.has_logged("the archive has a gap round=3"), 60)
+    founder.interrupt()
+    found = verify_result(world, world.until_exit(founder).newest, replay=0)
+    assert found.verdict == "incomplete"
+    assert has_line(found.gaps, "round 3", pin.name)
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["unwritable", "shared and nearly full"])
+def test_archive_stops_and_its_peer_trains_on(world: World, archive: Path, is_shared: bool) -> None:
+    if is_shared:
+        founder = world.add(store_bytes=shutil.disk_usage(world.folder).total)
+    else:
+        founder = world.add()
+        archive.touch()
+    world.start_run(tiny_run(lasting(4)))
+    assert world.until_exit(founder).is_finished
+    assert founder.has_logged("the archive has stopped")
+
+
+def test_helper_rollback_amendment_and_successor(world: World, archive: Path) -> None:
+    founder, helper = world.add(), world.add(helper=Helper(50))
+    world.start_run(tiny_run(*ADAMW))
+    world.until_round(3)
+    order(world, OwnerAction.REWIND, round=0)
+    undone = until_rewound(world, founder)
+    world.until_training(founder, helper)
+    order(world, OwnerAction.AMEND, amendment=Amendment(learning_rate=0.001))
+    world.until(lambda: founder.seen(events.Amended))
+    world.pass_rounds(2)
+    founder.interrupt()
+    stopped = world.until_exit(founder)
+    *_, model = export_result(stopped, world.folder)
+    found = require_verified(world, model)
+    assert has_line(found.proved, f"the steps of {stopped.rounds - undone.round - 1} rounds")
+    assert has_line(found.not_excluded, "the log is not finished")
+
+    helper.kill()
+    (first,) = archive.iterdir()
+    config = continue_on(world, founder)
+    world.until(lambda: founder.seen(events.Applied, param_round=config.resume.round + 3))
+    founder.interrupt()
+    *_, model = export_result(world.until_exit(founder), world.folder)
+    assert len(require_verified(world, model).runs) == 2
+
+    shutil.rmtree(first)
+    found = verify_result(world, model, replay=1)
+    assert has_line(found.gaps, f"lacks run {first.name}")
+    assert has_line(found.proved, "are the run's result"), "from the archived initial state"
+
+
+def test_honest_work_in_bf16_passes(world: World) -> None:
+    with patch(
+        "psyche_p2p.training.state.best_precision", return_value=Precision.BFLOAT16
+    ) as chosen:
+        start_run(world, (0, 1), lasting(4))
+        model = finish_all(world).newest
+    assert chosen.called
+    require_verified(world, model)
+
+
+def test_every_false_update_that_stayed_is_named(world: World) -> None:
+    _, cheater = world.add(), world.add()
+    cheater.turn_byzantine()
+    cheater.attack(Attack.NEGATED)
+    world.start_run(tiny_run(_NO_AUDITS, lasting(4)))
+    found = verify_result(world, finish_all(world).newest, replay="all")
+    assert found.verdict == "refuted"
+    named = [fault.partition(" is false")[0] for fault in found.faults]
+    assert named == [f"round {index}: the update of {cheater.id}" for index in range(4)]
+
+
+def test_convicts_updates_are_named_and_reexecuted_whatever_the_draw(world: World) -> None:
+    *_, cheater = world.add(), world.add(), world.add(), world.add()
+    cheater.device.tokens_per_s /= 4  # so that it supplies too little for a rollback
+    cheater.turn_byzantine()
+    cheater.attack(Attack.NEGATED)
+    world.start_run(tiny_run(lasting(8)))
+    with pytest.raises(Rejected, match="ejected"):
+        world.until_exit(cheater)
+    model = world.until_exit(world.machines[0]).newest
+    stayed = [index for index, closed in world.rounds.items() if cheater.id in closed.trainers]
+    assert verify_result(world, model, replay=0).convicts == {cheater.id: stayed}
+    assert len(verify_result(world, model, replay=1).faults) == len(stayed)
+
+
+def test_false_targets_are_named_with_their_teacher(world: World) -> None:
+    def reverse(model: Transformer, tokens_bt: Tensor, *rest: Any, **settings: Any) -> Any:
+        return make_targets(model, tokens_bt.flip(1), *rest, **settings)
+
+    taught = ("distillation.enabled=true", "distillation.start_round=0")
+    with patch("psyche_p2p.training.targets_io.make_targets", reverse):
+        teacher, _ = start_run(world, (0, 1), _NO_AUDITS, lasting(5), *taught)
+        model = finish_all(world).newest
+    found = verify_result(world, model, replay="all")
+    assert found.verdict == "refuted"
+    assert all(f"the teaching of {teacher.id} is false" in fault for fault in found.faults)
+
+
+@pytest.mark.nightly
+def test_memory_does_not_grow_with_the_rounds(world: World) -> None:
+    world.patience_s *= 20
+    start_run(world, [0], lasting(4 * 130))
+    model = finish_all(world).newest
+    used: list[int] = []
+
+    def track(_label: str, _steps: int) -> Tracker:
+        tracemalloc.start()
+        return nullcontext(lambda _: used.append(tracemalloc.get_traced_memory()[0]))
+
+    verify_result(world, model, replay=0, progress=Progress(track_steps=track))
+    tracemalloc.stop()
+    # The first half fills the cache of blob headers.
+    assert max(used[390:]) - max(used[260:390]) < 130 * 1000
+
+
+def test_forged_root_that_the_run_accepted_is_refuted(world: World) -> None:
+    (founder,) = start_run(world, [0], lasting(4))
+    world.until(lambda: founder.seen(events.Applied, param_round=1))
+    founder.device.bit_flips = 1
+    found = verify_result(world, finish_all(world).newest, replay=0)
+    assert found.verdict == "refuted"
+    assert has_line(found.faults, "round ", "the log's root")
+
+
+def test_false_sum_that_the_run_accepted_is_refuted(world: World) -> None:
+    compute = WeightedMean.compute
+
+    def reduce(mean: WeightedMean, stripe: Stripe, bits: float) -> Quantized:
+        with patch.object(mean, "compute", lambda *given: -compute(mean, *given)):
+            return honest(mean, stripe, bits)
+
+    honest = WeightedMean.reduce
+    with patch.object(WeightedMean, "reduce", reduce):  # on all peers
+        start_run(world, (0, 0, 0, 0), _SHARDED, lasting(4))
+        model = finish_all(world).newest
+    found = verify_result(world, model, replay=0)
+    assert found.faults == ["round 0: the sum of shard 0 does not follow from its updates"]
+
+
+def test_reordered_base_is_archived_and_its_origin_unproved(world: World) -> None:
+    template = _shorten(make_pretrained_run(world.folder, "llama"))
+    data, checkpoint = world.folder / "tokens", world.folder / "run" / "checkpoint"
+    world.add(data_dir=data, checkpoint=checkpoint, archive=None)
+    world.add(None, archive=world.archive)
+    world.start_run(template)
+    model = finish_all(world).newest
+    assert has_line(require_verified(world, model).not_excluded, "origin is unproved")
+    found = require_verified(world, model, base=str(checkpoint))
+    assert has_line(found.proved, f"the model in {checkpoint}")
+
+
+def test_adapter_is_exact_and_its_merge_within_rounding(world: World) -> None:
+    template = _shorten(make_pretrained_run(world.folder, "llama", lora=4))
+    world.add(data_dir=world.folder / "tokens", base=str(world.folder / "known"))
+    world.start_run(with_changes(template, {"schedule.learning_rate": 1e-2}))
+    list(export_result(finish_all(world), world.folder))
+    adapter, merged = world.folder / "adapter", world.folder / "model"
+    require_verified(world, adapter)
+    assert verify_result(world, adapter, base="").verdict == "incomplete"
+
+    path = merged / "model.safetensors"
+    original = path.read_bytes()
+    weight = load_file(path)["model.layers.0.self_attn.q_proj.weight"].clone()
+    rounded = torch.nextafter(weight, torch.ones(()))
+    for changed, verdict in ((rounded, "verified"), (weight * 1.0001, "refuted")):
+        path.write_bytes(original.replace(weight.numpy().tobytes(), changed.numpy().tobytes()))
+        assert verify_result(world, merged, replay=1).verdict == verdict
+
+
+def test_reward_runs_only_if_the_verifier_gives_it(world: World, tmp_path: Path) -> None:
+    config, places = create_grpo_run(tmp_path, write_chat_model(tmp_path / "model"), batch_size=6)
+    world.add(**places)
+    world.start_run(with_changes(config, {"run.total_tokens": 3 * config.round_tokens}))
+    model = finish_all(world).newest
+    require_verified(world, model)
+    found = verify_result(world, model, reward=None)
+    assert found.verdict == "incomplete"
+    assert has_line(found.gaps, "--reward")
+
+
+def _shorten(template: RunConfig) -> RunConfig:
+    short = with_changes(template, {"data.sequence_length": 16, "schedule.warmup_tokens": 0})
+    return with_changes(short, {"run.total_tokens": 3 * short.round_tokens})
