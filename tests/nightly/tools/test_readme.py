@@ -10,6 +10,7 @@ import filecmp
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -20,12 +21,15 @@ from contextlib import ExitStack, closing
 from functools import partial
 from itertools import chain, product, repeat
 from pathlib import Path
+from typing import Any
 from zipfile import ZipFile
 
+import numpy as np
 import pytest
 from huggingface_hub.constants import HF_HUB_CACHE
 
 from psyche_p2p import __version__
+from psyche_p2p.common.child import module_command
 from psyche_p2p.model.checkpoint.manifest import read_manifest
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from tests.support.conda_forge import install_program
@@ -110,6 +114,29 @@ def test_a_peer_trains_from_the_wheel_in_any_folder(programs: Path, tmp_path: Pa
         command = [str(programs / "psyche-peer"), *words.split()]
         subprocess.run(command, cwd=tmp_path, env=environment, check=True)
     assert (tmp_path / "my-run" / "model" / "model.safetensors").exists()
+
+
+@pytest.mark.parametrize("options", ["", "--cheater negated", "--distill"])
+def test_localnets_model_verifies_from_the_wheel(
+    programs: Path, tmp_path: Path, options: str
+) -> None:
+    def run(*command: str | Path, **settings: Any) -> tuple[str, float]:
+        before = os.times()
+        output = subprocess.check_output(command, text=True, **settings)
+        after = os.times()
+        user_s = after.children_user - before.children_user
+        return output, user_s + after.children_system - before.children_system
+
+    localnet = (*module_command("lab.localnet"), *options.split())
+    output, training_s = run(*localnet, env=os.environ | {"TMPDIR": str(tmp_path)})
+    advised = shlex.split(output.splitlines()[-1].partition("psyche-peer")[2])
+    environment = {"HOME": str(tmp_path), "OMP_NUM_THREADS": "1"}
+    verify = (str(programs / "psyche-peer"), *advised)
+    _, verifying_s = run(*verify, "--replay", "10", cwd=tmp_path, env=environment)
+    assert verifying_s <= training_s / 2
+    features = " ".join(np._core._multiarray_umath.__cpu_dispatch__)  # type: ignore[attr-defined]
+    plain = {"ATEN_CPU_CAPABILITY": "default", "NPY_DISABLE_CPU_FEATURES": features}
+    run(*verify, "--replay", "1", "--threads", "3", cwd=tmp_path, env=environment | plain)
 
 
 def make_machine(computer: Computer, home: Path, programs: Path) -> Machine:
@@ -197,7 +224,9 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
         first.environment["PATH"] += f":{ollama.parent}"
         write_facts(first.home / "my-data")
         first.do(read_command("run create --from"))
-        with first.doing(read_command("start my-run"), owner.device) as founder:
+        with first.doing(
+            f"{read_command('start my-run')} --archive archive", owner.device
+        ) as founder:
             wait_for_line(first, founder, INVITED)
             with second.doing(read_command("join"), newcomer.device) as joiner:
                 code = wait_for_line(second, joiner, r"owner types (\S+)")
@@ -228,6 +257,9 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
         assert manifest.origin is not None
         assert manifest.origin.tokens > 1.5 * manifest.origin.config.run.total_tokens, "amended"
         assert (result / "report.html").exists()
+        for model in ("adapter", "model"):
+            files = "--archive archive --data-dir my-run/tokens --base my-run/base"
+            first.do(f"psyche-peer verify my-run/{model} {files} --replay 1")
         talk, serve = read_command("generate"), read_command("ollama")
         assert {talk, serve} <= set(re.split(r"\n|  +", first.output.read_text())), "as printed"
         questions = {f"I forgot the {key} of Quorvia.\n": fact for key, fact in _FACTS.items()}

@@ -10,6 +10,7 @@ if __name__ == "__main__":
 import shlex
 import tempfile
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -55,8 +56,6 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.model.spec.tokenizer_files import is_byte_level
 from psyche_p2p.observe.dashboard import Dashboard
 
-_MODEL = "localnet-model"
-"""The name of the kept model, in the system's temporary directory."""
 _PROMPT = "The people of the"
 
 
@@ -177,7 +176,8 @@ def localnet(
     Each peer is a separate process with its own state directory. The first is the owner's; the
     others find the run by the first peer's address and the run's name. All peers stop when this
     command exits. After a failure, all state directories and logs are kept, and their path is
-    printed. After a success, the trained model is kept until the next localnet replaces it.
+    printed. After a success, the trained model and the run's archive are kept until the next
+    localnet replaces them, and the last line is the command that verifies the model.
 
     \b
     Exit codes:
@@ -217,7 +217,8 @@ def localnet(
         if is_demo:
             plan, config = prepare_demo(plan, config, work.path)
         display = make_display(headless, config.run.total_tokens)
-        network = LocalNetwork(plan, config, work.path, links)
+        archiving = {0: ("--archive", str(work.path / "archive"))}
+        network = LocalNetwork(plan, config, work.path, links, arguments=archiving)
         network.assemble()
         # An ejected cheater's events end before the rollback, and are not to be trusted anyway.
         with Dashboard([peer.events_path for peer in network.honest]) as dashboard:
@@ -226,8 +227,12 @@ def localnet(
             outcome = supervisor.run(config.run.total_tokens if exit_after_rounds else 1)
         work.is_kept = keep is not None or bool(outcome.problems)
         model = None if outcome.problems else _find_model(network.honest)
+        archive: Path | None = work.path / "archive"
         if model is not None and keep is None:
-            model = _keep_model(model, work.path / "former-model")
+            model = _keep(model, "model", work.path)
+            archive = _keep(work.path / "archive", "archive", work.path)
+            if is_demo:
+                plan = replace(plan, data_dir=_keep(work.path / "tokens", "tokens", work.path))
     lines = [
         *describe_training(outcome),
         describe_distillation(network.honest, config.distillation),
@@ -238,7 +243,10 @@ def localnet(
             lines.append("model width     matters only in long runs: see docs/benchmarks/tiers.md")
     if model is not None:
         lines += _describe_trial(model, has_sample=is_demo or is_byte_level(config.model))
-    return conclude(outcome, [*lines, "", *describe_verification(outcome, network)], json_path)
+    lines += ["", *describe_verification(outcome, network)]
+    if model is not None and archive is not None:
+        lines.append(_advise_verifying(model, archive, plan))
+    return conclude(outcome, lines, json_path)
 
 
 def _describe_peers(plan: Plan) -> str:
@@ -260,19 +268,30 @@ def _find_model(peers: Sequence[Peer]) -> Path | None:
     return max(checkpoints)[-1] if checkpoints else None
 
 
-def _keep_model(checkpoint: Path, former: Path) -> Path | None:
-    """Move a checkpoint to the kept model's path, and the previous one to `former`.
+def _keep(folder: Path, name: str, work: Path) -> Path | None:
+    """Move a directory to its place in the temporary directory, and the previous one into `work`.
 
     Return the new path, or None if the move fails.
     """
-    target = Path(tempfile.gettempdir()) / _MODEL
+    target = Path(tempfile.gettempdir()) / f"localnet-{name}"
     try:
         if target.exists():
-            target.rename(former)
-        return checkpoint.rename(target)
+            target.rename(work / f"former-{name}")
+        return folder.rename(target)
     except OSError as error:  # it may belong to another user
-        click.echo(f"warning: {storage_error('cannot keep the model in', target, error)}", err=True)
+        click.echo(
+            f"warning: {storage_error(f'cannot keep the {name} in', target, error)}", err=True
+        )
         return None
+
+
+def _advise_verifying(model: Path, archive: Path, plan: Plan) -> str:
+    words = ["psyche-peer", "verify", model, "--archive", archive]
+    if plan.data_dir is not None:
+        words += ["--data-dir", plan.data_dir]
+    if plan.base:
+        words += ["--base", plan.base]
+    return f"verify it       {shlex.join(map(str, words))}"
 
 
 def _describe_trial(model: Path, *, has_sample: bool) -> Iterator[str]:

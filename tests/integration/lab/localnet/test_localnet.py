@@ -95,7 +95,10 @@ def test_healthy_network_succeeds(tmp_path: Path) -> None:
     ]  # fmt: skip
     assert not any(outcome["events"].values())
     assert "tier 1 has 65% of the weights, and trained 67% of the tokens" in result.stdout
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["localnet-model", "out.json"]
+    model = tmp_path / "localnet-model"
+    archive = tmp_path / "localnet-archive"
+    assert set(tmp_path.iterdir()) == {model, archive, tmp_path / "out.json"}
+    assert result.stdout.endswith(f"verify {model} --archive {archive}\n")
 
 
 @pytest.mark.nightly

@@ -45,6 +45,8 @@ def main() -> int:
     words = [word for word in sys.argv[2:] if word != "--yes"]
     options = dict(zip(words[::2], words[1::2], strict=True))
     home = Path(options["--home"])
+    if "--archive" in options:
+        Path(options["--archive"]).mkdir(exist_ok=True)
     number = home.name.removeprefix("peer")
     misfortunes: dict[str, Any] = json.loads(os.environ.get("STAND_IN", "{}")).get(number, {})
     if "child" in misfortunes:
