@@ -34,6 +34,7 @@ BENCHMARKS = {
     "synergy": "How much slices and helpers improve the full model.",
     "scale": "Simulated traffic and round time against the number of peers.",
     "utilization": "Simulated GPU utilization of pre-training on 3 to 32 home connections.",
+    "verify": "The time of verify at 124M parameters, and the cost of an archiving witness.",
 }
 _MODULES = {
     "audits": "audits.audits",

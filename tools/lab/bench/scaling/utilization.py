@@ -284,13 +284,9 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     return [replace(each, name=f"{cell}: {each.name}") for each in figures]
 
 
-def _confirm(cell: Cell, percent: float, seed: int) -> Iterator[Figure]:
-    """Compare the simulator's utilization in one cell with that of whole virtual nodes."""
-    name = cell.model
-    peers = cell.peers
-    planner = make_planner(JOBS[name], peers)
+def plan_settled(planner: Planner) -> RunConfig:
+    """Return a run that starts at its final round size, which takes much CPU time to find."""
     config = planner.plan_preset()
-    # They start at the final round size, since finding it would take most of their CPU time.
     predicted = planner.predict(config)
     samples = config.rounds.global_batch_size * predicted.growth
     settled = {
@@ -300,12 +296,21 @@ def _confirm(cell: Cell, percent: float, seed: int) -> Iterator[Figure]:
         "rounds.max_batch_growth": 1,
         "checkpoint.every_rounds": math.ceil(config.checkpoint.every_rounds / predicted.growth),
     }
-    result = measure_whole_nodes(with_changes(config, settled), planner.measured, peers, seed)
+    return with_changes(config, settled)
+
+
+def _confirm(cell: Cell, percent: float, seed: int) -> Iterator[Figure]:
+    """Compare the simulator's utilization in one cell with that of whole virtual nodes."""
+    name = cell.model
+    peers = cell.peers
+    planner = make_planner(JOBS[name], peers)
+    config = plan_settled(planner)
+    result = measure_whole_nodes(config, planner.measured, peers, seed)
     label = f"{name}, {peers} whole nodes"
     least = percent - _CONFIRMED_POINTS
     most = percent + _CONFIRMED_POINTS
     yield Figure(f"{label}: utilization", 100 * result["utilization"], "%", least, most)
-    yield Figure(f"{label}: bits", predicted.bits, most=COARSE_BITS)
+    yield Figure(f"{label}: bits", config.optimizer.bits, most=COARSE_BITS)
     yield Figure(f"{label}: upload", result["upload"], "bits per parameter and round")
 
 

@@ -23,7 +23,7 @@ _STEADY_ROUNDS = 4
 
 def _shrink(config: RunConfig, peers: int) -> RunConfig:
     """Return a tiny run with the same settings and rounds, and a sample per peer and local step."""
-    tiny = tiny_run(*EVEN_MODEL, *TINY_MODELS[peers])
+    tiny = tiny_run(*EVEN_MODEL, *TINY_MODELS.get(peers, ()))
     batch = peers * config.optimizer.local_steps
     rounds = config.run.total_tokens // config.round_tokens
     sections = ("rounds", "optimizer", "committee", "checkpoint")
@@ -36,8 +36,13 @@ def _shrink(config: RunConfig, peers: int) -> RunConfig:
     return with_changes(alike, sizes)
 
 
-def measure_whole_nodes(config: RunConfig, measured: Measurement, peers: int, seed: int) -> Result:
-    """Return a planned run's utilization, and a peer's upload in bits per parameter."""
+def measure_whole_nodes(
+    config: RunConfig, measured: Measurement, peers: int, seed: int, *, has_archive: bool = False
+) -> Result:
+    """Return a planned run's utilization, and a peer's upload in bits per parameter.
+
+    With `has_archive`, a witness on a connection like the trainers' keeps an archive.
+    """
     tiny = _shrink(config, peers)
     parameters = count_parameters(config.model)
     tokens_per_s = tiny.round_tokens / (config.rounds.global_batch_size * measured.sample_s)
@@ -48,6 +53,8 @@ def measure_whole_nodes(config: RunConfig, measured: Measurement, peers: int, se
             machine.device.weights_s = measured.apply_s
             # The held-out set does not shrink with the batch.
             machine.device.evaluation_share *= tiny.round_tokens / config.round_tokens
+        if has_archive:
+            scaled.add(None, tokens_per_s=tokens_per_s, archive=world.folder / "archive")
         world.start_run(tiny)
 
         def read_counters(rounds: int) -> tuple[float, int, int]:
