@@ -47,6 +47,7 @@ nav:
       - how-to/combine.md
       - how-to/pay.md
       - how-to/export.md
+      - how-to/verify.md
       - how-to/score.md
       - how-to/distill.md
       - how-to/synergy.md
