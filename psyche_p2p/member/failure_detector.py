@@ -2,7 +2,7 @@
 
 Rounds may take an hour, so a wait ends on evidence, and not after some rounds. A wait for a peer
 ends when that peer is *gone*: a call to it has failed, and for some seconds it has neither answered
-a call nor sent a chunk. Any other wait ends after `STALL_MS` without progress. The run's timeouts
+a call nor sent data. Any other wait ends after `STALL_MS` without progress. The run's timeouts
 remain as bounds for peers that answer and do not work (docs/concepts/round.md, "Outages").
 
 An attacker can make an honest peer seem gone. So the detector may only cost that peer its place in
@@ -109,7 +109,7 @@ class FailureDetector:
         self._update()
 
     def on_heard(self, peer: PeerId) -> None:
-        """Note a sign of life: an answer to a call, or a verified chunk."""
+        """Note a sign of life: an answer to a call, a verified chunk or other bulk data."""
         self._heard_ms[peer] = self._actions.now_ms
         if self._failed_ms.pop(peer, None) is not None:
             self._update()

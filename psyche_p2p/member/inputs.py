@@ -53,6 +53,13 @@ class CallFailed:
 
 
 @dataclass(frozen=True, slots=True)
+class DataReceived:
+    """A peer is sending data over its own connection, perhaps as the hub of another."""
+
+    peer: PeerId
+
+
+@dataclass(frozen=True, slots=True)
 class ChunkReceived:
     """A member has sent a verified chunk of a download that is under way."""
 
@@ -241,6 +248,7 @@ Input: TypeAlias = (
     | BlocksReceived
     | HeightReported
     | CallFailed
+    | DataReceived
     | ChunkReceived
     | BlobHeld
     | BlobRefused

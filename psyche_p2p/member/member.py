@@ -63,6 +63,7 @@ from psyche_p2p.member.inputs import (
     CallFailed,
     ChunkReceived,
     ClockStepped,
+    DataReceived,
     DifferenceFound,
     HeightReported,
     HeldoutMeasured,
@@ -333,7 +334,7 @@ class MemberCore:
                 self._shards.on_result(event)
             case BlocksReceived(blocks):
                 self._follow([step for block in blocks for step in self._voting.on_block(block)])
-            case HeightReported() | ChunkReceived() | CallFailed():
+            case HeightReported() | ChunkReceived() | DataReceived() | CallFailed():
                 self._on_call(event)
             case UpdateTrained(commitment) | TargetsMade(commitment):
                 self._rounds.commit(commitment)
@@ -353,7 +354,7 @@ class MemberCore:
         if slept_ms > _SLEEP_MS:
             self._rounds.on_wake()
 
-    def _on_call(self, event: HeightReported | ChunkReceived | CallFailed) -> None:
+    def _on_call(self, event: HeightReported | ChunkReceived | DataReceived | CallFailed) -> None:
         match event:
             case HeightReported(peer, height):
                 self._detector.on_heard(peer)
@@ -361,6 +362,8 @@ class MemberCore:
             case ChunkReceived(peer):
                 self._detector.on_heard(peer)
                 self._membership.on_download()
+            case DataReceived(peer) if self.is_awaited(peer):
+                self._detector.on_heard(peer)
             case CallFailed(peer):
                 self._detector.on_failed_call(peer)
                 self._rounds.on_failed_call()

@@ -86,6 +86,9 @@ class Network(Protocol):
     def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:
         """Call `on_new_path` whenever a peer becomes reachable in another way."""
 
+    def watch_deliveries(self, on_delivery: Callable[[PeerId], None]) -> None:
+        """Call `on_delivery` while a peer sends much data, in place of an earlier callback."""
+
     async def report_traffic(self, emit: Callable[[events.Event], None]) -> None:
         """Emit this peer's paths and byte counts until cancelled."""
 
@@ -121,6 +124,9 @@ class Libp2pNetwork:
 
     def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:
         self._paths.on_new_path.append(on_new_path)
+
+    def watch_deliveries(self, on_delivery: Callable[[PeerId], None]) -> None:
+        self._paths.host.on_delivery = on_delivery
 
     async def report_traffic(self, emit: Callable[[events.Event], None]) -> None:
         await report_traffic(self._paths, emit)

@@ -31,6 +31,8 @@ _QUIC_HEAD_START_S = 2.0
 """The seconds for which QUIC is dialed, before public TCP addresses are tried too."""
 _WARNINGS_PER_S = 0.1
 _REGISTER_TIMEOUT_S = 120.0
+_DELIVERY_BYTES = 64 << 10
+"""So many bytes on one stream show that a peer is at work. Its daemon answers pings without it."""
 _log = get_logger(__name__)
 
 
@@ -47,12 +49,17 @@ class PeerStream(Stream):
         super().__init__(connection, source_key(self.remote.host))
         self.peer = info.peer
         self._host = host
+        self._unreported_bytes = 0
 
     async def read(self, max_bytes: int = READ_BYTES) -> bytes:
         data = await super().read(max_bytes)
         if data:
             self._host.heard.add((self.peer, self.remote))
             self._host.received_bytes += len(data)
+            self._unreported_bytes += len(data)
+        if self._unreported_bytes >= _DELIVERY_BYTES:
+            self._unreported_bytes = 0
+            self._host.on_delivery(self.peer)
         return data
 
     async def write(self, data: bytes) -> None:
@@ -75,6 +82,8 @@ class StreamHost:
         """The remote address of each connected peer, as of the last `refresh`."""
         self.heard: set[tuple[PeerId, Multiaddr]] = set()
         """The connections that delivered bytes since this set was cleared."""
+        self.on_delivery: Callable[[PeerId], None] = lambda _peer: None
+        """Called again and again while a directly connected peer sends data, also as a hub."""
         self.sent_bytes = 0
         """The bytes written to all streams. Packet headers and DHT calls are not counted."""
         self.received_bytes = 0

@@ -115,6 +115,18 @@ async def test_traffic_events_count_the_payload_over_tcp() -> None:
         assert len(DATA) <= last.received_bytes < 2 * len(DATA)
 
 
+async def test_much_relayed_data_is_a_sign_of_life_of_the_hub() -> None:
+    async with open_scene() as scene:
+        hub = await scene.public("hub")
+        alice, bob = await scene.hidden("alice", hub), await scene.hidden("bob", hub)
+        delivering: set[PeerId] = set()
+        alice.paths.host.on_delivery = delivering.add
+        await alice.echo(bob)
+        assert not delivering, "a daemon answers pings although its peer hangs"
+        await alice.echo(bob, DATA)
+        assert delivering == {hub.peer}, "the hub could fake the bytes of the peer behind it"
+
+
 async def test_another_hub_takes_over_when_the_one_in_use_dies() -> None:
     async with open_scene() as scene:
         hubs = [await scene.public("hub"), await scene.public("other hub")]

@@ -19,6 +19,7 @@ from psyche_p2p.member.inputs import (
     AuditEnded,
     CallFailed,
     ChunkReceived,
+    DataReceived,
     ParametersMissing,
     UpdateTrained,
 )
@@ -47,18 +48,21 @@ def start(phase: Phase, rounds: int = 3) -> World:
     return world
 
 
-def test_peer_is_gone_after_a_failed_call_and_silence_until_its_next_chunk() -> None:
+@pytest.mark.parametrize("received", [ChunkReceived, DataReceived])
+def test_peer_is_gone_after_a_failed_call_and_silence_until_it_sends_again(
+    received: type[ChunkReceived | DataReceived],
+) -> None:
     peer = Follower(start(Phase.TRAIN), CONFIG, JUDGE)
     peer.start()
     mempool = peer.member.mempool
     for _ in range(2):
-        peer.handle(ChunkReceived(CHEAT))
+        peer.handle(received(CHEAT))
         peer.handle(CallFailed(CHEAT))
         peer.wait(DETECTION_MS)
         assert not mempool.gone
     assert Report(Suspected((CHEAT,))) in peer.wait(1000)
     assert mempool.gone == {CHEAT}, "the others are as silent, but no call to them has failed"
-    assert Report(Suspected(())) in peer.handle(ChunkReceived(CHEAT))
+    assert Report(Suspected(())) in peer.handle(received(CHEAT))
     assert not mempool.gone
 
 

@@ -64,6 +64,9 @@ class VirtualNetwork:
     def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:
         """Do nothing: no call fails for lack of a path."""
 
+    def watch_deliveries(self, on_delivery: Callable[[PeerId], None]) -> None:
+        """Do nothing: no call waits behind relayed streams."""
+
     async def report_traffic(self, emit: Callable[[events.Event], None]) -> None:
         """Emit the paths whenever the relayed peers change. The `Link` counts the bytes."""
         port = self.rpc.port
