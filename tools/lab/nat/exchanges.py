@@ -1,7 +1,8 @@
 """Eight real peers on home connections exchange updates of the size of `fineweb-124m`.
 
 The founder is the only hub, and the seven others are behind NAT. Nodes, daemons, consensus and the
-arithmetic of reducers are the shipped ones. The trainers sleep, and publish noise.
+arithmetic of reducers are the shipped ones, but a group computes its sum only once. The trainers
+sleep, and publish noise.
 """
 
 from __future__ import annotations
@@ -15,11 +16,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from lab.localnet.plan import Plan, make_run_config
+from lab.nat import summing_peer
 from lab.nat.routers import HOME_LINK, Internet, Nat
 from lab.nat.scenes import Homes, list_events
 from lab.trainer.options import TrainerOptions
 from lab.wan.links import PathProfile
 from psyche_p2p.common import events
+from psyche_p2p.common.child import module_command
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.spec.tokenizer_files import describe_tokenizer_files
@@ -32,6 +35,7 @@ _LINK = replace(HOME_LINK, loss=0.0005, queue_ms=300)
 _SLOW_DOWNLINK_MBIT = 12
 _TOKENS_PER_S = 77_000
 """The speed of a simulated RTX 4090 with this model."""
+_PROGRAM = module_command(summing_peer.__name__)
 _ROUND_LIMIT_S = 900.0
 _TOKENIZER = {"merges.txt": bytes(3_500_000)}
 """As large as all of GPT-2's tokenizer files together. No trainer reads it."""
@@ -134,12 +138,12 @@ def open_home_run(troubles: Troubles, size: float, folder: Path, seed: int) -> I
     try:
         with (
             Internet(kinds, links, seed) as internet,
-            Homes(internet, PEERS, folder, seed, config, pace) as homes,
+            Homes(internet, PEERS, folder, seed, config, pace, _PROGRAM) as homes,
         ):
             yield HomeRun(homes, checkpoint)
     finally:
-        for store in list(folder.glob("peer*/runs/*/store")):
-            shutil.rmtree(store)
+        for large in [*folder.glob("peer*/runs/*/store"), *folder.glob(summing_peer.SUMS_FOLDER)]:
+            shutil.rmtree(large)
 
 
 def _make_config(size: float, folder: Path, seed: int) -> RunConfig:

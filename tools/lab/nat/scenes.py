@@ -41,10 +41,12 @@ class Homes:
         seed: int,
         config: RunConfig,
         pace: TrainerOptions,
+        program: Sequence[str] = PSYCHE_PEER,
     ) -> None:
         self.internet = internet
         self._folder = folder
         self._pace = pace
+        self._program = program
         self._commands: dict[int, list[str]] = {}
         write_run_file(config, folder / "run.toml")
         self.peers = [self._make_peer(site, seed) for site in range(len(internet.addresses))]
@@ -141,7 +143,7 @@ class Homes:
         self._start(peer, [*arguments, *unattended, *self._pace.peer_arguments()])
 
     def _start(self, peer: Peer, arguments: Sequence[str]) -> None:
-        command = ["env", "PSYCHE_UPNP=true", "OMP_NUM_THREADS=1", *PSYCHE_PEER, *arguments]
+        command = ["env", "PSYCHE_UPNP=true", "OMP_NUM_THREADS=1", *self._program, *arguments]
         self._commands[peer.number] = self.internet.command(peer.number, command)
         peer.start(self._commands[peer.number])
 
