@@ -123,7 +123,7 @@ async def test_much_relayed_data_is_a_sign_of_life_of_the_hub() -> None:
         alice.paths.host.on_delivery = delivering.add
         await alice.echo(bob)
         assert not delivering, "a daemon answers pings although its peer hangs"
-        await alice.echo(bob, DATA)
+        await alice.echo(bob, 2 * DATA)
         assert delivering == {hub.peer}, "the hub could fake the bytes of the peer behind it"
 
 

@@ -1,6 +1,6 @@
 """Every entry of the Python reference has an example that runs.
 
-Whatever would start a peer or download a model is replaced by a mock with the real signature.
+Whatever would start a peer, download a model or need a run is replaced by a mock with the real signature.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ pytestmark = pytest.mark.slow  # imports transformers
 
 def make_offline_api() -> SimpleNamespace:
     api = SimpleNamespace(**{name: getattr(psyche_p2p, name) for name in psyche_p2p.__all__})
-    for name in ("create_run", "train", "join", "Run"):
+    for name in ("create_run", "train", "join", "Run", "verify"):
         setattr(api, name, create_autospec(getattr(api, name)))
     api.train.return_value = psyche_p2p.Result(heldout_losses={0: 2.5})
     api.join.return_value = api.train.return_value
+    api.verify.return_value = psyche_p2p.Verification("verified")
     api.Run.return_value.status.return_value = report_run(make_config(), None, {})
     return api
 

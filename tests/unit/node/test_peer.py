@@ -73,6 +73,7 @@ async def shut_down_with_endless_work(*, is_stopped: bool) -> None:
     stop = asyncio.Event()
     worker = Mock(spec=ModelWorker, drain=asyncio.Event().wait)
     services = Mock()
+    services.run.options.archive = None
     services.directory.participants.return_value = {services.local.peer_id}
 
     async def fail() -> None:

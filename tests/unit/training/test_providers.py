@@ -165,11 +165,11 @@ def test_trainer_does_not_wait_for_the_samples_that_it_expected(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("files", [[], [f"generation_config.json 2 {'0' * 64}"]])
-def test_joiner_computes_the_initial_weights_unless_a_tokenizer_comes_with_them(
+def test_joiner_computes_the_initial_weights_also_if_the_run_has_a_tokenizer(
     tmp_path: Path, files: list[str]
 ) -> None:
     config = with_changes(run_config({}), {"model.pretrained.files": files})
     state = open_training_state(make_setup(tmp_path, config, tier=0, micro_batch=4))
     ready = Trainer(state, lambda _: None).ready(0.0)
     history = Mock(start_round=0, agreed_roots={0: ready.roots})
-    assert Weights(Mock(ready=ready), history, Mock()).keep_initial() == (not files)
+    assert Weights(Mock(ready=ready), history, Mock()).keep_initial()
