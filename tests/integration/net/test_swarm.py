@@ -300,7 +300,7 @@ async def test_holder_lacking_one_blob_stays_usable(tmp_path: Path) -> None:
 async def test_download_without_waiters_is_cancelled_and_resumable(tmp_path: Path) -> None:
     arrived = asyncio.Event()
     async with (
-        holders(tmp_path, tricks.stalls_in(1)) as stalling,
+        holders(tmp_path, tricks.hangs_after(1)) as stalling,
         member_client(ALICE) as client,
     ):
         fetcher = Fetcher(tmp_path, client, rules=SHORT_STALL, on_progress=lambda _: arrived.set())
