@@ -12,8 +12,11 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.wire.records import MemberStatus
 
 ROUNDS = 8
-LIMIT_MS = 480_000
-"""With the only teacher bad, one update of four is accepted, and the run needs as much longer."""
+LIMIT_MS = 64 * 10_000
+"""If the only teacher is bad, only its own update is accepted, and its share can be one sample.
+
+The budget of four peers then takes 64 rounds, of under 10 s each over lossy links.
+"""
 SLOW = LinkModel(latency_ms=50, jitter_ms=20)
 LOSSY = LinkModel(latency_ms=50, jitter_ms=50, loss=0.25, duplication=0.05, reordering=0.1)
 Attackers = tuple[tuple[int, tuple[Attack, ...]], ...]
