@@ -1,6 +1,7 @@
 """Every entry of the Python reference has an example that runs.
 
-Whatever would start a peer, download a model or need a run is replaced by a mock with the real signature.
+Whatever would start a peer, download a model or need a run is replaced by a mock with the real
+signature.
 """
 
 from __future__ import annotations
