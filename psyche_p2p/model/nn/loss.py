@@ -134,10 +134,11 @@ class _CrossEntropy:
     def run(
         self, logits_nv: Tensor, part: slice, wants_gradient: bool
     ) -> tuple[Tensor, Tensor | None]:
-        logprobs_nv = logits_nv.log_softmax(dim=1, dtype=sum_type(logits_nv))
         targets_n1 = self._targets_n1[part]
-        losses_n = -logprobs_nv.gather(1, targets_n1).squeeze(1)
-        return losses_n, _logits_gradient(logprobs_nv, targets_n1) if wants_gradient else None
+        if wants_gradient:
+            return _compute_losses_and_gradient(logits_nv, targets_n1)
+        logprobs_nv = logits_nv.log_softmax(dim=1, dtype=sum_type(logits_nv))
+        return -logprobs_nv.gather(1, targets_n1).squeeze(1), None
 
 
 class _SoftCapped:
@@ -231,7 +232,19 @@ def _loss_and_gradients(
     return total, (hidden_grad, weight_grad)
 
 
-def _logits_gradient(logprobs_nv: Tensor, targets_n1: Tensor) -> Tensor:
-    """Return softmax minus one-hot, overwriting the logprobs."""
-    grad_nv = logprobs_nv.exp_()
-    return grad_nv.scatter_add_(1, targets_n1, grad_nv.new_full(targets_n1.shape, -1.0))
+def _compute_losses_and_gradient(logits_nv: Tensor, targets_n1: Tensor) -> tuple[Tensor, Tensor]:
+    """Return each position's cross-entropy, and softmax minus one-hot in the logits' dtype.
+
+    Memory traffic bounds this step on a GPU, so it makes no fp32 copy of the logits. But bf16
+    rounds a confident model's probability p of the target to 1. Both results therefore use the sum
+    r = 1 - p of the other probabilities: the loss is log(1 + r / p), and the target's gradient -r.
+    """
+    wide = sum_type(logits_nv)
+    probs_nv = logits_nv.softmax(dim=1)
+    target_n1 = probs_nv.gather(1, targets_n1)
+    probs_nv.scatter_add_(1, targets_n1, -target_n1)  # leaves exactly zero
+    rest_n1 = probs_nv.sum(dim=1, keepdim=True, dtype=wide)
+    grad_nv = probs_nv.scatter_add_(1, targets_n1, -rest_n1.to(probs_nv.dtype))
+    # If p underflows, the loss stops at 87 nats and stays finite. The gradient is still right.
+    odds_n1 = rest_n1 / target_n1.to(wide).clamp(min=torch.finfo(wide).tiny)
+    return odds_n1.log1p().squeeze(1), grad_nv

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
+from typing import Any
 from unittest import mock
 
 import pytest
 import torch
 import torch.nn.functional as F
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from psyche_p2p.model.nn import loss as loss_module
 from psyche_p2p.model.nn.loss import IGNORED, linear_cross_entropy
@@ -57,7 +60,9 @@ def test_ignored_positions_get_no_logits() -> None:
 
 def test_evaluation_makes_no_gradients() -> None:
     hidden, weight, targets = inputs(5)
-    no_gradients = mock.patch.object(loss_module, "_logits_gradient", side_effect=AssertionError)
+    no_gradients = mock.patch.object(
+        loss_module, "_compute_losses_and_gradient", side_effect=AssertionError
+    )
     with no_gradients, torch.no_grad():
         value = linear_cross_entropy(hidden, weight, targets)
     torch.testing.assert_close(value, F.cross_entropy(hidden @ weight.T, targets))
@@ -73,3 +78,59 @@ def test_under_autocast_products_are_bfloat16_and_gradients_float32() -> None:
     assert value.item() != expected.item()
     for grad in torch.autograd.grad(value, (hidden, weight)):
         assert grad.dtype == torch.float32
+
+
+def run_on_logits(logits: torch.Tensor, targets: torch.Tensor) -> tuple[float, torch.Tensor]:
+    """Return the mean loss of these logits, and its gradient. They are the head, transposed."""
+    weight = logits.T.float().requires_grad_()
+    with torch.autocast("cpu", dtype=torch.bfloat16):
+        value = linear_cross_entropy(torch.eye(len(logits)), weight, targets)
+    (gradient,) = torch.autograd.grad(value, weight)
+    return value.item(), gradient.T
+
+
+@pytest.mark.parametrize("target_logit", [0, 12, 18, 24, 40])
+def test_bfloat16_is_accurate_however_confident_the_model(target_logit: int) -> None:
+    """From a logit of about 20 on, bf16 rounds the target's probability to 1."""
+    generator = torch.Generator().manual_seed(0)
+    targets = torch.randint(50_304, (4,), generator=generator)
+    logits = 3 * torch.randn(4, 50_304, generator=generator)
+    logits = logits.scatter(1, targets[:, None], target_logit).bfloat16()
+    exact_logits = logits.double().requires_grad_()
+    exact = F.cross_entropy(exact_logits, targets)
+    (exact_gradient,) = torch.autograd.grad(exact, exact_logits)
+    value, gradient = run_on_logits(logits, targets)
+    assert value == pytest.approx(exact.item(), rel=5e-3, abs=0)
+    assert (gradient - exact_gradient).norm() < 5e-3 * exact_gradient.norm()
+
+
+def test_bfloat16_training_writes_only_the_logits_and_their_softmax() -> None:
+    """On a GPU, each further tensor of this size costs several percent of a small model's step."""
+    hidden, weight, targets = inputs(5)
+    shape = (len(hidden), len(weight))
+    made = []
+
+    class Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
+        def __torch_dispatch__(self, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+            result = func(*args, **kwargs or {})
+            is_new = not (func.is_view or func._schema.is_mutable)
+            if is_new and getattr(result, "shape", None) == shape:
+                made.append(result.dtype)
+            return result
+
+    hidden, weight = hidden.float(), weight.float()
+    with torch.autocast("cpu", dtype=torch.bfloat16), Watch():  # type: ignore[no-untyped-call]
+        linear_cross_entropy(hidden, weight, targets)
+    assert made == [torch.bfloat16] * 2
+
+
+def test_target_whose_probability_underflows_has_a_finite_loss_and_its_gradient() -> None:
+    value, gradient = run_on_logits(torch.tensor([[0.0, -200.0]]), torch.tensor([1]))
+    assert 80 < value <= 200
+    assert gradient.tolist() == [[1.0, -1.0]]
+
+
+@pytest.mark.parametrize("logit", [torch.inf, torch.nan])
+def test_diverged_logits_give_no_finite_loss(logit: float) -> None:
+    value, _ = run_on_logits(torch.tensor([[logit, 0.0]]), torch.tensor([1]))
+    assert not math.isfinite(value)
