@@ -17,7 +17,8 @@ ROOT = Path(__file__).resolve().parent.parent
 VERSIONS = ROOT / "constraints.txt"
 HASHES = ROOT / "requirements.txt"
 PINNED = (
-    "torch==2.13.0",
+    "torch==2.13.0; sys_platform != 'darwin'",
+    "torch==2.14.1; sys_platform == 'darwin'",  # see the floor in setup.cfg
     "pymdown-extensions==12.3",  # later ones need Python 3.11.5, and Debian 12 has 3.11.2
 )
 """Chosen by hand: everything else follows from these and setup.cfg."""

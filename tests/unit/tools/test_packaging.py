@@ -14,7 +14,7 @@ from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
-from tests.support.extras import read_pythons, read_requirements
+from tests.support.extras import applies_on, read_pythons, read_requirements
 from tests.support.paths import ROOT
 
 
@@ -92,13 +92,19 @@ def test_lock_leaves_the_choice_of_cuda_to_torch() -> None:
     assert not [pin for pin in read_lock() if pin.name.startswith(("cuda", "nvidia", "triton"))]
 
 
-def test_floors_admit_the_locked_versions_of_every_python() -> None:
-    required = read_requirements("dev", "observer")
-    assert set(required) <= {pin.name for pin in read_lock()}, "run tools/generate lock"
-    for pin in read_lock():
-        if pin.name in required:
-            (exact,) = pin.specifier
-            assert exact.version in required[pin.name].specifier, pin
+@pytest.mark.parametrize("platform", ["linux", "darwin"])
+def test_floors_admit_the_locked_versions_of_every_python(platform: str) -> None:
+    required = read_requirements("dev", "observer", platform=platform)
+    pins = [pin for pin in read_lock() if pin.name in required and applies_on(pin, platform)]
+    assert set(required) == {pin.name for pin in pins}, "run tools/generate lock"
+    for pin in pins:
+        (exact,) = pin.specifier
+        assert exact.version in required[pin.name].specifier, pin
+
+
+def test_only_macos_excludes_the_torch_whose_long_matmuls_are_wrong_there() -> None:
+    assert "2.13.0" not in read_requirements(platform="darwin")["torch"].specifier
+    assert "2.13.0" in read_requirements(platform="linux")["torch"].specifier
 
 
 def test_no_hivemind_is_allowed_beyond_the_tested_one() -> None:
