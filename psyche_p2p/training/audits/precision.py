@@ -53,11 +53,16 @@ class PrecisionTest:
         is_exact = gradients.precision is Precision.FLOAT32 and not gradients.compiles
         if is_exact or isinstance(state.model, ShardedModel) or command.round < self._next_round:
             return
+        # torch.compile makes one graph for a single sample, and another for all larger sizes.
+        sizes = (1, 2) if gradients.compiles and gradients.micro_batch > 1 else (1,)
+        distance = 0.0
         try:
-            sample = self._batches.make_trial(1, command.batch.start)
-            if not sample.count():  # all of it is masked, so the next round's sample is tested
-                return
-            distance = measure_rounding(state, command.round, sample, gradients)
+            for size in sizes:
+                trial = self._batches.make_trial(size, command.batch.start)
+                if not trial.count():  # all of it is masked, so the next round's sample is tested
+                    return
+                found = measure_rounding(state, command.round, trial, gradients, size)
+                distance = max(distance, found)
         except ResourceError:  # a sample fits only in bf16, so there is nothing to change to
             self._next_round = command.round + rules_of(state.config).intervals.long_rounds
             return
@@ -69,26 +74,29 @@ class PrecisionTest:
         if distance > MAX_ROUNDING:
             gradients.precision = Precision.FLOAT32
             state.working.dtype = torch.float32
-            found = f"this model's bf16 gradient has a relative error of {distance:.2f}"
-            self._emit(Warned(f"{found}: training in float32 from now on, which is slower"))
+            cause = f"this model's bf16 gradient has a relative error of {distance:.2f}"
+            self._emit(Warned(f"{cause}: training in float32 from now on, which is slower"))
 
 
 def measure_rounding(
-    state: TrainingState, round_index: int, sample: Batch, own: GradientAccumulator
+    state: TrainingState, round_index: int, trial: Batch, own: GradientAccumulator, size: int
 ) -> float:
-    """Return the distance of a sample's gradient, as `own` computes it, from the eager fp32 one."""
+    """Return the distance of a gradient, as `own` computes it, from the eager fp32 one.
 
-    def compute(precision: Precision, *, compiles: bool = False) -> Tensors:
+    The former takes micro-batches of `size`. The latter takes single samples, which need less room.
+    """
+
+    def compute(precision: Precision, micro_batch: int, *, compiles: bool = False) -> Tensors:
         gradients = GradientAccumulator(
-            state.config, state.model, 1, lambda _: None, precision, compiles=compiles
+            state.config, state.model, micro_batch, lambda _: None, precision, compiles=compiles
         )
-        gradients.compute(round_index, sample)
+        gradients.compute(round_index, trial)
         return state.working.complete(gradients.read())
 
     state.working.load(state.masters, round_index)
     stripes = list_stripes(state.config.model)
-    found = compute(own.precision, compiles=own.compiles)
+    found = compute(own.precision, size, compiles=own.compiles)
     rounded = quantize_update(found, stripes, state.tier, _BITS, _NO_BOUND)
     del found  # or the device would hold two gradients
-    exact = {name: part.cpu() for name, part in compute(Precision.FLOAT32).items()}
+    exact = {name: part.cpu() for name, part in compute(Precision.FLOAT32, 1).items()}
     return measure_distance(zip(stripes, rounded, strict=True), exact, state.tier)

@@ -208,3 +208,33 @@ def test_faulty_compiler_costs_one_line_and_changes_no_update(
     assert faulty.train(order_training(run[0], 0)) == eager.train(order_training(run[0], 0))
     (warning,) = faulty.warnings
     assert warning.startswith(f"torch.compile failed ({cause}")
+
+
+@pytest.mark.ci_cases("rounds")
+@pytest.mark.filterwarnings("ignore:The .grad attribute")
+@pytest.mark.parametrize("spoiled", [0, 1], ids=["one-sample", "rounds"])
+def test_each_wrong_graph_is_found_before_the_first_update(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, spoiled: int
+) -> None:
+    """The warm-up makes a graph for one sample, and then the graph for whole micro-batches."""
+    made: list[Any] = []
+
+    def make_graph(graph: Any, _: object) -> Callable[..., Any]:
+        sign = -1 if len(made) == spoiled else 1
+        made.append(graph)
+        return lambda *inputs: [sign * output for output in graph(*inputs)]
+
+    compiled = torch.compile(layer_modes._run, fullgraph=True, backend=make_graph)
+    monkeypatch.setattr(layer_modes, "_compile", lambda: compiled)
+    run = built_in("adamw")(stage)
+    faulty, eager = (
+        Peer(stage, run, device="cpu", compile=on, micro_batch=4) for on in (True, False)
+    )
+    command = order_training(run[0], 0, samples=4)
+    try:
+        faulty.trainer.warm_up()
+        assert faulty.train(command) == eager.train(command)
+    finally:
+        torch.compiler.reset()
+    (warning,) = faulty.warnings
+    assert (len(made), "its gradient has a relative error" in warning) == (2, True)
