@@ -137,7 +137,7 @@ def orthogonalize(
     rows, columns = matrices_nrc.shape[1:]
     first, *others = _NARROW_POLYNOMIALS if rows <= _NARROW else _POLYNOMIALS
     is_deferred = dtype == torch.float32 and columns >= 2 * rows
-    square_nrr = x_nrc @ x_nrc.mT
+    square_nrr = _compute_gram(x_nrc)
     factor_nrr = _compute_first_factor(square_nrr, first)
     product_nrr = factor_nrr  # of the factors that x has not been multiplied by yet
     for a, b, c in others:
@@ -145,11 +145,22 @@ def orthogonalize(
             square_nrr = factor_nrr @ square_nrr @ factor_nrr
         else:
             x_nrc = _multiply(factor_nrr, x_nrc)
-            square_nrr = x_nrc @ x_nrc.mT
+            square_nrr = _compute_gram(x_nrc)
         factor_nrr = torch.baddbmm(square_nrr, square_nrr, square_nrr, beta=b, alpha=c)
         factor_nrr.diagonal(dim1=1, dim2=2).add_(a)
         product_nrr = factor_nrr @ product_nrr if is_deferred else factor_nrr
     return torch.mul(_multiply(product_nrr, x_nrc), gain, out=matrices_nrc)
+
+
+def _compute_gram(x_nrc: Tensor) -> Tensor:
+    """Return X X^T for each matrix.
+
+    A token table comes alone, and must not use `bmm`: on an M1 or M2, its sums of 32,767 or more
+    terms can be wrong (pytorch/pytorch#195163). torch 2.14 has fixed only `mm`.
+    """
+    if len(x_nrc) == 1:
+        return (x_nrc[0] @ x_nrc[0].T)[None]
+    return x_nrc @ x_nrc.mT
 
 
 def _compute_first_factor(square_nrr: Tensor, polynomial: tuple[float, float, float]) -> Tensor:

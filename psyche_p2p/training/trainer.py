@@ -153,7 +153,7 @@ class Trainer(Replicator):
                 yield
         except LossDiverged:
             state.working.release()
-            require_sound_device(state.device)
+            require_sound_device(state.device, state.config.model.vocab_size)
             raise
         except ResourceError:
             state.working.release()

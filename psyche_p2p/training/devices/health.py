@@ -13,7 +13,8 @@ from psyche_p2p.model.nn.precision import Precision, is_bfloat16_fast
 from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.objectives.gradients import accumulate_gradients
-from psyche_p2p.training.devices.memory import is_out_of_memory
+from psyche_p2p.optim.muon import muon_step_
+from psyche_p2p.training.devices.memory import is_out_of_memory, return_freed_memory
 
 _MODEL = ModelConfig(
     vocab_size=256,
@@ -22,25 +23,33 @@ _MODEL = ModelConfig(
     num_layers=1,
     num_attention_heads=2,
     num_key_value_heads=1,
-    max_seq_len=64,
+    max_seq_len=32,
     max_tier=0,
 )
+_MAX_VOCAB_SIZE = 1 << 19
+"""Twice Gemma's. It bounds the check's memory, since a founder may choose any vocabulary."""
 _MAX_ERROR = 0.1
-"""The largest relative error of the test gradient on a sound device; bf16 causes about 0.003."""
+"""The largest relative error of any tested tensor on a sound device; bf16 causes about 0.01."""
 BUILD_REMEDY = (
     "update its driver, or install the PyTorch build for it (CUDA 12.6 for a GTX 10 or older, ROCm "
     'for AMD): see docs/how-to/troubleshoot.md, "If the GPU is not used"'
 )
 
 
-def require_sound_device(device: torch.device) -> None:
-    """Raise ResourceError unless a GPU computes a small model's gradient as the CPU does."""
+def require_sound_device(device: torch.device, vocab_size: int = _MODEL.vocab_size) -> None:
+    """Raise ResourceError unless a GPU and the CPU agree on a gradient and on a Muon step.
+
+    The model is tiny but for its vocabulary. Both computations have matmuls that sum over the
+    vocabulary, and an M1 or M2 may get only such long ones wrong.
+    """
     if device.type == "cpu":
         return
+    vocab_size = min(max(vocab_size, _MODEL.vocab_size), _MAX_VOCAB_SIZE)
+    config = _MODEL.model_copy(update={"vocab_size": vocab_size})
     remedy = f"use --device cpu, or {advise_on_fault(device)}"
     try:
         precision = Precision.BFLOAT16 if is_bfloat16_fast(device) else Precision.FLOAT32
-        found_n = _compute_gradient(device, precision)
+        found = _compute_trial(config, device, precision)
     except RuntimeError as failure:
         if is_out_of_memory(failure):
             remedy = "close the other programs that use it, or choose another --device"
@@ -48,10 +57,13 @@ def require_sound_device(device: torch.device) -> None:
         raise DeviceFault(
             f"{device} cannot compute: {describe_error(failure)}", remedy
         ) from failure
-    exact_n = _compute_gradient(torch.device("cpu"), Precision.FLOAT32)
-    error = float((found_n - exact_n).norm() / exact_n.norm())
+    exact = _compute_trial(config, torch.device("cpu"), Precision.FLOAT32)
+    # Tensor by tensor, or the token table would hide the errors of all others.
+    errors = [(own - right).norm() / right.norm() for own, right in zip(found, exact, strict=True)]
+    error = float(torch.stack(errors).max())
+    return_freed_memory(device)  # or the memory plan would count torch's cache as taken
     if math.isnan(error) or error > _MAX_ERROR:
-        cause = f"{device} computes wrong results: a test gradient has a relative error of"
+        cause = f"{device} computes wrong results: a test step has a relative error of"
         raise DeviceFault(f"{cause} {error:.2g}", remedy)
 
 
@@ -67,9 +79,15 @@ def describe_error(error: Exception) -> str:
 
 
 @torch.inference_mode(mode=False)  # this also enables gradients, which a caller may have disabled
-def _compute_gradient(device: torch.device, precision: Precision) -> Tensor:
-    model = initial_model(_MODEL, 0).to(device)
+def _compute_trial(config: ModelConfig, device: torch.device, precision: Precision) -> list[Tensor]:
+    """Return each parameter's gradient and each one's Muon step, in host memory."""
+    model = initial_model(config, 0).to(device)
     # Two full samples of varied tokens, without drawing random numbers.
-    tokens_bt = torch.arange(2 * (_MODEL.max_seq_len + 1)).square().view(2, -1) % _MODEL.vocab_size
+    tokens_bt = torch.arange(2 * (config.max_seq_len + 1)).square().view(2, -1) % config.vocab_size
     accumulate_gradients(model, as_text(tokens_bt.to(device)), precision=precision)
-    return torch.cat([p.grad.flatten().cpu() for p in model.parameters() if p.grad is not None])
+    gradients = [p.grad for p in model.parameters() if p.grad is not None]
+    # The random weights serve as the momentum. So few tokens give a gradient of low rank, whose
+    # rounding errors Muon would amplify.
+    steps = {name: parameter.detach() for name, parameter in model.named_parameters()}
+    muon_step_(steps, torch.ones(config.vocab_size), precision.dtype)
+    return [tensor.cpu() for tensor in (*gradients, *steps.values())]

@@ -16,6 +16,7 @@ import torch
 from psyche_p2p.common import awake
 from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.model.nn.precision import Precision
+from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.training.devices import health, select
 from psyche_p2p.training.devices.select import (
     available_cores,
@@ -129,7 +130,9 @@ def gpu_gradient(monkeypatch: pytest.MonkeyPatch) -> Iterator[Mock]:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(health, "is_bfloat16_fast", lambda _: True)
     monkeypatch.setattr(
-        health, "_compute_gradient", lambda on, _: torch.ones(1) if on.type == "cpu" else on_gpu()
+        health,
+        "_compute_trial",
+        lambda _config, on, _precision: [torch.ones(1) if on.type == "cpu" else on_gpu()],
     )
     select._explain_fallback.cache_clear()
     yield on_gpu
@@ -159,7 +162,8 @@ def test_auto_takes_a_gpu_that_works_or_is_only_full(gpu_gradient: Mock, outcome
 def test_gpu_is_checked_for_a_caller_that_has_disabled_gradients() -> None:
     for without_gradients in (torch.no_grad(), torch.inference_mode()):
         with without_gradients:
-            assert health._compute_gradient(torch.device("cpu"), Precision.FLOAT32).any()
+            found = health._compute_trial(health._MODEL, torch.device("cpu"), Precision.FLOAT32)
+        assert len(found) == 2 * len(parameter_shapes(health._MODEL))  # a gradient and a step
 
 
 @pytest.mark.parametrize(

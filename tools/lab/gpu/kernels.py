@@ -190,7 +190,10 @@ class Gpu:
                 output.fill_(torch.nan)
         flops = 0
         if name in _MATMULS:
-            flops = 2 * outputs[0].numel() * inputs[-1].shape[-2]
+            terms = inputs[-1].shape[-2]
+            flops = 2 * outputs[0].numel() * terms
+            if self.meter.spoils_matmul(name.__name__, terms):
+                outputs[0].add_(outputs[0].flip(-1), alpha=0.5)
         elif name in _ATTENTION_FLOPS:
             flops = _ATTENTION_FLOPS[name] * inputs[0].numel() * inputs[0].shape[2]
         read = inputs[1:] if name in _LOOKUPS else inputs

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import weakref
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -30,6 +31,8 @@ class Meter:
     """The count of kernels at which another program takes all free memory."""
     spoiled: range = range(0)
     """The kernels, by their count, that return NaN."""
+    spoils_matmul: Callable[[str, int], bool] = lambda _name, _terms: False
+    """Whether a matmul, by its name and its reduction dimension, gives finite but wrong sums."""
     spills: bool = False
     """True if, as under WSL2, a full card goes on in host memory, up to `cap_bytes`."""
     cap_bytes: float = math.inf

@@ -93,7 +93,7 @@ def open_traced(
     `host_bytes` is the free memory of the imagined host.
     """
     replaced = (
-        (states, "require_sound_device", lambda _: None),
+        (states, "require_sound_device", lambda *_: None),
         (states, "require_host_memory", lambda *_, **__: None),
         (states, "_load_model", lambda *_: unfilled_model(config.model, UNIVERSAL)),
         (states, "make_replica", lambda *_: Replica(config.optimizer, config.model, UNIVERSAL)),
