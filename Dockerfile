@@ -10,6 +10,9 @@
 # --gpus all.
 FROM python:3.12-slim
 ARG TORCH=https://download.pytorch.org/whl/cpu
+# On a GPU, torch.compile needs a C compiler at run time. This image has Python's headers already.
+RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev \
+    && rm -rf /var/lib/apt/lists/*
 WORKDIR /source
 COPY constraints.txt requirements.txt ./
 RUN pip install --no-cache-dir --require-hashes --no-deps --requirement requirements.txt

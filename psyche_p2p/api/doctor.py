@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import shutil
+import subprocess
+import sysconfig
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
@@ -31,6 +35,7 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.disk import measure_free_bytes, require_disk, show_bytes
 from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.node.storage.home_version import open_home
+from psyche_p2p.training.devices.health import require_sound_device
 from psyche_p2p.training.devices.memory import available_bytes, choose_helper, choose_placement
 from psyche_p2p.training.devices.select import choose_device, describe_driver, find_device_problem
 from psyche_p2p.training.ipc.formats import require_possible_size
@@ -42,6 +47,7 @@ _MAX_PEERS = 12
 _MAX_MIRRORS = 4
 _PEER_TIMEOUT_S = 20.0
 _FORWARD = "for direct paths enable UPnP, or forward one port (docs/how-to/nat.md)"
+_INSTALL_COMPILER = "install gcc and Python's headers, as with: sudo apt install gcc python3-dev"
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +64,8 @@ def examine_machine(home: Path) -> Iterator[Finding]:
     yield Finding("version", f"{__version__}, protocol {PROTOCOL_VERSION}")
     device = choose_device("auto")
     yield Finding("device", describe_driver(device), find_device_problem("auto", device))
+    if device.type == "cuda":  # no other device compiles by default
+        yield examine_compiler()
     memory = available_bytes(device)
     remedy = "close other programs, or train with LoRA" if memory < _LOW_BYTES else None
     yield Finding("memory", f"{memory / 1e9:.1f} GB free on {device}", remedy)
@@ -68,6 +76,19 @@ def examine_machine(home: Path) -> Iterator[Finding]:
         open_home(home)
     except PsycheError as error:
         yield Finding("home", error.cause, error.remedy)
+
+
+def examine_compiler() -> Finding:
+    """Check that Triton can build its Python extensions, which torch.compile needs on a GPU."""
+    compiler = os.environ.get("CC") or shutil.which("gcc") or shutil.which("clang")  # as in Triton
+    cost = "so torch.compile fails and training is slower"
+    if compiler is None or shutil.which(compiler) is None:
+        return Finding("compiler", f"{compiler or 'gcc'} is missing, {cost}", _INSTALL_COMPILER)
+    command = [compiler, f"-I{sysconfig.get_path('include')}", "-fsyntax-only", "-x", "c", "-"]
+    result = subprocess.run(command, input=b"#include <Python.h>", capture_output=True, check=False)
+    if result.returncode:
+        return Finding("compiler", f"{compiler} cannot compile Python.h, {cost}", _INSTALL_COMPILER)
+    return Finding("compiler", f"{compiler} and Python's headers, for torch.compile")
 
 
 async def examine_upnp() -> Finding:
@@ -122,6 +143,7 @@ def _examine_work(config: RunConfig) -> Finding:
     """Say what a peer would train in a run, with the memory that is free now."""
     device = choose_device("auto")
     try:
+        require_sound_device(device, config.model.vocab_size)
         if config.model.lora.rank:
             choose_placement(config, device)  # raises if nothing fits
             return Finding("work", "this machine would train the LoRA adapters")

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 from psyche_p2p import __version__
-from psyche_p2p.api.doctor import Finding
+from psyche_p2p.api.doctor import Finding, examine_compiler
 from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.common.ids import BatchInterval, EpochIndex, RoundIndex
 from psyche_p2p.config import LoRAConfig, RunConfig, load_run_config
@@ -49,6 +49,8 @@ _BASE: dict[str, Any] = {
 """A Qwen3 of 127M parameters, which a CPU can audit in seconds."""
 _PRETRAINED = {"model.hidden_size": 256, "model.intermediate_size": 1024}
 """The overrides that make the built-in configuration `nano` just large enough to use bf16."""
+_CHECKED_VOCAB_SIZE = 50_304
+"""That of the FineWeb presets. The models above are too small to show faults of long matmuls."""
 _LENGTH = 512
 _SAMPLES = 4
 _RANK = 8
@@ -77,8 +79,10 @@ def examine_gpu() -> Iterator[Finding]:
             yield Finding("device", describe_driver(device), problem or "there is no GPU to check")
             return
         yield Finding("device", describe_driver(device), problem)
-        require_sound_device(device)
+        require_sound_device(device, _CHECKED_VOCAB_SIZE)
         yield Finding("memory", f"{available_bytes(device) / 1e9:.1f} GB free on {device}")
+        if device.type == "cuda":
+            yield examine_compiler()
         with TemporaryDirectory(prefix="psyche-doctor-") as folder:
             yield from _examine_lora(Path(folder), device)
             yield from _examine_pretraining(Path(folder), device)
@@ -134,7 +138,10 @@ def _examine_pretraining(folder: Path, device: torch.device) -> Iterator[Finding
     gc.collect()
     return_freed_memory(device)
     gpu = InProcessTrainer(_change_nano(_PRETRAINED), folder / "store", device=str(device))
-    gpu.trainer.gradients.compiles = False  # a second model's graphs would take another minute
+    # The built-in decoder has graphs of its own. Without a reset, they would be made for the
+    # shapes of both models, and so differ from those of a real run.
+    torch.compiler.reset()
+    gpu.trainer.warm_up()
     yield _compare_devices("pre-training", gpu, folder, _LOCAL_STEPS)
     yield from _list_warnings(gpu)
 

@@ -45,7 +45,7 @@ def doctor(
     that of the slower direction. The command does not join the run or change anything. The exit
     code is 0 even if it finds problems.
 
-    With --gpu, the command trains for up to about two minutes. It compares the GPU's updates with
+    With --gpu, the command trains for about three minutes. It compares the GPU's updates with
     the CPU's, the throughput with peft's, and the peak memory with the estimate. Include the output
     in bug reports.
     """

@@ -7,7 +7,15 @@ import pytest
 from tests.support.training.gpu import expect_pass, needs_simulated_gpu
 from tests.support.training.gpu.checks import BUGS, FAULTS
 
-IN_CI = ("retry-smaller", "shortage-in-a-pause", "nan", "full-device", "quantizing", "momentum")
+IN_CI = (
+    "retry-smaller",
+    "shortage-in-a-pause",
+    "nan",
+    "long-matmuls",
+    "full-device",
+    "quantizing",
+    "momentum",
+)
 PLAYED = (
     *FAULTS,
     *BUGS,

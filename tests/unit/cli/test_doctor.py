@@ -10,7 +10,7 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from psyche_p2p.api.doctor import describe_nat
+from psyche_p2p.api.doctor import Finding, describe_nat, examine_machine
 from psyche_p2p.cli.inspection.doctor import doctor
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 
@@ -31,6 +31,33 @@ def test_full_disk_and_bad_code_get_remedies(
     assert "--home" in found["disk"]["remedy"]
     assert "protocol version 99" in found["network"]["detail"]
     assert "update" in found["network"]["remedy"]
+
+
+@pytest.mark.skipif(not shutil.which("gcc"), reason="needs gcc")
+def test_cuda_machine_is_told_what_torch_compile_lacks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def examine_compiler() -> Finding:
+        (found,) = (each for each in examine_machine(tmp_path) if each.subject == "compiler")
+        return found
+
+    monkeypatch.setattr("psyche_p2p.api.doctor.choose_device", lambda _: torch.device("cuda"))
+    monkeypatch.setattr("psyche_p2p.api.doctor.describe_driver", str)
+    monkeypatch.setattr("psyche_p2p.api.doctor.find_device_problem", lambda *_: None)
+    monkeypatch.setattr("psyche_p2p.api.doctor.available_bytes", lambda _: 10**10)
+    monkeypatch.setattr("sysconfig.get_path", lambda _: str(tmp_path))
+    monkeypatch.delenv("CC", raising=False)
+    without_headers = examine_compiler()
+    assert "cannot compile Python.h" in without_headers.detail
+    assert "python3-dev" in str(without_headers.remedy)
+
+    (tmp_path / "Python.h").write_text("#include <stdlib.h>\n")
+    assert examine_compiler().remedy is None
+
+    monkeypatch.setenv("PATH", str(tmp_path))
+    without_gcc = examine_compiler()
+    assert "gcc is missing" in without_gcc.detail
+    assert "apt install gcc" in str(without_gcc.remedy)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import re
 import sys
 import textwrap
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -21,8 +21,8 @@ import torch
 
 from psyche_p2p.annotators.sampler import Decoding, Ids, Noise, Prompt
 from psyche_p2p.annotators.targets import TeacherTargets
-from psyche_p2p.api import doctor_gpu
-from psyche_p2p.common.errors import PsycheError, ResourceError
+from psyche_p2p.api import doctor, doctor_gpu
+from psyche_p2p.common.errors import DeviceFault, PsycheError, ResourceError
 from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.member.effects import MakeTargets
@@ -39,7 +39,7 @@ from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.runs import infer
 from psyche_p2p.training.audits.precision import measure_rounding
-from psyche_p2p.training.devices import memory
+from psyche_p2p.training.devices import health, memory
 from psyche_p2p.training.devices.select import find_device_problem
 from psyche_p2p.training.ipc.messages import Evaluate, Generate, Measure, Reexecute, Work
 from psyche_p2p.training.quantizing import quantize_update
@@ -209,6 +209,34 @@ def publish_no_nan(stage: Stage) -> None:
     meter.spoiled = range(sys.maxsize)
     with pytest.raises(ResourceError, match="computes wrong results"):
         Peer(stage, run)
+
+
+def refuse_wrong_long_matmuls(stage: Stage) -> None:
+    """As on an M1 or M2, only sums of 32,767 terms or more are wrong."""
+    small = built_in("muloco", 1)(stage)
+    large = built_in("muloco", 1, model={"vocab_size": 50_304})(stage)
+    train = order_training(large[0], 0)
+    usual = Peer(stage, large).train(train)
+
+    def spoil(*names: str) -> AbstractContextManager[object]:
+        def is_spoiled(name: str, terms: int) -> bool:
+            return name in names and terms >= 32_767
+
+        return patch.object(stage.meter, "spoils_matmul", is_spoiled)
+
+    refusal = rf"{stage.kind} computes wrong results: .*--device cpu"
+    with spoil("mm", "bmm"):  # torch 2.13
+        assert Peer(stage, small).state.device.type == stage.kind
+        with pytest.raises(DeviceFault, match=refusal):
+            Peer(stage, large)
+        assert re.match(refusal, "{0.detail}; {0.remedy}".format(doctor._examine_work(large[0])))
+        assert "computes wrong results" in list(doctor_gpu.examine_gpu())[-1].detail
+        # The gradient and the Muon step must each show the fault without the other.
+        for skipped in ("accumulate_gradients", "muon_step_"):
+            with patch.object(health, skipped), pytest.raises(DeviceFault, match=refusal):
+                Peer(stage, large)
+    with spoil("bmm"):  # torch 2.14, with which such a GPU must train
+        assert Peer(stage, large).train(train) == usual
 
 
 def refuse_a_full_device(stage: Stage) -> None:
@@ -432,7 +460,7 @@ def pass_the_doctor(stage: Stage) -> None:
         found = {finding.subject: finding for finding in doctor_gpu.examine_gpu()}
         assert {"LoRA", "pre-training", "speed", "peak memory"} < found.keys(), found
         problems = {subject for subject, finding in found.items() if finding.remedy}
-        assert problems <= {"speed", "warning"}, found  # neither means anything here
+        assert problems <= {"speed", "warning", "compiler"}, found  # none means anything here
         stage.meter.spoiled = range(sys.maxsize)
         *_, last = doctor_gpu.examine_gpu()
     assert "computes wrong results" in last.detail
@@ -486,6 +514,7 @@ FAULTS: dict[str, Callable[[Stage], None]] = {
     "spilling": shrink_instead_of_spilling,
     "smaller-cache": sample_in_less_memory,
     "nan": publish_no_nan,
+    "long-matmuls": refuse_wrong_long_matmuls,
     "full-device": refuse_a_full_device,
     "no-bf16": train_without_bf16,
     "no-compiler": fall_back_from_compiling,
