@@ -81,10 +81,14 @@ class HostPolicy:
         for address in addresses:
             if host not in self.allowed and not is_global(address):
                 raise HostRefused(f"{address} is not a public address: {remedy}")
+        # The addresses share the time, and the Hub has a dozen. They are sorted by family, so the
+        # two at each end include both IPv6 and IPv4.
+        del addresses[2:-2]
+        each_s = timeout_s / len(addresses)
         for address in addresses[:-1]:  # only the last address's error is raised
             with suppress(OSError):
-                return socket.create_connection((address, port), timeout_s)
-        return socket.create_connection((addresses[-1], port), timeout_s)
+                return socket.create_connection((address, port), each_s)
+        return socket.create_connection((addresses[-1], port), each_s)
 
 
 def find_hub(allowed: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:

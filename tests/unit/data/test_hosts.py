@@ -106,6 +106,26 @@ def test_connection_goes_to_the_address_that_was_checked(monkeypatch: pytest.Mon
     assert connected == [(PUBLIC, 443)]
 
 
+def test_addresses_of_both_families_share_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The Hub has a dozen addresses, and a broken uplink drops the packets to each."""
+    addresses = [f"2600:9000::{n}" for n in range(8)] + [f"18.64.0.{n}" for n in range(4)]
+    waited_s: dict[str, float] = {}
+
+    def drop(target: tuple[str, int], timeout_s: float) -> None:
+        waited_s[target[0]] = timeout_s
+        raise TimeoutError
+
+    resolved = [(0, 0, 0, "", (address, 443)) for address in addresses]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: resolved)
+    monkeypatch.setattr(socket, "create_connection", drop)
+    url = "https://mirror.example/"
+    with pytest.raises(TimeoutError):
+        HostPolicy.for_urls([url]).connect(url, 10.0)
+    assert sum(waited_s.values()) <= 10.0
+    assert min(waited_s.values()) >= 2.0, "a lost SYN is sent again after a second"
+    assert {":" in address for address in waited_s} == {True, False}
+
+
 def test_proxy_from_the_environment_is_ignored(
     device: WebServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
