@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from psyche_p2p.common.errors import DataError, PsycheError, require_library
+from psyche_p2p.model.nn.hub import hub_offline_if_unreachable
 
 
 class Harness:
@@ -38,7 +39,7 @@ class Harness:
                 "own with --task-dir"
             )
             raise DataError(f"there is no task {unknown[0]!r}", remedy)
-        with _failing_as(f"cannot load {', '.join(names)}"):
+        with _failing_as(f"cannot load {', '.join(names)}"), hub_offline_if_unreachable():
             self._manager.load(self._names)  # fail before a model is loaded
 
     def evaluate(

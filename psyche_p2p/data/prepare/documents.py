@@ -19,7 +19,7 @@ import sys
 import zlib
 from codecs import BOM_UTF8
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache
 from gzip import BadGzipFile
@@ -65,6 +65,7 @@ from psyche_p2p.data.prepare.splits import (
     find_other_splits,
     list_hub_files,
 )
+from psyche_p2p.model.nn.hub import hub_offline_if_unreachable
 
 LARGE_BYTES = 100_000_000
 """The size of its files above which a dataset is read no further than necessary."""
@@ -76,6 +77,7 @@ that at the first space, and failing that at this size.
 _SNIFFED_BYTES = 4 << 20
 """The number of bytes at the beginning of a file from which its encoding is guessed."""
 _ROWS_AT_ONCE = 256
+_WEB_TIMEOUT_S = 30.0
 _PARQUET_READ_BYTES = 16 << 20
 """The most bytes of a parquet column that are read at once. A row group can be the whole file."""
 _JSON_LINES = (".jsonl", ".ndjson")
@@ -355,11 +357,17 @@ def _find_remote(place: str) -> _Place:
     if protocol in _STORES:
         extra = _STORES[protocol].extra
         require_library(f"{extra}fs", extra, f"reading {protocol}://")
-    with _reading_from(place):
+    is_web = protocol in ("http", "https")
+    # A silent web server would take five minutes. A large bucket's listing may need as long.
+    limit = {"timeout": _WEB_TIMEOUT_S} if is_web else {}
+    with _reading_from(place), hub_offline_if_unreachable() if protocol == "hf" else nullcontext():
         files, path = fsspec.url_to_fs(place)
-        listing = files.find(path, detail=True)
+        listing = files.find(path, detail=True, **limit)
         if not listing and protocol in _STORES:
             files.ls(path)  # `find` may hide a refusal
+        elif not listing and is_web:
+            with suppress(FileNotFoundError):
+                files.ls(path, **limit)  # and also that the server is unreachable
         sizes = {  # the listing of a web server has none
             name: details["size"] if "size" in details else files.size(name)
             for name, details in listing.items()

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from psyche_p2p.common.errors import DataError, PsycheError
 from psyche_p2p.common.text import make_printable, redact_url
+from psyche_p2p.model.nn.hub import hub_offline_if_unreachable
 
 _HUB_NAME = re.compile(r"(?:hf://datasets/)?(\w[\w.-]*/\w[\w.-]*)/?")
 _MAY_NAME_SPLIT = re.compile(r"train|test|val|dev|\d-of-\d")
@@ -99,7 +100,8 @@ def find_hub_name(place: str) -> str | None:
 
 def list_hub_files(name: str, selection: Selection) -> list[str]:
     """Return the URLs of a split's files, at the dataset's current revision."""
-    with _asking(name, f"{name!r} is not a local path, and cannot be loaded from the hub"):
+    cause = f"{name!r} is not a local path, and cannot be loaded from the hub"
+    with _asking(name, cause), hub_offline_if_unreachable():
         splits = _read_splits(name, selection.subset)
     return list(splits[_choose_split(name, splits, selection)])
 

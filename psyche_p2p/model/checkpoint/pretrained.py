@@ -38,6 +38,7 @@ from psyche_p2p.model.nn.hf_config import (
     read_values,
 )
 from psyche_p2p.model.nn.hf_decoder import build_hf_model, read_hf_config
+from psyche_p2p.model.nn.hub import hub_offline_if_unreachable
 from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.model.nn.transformer import Transformer, compute_loss
 from psyche_p2p.model.spec.hf_names import with_hf_names
@@ -136,7 +137,7 @@ def find_files(source: str, files: Sequence[str], revision: str | None = None) -
 
     download = partial(snapshot_download, source, revision=revision, allow_patterns=list(files))
     try:
-        with bars:
+        with hub_offline_if_unreachable(), bars:
             return Path(download(tqdm_class=DelayedBar))
     except GatedRepoError as error:
         raise ModelError(

@@ -380,6 +380,7 @@ def test_run_pins_the_revision_of_a_hub_model(
 ) -> None:
     revision = "1" * 40
     snapshot = shutil.copytree(model, tmp_path / "snapshots" / revision)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     monkeypatch.setattr("huggingface_hub.snapshot_download", lambda *_, **__: str(snapshot))
     chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
     assert create("acme/model", chats, tmp_path / "run", "--lora-rank", "1").exit_code == 0
