@@ -98,7 +98,7 @@ def open_traced(
         (states, "_load_model", lambda *_: unfilled_model(config.model, UNIVERSAL)),
         (states, "make_replica", lambda *_: Replica(config.optimizer, config.model, UNIVERSAL)),
         (memory, "_available_host_memory", lambda: host_bytes),
-        (lora_base, "_find_base", lambda *_: SimpleNamespace(stamps=())),
+        (lora_base, "_find_base", lambda *_: SimpleNamespace(stamps=(), folder=None)),
         (lora_base, "_require_declared_model", lambda *_: None),
         (lora_base, "initial_state", lambda model, _: _make_unfilled(parameter_shapes(model))),
         (lora_base, "load_on_base", _load_without_values),
