@@ -2,7 +2,7 @@
 
 Modules are built on the meta device and filled by `model_from_state`: initial weights come from
 `spec/init.py` or a checkpoint, never from torch's RNG. With SiLU and no bias, the `nanogpt`
-architecture equals `llama`; it also allows squared ReLU and biases.
+architecture equals `llama`; it also allows squared ReLU and biases. `qwen3` adds QK-norm.
 
 Shape suffixes: b batch, t position, d hidden, h head, k head dimension, v vocabulary.
 """
@@ -54,6 +54,17 @@ class RmsNorm(nn.Module):
         return F.rms_norm(x_btd.float(), self.weight.shape, self.weight.float(), self.eps)
 
 
+class HeadNorm(RmsNorm):
+    """QK-norm: RMSNorm of each head's queries or keys, which bounds the attention logits.
+
+    See arXiv 2302.05442. As in Qwen3, it comes before RoPE, and all heads share one gain.
+    """
+
+    def forward(self, x_bthk: Tensor) -> Tensor:
+        # Under autocast, a float32 result would make RoPE move twice the bytes.
+        return super().forward(x_bthk).to(x_bthk.dtype)
+
+
 class RotaryTable(NamedTuple):
     """RoPE cosines and sines of every position, repeated for both halves of a head."""
 
@@ -96,11 +107,16 @@ class Attention(nn.Module):
         self.k_proj = nn.Linear(hidden, self.kv_heads * self.head_width, bias=bias)
         self.v_proj = nn.Linear(hidden, self.kv_heads * self.head_width, bias=bias)
         self.o_proj = nn.Linear(self.heads * self.head_width, hidden, bias=bias)
+        norm = HeadNorm if config.architecture == "qwen3" else nn.Identity
+        self.q_norm = norm(self.head_width, config.rms_norm_eps)
+        self.k_norm = norm(self.head_width, config.rms_norm_eps)
 
     def forward(self, x_btd: Tensor, table: RotaryTable) -> Tensor:
-        q_bhtk = rotate(self._split(self.q_proj(x_btd), self.heads), table)
-        k_bhtk = rotate(self._split(self.k_proj(x_btd), self.kv_heads), table)
-        v_bhtk = self._split(self.v_proj(x_btd), self.kv_heads)
+        q_bthk = self.q_norm(self._split(self.q_proj(x_btd)))
+        k_bthk = self.k_norm(self._split(self.k_proj(x_btd)))
+        q_bhtk = rotate(q_bthk.transpose(1, 2), table)
+        k_bhtk = rotate(k_bthk.transpose(1, 2), table)
+        v_bhtk = self._split(self.v_proj(x_btd)).transpose(1, 2)
         mixed_bhtk = F.scaled_dot_product_attention(
             q_bhtk,
             self._repeat_kv(k_bhtk),
@@ -111,8 +127,8 @@ class Attention(nn.Module):
         out_btd: Tensor = self.o_proj(mixed_bhtk.transpose(1, 2).flatten(2))
         return out_btd
 
-    def _split(self, x_btd: Tensor, heads: int) -> Tensor:
-        return x_btd.view(*x_btd.shape[:2], heads, self.head_width).transpose(1, 2)
+    def _split(self, x_btd: Tensor) -> Tensor:
+        return x_btd.unflatten(-1, (-1, self.head_width))
 
     def _repeat_kv(self, x_bhtk: Tensor) -> Tensor:
         """Repeat the KV heads for each query head: CPU kernels do not support GQA."""

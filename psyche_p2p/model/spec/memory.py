@@ -80,6 +80,7 @@ _EXPERT_COPIES = 3
 # The activations that autograd keeps per token and layer, counted in vectors of one width: the
 # hidden size (for each norm), the width of the queries, and the width of the FFN.
 _NORM_COPIES = 3
+_HEAD_NORM_COPIES = 2  # of queries and keys; RoPE does not keep a norm's output
 _QUERY_COPIES = 6
 _FFN_COPIES = 4
 _DELTA_COPIES = 12
@@ -288,6 +289,9 @@ def estimate_sample_bytes(
         values = resolve_pretrained(model.pretrained.config)
         attention, ffn = _adjust_for_family(values, length, attention, ffn)
     normed = _NORM_COPIES * max(2, norms) * hidden
+    if model.architecture == "qwen3":
+        keys = shapes[f"{_FIRST_LAYER}self_attn.k_proj.weight"][0]
+        normed += _HEAD_NORM_COPIES * (query + keys)
     layer = normed + attention + ffn
     if model.num_experts:
         layer += model.experts_per_token * (_EXPERT_COPIES * model.hidden_size + ffn)

@@ -142,6 +142,7 @@ def test_directory_without_a_checkpoint_is_never_replaced(tmp_path: Path) -> Non
 EXPORTS: dict[str, dict[str, Any]] = {
     "untied": {},
     "tied": {"tie_word_embeddings": True, "rope_theta": 12345.0},
+    "QK-norm": {"architecture": "qwen3", "tie_word_embeddings": True},
     "squared relu": {"architecture": "nanogpt", "activation": "relu_squared"},
     "biases": {"architecture": "nanogpt", "bias": True, "max_tier": 0},
 }
@@ -211,7 +212,7 @@ def load_reference(folder: Path, caplog: pytest.LogCaptureFixture) -> Any:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("error")
-            reference, report = transformers.LlamaForCausalLM.from_pretrained(
+            reference, report = transformers.AutoModelForCausalLM.from_pretrained(
                 folder, output_loading_info=True
             )
     finally:

@@ -1,4 +1,4 @@
-"""The transformer against Hugging Face's Llama on the same weights."""
+"""The transformer against Hugging Face's Llama and Qwen3 on the same weights."""
 
 from __future__ import annotations
 
@@ -31,6 +31,7 @@ _SHAPES: dict[str, dict[str, Any]] = {
         "bias": True,
         "max_tier": 0,
     },
+    "QK-norm": {"architecture": "qwen3"},
     "head width 2": {"hidden_size": 24, "num_attention_heads": 12, "num_key_value_heads": 3},
 }
 
@@ -41,11 +42,13 @@ def random_tokens(config: ModelConfig, samples: int, length: int, seed: int = 0)
 
 
 def reference_llama(model: Transformer) -> Any:
-    """Build transformers' Llama with this model's weights."""
+    """Build transformers' Llama or Qwen3 with this model's weights."""
     transformers = pytest.importorskip("transformers")
     config = model.config
-    reference = transformers.LlamaForCausalLM(
-        transformers.LlamaConfig(
+    reference = transformers.AutoModelForCausalLM.from_config(
+        transformers.AutoConfig.for_model(
+            "qwen3" if config.architecture == "qwen3" else "llama",
+            head_dim=config.hidden_size // config.num_attention_heads,
             vocab_size=config.vocab_size,
             hidden_size=config.hidden_size,
             intermediate_size=config.intermediate_size,
@@ -102,8 +105,9 @@ def test_logits_equal_those_of_transformers(shape: str, seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_loss_and_gradients_equal_those_of_transformers() -> None:
-    model = shaken_model(tiny_config(), 3)
+@pytest.mark.parametrize("architecture", ["llama", "qwen3"])
+def test_loss_and_gradients_equal_those_of_transformers(architecture: str) -> None:
+    model = shaken_model(tiny_config(architecture=architecture), 3)
     reference = reference_llama(model)
     tokens_bt = random_tokens(model.config, 4, 17)
     reference(tokens_bt, labels=tokens_bt).loss.backward()
