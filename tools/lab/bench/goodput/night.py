@@ -37,7 +37,13 @@ _REPLAY_FACTOR = 1.6
 _STEPS_S = 32 * 0.029
 """The time of a round's 32 Muon steps."""
 _MAX_GROWTH = 64
-"""The preset's limit of 131,072 samples in a round, pinned so that the figures stay comparable."""
+"""The default limit of 131,072 samples in a round, pinned so that the figures stay comparable."""
+_PINNED_RECIPE = {
+    "model.architecture": "llama",
+    "optimizer.weight_decay": 0.0,
+    "schedule.learning_rate": 1.7e-3,
+}
+"""Pinned likewise, because the recipe changes the size of the updates."""
 
 # The tiny run. The log holds whole tokens per second, so its speed and sequence length are chosen
 # such that a round takes as long as the preset's.
@@ -95,9 +101,13 @@ class Account:
         return 100 * seconds / sum(self.gpu_s.values())
 
 
+def _load_job() -> RunConfig:
+    return with_changes(load_run_config(Path(PRESET)), _PINNED_RECIPE)
+
+
 def shrink_preset(budget_share: float, *, owner_decides: bool) -> RunConfig:
     """Return a tiny run whose rounds take as long as the preset's, and are as many."""
-    preset = load_run_config(Path(PRESET))
+    preset = _load_job()
     tiny = tiny_run(*EVEN_MODEL, f"data.sequence_length={_SEQUENCE_LENGTH}")
     sections = ("members", "rounds", "optimizer", "committee", "checkpoint")
     alike = tiny.model_copy(update={name: getattr(preset, name) for name in sections})
@@ -285,7 +295,7 @@ def _list_uses(state: State | None, online: Sequence[Machine], shared: Use | Non
 @contextmanager
 def open_night(config: RunConfig, peers: int, seed: int, acts: Iterable[Act]) -> Iterator[Night]:
     """Yield a run of `shrink_preset`, whose machines have just been started."""
-    parameters = ENTROPY_RATIO * count_parameters(load_run_config(Path(PRESET)).model)
+    parameters = ENTROPY_RATIO * count_parameters(_load_job().model)
     with (
         open_world(seed) as world,
         scale_up(world, config, parameters, _CHUNK_MIB) as scaled,
