@@ -33,9 +33,9 @@ from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.hf_decoder import import_transformers
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
-from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, without_adapter
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, is_experts, without_adapter
 from psyche_p2p.model.spec.placement import Placement
-from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.runs.creation.fit import count_multiplied
@@ -73,6 +73,10 @@ For SmolLM2-135M, a token then takes about 10% longer than among 512, and about 
 """
 _MULTIPLICATIONS_PER_THREAD = 4e9
 """The work of a forward pass from which PyTorch's overhead per operation no longer matters."""
+_COMPILED_SPEEDUP = 1.4
+"""The factor by which torch.compile speeds up a GPU's passes. It is estimated from their kernels'
+FLOPs and bytes: 1.3 for pre-training on an RTX 3060, and 1.6 on an RTX 4090.
+"""
 _TRIED_PROMPTS = 8
 _DECODINGS = 2  # a received update is decoded twice: to validate it, and to add it to the mean
 _Result = TypeVar("_Result")
@@ -184,11 +188,23 @@ def measure_model(
             sampling_s = _try_rewards(state, progress)
         measured = _measure(state, config.model, load_s, Path(scratch))
     measured = replace(measured, measuring_s=time.perf_counter() - began_s)
-    if scorer is None:
-        return measured
     if sampling_s is None:
         sampling_s = ASSUMED_SAMPLING * measured.sample_s
+    # The passes were timed in eager mode, since compiling would take minutes.
+    if _is_compiled(config.model, device, placement):
+        sample_s = measured.sample_s / _COMPILED_SPEEDUP
+        measured = replace(measured, device=f"{device}, with torch.compile", sample_s=sample_s)
+    if scorer is None:
+        return measured
     return replace(measured, sample_s=measured.sample_s + sampling_s, evaluate_s=sampling_s)
+
+
+def _is_compiled(model: ModelConfig, device: torch.device, placement: Placement | None) -> bool:
+    """Return whether a peer with the default options trains with compiled layers."""
+    is_offloaded = placement is not None and placement.form.offloads
+    names = parameter_shapes(without_adapter(model))
+    has_experts = model.num_experts > 0 or any(map(is_experts, names))
+    return device.type == "cuda" and not is_offloaded and not has_experts
 
 
 def _try_rewards(state: TrainingState, progress: Progress) -> float:

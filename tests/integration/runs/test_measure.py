@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from itertools import count
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
 from lab.virtual.scenes import ADAMW, tiny_run
 
-from psyche_p2p.config import LoRAConfig
+from psyche_p2p.config import LoRAConfig, load_run_config
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.placement import Placement
@@ -84,3 +85,33 @@ def test_kernel_time_is_left_out_only_if_no_warm_round_was_timed(
     monkeypatch.setattr(measure, "choose_device", lambda _: torch.device("cpu"))
     config = tiny_run(*ADAMW)
     assert measure.measure_model(config, load_samples(config), None, SILENT).sample_s == expected_s
+
+
+@pytest.mark.parametrize(
+    ("device", "preset", "form", "is_compiled"),
+    [
+        ("cuda", "nano", None, True),
+        ("cuda", "nano", RESIDENT, True),
+        ("cuda", "nano", RESIDENT._replace(resident_layers=0), False),
+        ("cuda", "nano-mixture", None, False),
+        ("mps", "nano", None, False),
+        ("cpu", "nano", None, False),
+    ],
+)
+def test_only_a_resident_dense_model_on_cuda_counts_as_compiled(
+    device: str, preset: str, form: BaseForm | None, is_compiled: bool
+) -> None:
+    model = load_run_config(Path(preset)).model
+    placement = None if form is None else Placement(form, MICRO_BATCH)
+    assert measure._is_compiled(model, torch.device(device), placement) == is_compiled
+
+
+def test_compilation_shortens_only_the_training_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+    eager = measure.Measurement("gpu", is_on_cpu=False, sample_s=1.4, step_s=1, evaluate_s=1)
+    monkeypatch.setattr(measure, "choose_device", lambda _: torch.device("cpu"))
+    monkeypatch.setattr(measure, "_measure", lambda *_: eager)
+    monkeypatch.setattr(measure, "_is_compiled", lambda *_: True)
+    config = tiny_run(*ADAMW)
+    measured = measure.measure_model(config, load_samples(config), None, SILENT)
+    assert (measured.sample_s, measured.step_s, measured.evaluate_s) == (1, 1, 1)
+    assert "torch.compile" in measured.device
