@@ -33,10 +33,10 @@ def test_committed_plots_are_current() -> None:
         ("competitors", "competitors.torchft.speedup", "torchft reaches {:.2f}"),
         ("competitors", "competitors.hivemind.speedup", "hivemind {:.2f}"),
         ("competitors", "competitors.bytes_over_torchft", "{:.0%} of torchft's bytes"),
-        ("utilization", "utilization.100M, 3 peers: estimated speedup", "{:.1f} with 3 peers"),
-        ("utilization", "utilization.100M, 8 peers: estimated speedup", "{:.1f} with 8"),
-        ("utilization", "utilization.100M, 16 peers: estimated speedup", "{:.1f} with 16"),
-        ("utilization", "utilization.100M, 32 peers: estimated speedup", "{:.1f} with 32"),
+        ("utilization", "utilization.605M, 3 peers: estimated speedup", "{:.1f} with 3 peers"),
+        ("utilization", "utilization.605M, 8 peers: estimated speedup", "{:.1f} with 8"),
+        ("utilization", "utilization.605M, 16 peers: estimated speedup", "{:.1f} with 16"),
+        ("utilization", "utilization.605M, 32 peers: estimated speedup", "{:.1f} with 32"),
     ],
 )
 def test_summary_quotes_the_results(file: str, figure: str, phrase: str) -> None:

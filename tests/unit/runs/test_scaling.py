@@ -14,9 +14,22 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import shipped_names, with_changes
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.planner import find_max_growth
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.runs.creation.measure import Measurement
 from psyche_p2p.runs.creation.plan import Planner
 from psyche_p2p.runs.creation.summary import summarize
+
+LLAMA_1B = {
+    "model.vocab_size": 128_256,
+    "model.hidden_size": 2048,
+    "model.intermediate_size": 8192,
+    "model.num_layers": 16,
+    "model.num_attention_heads": 32,
+    "model.num_key_value_heads": 8,
+    "data.token_bytes": 4,
+    "run.total_tokens": 25 * 10**9,
+}
+GROWTH_KEY = "rounds.max_batch_growth"
 
 
 def given(planner: Planner, changes: dict[str, Any]) -> Planner:
@@ -25,7 +38,7 @@ def given(planner: Planner, changes: dict[str, Any]) -> Planner:
 
 
 def plan_for_gpus(preset: str, peers: int, tokens: int | None) -> Planner:
-    planner = make_planner(JOBS["100M"], peers)
+    planner = make_planner(JOBS["124M"], peers)
     return replace(
         planner,
         config=load_run_config(Path(preset)),
@@ -34,21 +47,106 @@ def plan_for_gpus(preset: str, peers: int, tokens: int | None) -> Planner:
     )
 
 
+def plan_for_1b(peers: int, link_mbit: float = 20) -> Planner:
+    planner = make_planner(JOBS["124M"], peers, link_mbit)
+    config = with_changes(load_run_config(Path("llama-100m")), LLAMA_1B)
+    ratio = count_parameters(config.model) / count_parameters(planner.config.model)
+    return replace(planner, config=config, measured=planner.measured.scale(ratio, ratio))
+
+
+def with_budget(planner: Planner, **budget: Any) -> Planner:
+    return replace(planner, choices=replace(planner.choices, **budget))
+
+
+def predict_speedup(planner: Planner) -> float:
+    speedup = planner.predict(planner.plan_preset()).speedup
+    assert speedup is not None
+    return speedup
+
+
 def describe(planner: Planner) -> str:
     return " ".join(" ".join(summarize(planner.plan_preset(), planner).lines).split())
 
 
 @pytest.mark.parametrize("preset", shipped_names())
 @pytest.mark.parametrize("tokens", [None, 10**12])
-def test_growth_keeps_32_local_steps_of_4m_tokens_and_64_rounds(
+def test_growth_keeps_32_local_steps_of_8m_tokens_and_64_rounds(
     preset: str, tokens: int | None
 ) -> None:
     rules = rules_of(plan_for_gpus(preset, 32, tokens).plan_preset())
     samples = rules.batch_size * find_max_growth(rules)
     steps = rules.count_local_steps(samples)
     assert steps <= 32
-    assert samples * rules.sequence_length / steps <= 4.2e6
+    assert samples * rules.sequence_length / steps <= 8.4e6
     assert rules.total_samples / samples >= 64
+
+
+@pytest.mark.parametrize(
+    ("model", "peers", "growth"),
+    [("124M", 8, 32), ("124M", 12, 32), ("605M", 8, 64), ("605M", 16, 64), ("605M", 32, 128)],
+)
+def test_batch_limit_has_the_best_speedup(model: str, peers: int, growth: int) -> None:
+    planner = make_planner(JOBS[model], peers)
+    assert planner.plan_preset().rounds.max_batch_growth == growth
+    for other in (growth // 2, growth * 2):
+        assert predict_speedup(given(planner, {GROWTH_KEY: other})) < predict_speedup(planner)
+
+
+@pytest.mark.slow
+def test_budget_in_minutes_is_kept_with_the_chosen_batch_limit() -> None:
+    planner = given(make_planner(JOBS["124M"], 8), {"members.init_min_members": 8})
+    planner = with_budget(planner, minutes=400)
+    config = planner.plan_preset()
+    assert config.rounds.max_batch_growth == 32
+    assert planner.estimate_duration_s(config) == pytest.approx(400 * 60, rel=0.01)
+
+
+def test_machines_that_need_no_large_batch_leave_the_default_limit_to_later_ones() -> None:
+    planner = make_planner(JOBS["124M"], 4, link_mbit=100)
+    config = planner.plan_preset()
+    assert planner.predict(config).growth < 16
+    assert rules_of(config).max_growth == rules_of(planner.config).max_growth
+
+
+@pytest.mark.parametrize("growth", [0, 5, 256])
+def test_given_batch_limit_wins(growth: int) -> None:
+    planner = given(make_planner(JOBS["124M"], 8), {GROWTH_KEY: growth})
+    assert planner.plan_preset().rounds.max_batch_growth == growth
+    assert "chosen for the best speedup" not in describe(planner)
+
+
+@pytest.mark.parametrize(("in_file", "planned"), [(0, 32), (64, 64)])
+def test_run_file_keeps_its_batch_limit_and_weight_decay(in_file: int, planned: int) -> None:
+    planner = make_planner(JOBS["124M"], 8)
+    values = {GROWTH_KEY: in_file, "optimizer.weight_decay": 0.9}
+    config = replace(planner, config=with_changes(planner.config, values)).plan_budget()
+    assert config.rounds.max_batch_growth == planned
+    assert config.optimizer.weight_decay == 0.9
+
+
+def test_model_without_a_predicted_speedup_keeps_the_default_limit() -> None:
+    assert plan_for_gpus("nanogpt-20m", 32, 10**10).plan_preset().rounds.max_batch_growth == 0
+
+
+@pytest.mark.parametrize(
+    ("tokens", "changes", "decay"),
+    [
+        pytest.param(None, {}, 0.15, id="4,768 steps"),
+        pytest.param(10**8, {}, 0.15, id="few steps"),
+        pytest.param(None, {GROWTH_KEY: 4}, 0.019, id="38,147 steps"),
+        pytest.param(10**11, {GROWTH_KEY: 32}, 0.015, id="47,684 steps"),
+        pytest.param(None, {"schedule.learning_rate": 8e-3}, 0.078, id="given rate"),
+        pytest.param(10**11, {"optimizer.weight_decay": 0.15}, 0.15, id="given decay"),
+    ],
+)
+def test_preset_decay_is_lowered_until_rate_times_decay_times_steps_is_3(
+    tokens: int | None, changes: dict[str, Any], decay: float
+) -> None:
+    planner = with_budget(given(make_planner(JOBS["124M"], 8), changes), tokens=tokens)
+    config = planner.plan_preset()
+    assert config.optimizer.weight_decay == decay
+    assert config.schedule.learning_rate == changes.get("schedule.learning_rate", 4e-3)
+    assert f"a weight decay of {decay} " in describe(planner)
 
 
 @pytest.mark.parametrize(
@@ -82,18 +180,19 @@ def test_preset_batch_grows_only_for_many_cpus(peers: int, batch: int) -> None:
 def test_timeout_follows_the_update_unless_it_is_given(
     changes: dict[str, Any], minutes: int
 ) -> None:
-    rounds = given(make_planner(JOBS["1.2B"], 3), changes).plan_preset().rounds
+    rounds = given(plan_for_1b(3), changes).plan_preset().rounds
     assert round(rounds.max_round_train_s / 60) == minutes
     assert rounds.epoch_s > rounds.max_round_train_s
 
 
 def test_large_pretraining_gets_an_upper_estimate_at_equal_loss() -> None:
-    text = describe(make_planner(JOBS["100M"], 8))
-    assert re.search(r"rounds: about 98, each of \d+ min and 32 local steps of 4,096 samples", text)
+    text = describe(make_planner(JOBS["124M"], 8))
+    assert re.search(r"rounds: about 150, each of \d+ min and 32 local steps of 2,048", text)
+    assert "a step grows to at most 2.1M tokens" in text
     (percent,) = re.findall(r"compute (\d+)% of the time", text)
     (speedup,) = re.findall(r"up to (\S+) times as fast .* at equal loss \(an upper estimate", text)
-    # The formula gives 3.6 for eight machines that never wait.
-    assert float(speedup) == pytest.approx(3.6 * int(percent) / 100, rel=0.05)
+    # The formula gives 4.5 for eight machines that never wait.
+    assert float(speedup) == pytest.approx(4.5 * int(percent) / 100, rel=0.05)
     assert "warning" not in text
 
 
@@ -118,17 +217,17 @@ def test_plan_of_the_readme_agrees_with_itself(minutes: int | None) -> None:
 @pytest.mark.parametrize(
     ("link_mbit", "changes", "effect"),
     [
-        (1, {}, "a single machine would be faster"),
+        (1, {GROWTH_KEY: 64}, "a single machine would be faster"),
         (20, {"rounds.max_round_train_s": 600.0}, "rounds time out after 10 min"),
     ],
 )
 def test_link_that_cannot_carry_the_model_gets_a_warning_with_one_that_can(
     link_mbit: float, changes: dict[str, Any], effect: str
 ) -> None:
-    text = describe(given(make_planner(JOBS["1.2B"], 8, link_mbit), changes))
+    text = describe(given(plan_for_1b(8, link_mbit), changes))
     assert effect in text
     (needed_mbit,) = re.findall(r"an uplink of about (\d+) Mbit/s", text)
-    advised = given(make_planner(JOBS["1.2B"], 8, int(needed_mbit)), changes)
+    advised = given(plan_for_1b(8, int(needed_mbit)), changes)
     assert "too slow" not in describe(advised)
     assert advised.predict(advised.plan_preset()).token_speedup > 1
 
@@ -140,31 +239,32 @@ def test_link_that_cannot_carry_the_model_gets_a_warning_with_one_that_can(
 def test_plan_expects_coarse_updates_of_many_peers_unless_the_bits_are_given(
     peers: int, changes: dict[str, Any], bits: float
 ) -> None:
-    assert f"({bits}-bit updates)" in describe(given(make_planner(JOBS["100M"], peers), changes))
+    assert f"({bits}-bit updates)" in describe(given(make_planner(JOBS["124M"], peers), changes))
 
 
 def test_plan_offers_groups_of_two_only_where_they_help_invited_members() -> None:
-    planner = make_planner(JOBS["100M"], 32)
+    planner = make_planner(JOBS["124M"], 32)
     ((key, size, percent),) = re.findall(
-        r"--set (\S+)=(2) raises that to (\d+%)", describe(planner)
+        r"--set (\S+)=(2) makes the run about (\d+)% faster", describe(planner)
     )
-    advised = describe(given(planner, {key: int(size)}))
-    assert f"compute {percent} of the time" in advised
-    assert key not in advised
+    advised = given(planner, {key: int(size)})
+    gain = predict_speedup(advised) / predict_speedup(planner)
+    assert gain == pytest.approx(1 + int(percent) / 100, rel=0.07)
+    assert key not in describe(advised)
     assert key not in describe(given(planner, {"members.open": True}))
-    assert key not in describe(make_planner(JOBS["100M"], 3))
+    assert key not in describe(make_planner(JOBS["124M"], 3))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "cell",
     [
-        Cell("100M", 8),
-        Cell("1.2B", 3),
-        Cell("100M", 8, Variant.MIXED),
-        Cell("100M", 3, Variant.WITNESS),
+        Cell("124M", 8),
+        Cell("605M", 3),
+        Cell("124M", 8, Variant.MIXED),
+        Cell("124M", 3, Variant.WITNESS),
     ],
     ids=str,
 )
-def test_simulated_gpus_are_as_busy_as_planned(cell: Cell) -> None:
+def test_simulated_gpus_reach_the_planned_speedup(cell: Cell) -> None:
     assert [figure for figure in list_figures(cell) if not figure.is_met] == []

@@ -24,7 +24,7 @@ from psyche_p2p.common.errors import LocalError
 DOCS = Path(__file__).parents[3] / "docs"
 SYSTEMS = ("psyche-p2p", "torchft", "hivemind")
 SEEDS = (1, 2)
-MODELS = ("100M", "1.2B")
+MODELS = ("124M", "605M")
 PEERS = (3, 8, 16, 32)
 SYNERGY_CASES = {
     "halves.{}": "1 full, 3 half",
@@ -92,13 +92,13 @@ def _average_curves(runs: list[dict[str, Any]]) -> dict[float, float]:
 def _plot_scaling(results: Results) -> LineChart:
     chart = LineChart(
         "Speedup against the number of peers: pre-training with 20 Mbit/s uplinks",
-        "Estimated: simulated GPU utilization times a sample efficiency "
-        "extrapolated from tiny models.",
+        "Estimated: simulated GPU utilization times a sample efficiency fitted to published runs.",
         Axis("Peers, with one GPU each (log scale)", (1, *PEERS), is_logarithmic=True),
         Axis("Speedup at equal loss (log scale)", (1, 2, 4, 8), is_logarithmic=True),
     )
+    legend_top = 290  # below the curves
     chart.add_line({1: 1, 8: 8}, GREY, is_dashed=True)
-    # The curves nearly coincide, so one has its labels below it and the other above.
+    # The curves begin close together, so one has its labels below it and the other above.
     for model, colour, shift in zip(MODELS, COLOURS, (0.9, 1.11), strict=False):
         curve = {1.0: 1.0}
         for peers in PEERS:
@@ -107,8 +107,8 @@ def _plot_scaling(results: Results) -> LineChart:
             chart.add_label(peers, shift * speedup, f"{speedup:.1f}", colour)
         chart.add_line(curve, colour)
         chart.add_dots(curve, colour)
-        chart.add_legend(f"{model} parameters", colour)
-    chart.add_legend("linear scaling", GREY)
+        chart.add_legend(f"{model} parameters", colour, legend_top)
+    chart.add_legend("linear scaling", GREY, legend_top)
     return chart
 
 

@@ -2,7 +2,7 @@
 
 The first figure is the CPU time that `verify --replay 0` needs for 80 rounds of `fineweb-124m` with
 eight trainers. It is extrapolated from three repetitions of one sharded round, whose updates are
-noise. The others are the utilization of eight virtual peers with 100M parameters on home
+noise. The others are the utilization of eight virtual peers that train it on home
 connections, with simulated compute, without and with a witness that keeps an archive.
 """
 
@@ -106,7 +106,7 @@ def _measure_rounds(seed: int) -> Iterator[Figure]:
 
 
 def _measure_witness(seed: int) -> Iterator[Figure]:
-    planner = make_planner(JOBS["100M"], _PEERS)
+    planner = make_planner(JOBS["124M"], _PEERS)
     measure = partial(measure_whole_nodes, plan_settled(planner), planner.measured, _PEERS, seed)
     without = 100 * measure()["utilization"]
     archived = 100 * measure(has_archive=True)["utilization"]

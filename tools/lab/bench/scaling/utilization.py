@@ -1,11 +1,12 @@
-"""Simulate pre-training by 3 to 32 GPUs on home connections, with default settings.
+"""Simulate the two FineWeb presets on 3 to 32 GPUs with home connections, and default settings.
 
 Utilization is the fraction of a GPU's time that goes into the forward and backward passes of
-accepted updates, in steady state. The planner and the protocol are the real code. Compute is a
-delay with the times of a simulated RTX 4090, the connections of 20 Mbit/s up and 100 down are
-ideal, and no machine fails. Further cases have mixed uplinks of 5 to 50 Mbit/s, a witness with a
-gigabit uplink, or committee.group_size = 2. As a cross-check, virtual peers with the complete node
-code repeat the cases of 100M parameters with 16 and 32 peers, which send coarse updates.
+accepted updates, in steady state. The bounds are on the estimated speedup at equal loss, which is
+peers * utilization * sample efficiency. The planner and the protocol are the real code. Compute is
+a delay with the estimated times of a compiled RTX 4090, the connections of 20 Mbit/s up and 100
+down are ideal, and no machine fails. Further cases have mixed uplinks of 5 to 50 Mbit/s, a witness
+with a gigabit uplink, or committee.group_size = 2. As a cross-check, virtual peers with the
+complete node code repeat the cases of 124M parameters with 16 and 32 peers.
 """
 
 from __future__ import annotations
@@ -52,7 +53,10 @@ _SETTLING_ROUNDS = 10
 _STEADY_ROUNDS = 4
 _SETTLED_SHARE = 0.8
 """A run has found its round size once its rounds have this share of their final samples."""
-_MAX_SETTLING_PERCENT = 5
+_REQUIRED_SHARE = 0.9
+"""A cell must reach this share of its speedup in `CELLS`."""
+_MAX_SETTLING_PERCENT = 6
+"""The shortest run lasts two hours, of which settling takes six minutes."""
 _MAX_PREDICTION_ERROR = 0.15
 _CONFIRMED_POINTS = 5
 # The host's nanoseconds per parameter, measured on one core. More threads get no credit here.
@@ -67,28 +71,18 @@ _SAVE_NS = 14.0
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A change to the `llama-100m` preset, and its times on a simulated RTX 4090."""
+    """A preset, and its estimated times on an RTX 4090 with compiled layers."""
 
-    sizes: dict[str, int]
-    tokens: int | None
+    preset: str
     tokens_per_s: int
     step_s: float
     copying_s: float
     """Loading a round's weights, and quantizing its update."""
 
 
-_LLAMA_1B = {
-    "model.vocab_size": 128_256,
-    "model.hidden_size": 2048,
-    "model.intermediate_size": 8192,
-    "model.num_layers": 16,
-    "model.num_attention_heads": 32,
-    "model.num_key_value_heads": 8,
-    "data.token_bytes": 4,
-}
 JOBS = {
-    "100M": Job({}, None, 77_000, 0.026, 0.066),
-    "1.2B": Job(_LLAMA_1B, 25 * 10**9, 7435, 0.43, 0.84),
+    "124M": Job("fineweb-124m", 85_000, 0.029, 0.082),
+    "605M": Job("fineweb-600m", 17_400, 0.19, 0.41),
 }
 
 
@@ -121,28 +115,28 @@ class Cell:
 
 
 CELLS = {
-    Cell("100M", 3): 80,
-    Cell("100M", 8): 75,
-    Cell("100M", 16): 70,
-    Cell("100M", 32): 51,
-    Cell("1.2B", 3): 80,
-    Cell("1.2B", 8): 75,
-    Cell("1.2B", 16): 65,
-    Cell("1.2B", 32): 48,
-    Cell("100M", 8, Variant.MIXED): 75,
-    Cell("100M", 16, Variant.MIXED): 72,
-    Cell("100M", 32, Variant.MIXED): 57,
-    Cell("100M", 3, Variant.WITNESS): 78,
-    Cell("100M", 16, Variant.PAIRS): None,
-    Cell("100M", 32, Variant.PAIRS): None,
+    Cell("124M", 3): 2.1,
+    Cell("124M", 8): 2.7,
+    Cell("124M", 16): 3.4,
+    Cell("124M", 32): 3.0,
+    Cell("605M", 3): 2.3,
+    Cell("605M", 8): 4.1,
+    Cell("605M", 16): 5.7,
+    Cell("605M", 32): 6.2,
+    Cell("124M", 8, Variant.MIXED): 2.7,
+    Cell("124M", 16, Variant.MIXED): 3.4,
+    Cell("124M", 32, Variant.MIXED): 3.0,
+    Cell("124M", 3, Variant.WITNESS): 2.0,
+    Cell("605M", 16, Variant.PAIRS): 5.7,
+    Cell("605M", 32, Variant.PAIRS): 6.2,
 }
-"""The benchmark's cells, with the required utilization in percent for default settings."""
-_CONFIRMED_CELLS = tuple(Cell("100M", peers) for peers in TINY_MODELS)
+"""The benchmark's cells, each with the estimated speedup at equal loss at which it aims."""
+_CONFIRMED_CELLS = tuple(Cell("124M", peers) for peers in TINY_MODELS)
 
 
 def make_planner(job: Job, peers: int, link_mbit: float = UPLINK_MBIT) -> Planner:
-    """Return the planner of `run create llama-100m --predict-for PEERS` on a simulated GPU."""
-    config = with_changes(load_run_config(Path("llama-100m")), job.sizes)
+    """Return the planner of `run create PRESET --predict-for PEERS` on a simulated GPU."""
+    config = load_run_config(Path(job.preset))
     billions = count_parameters(config.model) / 1e9
     sample_s = config.data.sequence_length / job.tokens_per_s
     measured = Measurement(
@@ -158,7 +152,7 @@ def make_planner(job: Job, peers: int, link_mbit: float = UPLINK_MBIT) -> Planne
         evaluate_s=sample_s / 3,
         save_s=billions * _SAVE_NS,
     )
-    choices = Choices(tokens=job.tokens, speeds=(1.0,) * peers, link_mbit=link_mbit)
+    choices = Choices(speeds=(1.0,) * peers, link_mbit=link_mbit)
     return Planner(config, NoSamples(), measured, choices)
 
 
@@ -271,15 +265,18 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     steps = rounds * last.closed_rounds[-1].local_steps
     efficiency = estimate_efficiency(config.model, (1.0,) * peers, steps)
     assert efficiency is not None, "both models are large enough"
+    speedup = peers * utilization * efficiency
     figures = (
-        Figure("utilization", percent, "%", least=CELLS[cell] or -math.inf),
+        Figure("utilization", percent, "%"),
         Figure("predicted", predicted, "%", least=percent - error, most=percent + error),
+        Figure("tokens per step", config.run.total_tokens / steps / 1e6, "million"),
         Figure("rounds", round(rounds)),
         Figure("bits", last.closed_rounds[-1].bits),
         Figure("round time", run_s / rounds, "s"),
         Figure("local steps", last.closed_rounds[-1].local_steps, most=MAX_AUDITED_STEPS),
         Figure("time to settle", settling, "%", most=_MAX_SETTLING_PERCENT),
-        Figure("estimated speedup", utilization * peers * efficiency),
+        Figure("run time", run_s / 3600, "h"),
+        Figure("estimated speedup", speedup, least=_REQUIRED_SHARE * CELLS[cell]),
     )
     return [replace(each, name=f"{cell}: {each.name}") for each in figures]
 

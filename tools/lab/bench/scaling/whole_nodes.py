@@ -16,6 +16,8 @@ TINY_MODELS = {
     32: ("model.num_layers=4", "model.hidden_size=32", "model.intermediate_size=256"),
 }
 """For each number of peers, the changes to `EVEN_MODEL` that keep its shards about equal."""
+_REPLAY_FACTOR = 1.6
+"""A replay is not compiled."""
 _SETTLING_ROUNDS = 1
 _STEADY_ROUNDS = 4
 """These include one evaluation of the preset."""
@@ -50,6 +52,7 @@ def measure_whole_nodes(
         machines = [scaled.add(tokens_per_s=tokens_per_s) for _ in range(peers)]
         for machine in machines:
             machine.device.step_s = measured.step_s
+            machine.device.replay_factor = _REPLAY_FACTOR
             machine.device.weights_s = measured.apply_s
             # The held-out set does not shrink with the batch.
             machine.device.evaluation_share *= tiny.round_tokens / config.round_tokens
