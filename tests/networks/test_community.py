@@ -90,7 +90,8 @@ class Community:
         self._lines: dict[str, str] = {}
 
     def found(self) -> None:
-        create = _read_command("run create .* --out commons")
+        # As in the guide's trial of a group's network.
+        create = _read_command("run create .* --out commons").replace("600m", "124m")
         self.organizer.do(f"{create} {_SMALL} {self.allow}")
         start = _read_command("start commons").replace("203.0.113.7", self._internet.addresses[0])
         self._start("organizer", start)

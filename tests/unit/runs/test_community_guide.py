@@ -1,24 +1,29 @@
-"""The hardware table of the organizer's guide states the package's own estimates."""
+"""The figures of the organizer's guide are the package's own estimates."""
 
 from __future__ import annotations
 
 import math
+import re
+import shlex
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+from lab.bench.plots import Results
 from lab.bench.scaling.utilization import JOBS, make_planner
 
 from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.spec import memory
-from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.footprint import compute_footprint, estimate_node_bytes
+from psyche_p2p.node.storage.capacity import estimate_update_bytes
 from psyche_p2p.runs.creation.plan import Planner
 from tests.support.paths import ROOT
 
-_FINEWEB_BYTES = 2 * 10_355_324_043 + 104 * 1024
+_GUIDE = (ROOT / "docs/how-to/community.md").read_text()
+_FILE_BYTES = 2 * 10**8 + 1024
 _GPU = memory.Device("cuda", is_bfloat16=True)
 _FULL = Tier(0)
 _DAY_S = 86400
@@ -26,12 +31,15 @@ _DAY_S = 86400
 
 def plan_for_sixteen_gpus() -> Planner:
     """Return the planner of the guide's command, with the times of the simulated RTX 4090."""
-    pins = {"data.manifest": "0" * 64, "data.size_bytes": _FINEWEB_BYTES}
-    preset = load_run_config(Path("fineweb-124m"))
-    config = with_changes(preset, {"members.init_min_members": 8, **pins})
-    planner = make_planner(JOBS["100M"], peers=16, link_mbit=20)
-    ratio = count_parameters(config.model) / count_parameters(planner.config.model)
-    return replace(planner, config=config, measured=planner.measured.scale(ratio, ratio))
+    planner = make_planner(JOBS["605M"], peers=16, link_mbit=20)
+    pins = {"data.manifest": "0" * 64, "data.size_bytes": 302 * _FILE_BYTES}
+    config = with_changes(planner.config, {"members.init_min_members": 8, **pins})
+    return replace(planner, config=config)
+
+
+def require_in_guide(expected: str) -> None:
+    is_current = expected in _GUIDE
+    assert is_current, f"the guide should say:\n{expected}"
 
 
 def show(size_bytes: float) -> str:
@@ -45,8 +53,11 @@ def estimate_ram_bytes(config: RunConfig, tier: Tier) -> int:
 
 
 def describe_trainer(config: RunConfig, tier: Tier, helper: Helper | None = None) -> str:
-    gpu_bytes = memory.estimate_bytes(config, tier, 1, _GPU, helper=helper)
+    gpu_bytes = memory.estimate_bytes(
+        config, tier, 1, _GPU, recomputes=True, offloads_momentum=True, helper=helper
+    )
     ram_bytes = estimate_ram_bytes(config, tier) + memory.estimate_replay_bytes(config, tier)
+    ram_bytes += memory.count_momentum_bytes(config, tier, _GPU, helper)
     disk_bytes = compute_footprint(config, PeerOptions(tier=tier)).disk_bytes
     return f"{show(gpu_bytes)} | {show(ram_bytes)} | {show(disk_bytes)}"
 
@@ -55,20 +66,52 @@ def test_the_hardware_table_is_current() -> None:
     planner = plan_for_sixteen_gpus()
     config = planner.plan_preset()
     predicted = planner.predict(config)
-    traffic = f"{round(predicted.round_bytes * _DAY_S / predicted.round_s / 1e9, -1):.0f} GB"
-    on_cpu = compute_footprint(config, PeerOptions())
-    cpu_bytes = on_cpu.memory_bytes + memory.estimate_replay_bytes(config)
+    daily_gb = round(predicted.round_bytes * _DAY_S / predicted.round_s / 1e9, -1)
+    trainer = compute_footprint(config, PeerOptions())
     witness = compute_footprint(config, PeerOptions(tier=None))
     recount_bytes = estimate_ram_bytes(config, _FULL) + memory.count_working_bytes(config)
-    expected = f"""
-| Full model | {describe_trainer(config, _FULL)} | {traffic} |
-| Helper, `--helper-fraction 0.5` | {describe_trainer(config, _FULL, Helper(50))} | {traffic} |
-| Half width, `--tier 1` | {describe_trainer(config, Tier(1))} | Up to {traffic} |
-| Full model on a CPU | None | {show(cpu_bytes)} | {show(on_cpu.disk_bytes)} | {traffic} |
-| Witness | None | {show(recount_bytes)} | {show(witness.disk_bytes)} | Up to {traffic} |
+    require_in_guide(f"""\
+| Kind of peer | GPU memory | RAM | Disk, at most |
+|---|---|---|---|
+| Full model | {describe_trainer(config, _FULL)} |
+| Helper, `--helper-fraction 0.5` | {describe_trainer(config, _FULL, Helper(50))} |
+| Half width, `--tier 1` | {describe_trainer(config, Tier(1))} |
+| Witness | None | {show(recount_bytes)} | {show(witness.disk_bytes)} |
 
-Those machines finish in about {predicted.rounds * predicted.round_s / 3600:.0f} hours, \
-and each sends {show(predicted.rounds * predicted.round_bytes)} in that time. \
-Every trainer also downloads {show(on_cpu.data_bytes)} of tokens"""
-    is_current = expected in (ROOT / "docs/how-to/community.md").read_text()
-    assert is_current, f"the guide should say:{expected}"
+Each of sixteen peers sends and receives {daily_gb:.0f} GB of updates per day, \
+and {show(predicted.rounds * predicted.round_bytes)} in all. \
+Every trainer also downloads {show(trainer.data_bytes)} of tokens over the run, \
+and {show(trainer.weights_bytes)} of weights and optimizer state if it joins late.""")
+
+
+def test_the_size_of_the_archive_is_current() -> None:
+    planner = plan_for_sixteen_gpus()
+    config = planner.plan_preset()
+    predicted = planner.predict(config)
+    sums_bytes = estimate_update_bytes(config)
+    round_bytes = 16 * estimate_update_bytes(config, predicted.bits) + sums_bytes
+    size_gb = round(predicted.rounds * round_bytes / 1e9, -1)
+    mbit = 8 * round_bytes / predicted.round_s / 1e6
+    require_in_guide(f"{size_gb:.0f} GB with sixteen trainers, at {mbit:.0f} Mbit/s")
+
+
+def test_the_hours_are_those_of_the_benchmark() -> None:
+    results = Results("utilization")
+    lines = ["| Preset | 8 GPUs | 16 GPUs | 32 GPUs |", "|---|---|---|---|"]
+    for model, job in JOBS.items():
+        line = f"| `{job.preset}` |"
+        for peers in (8, 16, 32):
+            case = f"utilization.{model}, {peers} peers"
+            hours = results.get_value(f"{case}: run time")
+            speedup = results.get_value(f"{case}: estimated speedup")
+            line += f" {hours:.0f} hours, speedup {speedup:.1f} |"
+        lines.append(line)
+    require_in_guide("\n".join(lines))
+
+
+@pytest.mark.parametrize("preset", ["fineweb-124m", "fineweb-600m"])
+def test_the_options_for_fineweb_edu_suit_both_presets(preset: str) -> None:
+    (options,) = re.findall(r"```text\n(--set .*?)```", _GUIDE, re.DOTALL)
+    changes = dict(word.split("=") for word in shlex.split(options) if "=" in word)
+    hub = with_changes(load_run_config(Path(preset)), changes).data.hub
+    assert all("edu" in name for name in (hub.dataset, hub.train, hub.validation))

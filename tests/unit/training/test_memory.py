@@ -194,6 +194,19 @@ def test_peer_chooses_the_most_of_1b_parameters_that_fits(
 
 
 @pytest.mark.parametrize(
+    ("preset", "card_gib", "helper"),
+    [("fineweb-600m", 8, None), ("fineweb-600m", 6, Helper(50)), ("fineweb-124m", 4, None)],
+)
+def test_community_run_fits_a_small_card_beside_16_gb_of_ram(
+    monkeypatch: pytest.MonkeyPatch, preset: str, card_gib: int, helper: Helper | None
+) -> None:
+    """The driver and the desktop take 1 GB of the card, and other programs 3 GB of the RAM."""
+    have(monkeypatch, (card_gib << 30) / 1e9 - 1, 13)
+    chosen, _ = memory.choose_helper(load_run_config(CONFIGS / f"{preset}.toml"), GPU)
+    assert chosen == helper
+
+
+@pytest.mark.parametrize(
     ("gpu_gb", "host_gb", "distills", "error"),
     [
         (9.5, 32, False, r"about 1\d\.\d GB, this device has 9\.5 GB; use --tier 2"),
