@@ -128,7 +128,7 @@ class Attention(nn.Module):
         return out_btd
 
     def _split(self, x_btd: Tensor) -> Tensor:
-        return x_btd.unflatten(-1, (-1, self.head_width))
+        return torch.unflatten(x_btd, -1, (-1, self.head_width))
 
     def _repeat_kv(self, x_bhtk: Tensor) -> Tensor:
         """Repeat the KV heads for each query head: CPU kernels do not support GQA."""
