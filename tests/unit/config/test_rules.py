@@ -106,6 +106,8 @@ def test_only_gradients_overlap_and_only_muloco_takes_local_steps(
         ({"data__files": ("a.bin",)}, "data.files"),
         ({"model__vocab_size": 255}, "model.vocab_size"),
         ({"model__pretrained__files": (f"config.json 3 {'ab' * 32}",)}, "model.pretrained.files.0"),
+        ({"model__architecture": "qwen3", "model__activation": "relu_squared"}, "model.activation"),
+        ({"model__architecture": "qwen3", "model__max_tier": 0, "model__bias": True}, "model.bias"),
         ({"model__architecture": "transformers"}, "model.architecture"),
         ({"model__pretrained__files": (f"tokenizer.json 3 {'ab' * 32}",)}, "data.provider"),
         ({"data__provider": "parquet"}, "data.files"),

@@ -167,6 +167,23 @@ def test_transformers_loads_a_checkpoint_without_warnings(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("plain", "architecture"), [(False, "qwen3"), (True, "transformers")])
+def test_checkpoint_with_qk_norm_is_read_back(
+    tmp_path: Path, plain: bool, architecture: str
+) -> None:
+    """An export has none of our keys, so it counts as any other pretrained Qwen3."""
+    model = shaken_model(tiny_config(architecture="qwen3"), 1)
+    options = WriteOptions(plain=plain)
+    write_checkpoint(tmp_path / "c", model.config, model.state_dict(), options=options)
+    checkpoint = open_checkpoint(tmp_path / "c")
+    assert checkpoint.config.architecture == architecture
+    loaded = model_from_state(checkpoint.config, checkpoint.read_state())
+    tokens_bt = random_tokens(model.config, 2, 16)
+    with torch.no_grad():
+        assert (loaded(tokens_bt) - model(tokens_bt)).abs().max() < 1e-5
+
+
+@pytest.mark.slow
 def test_transformers_loads_a_slice_as_a_smaller_model(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

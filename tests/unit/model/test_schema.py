@@ -23,6 +23,7 @@ BASE = schema_hash(model_schema(tiny_config()))
     "change",
     [
         {"architecture": "nanogpt"},
+        {"architecture": "qwen3"},
         {"vocab_size": 62},
         {"hidden_size": 64},
         {"intermediate_size": 128},

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
+import torch.nn.functional as F
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import ModelConfig
@@ -116,6 +118,21 @@ def test_loss_and_gradients_equal_those_of_transformers(architecture: str) -> No
     assert gradients(model).keys() == expected.keys()
     for name, grad in gradients(model).items():
         torch.testing.assert_close(grad, expected[name], rtol=1e-4, atol=1e-7)
+
+
+def test_qk_norm_keeps_attention_in_bf16_under_autocast() -> None:
+    model = shaken_model(tiny_config(architecture="qwen3"), 1)
+    tokens_bt = random_tokens(model.config, 2, 16)
+    with (
+        patch.object(
+            F, "scaled_dot_product_attention", wraps=F.scaled_dot_product_attention
+        ) as spy,
+        torch.autocast("cpu", torch.bfloat16),
+    ):
+        rounded_btv = model(tokens_bt)
+    assert {tensor.dtype for tensor in spy.call_args.args[:3]} == {torch.bfloat16}
+    exact_btv = model(tokens_bt)
+    assert (rounded_btv - exact_btv).norm() < 0.03 * exact_btv.norm()
 
 
 def test_micro_batches_add_up_to_the_whole_batch() -> None:

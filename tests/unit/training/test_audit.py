@@ -109,6 +109,16 @@ def test_honest_work_passes_and_other_samples_fail(tmp_path: Path, name: str, bi
         assert run.audit(1, run.train_on_other_samples(1, count)).outcome == "fail", count
 
 
+def test_slices_and_helpers_train_qk_norm_and_pass_their_audits(tmp_path: Path) -> None:
+    machines = FP32, Participant(tier=1), Participant(helper=Helper(50))
+    run = AuditedRun(tmp_path, make_config("muloco", model={"architecture": "qwen3"}), machines)
+    run.play(2)
+    assert [run.audit(number).outcome for number in range(3)] == ["pass"] * 3
+    assert run.audit(2, run.train_negated(2)).outcome == "fail"
+    for state in run.states:
+        assert (state.masters["model.layers.0.self_attn.q_norm.weight"] != 1).any()
+
+
 @pytest.mark.parametrize("bits", [1, 1.2, 2, 4])
 @pytest.mark.parametrize("error", [0.05, 0.3])
 def test_distance_is_the_error_before_rounding_whatever_the_bits(bits: float, error: float) -> None:

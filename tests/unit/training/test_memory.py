@@ -19,7 +19,7 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.quantized import QuantizedLinear, choose_nf4_backend, quantize
-from psyche_p2p.model.nn.transformer import model_from_state
+from psyche_p2p.model.nn.transformer import Transformer, initial_model, model_from_state
 from psyche_p2p.model.spec import memory as estimates
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.memory import (
@@ -39,7 +39,7 @@ from psyche_p2p.training.devices.memory import (
 )
 from psyche_p2p.training.state import TrainingState, open_training_state, settle_setup
 from psyche_p2p.training.trainer import Trainer
-from tests.support.model.configs import LLAMA_8B
+from tests.support.model.configs import LLAMA_8B, tiny_config
 from tests.support.model.pretrained_models import (
     FAMILIES,
     UNTIERED_FAMILIES,
@@ -288,14 +288,9 @@ def test_cpu_with_ample_memory_takes_large_samples_one_at_a_time(
     assert largest_micro_batch(load_run_config(CONFIGS / "nano.toml"), Tier(0), CPU, 12) == 12
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("family", [*FAMILIES, *UNTIERED_FAMILIES])
-def test_activation_estimate_covers_what_autograd_saves(
-    config: RunConfig, tmp_path: Path, family: str
-) -> None:
-    store_pretrained_model(tmp_path, family, num_hidden_layers=6)
-    checkpoint, saved = open_checkpoint(tmp_path), {}
-    model = model_from_state(checkpoint.config, checkpoint.read_state())
+def measure_sample_bytes(config: RunConfig, model: Transformer) -> tuple[int, int]:
+    """Return the estimate of a short sample's activations, and what autograd saves of it."""
+    saved = {}
 
     def note(tensor: torch.Tensor) -> torch.Tensor:
         saved[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
@@ -306,8 +301,28 @@ def test_activation_estimate_covers_what_autograd_saves(
     for tensor in (*model.parameters(), *model.buffers()):
         saved.pop(tensor.untyped_storage().data_ptr(), None)
     data = config.data.model_copy(update={"sequence_length": 8})
-    run = config.model_copy(update={"model": checkpoint.config, "data": data})
-    assert 1 <= estimate_sample_bytes(run, Tier(0)) / sum(saved.values()) < 2.4  # with heap slack
+    run = config.model_copy(update={"model": model.config, "data": data})
+    return estimate_sample_bytes(run, Tier(0)), sum(saved.values())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", [*FAMILIES, *UNTIERED_FAMILIES])
+def test_activation_estimate_covers_what_autograd_saves(
+    config: RunConfig, tmp_path: Path, family: str
+) -> None:
+    store_pretrained_model(tmp_path, family, num_hidden_layers=6)
+    checkpoint = open_checkpoint(tmp_path)
+    model = model_from_state(checkpoint.config, checkpoint.read_state())
+    estimated, saved = measure_sample_bytes(config, model)
+    assert 1 <= estimated / saved < 2.4  # with heap slack
+
+
+def test_activation_estimate_covers_what_qk_norm_adds(config: RunConfig) -> None:
+    llama = initial_model(tiny_config(), 1)
+    qwen3 = initial_model(tiny_config(architecture="qwen3"), 1)
+    estimated_before, saved_before = measure_sample_bytes(config, llama)
+    estimated, saved = measure_sample_bytes(config, qwen3)
+    assert 1 <= (estimated - estimated_before) / (saved - saved_before) < 1.4  # with heap slack
 
 
 @pytest.mark.slow

@@ -192,6 +192,17 @@ class AuditedRun:
         with patch.object(type(source), "train_samples", lambda *_: kept):
             return self._train(number)
 
+    def train_negated(self, number: int) -> BlobHash:
+        """Train the last round again, and publish the opposite of its update."""
+        working = self.states[number].working
+        complete = working.complete
+
+        def negate(update: Tensors) -> Tensors:
+            return {name: -tensor for name, tensor in complete(update).items()}
+
+        with patch.object(working, "complete", negate):
+            return self._train(number)
+
     def teach(self, command: ComputeUpdate, targets: Commitment) -> ComputeUpdate:
         """Give a student's command these targets of the first trainer."""
         signed = SignedCommitment(targets, Signature(bytes(64)))

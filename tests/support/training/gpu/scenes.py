@@ -247,6 +247,7 @@ SCENES = {
     "adamw": Scene(built_in("adamw")),
     "muloco": Scene(built_in("muloco")),
     "32-local-steps": Scene(built_in("muloco", 32)),
+    "qk-norm": Scene(built_in("muloco", model={"architecture": "qwen3"}), third={"tier": 1}),
     "tiers": Scene(built_in("muloco"), third={"tier": 1}),
     "helper": Scene(built_in("adamw"), third={"helper": Helper(50)}),
     "moe": Scene(built_in("adamw", model=_EXPERTS), outcomes=_ROUTED),
