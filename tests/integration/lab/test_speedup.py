@@ -9,12 +9,13 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 from lab.bench.figures import Result, remember
-from lab.bench.speedup import finetune, methods, pretrain, recipes
+from lab.bench.speedup import finetune, methods, preset, pretrain, recipes
 from lab.bench.speedup.contest import MODEL, Entry, Recipe
 from lab.bench.speedup.speedup import PARTS, bench
 
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.data.tokens import READ_ONLY
+from psyche_p2p.model.spec.schema import count_parameters
 from tests.support.model.pretrained_models import store_pretrained_model
 
 PARAMETERS = 262_464
@@ -31,6 +32,16 @@ def entry(tmp_path: Path) -> Entry:
 def test_every_part_has_the_shared_options(part: str) -> None:
     output = CliRunner().invoke(bench, [part, "--help"]).output
     assert all(word in output for word in ("--check", "--seed", "--quick", "--json", "Example:"))
+
+
+def test_presets_recipe_pays_for_its_smaller_batch_with_tokens(tmp_path: Path) -> None:
+    (np.arange(200_000) % 97).astype("<u2").tofile(tmp_path / "speeches-2048.bin")
+    untuned, tuned = (
+        preset.make_setting(arm, 0, tmp_path) for arm in (preset.UNTUNED, preset.TUNED)
+    )
+    assert len(tuned.batches) == len(untuned.batches) == 8
+    assert count_parameters(tuned.config.model) >= 500_000
+    assert tuned.config.run.total_tokens <= 0.81 * untuned.config.run.total_tokens
 
 
 @pytest.mark.nightly

@@ -15,6 +15,7 @@ PARTS = {
     "grpo": ("grpo", "GRPO on two real peers against TRL on one core."),
     "pretrain": ("pretrain", "2 to 8 peers against one machine, DDP and DiLoCo."),
     "peers": ("peers", "The gain of 8 and 32 peers from the outer momentum and the decay."),
+    "preset": ("preset", "The recipe of fineweb-124m against an untuned one, and its helpers."),
     "parity": ("recipes", "The loss of three unequal peers against peft's, at 8 bits."),
     "lora-rate": ("recipes", "The default learning rate of LoRA against others."),
 }
