@@ -12,14 +12,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from psyche_p2p.blobs import BlobError, check_blob, read_layout
+from psyche_p2p.blobs import BlobError, BlobStore, check_blob, read_layout
+from psyche_p2p.blobs.folders import StoreFolders
 from psyche_p2p.blobs.shards import read_index
 from psyche_p2p.common.errors import PsycheError, StorageError, Unavailable
 from psyche_p2p.common.files import make_folder, write_atomically
-from psyche_p2p.common.ids import BlobHash, Height, PeerId, RoundIndex
+from psyche_p2p.common.ids import BlobHash, Height, PeerId, RoundIndex, RunId
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.common.text import show_some
-from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import apply
 from psyche_p2p.coordinator.log_format import begin_log, encode_log_head
 from psyche_p2p.coordinator.state.signed import trust
@@ -31,9 +32,10 @@ from psyche_p2p.node.blocks.catch_up import catch_up
 from psyche_p2p.node.jobs.parameter_source import ParameterSource
 from psyche_p2p.node.jobs.snapshots import read_offers
 from psyche_p2p.node.services import RunServices
-from psyche_p2p.node.storage.archive import Part, RunArchive
-from psyche_p2p.node.storage.block_log import BlockLog
+from psyche_p2p.node.storage.archive import Part, RunArchive, names_initial_weights
+from psyche_p2p.node.storage.block_log import BlockLog, copied_log
 from psyche_p2p.node.storage.capacity import count_spare_bytes, require_free_space
+from psyche_p2p.node.storage.home import Home
 from psyche_p2p.wire import AttestedBlob, DecidedBlock
 from psyche_p2p.wire.records import ClosedRound
 
@@ -52,7 +54,7 @@ class Archiver:
     def __init__(
         self, root: Path, services: RunServices, log: BlockLog, history: RoundHistory
     ) -> None:
-        self._archive = RunArchive(root, run_id(services.run.config).hex())
+        self._archive = RunArchive(root, run_id(log.head.config).hex())
         self._services = services
         self._store = services.served.store
         self._own_log = log
@@ -70,6 +72,7 @@ class Archiver:
         try:
             log = await asyncio.to_thread(self._open_log)
             await self._keep_initial_state()
+            await self._complete_predecessor()
             await self._follow(log)
             log.close()  # not after a cancellation, when a thread may still be writing to it
         except (PsycheError, OSError) as error:
@@ -94,6 +97,24 @@ class Archiver:
             make_folder(path.parent)
             write_atomically(path, encode_log_head(self._own_log.head))
         return BlockLog.open(path)
+
+    async def _complete_predecessor(self) -> None:
+        """Copy from this peer's own files what a crash has kept out of the last run's archive."""
+        run = self._services.run
+        previous = RunArchive(self._archive.root, run.config.resume.run)
+        if not previous.run_id or not previous.log.exists():
+            return
+        folder = Home(run.options.home).locate_run(RunId(bytes.fromhex(previous.run_id)))
+        try:
+            with copied_log(folder.log) as own_log:
+                earlier = Archiver(previous.root, self._services, own_log, self._history)
+                earlier._store = BlobStore(StoreFolders(folder.store), self._store.max_bytes)
+                earlier._is_ending = True
+                log = await asyncio.to_thread(earlier._open_log)
+                await earlier._follow(log)
+                log.close()
+        except (PsycheError, OSError) as error:
+            _log.warning("the previous run's archive may be incomplete", cause=str(error))
 
     async def _follow(self, log: BlockLog) -> None:
         while True:
@@ -173,8 +194,11 @@ class Archiver:
         """Archive the first snapshot, which peers offer only during the first rounds."""
         services = self._services
         config = services.run.config
-        is_kept = self._archive.find_initial() is not None
-        if is_kept or await asyncio.to_thread(_is_reproducible, config):
+        if names_initial_weights(config) or self._archive.find_initial() is not None:
+            return
+        # A seeded run with a tokenizer pins its initial weights too.
+        seeded = await asyncio.to_thread(initial_roots, config.model, config.run.seed)
+        if not config.resume.run and seeded[-1].hex() == config.resume.param_root:
             return
         first = config.resume.round
         source = ParameterSource(
@@ -212,11 +236,11 @@ class Archiver:
             members = self._services.directory.members()
             return [members[peer] for peer in sorted(members, key=lambda p: p not in holders)]
 
+        swarm = self._services.endpoint.swarm
         try:
             async with self._slots:
-                await self._services.endpoint.swarm.fetch(
-                    blob, find_sources, deadline_s=_PATIENCE_S
-                )
+                if self._store is swarm.store:  # no peer serves a predecessor's blobs
+                    await swarm.fetch(blob, find_sources, deadline_s=_PATIENCE_S)
                 await asyncio.to_thread(check_blob, self._store, blob)  # it removes a damaged one
                 return self._store.read(blob)
         except StorageError as error:  # of the store, and no reason to stop the archive
@@ -230,14 +254,3 @@ class Archiver:
             needed_bytes += self._store.max_bytes + count_spare_bytes(self._services.run.config)
         require_free_space(self._archive.root, needed_bytes)
         write_atomically(path, iter([data]))
-
-
-def _is_reproducible(config: RunConfig) -> bool:
-    """Return True if the seed or a model on the hub gives a run's initial state."""
-    model = config.model
-    if config.resume.run:
-        return False
-    # With tiers, `run create` has sorted a pretrained model's neurons by their activations.
-    if not config.resume.param_root or (model.pretrained.name and not model.max_tier):
-        return True
-    return initial_roots(model, config.run.seed)[-1].hex() == config.resume.param_root
