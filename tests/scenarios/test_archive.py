@@ -37,9 +37,12 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import Helper
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.node.archiver import Archiver
 from psyche_p2p.optim.aggregation import WeightedMean
+from psyche_p2p.runs.creation.create import pin_initial_weights
 from psyche_p2p.runs.progress import Progress, Tracker
 from psyche_p2p.runs.result import export_result
 from psyche_p2p.wire.messages import Amendment, OwnerAction
@@ -177,6 +180,35 @@ def test_helper_rollback_amendment_and_successor(world: World, archive: Path) ->
     assert has_line(found.proved, "are the run's result"), "from the archived initial state"
 
 
+def test_successor_completes_the_archive_that_a_crash_has_cut_short(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    world.until_round(2)
+    with patch.object(Archiver, "_copy_blocks"):  # it falls behind
+        world.pass_rounds(3)
+        founder.kill()
+    config = continue_on(world, founder)
+    world.until(lambda: founder.seen(events.Applied, param_round=config.resume.round + 2))
+    founder.interrupt()
+    *_, model = export_result(world.until_exit(founder), world.folder)
+    assert len(require_verified(world, model).runs) == 2
+
+
+def test_weights_that_the_run_has_rolled_back_are_not_verified(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    world.until_round(3)
+    founder.interrupt()
+    *_, model = export_result(world.until_exit(founder), world.folder)
+    model = shutil.copytree(model, world.folder / "early")
+    require_verified(world, model)
+    founder.start()
+    world.pass_rounds(1)
+    order(world, OwnerAction.REWIND, round=0)
+    until_rewound(world, founder)
+    founder.interrupt()
+    world.until_exit(founder)
+    assert verify_result(world, model, replay=1).gaps == ["the run has rolled these weights back"]
+
+
 def test_honest_work_in_bf16_passes(world: World) -> None:
     with patch(
         "psyche_p2p.training.state.best_precision", return_value=Precision.BFLOAT16
@@ -276,6 +308,23 @@ def test_reordered_base_is_archived_and_its_origin_unproved(world: World) -> Non
     assert has_line(require_verified(world, model).not_excluded, "origin is unproved")
     found = require_verified(world, model, base=str(checkpoint))
     assert has_line(found.proved, f"the model in {checkpoint}")
+
+
+def test_archive_cannot_replace_the_base_that_a_run_names(world: World) -> None:
+    claim = {"model.pretrained.name": "famous/model", "model.max_tier": 0}
+    template = _shorten(make_pretrained_run(world.folder, "llama"))
+    checkpoint = world.folder / "run" / "checkpoint"
+    world.add(data_dir=world.folder / "tokens", checkpoint=checkpoint)
+    with patch("psyche_p2p.node.archiver.names_initial_weights", return_value=False):
+        world.start_run(
+            pin_initial_weights(with_changes(template, claim), open_checkpoint(checkpoint))
+        )
+        model = finish_all(world).newest
+    assert list(world.folder.glob("archive/*/initial/*/*")), "the forger has added them"
+    found = verify_result(world, model, replay=1)
+    assert found.verdict == "incomplete"
+    assert has_line(found.gaps, "give famous/model as --base")
+    require_verified(world, model, base=str(checkpoint))
 
 
 def test_adapter_is_exact_and_its_merge_within_rounding(world: World) -> None:

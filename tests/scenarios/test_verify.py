@@ -18,7 +18,7 @@ from lab.virtual.world import open_world
 
 from psyche_p2p import verify
 from psyche_p2p.common.errors import ExitCode
-from psyche_p2p.common.ids import Signature
+from psyche_p2p.common.ids import BatchInterval, Signature
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.log_format import (
@@ -32,11 +32,12 @@ from psyche_p2p.data.load import Downloads, load_samples, pin_data
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder
 from psyche_p2p.data.prepare.preparation import Preparation, prepare
+from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from psyche_p2p.node.storage.block_log import read_frames
 from psyche_p2p.training.audits.replay import Replay
-from psyche_p2p.training.ipc.messages import Measured, Reexecuted
+from psyche_p2p.training.ipc.messages import Measured, Reexecuted, Work
 from psyche_p2p.training.trainer import Trainer
-from psyche_p2p.wire import DecidedBlock
+from psyche_p2p.wire import AttestedBlob, DecidedBlock
 from tests.support.cli import shell
 from tests.support.data.web_server import WebServer
 
@@ -230,6 +231,29 @@ def test_model_that_exceeds_the_memory_is_not_loaded(capsys: Output) -> None:
         code, found = run(capsys)
     assert code == _INCOMPLETE
     assert "host memory" in found["gaps"][-1]
+
+
+@pytest.mark.usefixtures("copy")
+def test_batch_that_exceeds_the_memory_is_not_read(capsys: Output) -> None:
+    def enlarge(epoch: Any, closed: Any, update: AttestedBlob, *rest: Any) -> Work:
+        return Work(epoch, closed, replace(update, batch=BatchInterval(0, 1 << 40)), *rest)
+
+    with patch("psyche_p2p.runs.verification.verify.Work", enlarge):
+        code, found = run(capsys, "--replay", 1)
+    assert code == _INCOMPLETE
+    assert "samples exceeds the host memory" in found["gaps"][0]
+
+
+@pytest.mark.usefixtures("copy")
+def test_verifiers_own_mistake_refutes_nothing(capsys: Output) -> None:
+    code, found = run(capsys, "--replay", 1, "--base", "tokens")
+    assert code == _INCOMPLETE
+    assert "--base" in found["gaps"][0]
+
+
+def test_tokenizer_is_not_read_beyond_its_stated_size(tmp_path: Path) -> None:
+    (tmp_path / "tokenizer.json").symlink_to("/proc/version")  # /proc/self/pagemap has 256 GB
+    assert read_tokenizer_files(tmp_path) == {}
 
 
 def test_host_that_an_archive_names_needs_consent(original: Path, tmp_path: Path) -> None:

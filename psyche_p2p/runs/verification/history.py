@@ -20,18 +20,15 @@ from psyche_p2p.common.errors import RemoteError, StorageError
 from psyche_p2p.common.files import map_file, translate_os_errors
 from psyche_p2p.common.ids import BlobHash, ParamRoot, PeerId
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.consensus.anchors import verify_entries
+from psyche_p2p.consensus.certificates import verify_chain
+from psyche_p2p.consensus.run_application import make_follower
+from psyche_p2p.consensus.signing import SignatureChecker
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.log_format import (
-    LogHead,
-    begin_log,
-    decode_log_entries,
-    decode_log_head,
-)
+from psyche_p2p.coordinator.log_format import begin_log, decode_log_entries, decode_log_head
 from psyche_p2p.node.storage.archive import Part, RunArchive
 from psyche_p2p.node.storage.block_log import read_frames
 from psyche_p2p.runs.result import Stamp
-from psyche_p2p.wire import AttestedBlob, OpenRound, Slot
+from psyche_p2p.wire import AttestedBlob, DecidedBlock, OpenRound, Slot
 from psyche_p2p.wire.records import ClosedRound
 
 
@@ -80,6 +77,8 @@ class ArchivedRun:
     end: int
     spans: list[range]
     """The rounds up to `end` that no rollback before `end` has undone."""
+    is_undone: bool
+    """True if a rollback after `end` has undone some of those rounds."""
     roots: dict[int, set[tuple[ParamRoot, ...]]]
     """All roots that the log has stated, by the number of rounds."""
     convicts: set[PeerId]
@@ -102,9 +101,8 @@ def read_lineage(root: Path, claim: Stamp | None) -> list[ArchivedRun]:
     A model without a `claim` is taken for the last weights of the archive's newest run.
     """
     if claim is None:
-        configs = (
-            _read_head(RunArchive(root, log.parent.name)).config for log in root.glob("*/log")
-        )
+        archives = (RunArchive(root, log.parent.name) for log in root.glob("*/log"))
+        configs = (decode_log_head(_read_frames(archive)).config for archive in archives)
         newest = max(configs, key=lambda config: config.run.nonce, default=None)
         if newest is None:
             raise StorageError(f"{root} is not an archive: it has no RUN/log")
@@ -117,7 +115,7 @@ def read_lineage(root: Path, claim: Stamp | None) -> list[ArchivedRun]:
 
 
 def _read_run(archive: RunArchive, end: int | None) -> ArchivedRun:
-    head = _read_head(archive)
+    head = decode_log_head(_read_frames(archive))
     config = head.config
     if run_id(config).hex() != archive.run_id:
         raise RemoteError(f"{archive.log} is the log of another run")
@@ -140,25 +138,30 @@ def _read_run(archive: RunArchive, end: int | None) -> ArchivedRun:
             spans.append(range(index + 1, stop))
             stop = rewinds[index]
     spans.append(range(config.resume.round, stop))
-    return ArchivedRun(
-        archive, config, head.genesis.data_manifest, end, spans, roots, convicts, state
-    )
+    is_undone = any(to_round < end <= index for index, to_round in rewinds.items())
+    manifest = head.genesis.data_manifest
+    return ArchivedRun(archive, config, manifest, end, spans, is_undone, roots, convicts, state)
 
 
-def _read_head(archive: RunArchive) -> LogHead:
-    return decode_log_head(read_frames(_require_inside(archive.root, archive.log)))
+def _read_frames(archive: RunArchive) -> Iterator[bytes]:
+    return read_frames(_require_inside(archive.root, archive.log))
 
 
 def _list_states(archive: RunArchive) -> Iterator[State]:
     """Yield the genesis and the state after each block, checking every signature and command."""
-    frames = read_frames(_require_inside(archive.root, archive.log))
+    frames = _read_frames(archive)
     try:
         genesis = begin_log(decode_log_head(frames))
         yield genesis
-        for height, state in enumerate(verify_entries(genesis, decode_log_entries(frames)), 1):
-            if state.height != height:
-                raise StorageError(f"{archive.log} lacks block {height}, which was pruned")
-            yield state
+        # Not `verify_entries`, which holds a state for every epoch that has no anchor.
+        follower = make_follower(genesis)
+        checker = SignatureChecker(genesis.genesis)
+        for entry in decode_log_entries(frames):
+            if isinstance(entry, DecidedBlock):
+                verify_chain(follower, [entry], checker)
+                yield follower.state
+            elif entry.block.height > follower.state.height:
+                raise StorageError(f"{archive.log} lacks blocks before {entry.block.height}")
     except RemoteError as error:
         raise RemoteError(f"{archive.log}: {error.cause}") from error
 

@@ -11,9 +11,13 @@ from pathlib import Path
 import torch
 
 from psyche_p2p.common.errors import ModelError, StorageError
-from psyche_p2p.common.files import translate_os_errors
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.model.checkpoint.base_model import merge_adapter, open_base, write_merged
+from psyche_p2p.model.checkpoint.base_model import (
+    locate_base,
+    merge_adapter,
+    open_base,
+    write_merged,
+)
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
 from psyche_p2p.model.checkpoint.peft import is_adapter, read_base_name, write_adapter
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
@@ -22,7 +26,6 @@ from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.hf_config import read_values, without_own_keys
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.model.spec.tokenizer_files import (
-    TOKENIZER_FILE_NAMES,
     TokenizerFiles,
     describe_tokenizer_files,
     read_tokenizer_files,
@@ -34,21 +37,29 @@ _INERT = (
     *("*.md", "LICENSE", "LICENSE.txt", ".git", ".gitattributes", ".cache", ".DS_Store"),
 )
 """The entries that say nothing about a model's outputs. A loader may prefer any other file."""
-_MAX_TOKENIZER_BYTES = 256 << 20
 _MERGE_ERROR = 2**-20
 """The error of a merge in float32, relative to the matrix's largest value: 8 units of rounding."""
 
 
-def require_small_tokenizer(folder: Path) -> None:
-    """Raise ModelError if the tokenizer's files, which are read whole, could exhaust memory."""
-    paths = [folder / name for name in TOKENIZER_FILE_NAMES]
-    if sum(path.stat().st_size for path in paths if path.exists()) > _MAX_TOKENIZER_BYTES:
-        raise ModelError(f"the tokenizer's files in {folder} are larger than any run's")
+def open_given_base(model: ModelConfig, source: str) -> Checkpoint | None:
+    """Open the model that the verifier has given as `--base`, if any."""
+    if not source:
+        if model.lora.rank:
+            raise StorageError("this run trains LoRA adapters", "give their base model as --base")
+        return None
+    try:
+        folder = locate_base(source, model.pretrained.revision or None)
+        if not model.lora.rank:
+            return open_checkpoint(folder)
+        _read_tokenizer(folder, model)
+        return open_base(model, folder)
+    except ModelError as error:  # the verifier's mistake, which refutes nothing
+        raise StorageError(f"--base: {error.cause}", error.remedy) from error
 
 
-def compare_model(folder: Path, state: ReplicaState, base: Path | None, scratch: Path) -> str:
+def compare_model(folder: Path, state: ReplicaState, base: Checkpoint | None, scratch: Path) -> str:
     """Raise an error unless a directory holds this state's model; return what was compared."""
-    if state.config.model.lora.rank:
+    if base is not None and state.config.model.lora.rank:
         ours, form = _write_adapted(folder, state, base, scratch)
     else:
         ours, form = _write_full(folder, state, scratch)
@@ -60,10 +71,9 @@ def compare_model(folder: Path, state: ReplicaState, base: Path | None, scratch:
         is_same_size = path.stat().st_size == (ours / name).stat().st_size
         if not is_same_size or digest_file(path) != digest_file(ours / name):
             raise ModelError(f"{path} is not the run's result after {state.replica.rounds} rounds")
-    with translate_os_errors("cannot list", folder):
-        for path in sorted(folder.iterdir()):
-            if path.name not in expected and not any(map(path.match, _INERT)):
-                raise StorageError(f"{path} is not from the run, and may be loaded", "remove it")
+    for path in sorted(folder.iterdir()):
+        if path.name not in expected and not any(map(path.match, _INERT)):
+            raise StorageError(f"{path} is not from the run, and may be loaded", "remove it")
     return form
 
 
@@ -92,25 +102,16 @@ def _write_full(folder: Path, state: ReplicaState, scratch: Path) -> tuple[Path,
 
 
 def _write_adapted(
-    folder: Path, state: ReplicaState, base_folder: Path | None, scratch: Path
+    folder: Path, state: ReplicaState, base: Checkpoint, scratch: Path
 ) -> tuple[Path, str]:
     """Write the adapter, or its merge if that is what was published."""
     model = state.config.model
-    if base_folder is None:
-        raise StorageError(
-            "a LoRA run's model is compared with its base model", "give it as --base"
-        )
-    try:
-        base = open_base(model, base_folder)
-        files = _read_tokenizer(base_folder, model)
-    except ModelError as error:  # the verifier's mistake, which refutes nothing
-        raise StorageError(error.cause, "give the run's base model as --base") from error
     name = model.pretrained.name
     if not name and is_adapter(folder):
         # The peer wrote its own path. A name on the hub would make peft load a stranger's model.
         name = str(Path("/", read_base_name(folder)))
     adapter = scratch / "adapter"
-    write_adapter(adapter, model, state.masters, name, files)
+    write_adapter(adapter, model, state.masters, name, _read_tokenizer(base.folder, model))
     if is_adapter(folder):
         return adapter, "the adapter"
     theirs = open_checkpoint(folder, verify_hashes=False)

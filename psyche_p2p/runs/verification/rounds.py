@@ -6,21 +6,20 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import torch
 
 from psyche_p2p.blobs import BlobError, Origin, read_layout, validate_blob
-from psyche_p2p.blobs.shards import HEADER_BYTES, check_piece, map_stripes, read_index
-from psyche_p2p.codec import Stripe
+from psyche_p2p.blobs.shards import HEADER_BYTES, check_piece, read_index, seal_sum
 from psyche_p2p.common.errors import PsycheError, RemoteError, StorageError
 from psyche_p2p.common.threads import map_in_threads
 from psyche_p2p.coordinator import UNHELD
-from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.spec.init import initial_values
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.jobs.contributions import find_targets_fault
+from psyche_p2p.node.storage.archive import names_initial_weights
 from psyche_p2p.optim.aggregation import WeightedMean
 from psyche_p2p.runs.verification.history import ArchivedRun, ArchiveStore, LoggedRound
 from psyche_p2p.training.ipc.formats import expect_update
@@ -33,7 +32,7 @@ from psyche_p2p.wire.records import ClosedRound
 
 
 def open_start(
-    run: ArchivedRun, setup: Setup, earlier: ReplicaState | None, base: Path | None
+    run: ArchivedRun, setup: Setup, earlier: ReplicaState | None, base: Checkpoint | None
 ) -> tuple[ReplicaState, str | None]:
     """Return a run's initial state and its origin, which is None if only the archive has it."""
     config = run.config
@@ -41,24 +40,25 @@ def open_start(
     replica = state.replica
     shapes = parameter_shapes(config.model)
     if earlier is not None:
-        if parameter_shapes(earlier.config.model) == shapes:
+        has_same_shapes = parameter_shapes(earlier.config.model) == shapes
+        if has_same_shapes:
             replica.load(earlier.replica.to_arrays(UNIVERSAL), UNIVERSAL, config.resume.round)
-        if not _has_logged_roots(run, state):
+        if not has_same_shapes or not _has_logged_roots(run, state):
             raise RemoteError(f"{run.archive.log} does not begin where the previous run has ended")
         return state, "the previous run"
     for name, weight in replica.weights.items():
         weight[...] = initial_values(config.model, config.run.seed, name, weight.shape)
     if _has_logged_roots(run, state):
         return state, "the seed"
-    if base is not None:
-        checkpoint = open_checkpoint(base)
-        if {name: tensor.shape for name, tensor in checkpoint.tensors.items()} == shapes:
-            for name, master in state.masters.items():
-                master.copy_(checkpoint.read_tensor(name))
+    if base is not None and {name: each.shape for name, each in base.tensors.items()} == shapes:
+        for name, master in state.masters.items():
+            master.copy_(base.read_tensor(name))
         if _has_logged_roots(run, state):
-            return state, f"the model in {base}"
-    if (snapshot := run.archive.find_initial()) is None:
-        cause = "neither the seed, --base nor the archive has the run's initial weights"
+            return state, f"the model in {base.folder}"
+    # An archive must not put weights of its own in the place of those that the run names.
+    snapshot = None if names_initial_weights(config) else run.archive.find_initial()
+    if snapshot is None:
+        cause = "the run's initial weights are not those of its seed or of --base"
         raise StorageError(cause, f"give {config.model.pretrained.name or 'them'} as --base")
     load_parameters(state, snapshot, config.resume.round)
     if not _has_logged_roots(run, state):
@@ -69,19 +69,19 @@ def open_start(
 
 def check_round(state: ReplicaState, logged: LoggedRound) -> None:
     """Validate a round's updates as its witnesses had to, and recompute its sums."""
-    config = state.config
+    model = state.config.model
     closed = logged.closed
+    origin = Origin(state.run_id, logged.before.epoch, closed.round, UNIVERSAL, state.schema_hash)
     with _naming_round(closed):
         for blob, slot in logged.list_updates():
-            _check_update(state, logged, blob, slot)
+            _check_update(state, logged, blob, slot, replace(origin, tier=slot.tier))
         for named in closed.sums:
-            shard = list_shards(config.model, closed.shard_count)[named.shard]
-            updates = open_contributions(config, state.store, closed, [shard.index])
-            stated = map_stripes(read_layout(state.store.read(named.blob_hash)), shard)
-            is_true = partial(
-                _is_true_sum, WeightedMean(config.model, updates), closed.bits, stated
-            )
-            if not all(map_in_threads(is_true, shard.stripes, torch.get_num_threads())):
+            shard = list_shards(model, closed.shard_count)[named.shard]
+            updates = open_contributions(state.config, state.store, closed, [shard.index])
+            reduce = partial(WeightedMean(model, updates).reduce, bits=closed.bits)
+            parts = map_in_threads(reduce, shard.stripes, torch.get_num_threads())
+            ours = seal_sum(origin, shard, [part.encode() for part in parts])
+            if ours.blob_hash != named.blob_hash:
                 raise BlobError(f"the sum of shard {shard.index} does not follow from its updates")
 
 
@@ -103,20 +103,14 @@ def _naming_round(closed: ClosedRound) -> Iterator[None]:
         raise
 
 
-def _is_true_sum(
-    mean: WeightedMean, bits: float, stated: dict[int, memoryview], stripe: Stripe
-) -> bool:
-    return mean.reduce(stripe, bits).encode() == bytes(stated[stripe.index])
-
-
-def _check_update(state: ReplicaState, logged: LoggedRound, blob: AttestedBlob, slot: Slot) -> None:
+def _check_update(
+    state: ReplicaState, logged: LoggedRound, blob: AttestedBlob, slot: Slot, origin: Origin
+) -> None:
     config = state.config
     opened = logged.opened
-    epoch = logged.before.epoch
     data = state.store.read(blob.blob_hash)
-    if reasons := validate_blob(
-        data, expect_update(config, epoch, opened, slot, blob.payload_hash)
-    ):
+    expected = expect_update(config, origin.epoch, opened, slot, blob.payload_hash)
+    if reasons := validate_blob(data, expected):
         raise BlobError(f"update {blob.blob_hash.hex()} is invalid: {reasons[0]}")
     view = read_layout(data)
     header = view.header
@@ -126,7 +120,6 @@ def _check_update(state: ReplicaState, logged: LoggedRound, blob: AttestedBlob, 
     if header.targets_commitment is not None:
         state.store.read(header.targets_commitment.commitment.blob_hash)  # it must be there
     if header.shard_count:
-        origin = Origin(state.run_id, epoch, header.round, header.tier, state.schema_hash)
         shards = list_shards(config.model, header.shard_count)
         for shard, entry in zip(shards, read_index(view), strict=True):
             piece = read_layout(state.store.read(entry.blob_hash), HEADER_BYTES)

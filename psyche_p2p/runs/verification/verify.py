@@ -5,28 +5,28 @@ from __future__ import annotations
 import heapq
 import secrets
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Literal
+from typing import Annotated, Any, Literal
 
 from psyche_p2p.common.errors import (
+    ConfigError,
     DataError,
     LocalError,
     ModelError,
     RemoteError,
-    ResourceError,
     StorageError,
     Unavailable,
+    VersionError,
 )
 from psyche_p2p.common.ids import BlobHash, PeerId, short_id
 from psyche_p2p.common.text import show_duration
 from psyche_p2p.config import canonical_bytes
 from psyche_p2p.coordinator.audits import find_tolerance
 from psyche_p2p.data.hosts import find_hub
-from psyche_p2p.model.checkpoint.base_model import locate_base
+from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.founding import is_announced
 from psyche_p2p.node.options import PeerOptions
@@ -35,13 +35,15 @@ from psyche_p2p.runs.audit import Replayer
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.result import find_stamp
 from psyche_p2p.runs.verification.history import ArchivedRun, LoggedRound, read_lineage
-from psyche_p2p.runs.verification.published import compare_model, require_small_tokenizer
+from psyche_p2p.runs.verification.published import compare_model, open_given_base
 from psyche_p2p.runs.verification.rounds import check_round, open_start, take_step
 from psyche_p2p.training.audits.past import HeldWeights, read_header
 from psyche_p2p.training.audits.replay import Replay
+from psyche_p2p.training.devices.memory import require_batch_memory, translate_out_of_memory
 from psyche_p2p.training.devices.select import set_threads
 from psyche_p2p.training.ipc.messages import Setup, Work
 from psyche_p2p.training.ipc.rounds import find_step
+from psyche_p2p.training.options import Flag
 from psyche_p2p.training.state import ReplicaState
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import Phase
@@ -54,7 +56,7 @@ _ALWAYS_OPEN = (
     "an update that is forged within the tolerance of an audit, such as a subtle backdoor",
     "harmful data or settings, and valid updates that the run's members have left out",
     "a run that a stranger has made: compare its id and owner with those that you expect",
-    "false statements in the model card or psyche.json, or a false local path to a base model",
+    "false statements in the model card or psyche.json, or in the name of a base model",
 )
 
 
@@ -82,36 +84,53 @@ class Verification:
     """For each peer that the run has convicted, the rounds whose work stayed in the model."""
 
 
+def _parse_count(text: str) -> int | str:
+    if text != "all" and not text.isdecimal():
+        raise ConfigError(f"--replay {text} is not a count", "give a number, or all")
+    return text if text == "all" else int(text)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VerifyOptions:
+    """What the verifier supplies and chooses. Nothing in an archive can change these."""
+
+    data_dirs: Annotated[
+        Sequence[str | Path], Flag("--data-dir", "DIR", parse=Path, is_repeatable=True)
+    ] = ()
+    """The local directory of the run's data. Repeatable, for successors with other data."""
+    base: Annotated[str, Flag(metavar="MODEL")] = ""
+    """The run's base model: its directory, or its name in the local Hugging Face cache."""
+    reward: Annotated[Path | None, Flag(metavar="FILE")] = None
+    """The Python file that defines a GRPO run's `reward`. It is executed, so read it first."""
+    allowed_hosts: Annotated[
+        Sequence[str], Flag("--allow-host", "HOST[:PORT]", parse=str.lower, is_repeatable=True)
+    ] = ()
+    """Allow downloads of the run's data from this host. Repeatable."""
+    replay: Annotated[int | Literal["all"] | None, Flag(metavar="N|all", parse=_parse_count)] = None
+    """The number of updates to re-execute, besides those of convicted peers. By default, as many as
+    fit a minute, up to 20, or one if that fits half an hour.
+    """
+    trainer: Annotated[str | None, Flag(metavar="PEER")] = None
+    """Re-execute only this peer's work."""
+    round_index: Annotated[int | None, Flag("--round", minimum=0)] = None
+    """Re-execute only this round."""
+    device: Annotated[str, Flag()] = "auto"
+    """The device for re-execution: auto, cpu, cuda, cuda:N or mps."""
+    threads: Annotated[int, Flag(minimum=0)] = 0
+    """CPU threads. 0 takes OMP_NUM_THREADS, or 3/4 of the cores."""
+
+
 def verify(
-    model: str | Path,
-    archive: str | Path,
-    *,
-    replay: int | Literal["all"] | None = None,
-    trainer: str | None = None,
-    round_index: int | None = None,
-    data_dirs: Sequence[str | Path] = (),
-    base: str = "",
-    reward: str | Path | None = None,
-    allowed_hosts: Sequence[str] = (),
-    device: str = "auto",
-    threads: int = 0,
-    progress: Progress | None = None,
+    model: str | Path, archive: str | Path, *, progress: Progress | None = None, **options: Any
 ) -> Verification:
     """Verify that a model is the result of the run in an archive, as `psyche-peer verify` does.
 
     Args:
         model: The directory of the model or the adapter.
         archive: The directory that a peer has written with `--archive`.
-        replay: The number of updates to re-execute, or "all". By default, as many as fit a minute.
-        trainer: Re-execute only the work of the peer with this id.
-        round_index: Re-execute only the work of this round.
-        data_dirs: The directory of the run's data, and those of successors with other data.
-        base: The base model, as a directory or a name in the Hugging Face cache.
-        reward: The Python file with a GRPO run's reward function. It is executed.
-        allowed_hosts: The hosts from which the run's data may be downloaded.
-        device: The device for re-execution: auto, cpu, cuda, cuda:N or mps.
-        threads: The number of CPU threads; 0 for three quarters of the cores.
         progress: Progress callbacks.
+        **options: The command's options: `data_dirs`, `base`, `reward`, `allowed_hosts`, `replay`,
+            `trainer`, `round_index`, `device` and `threads`.
 
     Returns:
         The findings. A false model or archive raises no error, so check `verdict`.
@@ -125,29 +144,16 @@ def verify(
         assert found.verdict == "verified", found.faults + found.gaps
         ```
     """
-    set_threads(threads)
     found = Verification()
     with TemporaryDirectory(prefix="psyche-verify-") as scratch:
-        setup = Setup(
-            config="",
-            store=f"{scratch}/store",
-            store_bytes=0,
-            peer="",
-            tier=UNIVERSAL,
-            device=device,
-            threads=threads,
-            base=base,
-            tokenizer_dir=Path(model),  # GRPO checks its hash before use
-            reward=None if reward is None else Path(reward),
-            allowed_hosts=tuple(allowed_hosts),
-        )
-        selection = _Selection(replay, trainer, round_index)
-        verifier = _Verifier(found, setup, [*map(Path, data_dirs)], selection, progress or SILENT)
+        verifier = _Verifier(found, VerifyOptions(**options), Path(model), Path(scratch))
         try:
-            verifier.verify(Path(model), Path(archive), Path(scratch))
+            verifier.verify(Path(archive), progress or SILENT)
+        except VersionError:
+            raise
         except (RemoteError, ModelError) as error:
             found.faults.append(error.cause)
-        except (StorageError, ResourceError, DataError, Unavailable, OSError) as error:
+        except (LocalError, Unavailable, OSError) as error:
             found.gaps.append(str(error))
     if found.faults:
         found.verdict = "refuted"
@@ -156,57 +162,36 @@ def verify(
     return found
 
 
-@dataclass(frozen=True, slots=True)
-class _Selection:
-    """The updates that the user wants re-executed."""
-
-    count: int | Literal["all"] | None
-    trainer: str | None
-    round: int | None
-
-    def includes(self, index: int, authors: set[PeerId]) -> bool:
-        is_theirs = self.trainer in (None, *authors, *map(short_id, authors))
-        return is_theirs and self.round in (None, index)
-
-
 class _Verifier:
     """One verification, which notes its findings until it ends or an error stops it."""
 
     def __init__(
-        self,
-        found: Verification,
-        setup: Setup,
-        data_dirs: list[Path],
-        selection: _Selection,
-        progress: Progress,
+        self, found: Verification, options: VerifyOptions, model: Path, scratch: Path
     ) -> None:
         self._found = found
-        self._setup = setup
-        self._data_dirs = data_dirs
-        self._selection = selection
-        self._progress = progress
+        self._options = options
+        self._model = model
+        self._scratch = scratch
+        self._base: Checkpoint | None = None
         self._replayer = Replayer()
         self._drawn: set[BlobHash] = set()
         """The updates to re-execute: a random sample, and all those of convicts."""
-        self._sample_size = 0
         self._incomplete_rounds = 0
 
-    def verify(self, model: Path, archive: Path, scratch: Path) -> None:
+    def verify(self, archive: Path, progress: Progress) -> None:
         found = self._found
-        require_small_tokenizer(model)
+        set_threads(self._options.threads)
+        progress.on_message("checking the log")
         # The stamp is only a claim. If it is false, the weights of its round differ.
-        stamp = find_stamp(model)
-        self._progress.on_message("checking the log")
-        runs = read_lineage(archive, stamp)
+        runs = read_lineage(archive, find_stamp(self._model))
         self._describe(runs)
-        base = self._locate_base(runs[-1])
+        self._base = open_given_base(runs[-1].config.model, self._options.base)
         setups = [self._prepare_replays(run) for run in runs]
-        updates = self._draw(runs, setups[-1])
+        updates, sample_size = self._draw(runs, setups[-1])
         state = None
         for run, setup in zip(runs, setups, strict=True):
-            state = self._start(run, state, base)
-            with self._progress.track_steps("rounds", run.count_rounds()) as advance:
-                self._repeat(run, state, setup, advance)
+            state = self._start(run, state)
+            self._repeat(run, state, setup, progress)
         assert state is not None, "there is a run"
         rounds = sum(run.count_rounds() for run in runs)
         if self._incomplete_rounds:
@@ -214,8 +199,8 @@ class _Verifier:
         else:
             found.proved.append("every accepted update is well-formed, and every sum is correct")
         found.proved.append(f"the steps of {rounds} rounds lead to the roots in the log")
-        self._describe_sample(updates)
-        form = compare_model(model, state, base, scratch)
+        self._describe_sample(updates, sample_size)
+        form = compare_model(self._model, state, self._base, self._scratch)
         found.proved.append(f"{form}, the configuration and the tokenizer are the run's result")
 
     def _describe(self, runs: list[ArchivedRun]) -> None:
@@ -224,93 +209,93 @@ class _Verifier:
             owner = run.config.run.owner
             found.runs[run.archive.run_id] = owner if owner and is_announced(run.config) else None
         found.proved.append(f"{sum(run.last.height for run in runs)} blocks are valid and signed")
-        last = runs[-1].last
-        if last.phase is not Phase.FINISHED:
+        if runs[-1].last.phase is not Phase.FINISHED:
             found.not_excluded.append("a later conviction or rollback: the log is not finished")
-        if any(rewind.to_round < runs[-1].end <= rewind.round for rewind in last.rewinds):
+        if runs[-1].is_undone:
             found.gaps.append("the run has rolled these weights back")
         if any(run.config.distillation.teachers for run in runs):
             found.not_excluded.append("false targets: a named teacher's cannot be re-executed")
         found.not_excluded += _ALWAYS_OPEN
 
-    def _locate_base(self, run: ArchivedRun) -> Path | None:
-        if not self._setup.base:
-            return None
-        try:
-            folder = locate_base(self._setup.base, run.config.model.pretrained.revision or None)
-        except ModelError as error:  # the verifier's mistake, which refutes nothing
-            raise StorageError(error.cause, error.remedy) from error
-        self._setup = replace(self._setup, base=str(folder))
-        return folder
-
     def _set_up(self, run: ArchivedRun) -> Setup:
-        reward = self._setup.reward if run.config.objective.reward_hash else None
-        return replace(self._setup, config=canonical_bytes(run.config).decode(), reward=reward)
+        options = self._options
+        has_reward = options.reward and run.config.objective.reward_hash
+        return Setup(
+            config=canonical_bytes(run.config).decode(),
+            store=str(self._scratch / "store"),
+            store_bytes=0,
+            peer="",
+            tier=UNIVERSAL,
+            device=options.device,
+            threads=options.threads,
+            base="" if self._base is None else str(self._base.folder),
+            tokenizer_dir=self._model,  # GRPO checks its hash before use
+            reward=options.reward if has_reward else None,
+            allowed_hosts=tuple(options.allowed_hosts),
+        )
 
     def _prepare_replays(self, run: ArchivedRun) -> Setup | None:
         """Return the setup of a trainer with the run's data; None if there can be none here."""
-        if self._selection.count == 0:
+        if self._options.replay == 0:
             return None
-        last = self._data_dirs[-1] if self._data_dirs else None
-        try:
-            for data_dir in self._data_dirs[:-1]:
-                with suppress(DataError):
-                    return self._open_trainer(run, data_dir)
-            return self._open_trainer(run, last)
-        except (LocalError, Unavailable) as error:
-            self._found.gaps.append(f"run {run.archive.name} cannot be re-executed: {error}")
-            return None
+        for data_dir in [*map(Path, self._options.data_dirs)] or [None]:
+            setup = replace(self._set_up(run), data_dir=data_dir)
+            try:
+                self._open_trainer(run, setup)
+            except (LocalError, Unavailable) as error:
+                gap = f"run {run.archive.name} cannot be re-executed: {error}"
+            else:
+                return setup
+        self._found.gaps.append(gap)
+        return None
 
-    def _open_trainer(self, run: ArchivedRun, data_dir: Path | None) -> Setup:
-        hub, allowed_hosts = find_hub(self._setup.allowed_hosts)
-        options = PeerOptions(data_dir=data_dir, base=self._setup.base, allowed_hosts=allowed_hosts)
-        footprint = compute_footprint(run.config, replace(options, hub=hub))
-        if footprint.base_url:
-            raise ModelError("this run trains LoRA adapters", "give their base model as --base")
-        for host in footprint.hosts.public:
+    def _open_trainer(self, run: ArchivedRun, setup: Setup) -> None:
+        hub, allowed_hosts = find_hub(setup.allowed_hosts)
+        options = PeerOptions(data_dir=setup.data_dir, base=setup.base, hub=hub)
+        for host in compute_footprint(run.config, options).hosts.public:
             if host not in allowed_hosts:
                 remedy = f"to download it from there, add --allow-host {host}"
                 raise DataError(f"the run's data is on {host}", remedy)
-        setup = replace(self._set_up(run), data_dir=data_dir, data_hub=footprint.data_hub)
         if self._replayer.open(setup).samples.manifest.digest != run.data_manifest:
-            raise DataError(f"the data in {data_dir} is not the run's")
-        return setup
+            raise DataError(f"the data in {setup.data_dir} is not the run's")
 
-    def _draw(self, runs: list[ArchivedRun], setup: Setup | None) -> int:
-        """Draw updates secretly, weighted by their samples; return how many there were to draw."""
+    def _draw(self, runs: list[ArchivedRun], setup: Setup | None) -> tuple[int, int]:
+        """Draw updates secretly, weighted by their samples; return the counts of all and drawn."""
+        options = self._options
+        count = sys.maxsize if options.replay == "all" else options.replay
         convicts = {peer for run in runs for peer in run.convicts}
         suspects: dict[BlobHash, int] = {}
+        keyed: list[tuple[float, BlobHash]] = []
         updates = samples = squares = 0
-
-        def list_candidates() -> Iterator[tuple[float, BlobHash]]:
-            nonlocal updates, samples, squares
-            rng = secrets.SystemRandom()
-            # Honest updates that took no step would only thin out the sample.
-            rounds = (each for run in runs for each in run.list_rounds() if find_step(each.closed))
-            for logged in rounds:
-                for blob, slot in logged.list_updates():
-                    authors = {slot.trainer, slot.teacher or slot.trainer}
-                    for peer in authors & convicts:
-                        self._found.convicts.setdefault(peer, []).append(logged.closed.round)
-                    if self._selection.includes(logged.closed.round, authors):
-                        updates += 1
-                        samples += blob.batch.size
-                        squares += blob.batch.size**2
-                        if authors & convicts:
-                            suspects[blob.blob_hash] = blob.batch.size
-                        yield rng.expovariate(blob.batch.size), blob.blob_hash
-
-        count = sys.maxsize if self._selection.count == "all" else self._selection.count
-        # The smallest keys are a weighted sample without replacement (Efraimidis and Spirakis).
-        keyed = heapq.nsmallest(count or _USUAL_REPLAYS, list_candidates())
+        rng = secrets.SystemRandom()
+        # Honest updates that took no step would only thin out the sample.
+        rounds = (each for run in runs for each in run.list_rounds() if find_step(each.closed))
+        for logged in rounds:
+            index = logged.closed.round
+            for blob, slot in logged.list_updates():
+                authors = {slot.trainer, slot.teacher or slot.trainer}
+                for peer in authors & convicts:
+                    self._found.convicts.setdefault(peer, []).append(index)
+                is_theirs = options.trainer in (None, *authors, *map(short_id, authors))
+                if not is_theirs or options.round_index not in (None, index):
+                    continue
+                updates += 1
+                samples += blob.batch.size
+                squares += blob.batch.size**2
+                if authors & convicts:
+                    suspects[blob.blob_hash] = blob.batch.size
+                # The largest keys are a weighted sample (Efraimidis and Spirakis).
+                heapq.heappush(keyed, (-rng.expovariate(blob.batch.size), blob.blob_hash))
+                if len(keyed) > (count or _USUAL_REPLAYS):
+                    heapq.heappop(keyed)
         if count is None and setup is not None and updates:
             # The count follows from the mean size of a drawn update. If it followed from the draw,
             # large updates would be re-executed less often than their share.
             count = self._count_affordable(setup, squares / samples, list(suspects.values()))
-        if count:
-            self._drawn = {blob for _, blob in keyed[:count]} | suspects.keys()
-            self._sample_size = count
-        return updates
+        sample = {blob for _, blob in heapq.nlargest(count or 0, keyed)}
+        if sample:
+            self._drawn = sample | suspects.keys()
+        return updates, len(sample)
 
     def _count_affordable(self, setup: Setup, mean_samples: float, suspects: list[int]) -> int:
         """Time the device, and return the default size of the sample."""
@@ -326,10 +311,9 @@ class _Verifier:
         self._found.gaps.append(f"{cause}; give that option, or a faster --device")
         return 0
 
-    def _start(
-        self, run: ArchivedRun, earlier: ReplicaState | None, base: Path | None
-    ) -> ReplicaState:
+    def _start(self, run: ArchivedRun, earlier: ReplicaState | None) -> ReplicaState:
         found = self._found
+        base = self._base
         resume = run.config.resume
         state, origin = open_start(run, self._set_up(run), earlier, base)
         if earlier is None and resume.run:
@@ -337,36 +321,33 @@ class _Verifier:
         elif origin is not None:
             found.proved.append(f"run {run.archive.name} begins with the weights of {origin}")
         elif base is not None and not run.config.model.max_tier:  # tiers reorder a base's neurons
-            found.gaps.append(f"the run does not begin with the model in {base}")
+            found.gaps.append(f"the run does not begin with the model in {base.folder}")
         else:
             found.not_excluded.insert(0, "false initial weights: their origin is unproved")
         return state
 
     def _repeat(
-        self,
-        run: ArchivedRun,
-        state: ReplicaState,
-        setup: Setup | None,
-        advance: Callable[[int], None],
+        self, run: ArchivedRun, state: ReplicaState, setup: Setup | None, progress: Progress
     ) -> None:
         """Check, re-execute and apply a run's rounds."""
         # With overlap, an update may begin from the weights before the previous round's step. So
         # each step waits until the next round has been checked.
         waiting: LoggedRound | None = None
-        for logged in run.list_rounds():
-            index = logged.closed.round
-            works = self._check(run, state, logged, waiting)
-            for work in works:
-                if read_header(state, work).param_round < index:
-                    self._reexecute(state, setup, work)
-            if waiting is not None:
-                take_step(run, state, waiting.closed)
-            state.replica.rounds = index  # a rollback uses up round numbers
-            for work in works:
-                if read_header(state, work).param_round >= index:
-                    self._reexecute(state, setup, work)
-            waiting = logged
-            advance(1)
+        with progress.track_steps("rounds", run.count_rounds()) as advance:
+            for logged in run.list_rounds():
+                index = logged.closed.round
+                works = self._check(run, state, logged, waiting)
+                for work in works:
+                    if read_header(state, work).param_round < index:
+                        self._reexecute(state, setup, work)
+                if waiting is not None:
+                    take_step(run, state, waiting.closed)
+                state.replica.rounds = index  # a rollback uses up round numbers
+                for work in works:
+                    if read_header(state, work).param_round >= index:
+                        self._reexecute(state, setup, work)
+                waiting = logged
+                advance(1)
         if waiting is not None:
             take_step(run, state, waiting.closed)
         state.replica.rounds = run.end
@@ -404,7 +385,9 @@ class _Verifier:
         try:
             theirs = replace(self._replayer.open(setup, header), store=state.store)
             weights = HeldWeights(theirs, state.replica, work)
-            result = Replay(theirs, weights).check(theirs.precision)
+            require_batch_memory(state.config, work.update.batch.size)
+            with translate_out_of_memory(theirs.config, theirs.tier):
+                result = Replay(theirs, weights).check(theirs.precision)
         except (LocalError, Unavailable) as error:
             found.gaps.append(f"{name} cannot be re-executed: {error}")
             return
@@ -416,13 +399,13 @@ class _Verifier:
         elif not work.is_targets:
             found.passed += 1
 
-    def _describe_sample(self, updates: int) -> None:
+    def _describe_sample(self, updates: int, sample_size: int) -> None:
         found = self._found
         if found.passed:
             found.proved.append(f"{found.passed} of {updates} updates have passed a re-execution")
         if not self._drawn:
             found.gaps.append("no update was re-executed")
-        elif (self._selection.trainer, self._selection.round) != (None, None):
+        elif (self._options.trainer, self._options.round_index) != (None, None):
             found.gaps.append("the sample was drawn only from the selected trainer or round")
         # This holds whatever has kept a drawn update from its re-execution.
         if found.passed < len(self._drawn) and not found.faults:
@@ -430,5 +413,5 @@ class _Verifier:
         if found.passed < updates:
             found.not_excluded.insert(0, "a forged update outside the sample, however harmful")
         if not found.gaps and not found.faults:
-            share = 1 - (1 - _CONFIDENCE) ** (1 / self._sample_size)
+            share = 1 - (1 - _CONFIDENCE) ** (1 / sample_size)
             found.detectable_share = share if found.passed < updates else 0.0

@@ -135,8 +135,17 @@ def _overhead_bytes(config: RunConfig) -> int:
     tensors = len(parameter_shapes(without_adapter(config.model)))
     if config.model.lora.rank:
         tensors += len(parameter_shapes(config.model))
-    sample = (config.data.slot_length + 1) * _TOKEN_BYTES + _SAMPLE_BYTES
-    return tensors * _TENSOR_BYTES + config.rounds.global_batch_size * sample
+    return tensors * _TENSOR_BYTES + _count_batch_bytes(config, config.rounds.global_batch_size)
+
+
+def _count_batch_bytes(config: RunConfig, samples: int) -> int:
+    return samples * ((config.data.slot_length + 1) * _TOKEN_BYTES + _SAMPLE_BYTES)
+
+
+def require_batch_memory(config: RunConfig, samples: int) -> None:
+    """Raise ResourceError unless a batch fits. A log can enlarge it far beyond the first one."""
+    if _count_batch_bytes(config, samples) > available_bytes(_CPU):
+        raise ResourceError(f"a batch of {samples:,} samples exceeds the host memory")
 
 
 def require_host_memory(config: RunConfig, tier: Tier, device: torch.device | None) -> None:
