@@ -92,11 +92,10 @@ class CheckpointOrigin:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointManifest:
-    """The content of psyche.json. `suffix_roots`, if known, extend a slice's root to tier 0."""
+    """The content of psyche.json."""
 
     schema_hash: SchemaHash
     param_root: ParamRoot
-    suffix_roots: tuple[bytes, ...]
     files: Mapping[str, FileDigest]
     origin: CheckpointOrigin | None = None
     """None if no peer saved the checkpoint during a run, or if that run had another protocol
@@ -108,7 +107,6 @@ class CheckpointManifest:
             "format": _FORMAT,
             "schema_hash": self.schema_hash.hex(),
             "param_root": self.param_root.hex(),
-            "suffix_roots": [root.hex() for root in self.suffix_roots],
             "files": {
                 name: {"size_bytes": file.size_bytes, "blake3": file.digest.hex()}
                 for name, file in sorted(self.files.items())
@@ -143,7 +141,6 @@ def read_manifest(folder: Path) -> CheckpointManifest | None:
         manifest = CheckpointManifest(
             SchemaHash(_digest(values["schema_hash"])),
             ParamRoot(_digest(values["param_root"])),
-            tuple(_digest(root) for root in values["suffix_roots"]),
             {name: _file_digest(name, entry) for name, entry in values["files"].items()},
         )
         origin = _origin(values["origin"]) if "origin" in values else None

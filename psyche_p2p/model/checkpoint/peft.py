@@ -82,7 +82,6 @@ def write_adapter(
         manifest = CheckpointManifest(
             schema_hash(model_schema(config)),
             param_root(config, stored),
-            (),
             {path.name: digest_file(path) for path in partial.iterdir()},
         )
         write_atomically(partial / MANIFEST_FILE, manifest.to_json())

@@ -7,8 +7,7 @@ core outwards:
 
     root(max_tier) = H(core)        root(t) = H(root(t + 1), leaves that tier t adds)
 
-So `root(t)` is exactly what a model sliced to tier t can compute, and with the few group roots of
-the larger tiers (`suffix_roots`) it proves that it is a part of the full model's `root(0)`.
+So `root(t)` is exactly what a model sliced to tier t can compute.
 
 From a run's first step on, the roots in its log also cover the optimizer's state (`bind_roots`).
 """
@@ -118,12 +117,6 @@ class ParamTree:
             raise ModelError(f"this model holds nothing of what tier {tier} adds", "")
         return merkle_root(self.leaves(tier))
 
-    def suffix_roots(self, tier: Tier) -> tuple[bytes, ...]:
-        """Return the group roots that extend `root(tier)` to `root()`, nearest tier first."""
-        return tuple(
-            self.group_root(Tier(group)) for group in range(tier - 1, self._held_tier - 1, -1)
-        )
-
     def leaves(self, tier: Tier) -> list[bytes]:
         """Return a tier's leaf digests, ordered by tensor name."""
         digests = self._groups[tier]
@@ -141,14 +134,6 @@ def param_root(
     tree = ParamTree(config, held_tier)
     tree.update(tensors)
     return tree.root()
-
-
-def extend_root(prefix_root: ParamRoot, suffix_roots: tuple[bytes, ...]) -> ParamRoot:
-    """Extend a smaller tier's root by group roots, giving the larger tier's root."""
-    root = prefix_root
-    for group_root in suffix_roots:
-        root = _extend(root, group_root)
-    return root
 
 
 def bind_roots(

@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.prepare.encoders import load_tokenizer
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
@@ -74,35 +76,22 @@ def test_info_reports_the_held_tier(shell: Shell, nano: Path) -> None:
 
 
 @pytest.mark.slow
-def test_verify_proves_a_slice_against_the_full_model(
+def test_a_slice_of_a_slice_is_a_slice_of_the_model(
     shell: Shell, nano: Path, tmp_path: Path
 ) -> None:
-    whole = shell.json("inspect", "model", "--verify", nano)
-    part = shell.json("inspect", "model", "--verify", f"{nano}-t1", "--against", nano)
-    assert part["full_weights_hash"] == part["part_of"] == whole["weights_hash"]
-    assert part["weights_hash"] != whole["weights_hash"]
-    other = tmp_path / "other"
-    write_initial(NANO, 9, other)
-    shell("inspect", "model", "--verify", f"{nano}-t1", "--against", other, code=8)
-    assert "is not a part of" in shell.error
-
-
-@pytest.mark.slow
-def test_a_slice_of_a_slice_still_proves_its_root(shell: Shell, nano: Path, tmp_path: Path) -> None:
     shell("checkpoint", "export", "--slice", "--tier", 2, f"{nano}-t1", tmp_path / "t2")
     shown = shell.json("inspect", "model", "--verify", tmp_path / "t2")
-    assert (
-        shown["full_weights_hash"]
-        == shell.json("inspect", "model", "--verify", nano)["weights_hash"]
-    )
+    full = open_checkpoint(nano)
+    assert shown["weights_hash"] == full.compute_tree(full.config).root(Tier(2)).hex()
 
 
 def test_run_directory_stands_for_its_result(shell: Shell, nano: Path, tmp_path: Path) -> None:
     shutil.copy(NANO, tmp_path / "run.toml")
     shutil.copytree(nano, tmp_path / "model")
     shell("checkpoint", "export", "--slice", "--tier", 1, tmp_path, tmp_path / "slice")
-    part = shell.json("inspect", "model", "--verify", tmp_path / "slice")
-    assert part["full_weights_hash"] == shell.json("inspect", "model", tmp_path)["weights_hash"]
+    assert shell.json("inspect", "model", "--verify", tmp_path / "slice")["tier"] == 1
+    whole = shell.json("inspect", "model", tmp_path)
+    assert whole["weights_hash"] == shell.json("inspect", "model", nano)["weights_hash"]
 
 
 def test_unmerged_adapter_is_not_exported_as_a_model(shell: Shell, tmp_path: Path) -> None:

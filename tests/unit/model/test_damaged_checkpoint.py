@@ -335,7 +335,7 @@ def test_one_flipped_bit_is_noticed_by_hash(tmp_path: Path, name: str) -> None:
         (lambda m: m["files"]["config.json"].update(blake3="00"), "a hash has 32 bytes"),
         (lambda m: m.update(files=[]), "is not a checkpoint's manifest"),
         (lambda m: m.pop("param_root"), "is not a checkpoint's manifest"),
-        (lambda m: m.update(suffix_roots=[3]), "is not a checkpoint's manifest"),
+        (lambda m: m.update(param_root=3), "is not a checkpoint's manifest"),
     ],
 )
 def test_damaged_manifest_is_refused(tmp_path: Path, change: Any, message: str) -> None:

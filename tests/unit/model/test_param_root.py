@@ -14,7 +14,6 @@ from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec import param_root as param_root_module
 from psyche_p2p.model.spec.param_root import (
     ParamTree,
-    extend_root,
     leaf_span,
     merkle_root,
     param_root,
@@ -38,11 +37,6 @@ def test_slice_computes_exactly_its_part_of_the_full_root(tier: int) -> None:
     sliced = slice_state(initial_state(CONFIG, 1), tier_width(CONFIG, Tier(tier)))
     part = param_root(CONFIG, sliced, Tier(tier))
     assert part == full.root(Tier(tier)) != full.root()
-    proof = full.suffix_roots(Tier(tier))
-    assert len(proof) == tier
-    assert extend_root(part, proof) == full.root()
-    wrong = tuple(reversed(proof)) if tier > 1 else (bytes(32),)
-    assert extend_root(part, wrong) != full.root()
 
 
 @pytest.mark.slow
@@ -124,7 +118,7 @@ def test_without_tiers_there_is_one_group() -> None:
     state = initial_state(config, 1)
     tree = ParamTree(config)
     tree.update(state)
-    assert tree.suffix_roots(Tier(0)) == ()
+    assert len(tree.list_roots()) == 1
     # the widths are the same, but which parts can be proved is not
     assert tree.root() != param_root(CONFIG, state)
 
