@@ -20,7 +20,7 @@ from psyche_p2p.common.files import make_folder, write_atomically
 from psyche_p2p.common.ids import BlobHash, Height, PeerId, RoundIndex, RunId
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.common.text import show_some
-from psyche_p2p.config import run_id
+from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import apply
 from psyche_p2p.coordinator.log_format import begin_log, encode_log_head
 from psyche_p2p.coordinator.state.signed import trust
@@ -32,7 +32,7 @@ from psyche_p2p.node.blocks.catch_up import catch_up
 from psyche_p2p.node.jobs.parameter_source import ParameterSource
 from psyche_p2p.node.jobs.snapshots import read_offers
 from psyche_p2p.node.services import RunServices
-from psyche_p2p.node.storage.archive import Part, RunArchive, names_initial_weights
+from psyche_p2p.node.storage.archive import Part, RunArchive
 from psyche_p2p.node.storage.block_log import BlockLog, copied_log
 from psyche_p2p.node.storage.capacity import count_spare_bytes, require_free_space
 from psyche_p2p.node.storage.home import Home
@@ -194,11 +194,7 @@ class Archiver:
         """Archive the first snapshot, which peers offer only during the first rounds."""
         services = self._services
         config = services.run.config
-        if names_initial_weights(config) or self._archive.find_initial() is not None:
-            return
-        # A seeded run with a tokenizer pins its initial weights too.
-        seeded = await asyncio.to_thread(initial_roots, config.model, config.run.seed)
-        if not config.resume.run and seeded[-1].hex() == config.resume.param_root:
+        if self._archive.find_initial() or await asyncio.to_thread(_is_reproducible, config):
             return
         first = config.resume.round
         source = ParameterSource(
@@ -254,3 +250,15 @@ class Archiver:
             needed_bytes += self._store.max_bytes + count_spare_bytes(self._services.run.config)
         require_free_space(self._archive.root, needed_bytes)
         write_atomically(path, iter([data]))
+
+
+def _is_reproducible(config: RunConfig) -> bool:
+    """Return True if the seed or a model on the hub gives a run's initial state."""
+    model = config.model
+    if config.resume.run:
+        return False
+    # With tiers, `run create` has sorted a pretrained model's neurons by their activations.
+    if not config.resume.param_root or (model.pretrained.name and not model.max_tier):
+        return True
+    # A seeded run with a tokenizer pins its initial weights too.
+    return initial_roots(model, config.run.seed)[-1].hex() == config.resume.param_root

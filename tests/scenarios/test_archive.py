@@ -26,7 +26,7 @@ from lab.virtual.scenes import (
     until_rewound,
 )
 from lab.virtual.world import World
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from psyche_p2p import Verification
@@ -37,12 +37,10 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import Helper
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.node.archiver import Archiver
 from psyche_p2p.optim.aggregation import WeightedMean
-from psyche_p2p.runs.creation.create import pin_initial_weights
 from psyche_p2p.runs.progress import Progress, Tracker
 from psyche_p2p.runs.result import export_result
 from psyche_p2p.wire.messages import Amendment, OwnerAction
@@ -298,32 +296,32 @@ def test_false_sum_that_the_run_accepted_is_refuted(world: World) -> None:
     assert found.faults == ["round 0: the sum of shard 0 does not follow from its updates"]
 
 
-def test_reordered_base_is_archived_and_its_origin_unproved(world: World) -> None:
+def test_archived_initial_weights_count_only_if_they_are_the_bases(world: World) -> None:
     template = _shorten(make_pretrained_run(world.folder, "llama"))
     data, checkpoint = world.folder / "tokens", world.folder / "run" / "checkpoint"
     world.add(data_dir=data, checkpoint=checkpoint, archive=None)
     world.add(None, archive=world.archive)
     world.start_run(template)
     model = finish_all(world).newest
-    assert has_line(require_verified(world, model).not_excluded, "origin is unproved")
-    found = require_verified(world, model, base=str(checkpoint))
-    assert has_line(found.proved, f"the model in {checkpoint}")
+    unproved = verify_result(world, model, replay=1)
+    assert (unproved.verdict, unproved.passed) == ("incomplete", 1)
+    assert has_line(unproved.gaps, "origin of the initial weights is unproved")
+    base = world.folder / "known"
+    found = require_verified(world, model, base=str(base))
+    assert has_line(found.proved, f"the model in {base}, with its FFN neurons in another order")
 
+    # Each of these bases has all the values of the run's start, but computes something else.
+    (base / "psyche.json").unlink(missing_ok=True)
+    path = base / "model.safetensors"
+    original = {name: tensor.clone() for name, tensor in load_file(path).items()}
+    for matrix in ("mlp.up_proj", "self_attn.q_proj"):
+        name = f"model.layers.0.{matrix}.weight"
+        save_file(original | {name: original[name].flip(0)}, path)
+        assert verify_result(world, model, replay=1, base=str(base)).gaps == unproved.gaps
 
-def test_archive_cannot_replace_the_base_that_a_run_names(world: World) -> None:
-    claim = {"model.pretrained.name": "famous/model", "model.max_tier": 0}
-    template = _shorten(make_pretrained_run(world.folder, "llama"))
-    checkpoint = world.folder / "run" / "checkpoint"
-    world.add(data_dir=world.folder / "tokens", checkpoint=checkpoint)
-    with patch("psyche_p2p.node.archiver.names_initial_weights", return_value=False):
-        world.start_run(
-            pin_initial_weights(with_changes(template, claim), open_checkpoint(checkpoint))
-        )
-        model = finish_all(world).newest
-    assert list(world.folder.glob("archive/*/initial/*/*")), "the forger has added them"
-    found = verify_result(world, model, replay=1)
-    assert found.verdict == "incomplete"
-    assert has_line(found.gaps, "give famous/model as --base")
+    (initial,) = world.folder.glob("archive/*/initial")
+    shutil.rmtree(initial)
+    assert verify_result(world, model, replay=1).verdict == "incomplete"
     require_verified(world, model, base=str(checkpoint))
 
 

@@ -16,7 +16,6 @@ from typing import Literal, TypeAlias
 
 from psyche_p2p.blobs.folders import parse_hash
 from psyche_p2p.common.ids import BlobHash
-from psyche_p2p.config import RunConfig
 
 Part: TypeAlias = Literal["updates", "sums", "initial"]
 
@@ -44,10 +43,3 @@ class RunArchive:
         """Return the hash of the initial state's snapshot, if the archive has one."""
         hashes = (parse_hash(path.name) for path in self.log.parent.glob("initial/*/*"))
         return next(filter(None, hashes), None)
-
-
-def names_initial_weights(config: RunConfig) -> bool:
-    """Return True if a run says that it begins with its seed's weights, or a model on the hub."""
-    # With tiers, `run create` has sorted a pretrained model's neurons by their activations.
-    is_from_hub = bool(config.model.pretrained.name) and not config.model.max_tier
-    return not config.resume.run and (is_from_hub or not config.resume.param_root)

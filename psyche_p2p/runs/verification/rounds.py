@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -14,12 +15,13 @@ from psyche_p2p.blobs.shards import HEADER_BYTES, check_piece, read_index, seal_
 from psyche_p2p.common.errors import PsycheError, RemoteError, StorageError
 from psyche_p2p.common.threads import map_in_threads
 from psyche_p2p.coordinator import UNHELD
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.checkpoint.reader import Checkpoint
+from psyche_p2p.model.checkpoint.writer import ReadTensor
 from psyche_p2p.model.spec.init import initial_values
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.model.spec.tiers import UNIVERSAL, matformer_prefix_dim
 from psyche_p2p.node.jobs.contributions import find_targets_fault
-from psyche_p2p.node.storage.archive import names_initial_weights
 from psyche_p2p.optim.aggregation import WeightedMean
 from psyche_p2p.runs.verification.history import ArchivedRun, ArchiveStore, LoggedRound
 from psyche_p2p.training.ipc.formats import expect_update
@@ -37,34 +39,57 @@ def open_start(
     """Return a run's initial state and its origin, which is None if only the archive has it."""
     config = run.config
     state = replace(open_replica_state(setup), store=ArchiveStore(run.archive))
-    replica = state.replica
-    shapes = parameter_shapes(config.model)
     if earlier is not None:
-        has_same_shapes = parameter_shapes(earlier.config.model) == shapes
-        if has_same_shapes:
-            replica.load(earlier.replica.to_arrays(UNIVERSAL), UNIVERSAL, config.resume.round)
-        if not has_same_shapes or not _has_logged_roots(run, state):
-            raise RemoteError(f"{run.archive.log} does not begin where the previous run has ended")
+        _inherit(run, state, earlier)
         return state, "the previous run"
-    for name, weight in replica.weights.items():
+    shapes = parameter_shapes(config.model)
+    for name, weight in state.replica.weights.items():
         weight[...] = initial_values(config.model, config.run.seed, name, weight.shape)
     if _has_logged_roots(run, state):
         return state, "the seed"
-    if base is not None and {name: each.shape for name, each in base.tensors.items()} == shapes:
+    if base is not None and {name: each.shape for name, each in base.tensors.items()} != shapes:
+        base = None
+    if base is not None:
         for name, master in state.masters.items():
             master.copy_(base.read_tensor(name))
         if _has_logged_roots(run, state):
             return state, f"the model in {base.folder}"
-    # An archive must not put weights of its own in the place of those that the run names.
-    snapshot = None if names_initial_weights(config) else run.archive.find_initial()
-    if snapshot is None:
+    if (snapshot := run.archive.find_initial()) is None:
         cause = "the run's initial weights are not those of its seed or of --base"
         raise StorageError(cause, f"give {config.model.pretrained.name or 'them'} as --base")
     load_parameters(state, snapshot, config.resume.round)
     if not _has_logged_roots(run, state):
         path = run.archive.locate("initial", snapshot)
         raise RemoteError(f"{path} does not hold the weights that the run began with")
+    # For tiers, `run create` sorts a base's neurons by their activations, which is not exact.
+    if base is not None:
+        archived = _hash_neurons(shapes, state.masters.__getitem__)
+        if archived == _hash_neurons(shapes, base.read_tensor):
+            return state, f"the model in {base.folder}, with its FFN neurons in another order"
     return state, None
+
+
+def _inherit(run: ArchivedRun, state: ReplicaState, earlier: ReplicaState) -> None:
+    has_same_shapes = parameter_shapes(earlier.config.model) == parameter_shapes(run.config.model)
+    if has_same_shapes:
+        state.replica.load(earlier.replica.to_arrays(UNIVERSAL), UNIVERSAL, run.config.resume.round)
+    if not has_same_shapes or not _has_logged_roots(run, state):
+        raise RemoteError(f"{run.archive.log} does not begin where the previous run has ended")
+
+
+def _hash_neurons(names: Iterable[str], read: ReadTensor) -> list[tuple[str, bytes]]:
+    """Return a model's digests, which do not depend on the order of the neurons in each FFN."""
+    digests = defaultdict[tuple[str, int], bytes](bytes)
+    for name in names:
+        tensor = read(name).float()
+        module = name
+        parts: Sequence[torch.Tensor] = [tensor]
+        if (dimension := matformer_prefix_dim(name)) is not None:
+            module = name.rsplit(".", 2)[0]  # a neuron spans the three matrices of its FFN
+            parts = tensor.unbind(dimension)
+        for index, part in enumerate(parts):
+            digests[module, index] = hash_bytes(digests[module, index] + part.numpy().tobytes())
+    return sorted((module, digest) for (module, _), digest in digests.items())
 
 
 def check_round(state: ReplicaState, logged: LoggedRound) -> None:

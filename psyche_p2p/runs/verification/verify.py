@@ -313,17 +313,15 @@ class _Verifier:
 
     def _start(self, run: ArchivedRun, earlier: ReplicaState | None) -> ReplicaState:
         found = self._found
-        base = self._base
         resume = run.config.resume
-        state, origin = open_start(run, self._set_up(run), earlier, base)
+        state, origin = open_start(run, self._set_up(run), earlier, self._base)
         if earlier is None and resume.run:
             found.gaps.append(f"the archive lacks run {resume.run[:16]}, which this one continues")
-        elif origin is not None:
-            found.proved.append(f"run {run.archive.name} begins with the weights of {origin}")
-        elif base is not None and not run.config.model.max_tier:  # tiers reorder a base's neurons
-            found.gaps.append(f"the run does not begin with the model in {base.folder}")
+        elif origin is None:  # or one honest round would verify any weights
+            cause = "the origin of the initial weights is unproved: only the archive has them"
+            found.gaps.append(f"{cause}; give the model that the run began with as --base")
         else:
-            found.not_excluded.insert(0, "false initial weights: their origin is unproved")
+            found.proved.append(f"run {run.archive.name} begins with the weights of {origin}")
         return state
 
     def _repeat(
