@@ -21,7 +21,7 @@ from psyche_p2p.model.checkpoint.base_model import (
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
 from psyche_p2p.model.checkpoint.peft import is_adapter, read_base_name, write_adapter
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
-from psyche_p2p.model.checkpoint.writer import WriteOptions, stream_checkpoint, write_checkpoint
+from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint, write_tier
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.hf_config import read_values, without_own_keys
 from psyche_p2p.model.spec.tiers import UNIVERSAL
@@ -91,13 +91,7 @@ def _write_full(folder: Path, state: ReplicaState, scratch: Path) -> tuple[Path,
     if (tier, theirs.dtype, is_export) == (UNIVERSAL, "float32", False):
         return scratch / "full", "the weights"
     full = open_checkpoint(scratch / "full", verify_hashes=False)
-    full.require_tier(tier)
-    read = full.read_without_gates if is_export else full.read_tensor
-    if is_export:  # as in `checkpoint export`, which folds the gates into the weights
-        model = full.config.model_copy(update={"learned_gate_tier": 0})
-        gate = None
-    options = WriteOptions(theirs.dtype, tokenizer_files=files, plain=is_export, suffix_gate=gate)
-    stream_checkpoint(scratch / "model", model, lambda name: read(name, tier), tier, options)
+    write_tier(scratch / "model", full, tier, WriteOptions(theirs.dtype, plain=is_export))
     return scratch / "model", f"the weights of tier {tier} in {theirs.dtype}"
 
 
