@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import tracemalloc
 from collections.abc import Iterable
@@ -99,7 +100,7 @@ def test_witness_archives_shards_and_fetches_what_it_missed(
     shutil.rmtree(updates)
     found = verify_result(world, model, replay=3)
     assert found.verdict == "incomplete"
-    assert has_line(found.proved, "the weights", "are the run's result"), "the sums give them"
+    assert has_line(found.proved, "the weights", "are the run's, after"), "the sums give them"
 
 
 @pytest.mark.nightly
@@ -175,7 +176,7 @@ def test_helper_rollback_amendment_and_successor(world: World, archive: Path) ->
     shutil.rmtree(first)
     found = verify_result(world, model, replay=1)
     assert has_line(found.gaps, f"lacks run {first.name}")
-    assert has_line(found.proved, "are the run's result"), "from the archived initial state"
+    assert has_line(found.proved, "are the run's, after"), "from the archived initial state"
 
 
 def test_successor_completes_the_archive_that_a_crash_has_cut_short(world: World) -> None:
@@ -333,6 +334,13 @@ def test_adapter_is_exact_and_its_merge_within_rounding(world: World) -> None:
     adapter, merged = world.folder / "adapter", world.folder / "model"
     require_verified(world, adapter)
     assert verify_result(world, adapter, base="").verdict == "incomplete"
+
+    settings = json.loads((adapter / "adapter_config.json").read_text())
+    (hidden := adapter / ".cache").mkdir()
+    for name, verdict in ((str(hidden), "incomplete"), ("stranger/model", "refuted")):
+        text = json.dumps(settings | {"base_model_name_or_path": name}, indent=2)
+        (adapter / "adapter_config.json").write_text(text + "\n")
+        assert verify_result(world, adapter, replay=1).verdict == verdict
 
     path = merged / "model.safetensors"
     original = path.read_bytes()

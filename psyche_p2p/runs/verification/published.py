@@ -33,7 +33,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
 from psyche_p2p.training.state import ReplicaState
 
 _INERT = (
-    *(MANIFEST_FILE, "result.json", "eval_results.json", "archive"),
+    *(MANIFEST_FILE, "result.json", "eval_results.json"),
     *("*.md", "LICENSE", "LICENSE.txt", ".git", ".gitattributes", ".cache", ".DS_Store"),
 )
 """The entries that say nothing about a model's outputs. A loader may prefer any other file."""
@@ -104,6 +104,9 @@ def _write_adapted(
     if not name and is_adapter(folder):
         # The peer wrote its own path. A name on the hub would make peft load a stranger's model.
         name = str(Path("/", read_base_name(folder)))
+        if Path(name).exists() and not base.folder.samefile(name):
+            cause = f"the adapter would be loaded onto the model in {name}"
+            raise StorageError(cause, "give that model as --base")
     adapter = scratch / "adapter"
     write_adapter(adapter, model, state.masters, name, _read_tokenizer(base.folder, model))
     if is_adapter(folder):

@@ -201,7 +201,8 @@ class _Verifier:
         found.proved.append(f"the steps of {rounds} rounds lead to the roots in the log")
         self._describe_sample(updates, sample_size)
         form = compare_model(self._model, state, self._base, self._scratch)
-        found.proved.append(f"{form}, the configuration and the tokenizer are the run's result")
+        stage = f"after {runs[-1].end} of the log's {runs[-1].last.closed_count} rounds"
+        found.proved.append(f"{form}, the configuration and the tokenizer are the run's, {stage}")
 
     def _describe(self, runs: list[ArchivedRun]) -> None:
         found = self._found
