@@ -8,7 +8,7 @@ connections, with simulated compute, without and with a witness that keeps an ar
 
 from __future__ import annotations
 
-import resource
+import os
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -22,6 +22,7 @@ from lab.bench.network import bench_folder
 from lab.bench.report import check_option
 from lab.bench.scaling.utilization import JOBS, make_planner, plan_settled
 from lab.bench.scaling.whole_nodes import measure_whole_nodes
+from lab.processes import take_peaks
 from lab.trainer.stand_in import StandIn
 from lab.virtual.scenes import start_run
 from lab.virtual.world import open_world
@@ -94,14 +95,15 @@ def _measure_rounds(seed: int) -> Iterator[Figure]:
         state = replace(state, store=ArchiveStore(archive))
         began_s = time.process_time()
         peaks_mb = []
+        take_peaks(os.getpid())  # forgets the peak of making the updates
         for _ in range(3):
             check_round(state, logged)
             apply_round(state, logged.closed)
             state.replica.compute_roots()
-            peaks_mb.append(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1e3)
+            peaks_mb.append(take_peaks(os.getpid())[0] / 1e6)
         round_s = (time.process_time() - began_s) / len(peaks_mb)
     yield Figure(f"{_ROUNDS} rounds", _ROUNDS * round_s / 60, "CPU minutes", most=_MAX_CPU_MINUTES)
-    yield Figure("peak memory", peaks_mb[-1], "MB")
+    yield Figure("peak memory", max(peaks_mb), "MB")
     yield Figure("its growth in the last round", peaks_mb[-1] - peaks_mb[-2], "MB", most=10)
 
 
@@ -109,9 +111,12 @@ def _measure_witness(seed: int) -> Iterator[Figure]:
     planner = make_planner(JOBS["124M"], _PEERS)
     measure = partial(measure_whole_nodes, plan_settled(planner), planner.measured, _PEERS, seed)
     without = 100 * measure()["utilization"]
-    archived = 100 * measure(has_archive=True)["utilization"]
+    result = measure(has_archive=True)
+    archived = 100 * result["utilization"]
     yield Figure("utilization", without, "%")
     yield Figure("with an archiving witness", archived, "%", least=without - _MAX_LOST_POINTS)
+    # An archive that fell behind would cost the trainers nothing. The last round has just closed.
+    yield Figure("rounds that its archive lacks", result["unarchived"], most=1)
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench verify --check")

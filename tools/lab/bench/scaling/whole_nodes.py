@@ -5,11 +5,12 @@ from __future__ import annotations
 from lab.bench.figures import Result
 from lab.virtual.scaled import ENTROPY_RATIO, EVEN_MODEL, scale_up
 from lab.virtual.scenes import tiny_run
-from lab.virtual.world import open_world
+from lab.virtual.world import World, open_world
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.runs.creation.measure import Measurement
+from psyche_p2p.runs.verification.history import read_lineage
 
 TINY_MODELS = {
     16: (),
@@ -36,6 +37,16 @@ def _shrink(config: RunConfig, peers: int) -> RunConfig:
         "schedule.learning_rate": config.schedule.learning_rate,
     }
     return with_changes(alike, sizes)
+
+
+def _count_unarchived(world: World) -> int:
+    """Count the closed rounds of which the world's archive lacks an update."""
+    (run,) = read_lineage(world.folder / "archive", None)
+    archived = sum(
+        all(run.archive.locate("updates", blob.blob_hash).exists() for blob in each.closed.accepted)
+        for each in run.list_rounds()
+    )
+    return len(world.rounds) - archived
 
 
 def measure_whole_nodes(
@@ -67,8 +78,10 @@ def measure_whole_nodes(
 
         first = read_counters(_SETTLING_ROUNDS)
         last = read_counters(_SETTLING_ROUNDS + _STEADY_ROUNDS)
+        unarchived = _count_unarchived(world) if has_archive else len(world.rounds)
     seconds, tokens, sent_bytes = (end - start for start, end in zip(first, last, strict=True))
     return {
         "utilization": tokens / seconds / (peers * tokens_per_s),
         "upload": 8 * sent_bytes / (_STEADY_ROUNDS * peers * parameters),
+        "unarchived": unarchived,
     }
