@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import shutil
 import tracemalloc
@@ -44,6 +45,7 @@ from psyche_p2p.node.archiver import Archiver
 from psyche_p2p.optim.aggregation import WeightedMean
 from psyche_p2p.runs.progress import Progress, Tracker
 from psyche_p2p.runs.result import export_result
+from psyche_p2p.training.audits.past import HeldWeights
 from psyche_p2p.wire.messages import Amendment, OwnerAction
 from tests.support.model.chat_model import write_chat_model
 from tests.support.model.pretrained_models import make_pretrained_run
@@ -148,6 +150,17 @@ def test_archive_stops_and_its_peer_trains_on(world: World, archive: Path, is_sh
     assert founder.has_logged("the archive has stopped")
 
 
+def test_disk_that_fills_up_leaves_an_incomplete_archive(world: World) -> None:
+    (founder,) = start_run(world, [0], lasting(6))
+    world.until_round(2)
+    full = OSError(errno.ENOSPC, "No space left on device")
+    with patch("psyche_p2p.node.archiver.write_atomically", side_effect=full):
+        result = world.until_exit(founder)
+    assert result.is_finished
+    assert founder.has_logged("the archive has stopped")
+    assert verify_result(world, result.newest, replay=1).verdict == "incomplete"
+
+
 def test_helper_rollback_amendment_and_successor(world: World, archive: Path) -> None:
     founder, helper = world.add(), world.add(helper=Helper(50))
     world.start_run(tiny_run(*ADAMW))
@@ -216,6 +229,22 @@ def test_honest_work_in_bf16_passes(world: World) -> None:
         model = finish_all(world).newest
     assert chosen.called
     require_verified(world, model)
+
+
+def test_updates_are_drawn_by_their_samples(world: World) -> None:
+    _, slow = world.add(), world.add()
+    slow.device.tokens_per_s /= 4
+    world.start_run(tiny_run(_NO_AUDITS, lasting(6)))
+    model = finish_all(world).newest
+    sizes = sorted(blob.batch.size for each in world.rounds.values() for blob in each.accepted)
+    assert sizes[0] < sizes[-4]
+    # With equal luck for all updates, their weights alone decide.
+    with (
+        patch("secrets.SystemRandom.random", return_value=0.5),
+        patch("psyche_p2p.runs.verification.verify.HeldWeights", wraps=HeldWeights) as held,
+    ):
+        require_verified(world, model, replay=4)
+    assert sorted(call.args[2].update.batch.size for call in held.call_args_list) == sizes[-4:]
 
 
 def test_every_false_update_that_stayed_is_named(world: World) -> None:
@@ -332,7 +361,8 @@ def test_adapter_is_exact_and_its_merge_within_rounding(world: World) -> None:
     world.start_run(with_changes(template, {"schedule.learning_rate": 1e-2}))
     list(export_result(finish_all(world), world.folder))
     adapter, merged = world.folder / "adapter", world.folder / "model"
-    require_verified(world, adapter)
+    found = require_verified(world, adapter)
+    assert has_line(found.proved, f"the run adapts the model in {world.folder / 'known'}")
     assert verify_result(world, adapter, base="").verdict == "incomplete"
 
     settings = json.loads((adapter / "adapter_config.json").read_text())

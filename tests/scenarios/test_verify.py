@@ -174,7 +174,7 @@ _TAMPERINGS: dict[str, tuple[Callable[[], object], ExitCode, str]] = {
     "false signatures": (lambda: relog(unsign), _REFUTED, "height"),
     "omitted block": (lambda: relog(lambda blocks: blocks[1:]), _REFUTED, "height 1"),
     "truncated log": (lambda: relog(lambda blocks: blocks[:-4]), _INCOMPLETE, "log has rounds"),
-    "a bit of the data": (lambda: flip("tokens/*.bin"), _INCOMPLETE, "data"),
+    "a bit of the data": (lambda: flip("tokens/*.bin"), _INCOMPLETE, "the data in tokens"),
     "no data": (lambda: shutil.rmtree("tokens"), _INCOMPLETE, "tokens"),
 }
 

@@ -186,6 +186,8 @@ class _Verifier:
         runs = read_lineage(archive, find_stamp(self._model))
         self._describe(runs)
         self._base = open_given_base(runs[-1].config.model, self._options.base)
+        if self._base is not None and runs[-1].config.model.lora.rank:
+            found.proved.append(f"the run adapts the model in {self._base.folder}")
         setups = [self._prepare_replays(run) for run in runs]
         updates, sample_size = self._draw(runs, setups[-1])
         state = None
@@ -244,7 +246,8 @@ class _Verifier:
             try:
                 self._open_trainer(run, setup)
             except (LocalError, Unavailable) as error:
-                gap = f"run {run.archive.name} cannot be re-executed: {error}"
+                given = "" if data_dir is None else f" with the data in {data_dir}"
+                gap = f"run {run.archive.name} cannot be re-executed{given}: {error}"
             else:
                 return setup
         self._found.gaps.append(gap)
@@ -258,7 +261,7 @@ class _Verifier:
                 remedy = f"to download it from there, add --allow-host {host}"
                 raise DataError(f"the run's data is on {host}", remedy)
         if self._replayer.open(setup).samples.manifest.digest != run.data_manifest:
-            raise DataError(f"the data in {setup.data_dir} is not the run's")
+            raise DataError("the data is not the run's")
 
     def _draw(self, runs: list[ArchivedRun], setup: Setup | None) -> tuple[int, int]:
         """Draw updates secretly, weighted by their samples; return the counts of all and drawn."""
