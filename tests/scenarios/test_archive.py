@@ -45,6 +45,7 @@ from psyche_p2p.node.archiver import Archiver
 from psyche_p2p.optim.aggregation import WeightedMean
 from psyche_p2p.runs.progress import Progress, Tracker
 from psyche_p2p.runs.result import export_result
+from psyche_p2p.runs.verification.history import read_lineage
 from psyche_p2p.training.audits.past import HeldWeights
 from psyche_p2p.wire.messages import Amendment, OwnerAction
 from tests.support.model.chat_model import write_chat_model
@@ -231,12 +232,13 @@ def test_honest_work_in_bf16_passes(world: World) -> None:
     require_verified(world, model)
 
 
-def test_updates_are_drawn_by_their_samples(world: World) -> None:
+def test_updates_are_drawn_by_their_samples(world: World, archive: Path) -> None:
     _, slow = world.add(), world.add()
     slow.device.tokens_per_s /= 4
     world.start_run(tiny_run(_NO_AUDITS, lasting(6)))
     model = finish_all(world).newest
-    sizes = sorted(blob.batch.size for each in world.rounds.values() for blob in each.accepted)
+    (run,) = read_lineage(archive, None)
+    sizes = sorted(blob.batch.size for each in run.list_rounds() for blob in each.closed.accepted)
     assert sizes[0] < sizes[-4]
     # With equal luck for all updates, their weights alone decide.
     with (
