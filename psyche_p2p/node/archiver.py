@@ -194,7 +194,8 @@ class Archiver:
         """Archive the first snapshot, which peers offer only during the first rounds."""
         services = self._services
         config = services.run.config
-        if self._archive.find_initial() or await asyncio.to_thread(_is_reproducible, config):
+        is_archived = self._archive.find_initial() is not None
+        if is_archived or await asyncio.to_thread(_is_reproducible, config):
             return
         first = config.resume.round
         source = ParameterSource(

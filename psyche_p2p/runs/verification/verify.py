@@ -62,7 +62,14 @@ _ALWAYS_OPEN = (
 
 @dataclass(slots=True)
 class Verification:
-    """The findings of `verify`. The lists of text have one statement in each entry."""
+    """The findings of `verify`. The lists of text have one statement in each entry.
+
+    Example:
+        ```python
+        found = psyche_p2p.verify("my-run/model", "archive", replay=0)
+        print(found.verdict, found.proved, found.gaps)
+        ```
+    """
 
     verdict: Literal["verified", "incomplete", "refuted"] = "incomplete"
     """`verified` only if there is neither a fault nor a gap."""
@@ -241,7 +248,8 @@ class _Verifier:
         """Return the setup of a trainer with the run's data; None if there can be none here."""
         if self._options.replay == 0:
             return None
-        for data_dir in [*map(Path, self._options.data_dirs)] or [None]:
+        data_dirs: list[Path | None] = [Path(each) for each in self._options.data_dirs]
+        for data_dir in data_dirs or [None]:
             setup = replace(self._set_up(run), data_dir=data_dir)
             try:
                 self._open_trainer(run, setup)
