@@ -63,7 +63,12 @@ def test_doctor_shows_the_choice_and_a_refusal_names_what_works(
     choice = "25% of each FFN, as a helper, because tier 0 needs about"
     work, disk = world.until_exit(friend.machine)
     assert choice in work.detail
-    assert disk.detail.startswith("the run needs")
+    assert disk.remedy is None
+    with monkeypatch.context() as full:
+        full.setattr("psyche_p2p.node.permission.disk.measure_free_bytes", lambda _: 1000)
+        friend.machine.launch(doctor.examine_run(parse_invite_code(code), friend.machine.options))
+        _, disk = world.until_exit(friend.machine)
+    assert "--home" in disk.remedy
 
     for given in ("--tier 0", "--helper-fraction 0", "--helper-fraction 0.5"):
         error = refuse(friend, f"{join} {given}")

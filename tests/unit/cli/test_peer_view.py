@@ -22,6 +22,7 @@ from rich.console import Console
 from psyche_p2p.cli import peer_view
 from psyche_p2p.cli.peer_view import PeerView, render_status
 from psyche_p2p.common.events import (
+    DataAwaited,
     Evaluated,
     Event,
     MembersListed,
@@ -141,6 +142,23 @@ def test_stalled_run_repeats_its_status_once_a_minute(events: Path, stall: Stall
             view._logged_s -= 20
             view._break_silence()
     assert [record.getMessage() for record in records.queue] == [stall.cause] * 2
+
+
+@pytest.mark.parametrize("is_over", [False, True])
+def test_trainer_that_waits_for_its_data_is_not_shown_as_training(
+    events: Path, is_over: bool
+) -> None:
+    causes = ["status 403", ""] if is_over else ["status 403"]
+    waits = (Recorded(20_000, DataAwaited(cause)) for cause in causes)
+    events.write_bytes(to_lines([*run_events(20), *waits]))
+    records: queue.Queue[logging.LogRecord] = queue.Queue()
+    logging.getLogger(ROOT_LOGGER).addHandler(QueueHandler(records))
+    view = PeerView(events)
+    view._logged_s -= 60
+    with closing(view._watcher), activity("training"):
+        view._break_silence()
+    expected = "training" if is_over else "waiting for the training data: status 403"
+    assert [record.getMessage() for record in records.queue] == [expected]
 
 
 def test_terminal_gets_the_panel_which_gives_way_to_a_question(

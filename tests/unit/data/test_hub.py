@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import socket
 import threading
 from collections.abc import Iterator
 from contextlib import closing
@@ -189,6 +190,17 @@ def test_an_outage_is_no_data_error_and_ends(hub: FineWebHub) -> None:
         read(samples)
     hub.cdn.behaviour = serve
     read(samples)
+
+
+def test_creating_a_run_offline_fails_within_a_minute(
+    monkeypatch: pytest.MonkeyPatch, pauses: list[float]
+) -> None:
+    with socket.socket() as unreachable:  # it does not listen, so connections are refused
+        unreachable.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{unreachable.getsockname()[1]}")
+        with pytest.raises(Unavailable):
+            pin()
+    assert sum(pauses) < 60
 
 
 def load_patiently(
