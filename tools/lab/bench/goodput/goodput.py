@@ -83,6 +83,8 @@ def _list_figures(name: str, account: Account) -> Iterator[Figure]:
         yield Figure(f"{name}: {use.value}", round(account.compute_percent(seconds), 1), "%")
     audited = round(account.compute_percent(account.audited_s), 1)
     yield Figure(f"{name}: audits", audited, "%, within the waits")
+    per_update = round(100 * account.audits / account.updates, 1)
+    yield Figure(f"{name}: completed audits", per_update, "per 100 accepted updates")
     yield Figure(f"{name}: time to the model", round(account.run_s / HOUR_S, 2), "h")
     for number, halt_s in enumerate(account.halts_s, 1):
         yield Figure(f"{name}: halt {number}", round(halt_s / 60, 1), "min")

@@ -95,6 +95,10 @@ class Account:
     """The time from the start to the export."""
     audited_s: float = 0.0
     """The GPU time of all completed audits, which is part of the uses that are not training."""
+    audits: int = 0
+    """The number of completed audits."""
+    updates: int = 0
+    """The number of accepted updates."""
 
     def compute_percent(self, seconds: float) -> float:
         """Return some GPU time in percent of all."""
@@ -180,8 +184,10 @@ class Night:
         good_s = count_kept_tokens(world.rounds.values()) / _TOKENS_PER_S
         account.gpu_s[Use.GOODPUT] = good_s
         account.gpu_s[Use.LOST] -= good_s  # so far, all training has counted as lost
-        audits = (audit for machine in world.machines for audit in machine.seen(events.Audited))
+        audits = [audit for machine in world.machines for audit in machine.seen(events.Audited)]
         account.audited_s = sum(audit.seconds for audit in audits)
+        account.audits = sum(audit.verdict != "abstain" for audit in audits)
+        account.updates = sum(closed.accepted for closed in world.rounds.values())
         return account
 
     def _needs_attention(self) -> bool:
