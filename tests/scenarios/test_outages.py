@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 from lab.attacks.byzantine_peer import ByzantineDriver
@@ -217,6 +218,36 @@ def test_peer_that_returns_within_a_round_has_its_vote_back_at_once(
     world.until(lambda: founder.seen(events.MemberChanged, what="back"), 2 * MOST_LOST_S)
     world.until_round(0)
     assert (friend.id in world.rounds[0].trainers) == (not reboots)
+
+
+@pytest.mark.nightly
+def test_peer_trains_and_votes_soon_after_each_of_seven_absences(run: LongRun) -> None:
+    """It returns early in a later epoch, and must neither wait for its end nor bring that about."""
+    *_, friend = run.start(
+        4, "rounds.epoch_s=700", "rounds.max_round_train_s=300", parameters=1e7, training_s=EXACT_S
+    )
+    world = run.world
+    world.until_round(0)
+    for night in range(7):
+        is_asleep = night % 2 == 0
+        if is_asleep:
+            friend.close_lid()
+        else:
+            friend.interrupt()
+            world.until_exit(friend)
+        run.until_voters(3)
+        epoch = run.states[-1].epoch + 1
+        world.until(
+            partial(world.machines[0].seen, events.PhaseEntered, phase="TRAIN", epoch=epoch), 1000
+        )
+        if is_asleep:
+            friend.open_lid()
+        else:
+            friend.start()
+        world.pass_rounds(3)
+        assert friend.id in world.rounds[world.last_round].trainers
+        assert run.states[-1].is_voter(friend.id)
+        assert run.states[-1].epoch == epoch
 
 
 def restart(world: World, machine: Machine, after_s: float) -> None:
