@@ -147,7 +147,7 @@ class MakeTargets:
 
 @dataclass(frozen=True, slots=True)
 class AuditAtOnce:
-    """Audit a trainer before any routine audit, beside our own rounds: `AuditEnded`."""
+    """Audit a trainer before the next routine audit, beside our own rounds: `AuditEnded`."""
 
     peer: PeerId
     work: Verdict | None = None
@@ -158,7 +158,7 @@ class AuditAtOnce:
     last_rounds: tuple[RoundIndex, ...] = ()
     """The rounds from which a last audit draws, ascending."""
     due_round: int | None = 0
-    """The first round that the audit may delay by more than a routine one; None for never."""
+    """The round from which the audit runs at full speed; None for never."""
 
     def is_due(self, index: RoundIndex) -> bool:
         return self.due_round is not None and index >= self.due_round

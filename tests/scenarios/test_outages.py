@@ -318,15 +318,16 @@ def start_with_slow_replays(run: LongRun) -> list[Machine]:
     return machines
 
 
-def test_last_audit_of_a_leaver_delays_no_round(run: LongRun) -> None:
+def test_last_audit_of_a_leaver_delays_none_of_the_next_rounds(run: LongRun) -> None:
     *others, leaver = start_with_slow_replays(run)
     run.time_round()
     leaver.interrupt()
     run.world.until_exit(leaver)
     run.world.until_round(1)
-    while not any(auditor.seen(events.Audited, peer=leaver.id) for auditor in others):
+    for _ in range(4):
         training_s = run.states[-1].open_rounds[0].planned_ms / 1000
         assert run.time_round() <= training_s + MOST_LOST_S
+    run.world.until(lambda: all(each.seen(events.Audited, peer=leaver.id) for each in others))
     assert run.world.last_round < 10
 
 

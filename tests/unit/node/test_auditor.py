@@ -254,17 +254,50 @@ async def test_last_audit_draws_any_of_the_last_rounds_that_this_peer_can_replay
     assert set(harness.verdicts) == {work_of(THIRD, index) for index in drawn}
 
 
-async def test_last_audit_ends_once_others_have_done_it() -> None:
-    harness = Harness()
-    harness.replay_s = 50 * ROUND_S
+@pytest.mark.parametrize(
+    ("share", "is_judging", "verdict"),
+    [(0.05, False, None), (0.15, True, None), (0.15, False, work_of(THIRD, 5))],
+    ids=["no idle time", "an accusation waits", "in idle time"],
+)
+async def test_last_audit_that_others_have_done_is_finished_only_in_idle_time(
+    share: float, is_judging: bool, verdict: Verdict | None
+) -> None:
+    harness = Harness(share=share)
+    harness.replay_s = 5 * ROUND_S
     harness.last_audit = AuditAtOnce(THIRD, last_rounds=(RoundIndex(5),))
     async with harness.running():
         harness.auditor.add(harness.last_audit)
         await asyncio.sleep(2 * ROUND_S)
         assert not harness.verdicts
         harness.last_audit = None
+        if is_judging:
+            harness.auditor.add(AuditAtOnce(SECOND, work_of(SECOND)))
+        await asyncio.sleep(4 * ROUND_S)
+    assert harness.verdicts == [verdict]
+
+
+@pytest.mark.parametrize("later", ["waits", "is due", "is given up", "has an accusation behind it"])
+async def test_last_audit_waits_for_the_routine_one_that_has_begun(later: str) -> None:
+    """Otherwise a peer that left every few rounds would let no routine audit finish."""
+    harness = Harness(share=0.15)
+    harness.replay_s = 5 * ROUND_S
+    due_round = 0 if later == "is due" else None
+    accused = work_of(FOURTH, 1)
+    async with harness.running():
+        await harness.pass_turns(2)
+        (drawn,) = {command.work.update.trainer for command in harness.commands}
+        harness.last_audit = AuditAtOnce(THIRD, last_rounds=(RoundIndex(0),), due_round=due_round)
+        harness.auditor.add(harness.last_audit)
         await asyncio.sleep(ROUND_S)
-    assert harness.verdicts == [None]
+        if later == "is given up":
+            harness.last_audit = None
+        elif later == "has an accusation behind it":
+            harness.auditor.add(AuditAtOnce(FOURTH, accused))
+        await asyncio.sleep(11 * ROUND_S)
+    routine = work_of(drawn, 5)
+    last = work_of(THIRD, 0)
+    expected = {"is given up": [routine, None], "has an accusation behind it": [last, accused]}
+    assert harness.verdicts == expected.get(later, [routine, last])
 
 
 # Replays
@@ -340,6 +373,22 @@ async def test_failure_is_accused_and_a_stale_one_leads_to_the_newest_round(
         replace(work_of(THIRD, LONGEST.auditable_rounds - old), is_failed=True) for old in ages
     ]
     assert await harness.judge(work_of(THIRD, LONGEST.auditable_rounds - age)) == failed
+
+
+async def test_waiting_last_audit_delays_no_accusation(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = Harness(share=0.15)
+    harness.replay_s = 5 * ROUND_S
+    harness.result = 1.3, 0.2
+    earlier = [work_of(SECOND, 1)]  # an audit that the accusation must wait for
+    monkeypatch.setattr(
+        harness.auditor, "_draw_earlier", lambda _: earlier.pop() if earlier else None
+    )
+    async with harness.running():
+        await harness.pass_turns(2)
+        harness.last_audit = AuditAtOnce(THIRD, last_rounds=(RoundIndex(0),), due_round=None)
+        harness.auditor.add(harness.last_audit)
+        await asyncio.sleep(20 * ROUND_S)
+    assert [verdict.round for verdict in harness.verdicts if verdict] == [1, 5, 0]
 
 
 async def test_failed_work_that_is_not_in_the_weights_is_not_accused() -> None:
