@@ -13,6 +13,7 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import Statements, build_block, due_commands, proposer_at
 from psyche_p2p.coordinator.audits import compute_closing_ms
 from psyche_p2p.coordinator.final_roots import skip_closing_wait
+from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.member.effects import AuditAtOnce, Report
 from psyche_p2p.member.failure_detector import STALL_MS
 from psyche_p2p.member.inputs import (
@@ -185,6 +186,21 @@ def test_witness_gives_up_on_a_trainer_that_only_answers(
 
     assert not gives_up_within(60_000 * (minutes or 20) - 4000)
     assert gives_up_within(4000) == (minutes is not None)
+
+
+def test_decider_allows_a_committed_trainer_that_it_has_never_heard_the_whole_silence() -> None:
+    """After a slow DHT lookup, it would otherwise close round 0 without the others' updates."""
+    world = World.start(CONFIG, 2)
+    world.run_until(Phase.TRAIN)
+    opened = replace(head(world), planned_ms=1000)
+    state = world.state = replace(world.state, open_rounds=(opened, *world.state.open_rounds[1:]))
+    ours, other = sorted(opened.slots, key=lambda slot: slot.trainer != find_decider(state))
+    peer = Follower(world, CONFIG, ours.trainer)
+    peer.start()
+    peer.handle(UpdateTrained(make_commitment(state, opened, ours)))
+    peer.receive(world.sign(other.trainer, make_commitment(state, opened, other)))
+    assert not any(said.is_deserted for said in published(Attestation, peer.wait(19_000)))
+    assert any(said.is_deserted for said in published(Attestation, peer.wait(6000)))
 
 
 def test_dropped_voter_is_still_awaited() -> None:
