@@ -341,7 +341,11 @@ def test_cheater_that_leaves_is_convicted_although_replays_are_slow(run: LongRun
     run.world.until(lambda: founder.seen(events.MemberChanged, what="ejected"), 20 * 2 * EXACT_S)
 
 
-def test_halt_ends_by_itself_when_a_quorum_of_its_last_voters_is_back(run: LongRun) -> None:
+@pytest.mark.parametrize("reboots", [False, True], ids=["stays on", "reboots"])
+def test_halt_ends_by_itself_when_a_quorum_of_its_last_voters_is_back(
+    run: LongRun, reboots: bool
+) -> None:
+    """A voter that reboots in the halt finds no address of the sleepers."""
     founder, friend, second, third, first = run.start(5)
     world = run.world
     first.close_lid()
@@ -350,6 +354,9 @@ def test_halt_ends_by_itself_when_a_quorum_of_its_last_voters_is_back(run: LongR
     third.close_lid()
     world.wait(TRAINING_S + 2 * MOST_LOST_S)
     assert not world.rounds
+    if reboots:
+        restart(world, friend, after_s=0)
+        world.wait(2 * MOST_LOST_S)
     second.open_lid()
     world.until(
         lambda: world.rounds and len(run.states[-1].voters) == 3, TRAINING_S + 2 * MOST_LOST_S
