@@ -2,14 +2,31 @@
 
 from __future__ import annotations
 
+import math
+
 from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.common.text import show_count
 from psyche_p2p.config import RunConfig
 
-REST_IS_UNUSED = (
-    "only a part of this run's dataset was tokenized, about twice the original token budget; the "
-    "rest stays unused, so a budget larger than that part repeats samples"
-)
-"""The warning to an owner who raises the budget of a run with `data.truncated`."""
+
+def count_earlier_tokens(config: RunConfig) -> int:
+    """Return the tokens of a successor's budget that earlier runs have spent on other data."""
+    return max(0, config.resume.tokens - config.resume.sample * config.data.sequence_length)
+
+
+def describe_repeats(config: RunConfig, total_tokens: int) -> str | None:
+    """Return a warning if a budget exceeds data of which a run takes only what it first needed."""
+    data = config.data
+    if not data.epoch_tokens or not (data.truncated or data.hub.files):
+        return None
+    epochs = (total_tokens - count_earlier_tokens(config)) / data.epoch_tokens
+    if epochs <= 1:
+        return None
+    return (
+        f"the budget is {epochs:,.2f} times the {show_count(data.epoch_tokens)} tokens that the "
+        f"run has pinned, so samples are used up to {math.ceil(epochs):,} times; any rest of the "
+        "dataset stays unused"
+    )
 
 
 def count_epoch_tokens(config: RunConfig, epochs: float) -> int:

@@ -7,14 +7,14 @@ import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
 from psyche_p2p.api.run import Run
 from psyche_p2p.cli.run.report import describe_amendment
 from psyche_p2p.common.errors import ConfigError, ExitCode
-from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.config import DataConfig, RunConfig, run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import State
 from psyche_p2p.node.blocks.orders import sign_order
@@ -102,13 +102,14 @@ def test_run_file_may_change_until_a_round_is_trained(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("logged")
 @pytest.mark.parametrize("is_truncated", [True])
-def test_raised_budget_says_that_the_rest_of_the_data_stays_unused(
+def test_budget_beyond_the_pinned_data_says_how_often_it_repeats(
     stopped: StoppedRun, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert stopped.call("amend", "--tokens", 5 * ROUND) == ExitCode.OK
-    assert "unused" not in capsys.readouterr().err
-    assert stopped.call("amend", "--tokens", 9 * ROUND) == ExitCode.OK
-    assert "the rest stays unused" in capsys.readouterr().err
+    with patch.object(DataConfig, "epoch_tokens", 20_000):
+        assert stopped.call("amend", "--tokens", 20_000) == ExitCode.OK
+        assert "pinned" not in capsys.readouterr().err
+        assert stopped.call("amend", "--tokens", 50_000) == ExitCode.OK
+    assert "2.50 times the 20k tokens that the run has pinned" in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from lab.virtual.world import World, open_world
 from psyche_p2p.api.run import Run
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import ExitCode
-from psyche_p2p.config import load_run_config
+from psyche_p2p.config import DataConfig, load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.node.run_directory import add_files_beside
 from tests.support.cli import shell
@@ -70,12 +70,14 @@ def test_model_of_a_run_directory_goes_on_with_new_data(
     assert make_order(config, None).amendment.total_tokens == values["total_tokens"]
 
 
-def test_successor_says_that_the_rest_of_a_large_dataset_stays_unused(
+def test_successor_says_how_often_a_part_of_a_large_dataset_repeats(
     world: World, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (founder,) = finish(world, 0, changes={"data.truncated": True})
-    assert run("--home", founder.options.home, "--more-tokens", 10_000, "--no-start") == ExitCode.OK
-    assert "the rest stays unused" in capsys.readouterr().err
+    options = ("--home", founder.options.home, "--more-tokens", 10_000, "--no-start")
+    with patch.object(DataConfig, "epoch_tokens", 4000):  # the built-in text has no pinned size
+        assert run(*options) == ExitCode.OK
+    assert "samples are used up to 3 times" in capsys.readouterr().err
 
 
 def test_decay_shrinks_to_fit_a_smaller_budget(world: World) -> None:
