@@ -107,4 +107,6 @@ BaseFileLine = Annotated[str, Field(pattern=rf"^({_BASE_FILE}) [1-9][0-9]{{0,15}
 _WORD = r"[A-Za-z0-9][A-Za-z0-9._-]{0,95}"
 HubName = Annotated[str, Field(pattern=rf"^({_WORD}(/|$)){{0,2}}$")]
 HubRevision = Annotated[str, Field(pattern=rf"^{_WORD}$")]
+HUB_HEADER_BYTES = 1024  # 256 int32 values: the magic number, the version, the token count, zeros
+MAX_HUB_FILES = 5000  # so many pins of the longest names fit in a configuration
 HubFileLine = Annotated[str, Field(pattern=rf"^{_WORD}\.bin [1-9][0-9]{{0,9}} [0-9a-f]{{64}}$")]

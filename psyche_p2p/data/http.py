@@ -21,7 +21,7 @@ import select
 import ssl
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -42,10 +42,13 @@ HUB_PIECE_BYTES = 32 << 20  # large, since hubs limit the rate of requests
 HUB_TIMEOUT_S = 300.0
 _RATE_WINDOW_S = 300  # the Hub's, and the longest that one response makes us wait
 _MAX_REDIRECTS = 4
+_MAX_PAGES = 100  # the Hub lists 1,000 files on a page, and allows 10,000 in a directory
 _NAMED_MIRRORS = 4  # in an error message
 _RETRYABLE_STATUSES = frozenset({403, 408, 425, 429})
 """Client errors that may pass. A CDN sometimes refuses the URLs that it has signed, with 403."""
 _CONTENT_RANGE = re.compile(r"bytes (\d{1,18})-(\d{1,18})/(\d{1,18}|\*)")
+_NEXT_QUERY = re.compile(r'<[^>?]*\?([\w%&=.~+/-]+)>\s*;\s*rel="?next\b', re.ASCII)
+"""The query of the next page's URL in a Link header (RFC 8288)."""
 _PAUSES_S = (0.0, 0.5, 1.0, 2.0, 4.0)
 """The pause, in seconds, before each pass over all the eligible mirrors."""
 _FAILURE_PENALTY_S = 10.0
@@ -112,9 +115,23 @@ class Mirror:
         """Download a whole file of at most `max_bytes`."""
         return self._request(name, {}, max_bytes).body
 
-    def _request(self, name: str, headers: dict[str, str], max_bytes: int) -> _Response:
+    def get_page(self, name: str, query: str | None, max_bytes: int) -> tuple[bytes, str | None]:
+        """Download one page of a listing. Return it, and the query of the next page if any.
+
+        Only the query of the server's link is used, so a link cannot lead to another host. This
+        also suits a proxy of the Hub, whose links name the Hub itself.
+        """
+        response = self._request(name, {}, max_bytes, query)
+        link = _NEXT_QUERY.search(response.header("Link"))
+        return response.body, None if link is None else link[1]
+
+    def _request(
+        self, name: str, headers: dict[str, str], max_bytes: int, query: str | None = None
+    ) -> _Response:
         deadline_s = time.monotonic() + self._timeout_s
         url = urljoin(self.address, quote(name))
+        if query is not None:
+            url += f"?{query}"
         try:
             for _ in range(_MAX_REDIRECTS + 1):
                 response = self._request_once(url, headers, max_bytes, deadline_s)
@@ -208,11 +225,26 @@ class Mirrors:
         """Download a file from the first mirror whose response passes `check`."""
         return self._get(name, name, lambda mirror: mirror.get_file(name, max_bytes), check)
 
+    def get_pages(self, name: str, max_bytes: int) -> Iterator[bytes]:
+        """Yield the pages of a listing. Raises DataError if they do not end."""
+        query: str | None = None
+
+        def request(mirror: Mirror) -> bytes:
+            nonlocal query
+            page, query = mirror.get_page(name, query, max_bytes)
+            return page
+
+        for _ in range(_MAX_PAGES):
+            yield self._get(name, name, request, lambda _: None)
+            if query is None:
+                return
+        raise DataError(f"{name} has more than {_MAX_PAGES} pages", "use another server")
+
     def download(
         self, path: Path, size: int, piece_bytes: int, is_intact: Callable[[Path], bool]
     ) -> None:
         """Download or resume a whole file. It gets its name only once its hash is verified."""
-        partial = path.with_name(f"{path.name}.partial")
+        partial = locate_partial(path)
         is_resumed = partial.exists() and partial.stat().st_size > 0
         with translate_os_errors("cannot store the download in", partial):
             path.parent.mkdir(exist_ok=True)
@@ -312,6 +344,11 @@ class Mirrors:
         if all_refused:
             return DataError(cause, _ASK_FOUNDER)
         return MirrorsUnavailable(cause, _choose_wait_s(failures.values()))
+
+
+def locate_partial(path: Path) -> Path:
+    """Return the file in which a download grows until it is verified."""
+    return path.with_name(f"{path.name}.partial")
 
 
 def _choose_wait_s(failures: Iterable[MirrorFailed]) -> float:

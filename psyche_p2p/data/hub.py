@@ -1,31 +1,43 @@
 """`[data.hub]`: llm.c's token files in a dataset on the Hugging Face Hub.
 
 The Hub lists one SHA-256 per file and limits the rate of requests, so files are downloaded whole.
-Samples are therefore shuffled only within a window of a few files, and the next window is
-prefetched. Files are kept, since audits and rollbacks read earlier samples.
+Samples are therefore shuffled only within a window of a few files, and the next windows are
+prefetched. Audits and rewinds read earlier samples, so a file stays on the disk for about as many
+rounds as the updates do. It is then deleted, and downloaded again if it is ever read.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import math
 import os
 import struct
 import threading
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from itertools import accumulate
 from pathlib import Path
+from statistics import fmean
 
 import numpy as np
 
 from psyche_p2p.common.errors import DataError, PsycheError
-from psyche_p2p.common.files import FileStamp, has_changed, map_file, stamp_file
+from psyche_p2p.common.files import (
+    FileStamp,
+    has_changed,
+    map_file,
+    stamp_file,
+    translate_os_errors,
+)
 from psyche_p2p.common.ids import BatchInterval
-from psyche_p2p.config.schema import DataConfig, HubConfig
-from psyche_p2p.data.http import HUB_PIECE_BYTES, Mirrors
+from psyche_p2p.config.fields import HUB_HEADER_BYTES, MAX_HUB_FILES
+from psyche_p2p.config.schema import HubConfig, RunConfig
+from psyche_p2p.coordinator import rules_of
+from psyche_p2p.coordinator.planner import find_max_growth
+from psyche_p2p.data.http import HUB_PIECE_BYTES, Mirrors, locate_partial
 from psyche_p2p.data.manifest import Manifest, ManifestEntry
 from psyche_p2p.data.samples import Permutation, Samples, SlotSamples
 from psyche_p2p.data.tokens import MAX_MANIFEST_BYTES, require_in_vocabulary
@@ -34,60 +46,123 @@ GPT2 = "openai-community/gpt2"
 """The model whose tokenizer the format implies. llm.c has another magic number for Llama's."""
 _GPT2_VOCAB_SIZE = 50257
 _MAGIC_AND_VERSION = (20240520, 1)
-_HEADER_BYTES = 1024  # 256 int32 values: the magic number, the version, the token count, and zeros
 _TOKEN = np.dtype("<u2")
 _VALIDATION_TOKENS = 10_485_760  # as many as llm.c and modded-nanogpt score
-_WINDOW_FILES = 3  # 300M tokens of FineWeb, which outlast two of the longest rounds
+_MAX_PAGE_BYTES = 4 << 20  # ten times a page of 1,000 files
+_WINDOW_FILES = 3  # 300M tokens of FineWeb
+_PREFETCHED_ROUNDS = 2  # the rest of a trainer's round, and all of its next
+_PIN_MARGIN = 1.1
+"""The pinned tokens, as a multiple of the budget. A run skips some samples, such as those of
+trainers that never deliver, and its owner may raise the budget a little.
+"""
 
 
 def pin_files(config: HubConfig, hub: Mirrors) -> HubConfig:
-    """Return the section with the commit and the files' hashes that the Hub's API lists."""
+    """Return the section with the commit, and all matching files' hashes from the Hub's API."""
     api = f"api/datasets/{config.dataset}"
-    remedy = "check the keys of data.hub; the dataset must be public, and have under 1,000 files"
+    remedy = (
+        "check the keys of data.hub; the dataset must be public, and under "
+        f"{MAX_HUB_FILES:,} of its files may match"
+    )
     try:
         about = json.loads(hub.get_file(f"{api}/revision/{config.revision}", MAX_MANIFEST_BYTES))
-        tree = json.loads(hub.get_file(f"{api}/tree/{about['sha']}", MAX_MANIFEST_BYTES))
-        large = {item["path"]: item["lfs"] for item in tree if "lfs" in item}
-        # The tree is only a first page. Taking the names from it could silently omit files.
-        others = {item["rfilename"] for item in about["siblings"]} - {config.validation}
-        names = [*sorted(n for n in others if fnmatchcase(n, config.train)), config.validation]
-        files = [f"{name} {large[name]['size']} {large[name]['oid']}" for name in names]
+        pins = dict(_read_tree(config, hub, f"{api}/tree/{about['sha']}"))
+        if about["sha"] == config.revision:  # a copy of an earlier run keeps that run's hashes
+            pins |= {pin.split()[0]: pin for pin in config.files}
+        # The Hub names the files twice. A name from either list must have a hash, so that a list
+        # that ends early cannot shorten the corpus.
+        named = {item["rfilename"] for item in about["siblings"]} | pins.keys()
+        train = sorted(name for name in named - {config.validation} if _is_wanted(config, name))
+        files = [pins[name] for name in (*train, config.validation)]
         return HubConfig.model_validate(dict(config, revision=about["sha"], files=files))
     except DataError as error:
         raise DataError(error.cause, remedy) from error
     except KeyError as error:
-        raise DataError(f"the Hub lists no {error} for {config.dataset}", remedy) from error
+        cause = f"the Hub lists no {error} for {config.dataset}"
+        raise DataError(cause, f"try again if the listing was cut off, or {remedy}") from error
     except (ValueError, TypeError) as error:
         raise DataError(f"{config.dataset} has no valid list of .bin files", remedy) from error
 
 
+def _read_tree(config: HubConfig, hub: Mirrors, tree: str) -> Iterator[tuple[str, str]]:
+    """Yield the name and the pin of each wanted file, from all pages of the listing."""
+    for page in hub.get_pages(tree, _MAX_PAGE_BYTES):
+        for item in json.loads(page):
+            name = item["path"]
+            if "lfs" in item and _is_wanted(config, name):
+                yield name, f"{name} {item['lfs']['size']} {item['lfs']['oid']}"
+
+
+def _is_wanted(config: HubConfig, name: str) -> bool:
+    return name == config.validation or fnmatchcase(name, config.train)
+
+
+def limit_files(config: RunConfig, budget_tokens: int) -> RunConfig:
+    """Return the run with only the first training files, which hold the budget and a margin."""
+    data = config.data
+    *train, validation = data.hub.files
+    ends = list(accumulate(data.hub.count_samples(data.slot_length)))
+    count = 1 + bisect_right(ends, _PIN_MARGIN * budget_tokens / data.sequence_length)
+    hub = data.hub.model_copy(update={"files": (*train[:count], validation)})
+    return config.model_copy(update={"data": data.model_copy(update={"hub": hub})})
+
+
+def count_kept_files(config: RunConfig) -> int:
+    """Return the most token files that a peer keeps on its disk.
+
+    They hold as many of the largest rounds as the peer keeps updates for. That is at least eight
+    more than can be audited, which leaves room for the prefetched rounds.
+    """
+    data = config.data
+    window_samples = _WINDOW_FILES * fmean(data.hub.count_samples(data.slot_length)[:-1])
+    kept_samples = rules_of(config).intervals.kept_rounds * _count_round_samples(config)
+    # Those rounds may begin inside a window, and at least one window is prefetched.
+    windows = math.ceil(kept_samples / max(1, window_samples)) + 2
+    return windows * _WINDOW_FILES + 2  # with the first file and the validation file
+
+
+def _count_round_samples(config: RunConfig) -> int:
+    """Return the samples of the largest round to which the run may grow."""
+    return config.rounds.global_batch_size * find_max_growth(rules_of(config))
+
+
 class HubFile:
-    """A pinned token file, which is downloaded and verified before its first use."""
+    """A pinned token file, which is downloaded and verified on demand. It is thread-safe."""
 
     def __init__(self, pin: str, folder: Path, hub: Mirrors, vocab_size: int) -> None:
         name, size, digest = pin.split()
         self.entry = ManifestEntry(name, int(size), bytes.fromhex(digest))
-        self.tokens = (int(size) - _HEADER_BYTES) // _TOKEN.itemsize
         self._path = folder / name
+        self._partial = locate_partial(self._path)
         self._hub = hub
         self._vocab_size = min(vocab_size, _GPT2_VOCAB_SIZE)
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._verified: FileStamp | None = None
+
+    def find_download_ns(self) -> int | None:
+        """Return when the file, or a part of it, was written; None if the disk has neither."""
+        for path in (self._path, self._partial):
+            with suppress(OSError):
+                return path.stat().st_mtime_ns
+        return None
 
     def read(self, start: int, count: int) -> Samples:
         """Read tokens. On a changed file, this peer would fail audits and accuse honest peers."""
-        stamp = self.require()
-        with suppress(OSError), self._path.open("rb", buffering=0) as file:
-            offset = _HEADER_BYTES + start * _TOKEN.itemsize
-            data = os.pread(file.fileno(), count * _TOKEN.itemsize, offset)
-            if not has_changed(stamp):
-                return np.frombuffer(data, _TOKEN).astype(np.int64)
+        with self._lock:  # so that no thread deletes the file meanwhile
+            stamp = self.require()
+            with suppress(OSError), self._path.open("rb", buffering=0) as file:
+                offset = HUB_HEADER_BYTES + start * _TOKEN.itemsize
+                data = os.pread(file.fileno(), count * _TOKEN.itemsize, offset)
+                if not has_changed(stamp):
+                    return np.frombuffer(data, _TOKEN).astype(np.int64)
         cause = f"{stamp.path!r} was changed or became unreadable while in use"
         raise DataError(cause, "restart this peer, so that it downloads the file again")
 
     def require(self) -> FileStamp:
-        """Download and validate the file, once. Any thread may call this."""
+        """Download and validate the file, unless that has been done and it is still there."""
         with self._lock:
+            if not self._path.exists():
+                self._verified = None
             if self._verified is None:
                 if not (self._path.exists() and self._is_intact(self._path)):
                     size = self.entry.size_bytes
@@ -96,6 +171,13 @@ class HubFile:
                 self._validate()
                 self._verified = stamp
             return self._verified
+
+    def delete(self) -> None:
+        """Remove the file, and any unfinished download of it."""
+        with self._lock, translate_os_errors("cannot delete", self._path):
+            self._verified = None
+            self._path.unlink(missing_ok=True)
+            self._partial.unlink(missing_ok=True)
 
     def _is_intact(self, path: Path) -> bool:
         return hashlib.sha256(map_file(path)).digest() == self.entry.digest
@@ -108,17 +190,18 @@ class HubFile:
         remedy = "the run's founder must choose other files in data.hub"
         if (magic, version) != _MAGIC_AND_VERSION:
             raise DataError(f"{name} lacks the header of llm.c's GPT-2 token files", remedy)
-        if _HEADER_BYTES + count * _TOKEN.itemsize != len(data):
+        if HUB_HEADER_BYTES + count * _TOKEN.itemsize != len(data):
             raise DataError(f"{name} declares {count} tokens, but has {len(data)} bytes", remedy)
-        tokens = np.frombuffer(data[_HEADER_BYTES:], _TOKEN)
+        tokens = np.frombuffer(data[HUB_HEADER_BYTES:], _TOKEN)
         require_in_vocabulary(name, tokens, 0, self._vocab_size)
 
 
 class HubSamples(SlotSamples):
     """The samples of training files, followed by a validation file. No sample spans two files."""
 
-    def __init__(self, files: Sequence[HubFile], config: DataConfig) -> None:
-        counts = [(file.tokens - 1) // config.slot_length for file in files]
+    def __init__(self, files: Sequence[HubFile], run: RunConfig) -> None:
+        config = run.data
+        counts = config.hub.count_samples(config.slot_length)
         if min(counts) < 1:
             name = files[counts.index(min(counts))].entry.name
             raise DataError(f"{name} is too short for a sample", "choose other files in data.hub")
@@ -131,6 +214,8 @@ class HubSamples(SlotSamples):
         self._file_starts = [0, *accumulate(counts)]
         # The first window is one file, because even a late joiner reads the run's first samples.
         self._window_starts = [0, *self._file_starts[1:-2:_WINDOW_FILES], self.train_count]
+        self._prefetched_samples = _PREFETCHED_ROUNDS * _count_round_samples(run)
+        self._kept_files = count_kept_files(run)
 
     def require_first_files(self) -> None:
         """Download the two files that every trainer reads, before anything is timed."""
@@ -138,17 +223,42 @@ class HubSamples(SlotSamples):
         self._files[-1].require()
 
     def prefetch(self, batch: BatchInterval) -> None:
-        """Download the window in which a batch ends, and the next one, in the background."""
-        current = self._find_window((batch.end - 1) % self.train_count)
-        following = self._find_window(current.stop % self.train_count)
+        """Download the window in which a batch ends, and the next ones, in the background."""
+        window = self._find_window((batch.end - 1) % self.train_count)
+        numbers = list(self._list_files(window))
+        ahead_samples = 0
+        while ahead_samples < min(self._prefetched_samples, self.train_count):
+            window = self._find_window(window.stop % self.train_count)
+            numbers += self._list_files(window)
+            ahead_samples += len(window)
 
         def download() -> None:
             with suppress(PsycheError):  # the file's reader tries again, and reports the error
-                for file, start in zip(self._files, self._file_starts, strict=False):
-                    if start in current or start in following:
-                        file.require()
+                for number in numbers:
+                    self._make_room(self._files[number])
+                    self._files[number].require()
 
         threading.Thread(target=download, name="prefetch", daemon=True).start()
+
+    def _make_room(self, wanted: HubFile) -> None:
+        """Delete the oldest downloads, if a further file would exceed the limit.
+
+        A run reads its files in order, so those hold the earliest samples. Their times are on the
+        disk, and so this needs no record that would have to survive a restart.
+        """
+        if wanted.find_download_ns() is not None:
+            return
+        stored = {}
+        for file in self._files[1:-1]:  # every start reads the first and the validation file
+            if (time_ns := file.find_download_ns()) is not None:
+                stored[file] = time_ns
+        room = self._kept_files - 3  # beside those two, and the wanted file
+        for file in sorted(stored, key=stored.__getitem__)[:-room]:
+            file.delete()
+
+    def _list_files(self, window: range) -> range:
+        """Return the numbers of a window's files."""
+        return range(self._file_starts.index(window.start), self._file_starts.index(window.stop))
 
     def _find_window(self, slot: int) -> range:
         after = bisect_right(self._window_starts, slot)
@@ -165,5 +275,7 @@ class HubSamples(SlotSamples):
         for row, slot in enumerate(slots):
             number = bisect_right(self._file_starts, slot) - 1
             start = (slot - self._file_starts[number]) * self.slot_length
-            samples[row] = self._files[number].read(start, self.slot_length + 1)
+            file = self._files[number]
+            self._make_room(file)
+            samples[row] = file.read(start, self.slot_length + 1)
         return samples

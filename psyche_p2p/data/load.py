@@ -96,7 +96,7 @@ def load_samples(
     Files in `data_dir` are checked at once and never written. Downloads are checked on arrival.
     """
     downloads = downloads or Downloads()
-    return _Loader(config.data, config.model.vocab_size, data_dir, on_progress, downloads).load()
+    return _Loader(config, config.data, data_dir, on_progress, downloads).load()
 
 
 def list_places(data: DataConfig) -> tuple[DataConfig | DataPartConfig, ...]:
@@ -233,11 +233,15 @@ def unpin_data(config: RunConfig) -> RunConfig:
 class _Loader:
     """The settings shared by all data providers."""
 
+    run: RunConfig
     data: DataConfig
-    vocab_size: int
     data_dir: Path | None
     on_progress: Progress
     downloads: Downloads
+
+    @property
+    def vocab_size(self) -> int:
+        return self.run.model.vocab_size
 
     def load(self) -> SampleSource:
         data = self.data
@@ -335,9 +339,9 @@ class _Loader:
             folder = self._open_download_folder(cleanup)
             files = [HubFile(pin, folder, hub, self.vocab_size) for pin in data.hub.files]
             # The operator has accepted a download of `size_bytes`.
-            if not files or 0 < data.size_bytes < sum(file.entry.size_bytes for file in files):
+            if not files or 0 < data.size_bytes < sum(data.hub.list_sizes()):
                 raise DataError("data.hub is not pinned", "make the run with `run create`")
-            samples = HubSamples(files, data)
+            samples = HubSamples(files, self.run)
             weakref.finalize(samples, cleanup.pop_all().close)
         return samples
 

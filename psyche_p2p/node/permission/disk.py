@@ -71,7 +71,7 @@ def count_expected_trainers(config: RunConfig) -> int:
 def count_reserved_bytes(footprint: Footprint, folder: RunFolder) -> int:
     """Return the disk space that the data, the base model and the checkpoints have yet to take."""
     return (
-        count_missing(footprint.data_bytes, folder.data)
+        count_missing(footprint.kept_data_bytes, folder.data)
         + count_missing(footprint.base_bytes, folder.base)
         + count_missing(footprint.quantized_bytes, folder.quantized)
         + count_missing(footprint.checkpoint_bytes, folder.checkpoints)

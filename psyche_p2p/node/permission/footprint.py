@@ -7,6 +7,7 @@ from the same result, so a run cannot do more than was shown.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -14,6 +15,7 @@ from psyche_p2p.common.errors import ConfigError, ModelError
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig
 from psyche_p2p.data.hosts import HUB, HostPolicy
+from psyche_p2p.data.hub import count_kept_files
 from psyche_p2p.data.load import list_places
 from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
 from psyche_p2p.model.spec.lora import BaseForm
@@ -60,6 +62,8 @@ class Footprint:
     """The files below --data-dir that are trained on."""
     data_bytes: int = 0
     """The training data to download."""
+    kept_data_bytes: int = 0
+    """The most of that data that is on the disk at once."""
     data_from_peers: bool = False
     data_hub: str | None = None
     """The URL of the Hub, if the training data comes from there."""
@@ -87,7 +91,7 @@ class Footprint:
     @property
     def disk_bytes(self) -> int:
         base_bytes = self.base_bytes + self.quantized_bytes
-        return self.data_bytes + base_bytes + self.store_bytes + self.checkpoint_bytes
+        return self.kept_data_bytes + base_bytes + self.store_bytes + self.checkpoint_bytes
 
 
 def compute_footprint(
@@ -108,6 +112,13 @@ def compute_footprint(
     places = list_places(data)
     data_from_peers = data.serve_to_peers and options.data_dir is None
     downloaded = [place for place in places if place.provider == "http" or data_from_peers]
+    data_bytes = sum(place.size_bytes for place in downloaded)
+    kept_data_bytes = data_bytes
+    if data.hub.dataset and data.hub.files and data.epoch_tokens:
+        sizes = sorted(data.hub.list_sizes(), reverse=True)
+        kept_data_bytes = sum(sizes[: count_kept_files(config)])
+        if kept_data_bytes < data_bytes:  # each pass downloads the deleted files again
+            data_bytes *= math.ceil(config.run.total_tokens / data.epoch_tokens)
     local = [place for place in places if place.provider in _LOCAL_PROVIDERS and options.data_dir]
     has_lora = bool(model.lora.rank)
     needs_base = has_lora and not options.base
@@ -135,7 +146,8 @@ def compute_footprint(
         store_bytes=store_bytes,
         hosts=HostPolicy.for_urls(urls, options.allowed_hosts),
         local_patterns=tuple(pattern for place in local for pattern in place.files),
-        data_bytes=sum(place.size_bytes for place in downloaded),
+        data_bytes=data_bytes,
+        kept_data_bytes=kept_data_bytes,
         data_from_peers=data_from_peers,
         data_hub=data_hub,
         base_bytes=_sum_sizes(missing) if needs_base else 0,

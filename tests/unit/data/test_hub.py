@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import math
 import socket
 import threading
@@ -20,6 +21,7 @@ from psyche_p2p.common.errors import ConfigError, DataError, Unavailable
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.coordinator import rules_of
 from psyche_p2p.data.hosts import HUB, find_hub
 from psyche_p2p.data.http import Mirrors, MirrorsUnavailable
 from psyche_p2p.data.load import Downloads, load_samples, pin_data, pin_hub_files
@@ -28,12 +30,21 @@ from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.consent import describe_footprint
 from psyche_p2p.node.permission.footprint import compute_footprint
-from tests.support.data.fineweb_hub import COMMIT, VALIDATION, FineWebHub, name_file, write_tokens
+from psyche_p2p.runs.budget import describe_repeats
+from tests.support.data.fineweb_hub import (
+    COMMIT,
+    VALIDATION,
+    FineWebHub,
+    name_file,
+    pin_like_fineweb,
+    write_tokens,
+)
 from tests.support.data.web_server import Request
 
 FILES = 9
 ROWS = 10  # in each file
 FIRST = name_file(1)
+_NO_WARMUP = {"schedule.warmup_tokens": 0}
 
 
 @pytest.fixture
@@ -50,15 +61,27 @@ def hub(
     """Token i of file n is 1000 n + i. Time passes only while the client pauses."""
     with closing(FineWebHub(tmp_path / "hub")) as served:
         served.now_s = lambda: sum(pauses)
-        for number in range(FILES + 1):
-            write_tokens(served.folder / name_file(number), 1000 * number + np.arange(8 * ROWS + 3))
+        write_files(served, FILES)
         monkeypatch.setenv("HF_ENDPOINT", served.site.address)
         yield served
 
 
+def size_rounds(samples: int, growth: int = 1) -> dict[str, Any]:
+    return {
+        "optimizer.local_steps": 1,
+        "rounds.global_batch_size": samples,
+        "rounds.max_batch_growth": growth,
+    }
+
+
+def write_files(hub: FineWebHub, count: int) -> None:
+    for number in range(count + 1):
+        write_tokens(hub.folder / name_file(number), 1000 * number + np.arange(8 * ROWS + 3))
+
+
 def pin(changes: dict[str, Any] | None = None) -> RunConfig:
     preset = load_run_config(Path("fineweb-124m"))
-    config = with_changes(preset, {"data.sequence_length": 8, **(changes or {})})
+    config = with_changes(preset, {"data.sequence_length": 8, **size_rounds(1), **(changes or {})})
     config = pin_hub_files(config, Downloads())
     return pin_data(config, load_samples(config))
 
@@ -72,6 +95,17 @@ def read(samples: SampleSource, start: int = 0, end: int = ROWS) -> list[int]:
     rows = samples.train_samples(BatchInterval(start, end))
     assert (np.diff(rows) == 1).all()
     return [int(row[0]) for row in rows]
+
+
+def prefetch(samples: SampleSource, start: int, end: int) -> None:
+    samples.prefetch(BatchInterval(start, end))
+    for thread in threading.enumerate():
+        if thread.name == "prefetch":
+            thread.join()
+
+
+def list_stored(hub: FineWebHub) -> set[str]:
+    return {path.name for path in hub.folder.with_name("own").iterdir()}
 
 
 def test_pinning_records_the_commit_and_the_hashes_and_downloads_nothing(hub: FineWebHub) -> None:
@@ -110,11 +144,137 @@ def test_heldout_samples_are_the_tokens_that_llm_c_scores(hub: FineWebHub) -> No
 def test_a_late_joiner_gets_the_first_file_its_window_and_the_next(hub: FineWebHub) -> None:
     samples = load(hub, pin())
     read(samples)
-    samples.prefetch(BatchInterval(4 * ROWS, 4 * ROWS + 1))
-    for thread in threading.enumerate():
-        if thread.name == "prefetch":
-            thread.join()
+    prefetch(samples, 4 * ROWS, 4 * ROWS + 1)
     assert hub.downloads == [name_file(number) for number in (1, 5, 6, 7, 8, 9)]
+
+
+def test_the_prefetched_files_outlast_two_of_the_largest_rounds(hub: FineWebHub) -> None:
+    """A round takes 2.7 files, like 32 steps of 8.4M tokens. The batch ends with its window."""
+    write_files(hub, 20)
+    samples = load(hub, pin(size_rounds(3, growth=9)))
+    prefetch(samples, 3 * ROWS, 4 * ROWS)
+    assert hub.downloads == [name_file(number) for number in range(2, 11)]
+    hub.downloads.clear()
+    read(samples, 4 * ROWS, 4 * ROWS + 2 * 27)
+    assert hub.downloads == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [1, 5])
+def test_a_peer_keeps_the_files_of_all_auditable_rounds_within_its_stated_disk(
+    hub: FineWebHub, size: int
+) -> None:
+    """The run makes two passes, and the peer restarts in the second."""
+    files = 40
+    write_files(hub, files)
+    config = pin({**size_rounds(size), "run.total_tokens": 2 * files * ROWS * 8, **_NO_WARMUP})
+    footprint = compute_footprint(config, PeerOptions())
+    file_bytes = (hub.folder / FIRST).stat().st_size
+    auditable = rules_of(config).intervals.auditable_rounds * size
+    samples = load(hub, config)
+    samples.heldout_samples(0, 1)
+    for start in range(0, 2 * files * ROWS, size):
+        if start == (files + 15) * ROWS:
+            samples = load(hub, config)
+        read(samples, start, start + size)
+        prefetch(samples, start + size, start + 2 * size)
+        downloads = len(hub.downloads)
+        read(samples, max(0, start - auditable), max(0, start - auditable) + size)
+        assert len(hub.downloads) == downloads, "an audit needs no download"
+        assert len(list_stored(hub)) * file_bytes <= footprint.kept_data_bytes
+    assert footprint.kept_data_bytes < 0.8 * config.data.size_bytes
+    assert {FIRST, VALIDATION} <= list_stored(hub)
+    assert hub.downloads.count(name_file(20)) == 2, "once in each pass"
+    assert footprint.data_bytes == 2 * config.data.size_bytes
+
+
+def test_a_deleted_file_is_downloaded_and_verified_again(hub: FineWebHub) -> None:
+    write_files(hub, 30)
+    samples = load(hub, pin())
+    window = partial(read, samples, ROWS, 4 * ROWS)
+    expected = window()
+    read(samples, 4 * ROWS, 30 * ROWS)
+    assert name_file(2) not in list_stored(hub)
+    assert window() == expected
+    (hub.folder.with_name("own") / name_file(2)).unlink()  # as `inspect audit` may do
+    write_tokens(hub.folder / name_file(2), np.arange(8 * ROWS + 3))
+    with pytest.raises(DataError, match="does not have the hash"):
+        window()
+
+
+def test_an_abandoned_download_is_deleted_like_a_file(hub: FineWebHub) -> None:
+    write_files(hub, 30)
+    samples = load(hub, pin())
+    read(samples)
+    abandoned = hub.folder.with_name("own") / f"{name_file(2)}.partial"
+    abandoned.write_bytes(b"left by a crash")
+    read(samples, 4 * ROWS, 30 * ROWS)
+    assert not abandoned.exists()
+
+
+def test_all_pages_are_listed_and_their_links_choose_no_host(hub: FineWebHub) -> None:
+    expected = pin().data.hub.files
+    hub.page_files = 3
+    hub.link_base = hub.cdn.address
+    config = pin_hub_files(load_run_config(Path("fineweb-124m")), Downloads(None, (hub.cdn.host,)))
+    assert config.data.hub.files == expected
+    assert sum("cursor=" in name for name in hub.site.asked) == 3
+    assert hub.cdn.asked == []
+
+
+@pytest.mark.parametrize(
+    ("body", "status", "link", "problem"),
+    [
+        (b"[]", 200, "", f"lists no '{name_file(4)}'.*cut off"),
+        (b'[{"path": "a', 200, "", "no valid list"),
+        (b"", 404, "", "status 404"),
+        pytest.param(b"[]", 200, '</?cursor=3>; rel="next"', "100 pages", marks=pytest.mark.slow),
+    ],
+)
+def test_a_listing_that_breaks_off_or_never_ends_is_an_error(
+    hub: FineWebHub, body: bytes, status: int, link: str, problem: str
+) -> None:
+    hub.page_files = 3
+    serve = hub.site.behaviour
+
+    def spoil_second_page(request: Request) -> None:
+        if "cursor=" in request.name:
+            request.answer(body, status, Link=link)
+        else:
+            serve(request)
+
+    hub.site.behaviour = spoil_second_page
+    with pytest.raises(DataError, match=problem):
+        pin()
+
+
+def test_a_short_list_of_names_does_not_shorten_the_corpus(hub: FineWebHub) -> None:
+    serve = hub.site.behaviour
+
+    def name_one_file(request: Request) -> None:
+        if "/revision/" in request.name:
+            request.answer(json.dumps({"sha": COMMIT, "siblings": [{"rfilename": FIRST}]}).encode())
+        else:
+            serve(request)
+
+    hub.site.behaviour = name_one_file
+    assert len(pin().data.hub.files) == FILES + 1
+
+
+def test_a_copy_of_a_run_keeps_its_hashes_whatever_the_hub_lists(hub: FineWebHub) -> None:
+    config = pin()
+    write_tokens(hub.folder / FIRST, np.arange(8 * ROWS + 3))
+    assert pin_hub_files(config, Downloads()).data.hub == config.data.hub
+
+
+def test_the_flagship_pins_a_third_of_its_dataset_and_says_when_that_repeats() -> None:
+    config = pin_like_fineweb(load_run_config(Path("fineweb-600m")))
+    assert len(config.data.hub.files) == 331 + 1
+    assert config.data.hub.files[-1].startswith(VALIDATION)
+    assert describe_repeats(config, 33 * 10**9) is None
+    # The files have 33.1B tokens, but no sample spans two of them.
+    assert "up to 2 times" in str(describe_repeats(config, 33_100_000_000))
+    assert "3.02 times the 33.1B tokens" in str(describe_repeats(config, 100 * 10**9))
 
 
 @pytest.mark.parametrize(
@@ -312,7 +472,11 @@ def test_the_prompt_shows_the_whole_download_the_traffic_and_the_cdn(hub: FineWe
     config = pin()
     options = PeerOptions(hub=HUB)
     footprint = compute_footprint(config, options)
-    assert footprint.data_bytes == sum(path.stat().st_size for path in hub.folder.iterdir())
+    assert (
+        footprint.data_bytes
+        == footprint.kept_data_bytes
+        == sum(path.stat().st_size for path in hub.folder.iterdir())
+    )
     assert footprint.hosts.permits("https://cas-bridge.xethub.hf.co/a?Signature=b")
     assert not footprint.hosts.permits("http://cas-bridge.xethub.hf.co/a")
     shown = "\n".join(describe_footprint(config, options, footprint))
