@@ -19,7 +19,7 @@ from psyche_p2p.common.text import is_printable, redact_url
 from psyche_p2p.config import DataConfig, ModelConfig, OptimizerConfig, RunConfig
 from psyche_p2p.config.fields import MAX_INTEGER
 from psyche_p2p.config.load import is_built_in, read_run_values
-from psyche_p2p.data.hub import GPT2, HubSamples
+from psyche_p2p.data.hub import GPT2, HubSamples, limit_files
 from psyche_p2p.data.load import (
     PREPARED_TOKENS,
     Downloads,
@@ -57,6 +57,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
 )
 from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
 from psyche_p2p.node.options import TOKENS_FOLDER
+from psyche_p2p.runs.budget import describe_repeats
 from psyche_p2p.runs.creation.chat_template import (
     describe_frozen_tokens,
     find_chat_template,
@@ -115,7 +116,7 @@ class Origin(Protocol):
         """Return the run with the keys that follow from its data, and its samples."""
 
     def complete_data(self, planner: Planner, progress: Progress, /) -> Planner:
-        """Return the planner with all the run's data, if its amount depends on the speed."""
+        """Return the planner with the run's final data, if its amount depends on the speed."""
 
     def read_info(self) -> DatasetInfo | None:
         """Return the statistics of the completed chats or pairs; None for other data."""
@@ -253,7 +254,8 @@ class _FromFile:
         downloads = self._downloads
         config = pin_heldout_rows(config, self.file.data_dir, downloads)
         if config.data.hub.dataset:
-            config = pin_hub_files(config, downloads)
+            # An earlier run's manifest covers only the files that its own budget needed.
+            config = pin_hub_files(unpin_data(config), downloads)
         with progress.track_reading() as on_progress:
             samples = load_samples(config, self.file.data_dir, on_progress, downloads)
         if isinstance(samples, HubSamples):
@@ -261,8 +263,17 @@ class _FromFile:
             samples.require_first_files()
         return config, samples
 
-    def complete_data(self, planner: Planner, _progress: Progress) -> Planner:
-        return planner
+    def complete_data(self, planner: Planner, progress: Progress) -> Planner:
+        config = planner.config
+        if not config.data.hub.files or planner.choices.epochs:  # which are passes over all files
+            return planner
+        budget_tokens = self.plan(planner).run.total_tokens
+        config = limit_files(unpin_data(config), budget_tokens)
+        samples = load_samples(config, downloads=self._downloads)
+        config = pin_data(config, samples)
+        if warning := describe_repeats(config, budget_tokens):
+            progress.on_message(warning)
+        return replace(planner, config=config, samples=samples)
 
     def read_info(self) -> DatasetInfo | None:
         return None

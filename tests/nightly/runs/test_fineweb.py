@@ -131,6 +131,6 @@ def test_the_preset_at_its_real_size_trains_two_rounds_on_two_peers(hub: FineWeb
     first, second = community.train()
     assert [len(first.accepted[index]) for index in range(2)] == [2, 2]
     assert first.roots[2] == second.roots[2] != first.roots[1]
-    assert set(hub.downloads) == set(map(name_file, range(5))), "one window was prefetched"
+    assert set(hub.downloads) == {name_file(1), VALIDATION}, "the budget needs no other file"
     assert community.count_volunteers_vocabulary() == 50257
     assert community.evaluate("--samples 4")[0] < 10.7
