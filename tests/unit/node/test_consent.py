@@ -80,7 +80,7 @@ async def test_question_shows_the_whole_footprint(options: PeerOptions) -> None:
         "up to 100 MB",
         "base model 70 MB, data 30 MB",
         f"up to 1.2 GB in {options.home}",
-        "MB, and more for audits (--max-memory)",
+        "MB on a CPU, and more for audits (--max-memory)",
         "reads:    *.parquet in /datasets",
     ):
         assert expected in question
