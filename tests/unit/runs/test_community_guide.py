@@ -20,10 +20,10 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.footprint import compute_footprint, estimate_node_bytes
 from psyche_p2p.node.storage.capacity import estimate_update_bytes
 from psyche_p2p.runs.creation.plan import Planner
+from tests.support.data.fineweb_hub import pin_like_fineweb
 from tests.support.paths import ROOT
 
 _GUIDE = (ROOT / "docs/how-to/community.md").read_text()
-_FILE_BYTES = 2 * 10**8 + 1024
 _GPU = memory.Device("cuda", is_bfloat16=True)
 _FULL = Tier(0)
 _DAY_S = 86400
@@ -32,8 +32,7 @@ _DAY_S = 86400
 def plan_for_sixteen_gpus() -> Planner:
     """Return the planner of the guide's command, with the times of the simulated RTX 4090."""
     planner = make_planner(JOBS["605M"], peers=16, link_mbit=20)
-    pins = {"data.manifest": "0" * 64, "data.size_bytes": 302 * _FILE_BYTES}
-    config = with_changes(planner.config, {"members.init_min_members": 8, **pins})
+    config = pin_like_fineweb(with_changes(planner.config, {"members.init_min_members": 8}))
     return replace(planner, config=config)
 
 
