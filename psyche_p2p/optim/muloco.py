@@ -9,7 +9,7 @@ a round can be audited alone. With H local steps, and n trainers of equal speed:
                w -= min(cbrt(n) / 2, 1) * (d + mu * v)
 
 The mean of several trainers' steps is shorter than each of them, and less noisy. The cube root
-makes up for that, so that one machine's learning rate suits any number of them. The momentum mu
+makes up for that, so that one machine's learning rate suits up to about eight. The momentum mu
 rises with n too, from 0.6 to 0.9. Each round records it (`compute_momentum_permille`).
 """
 
