@@ -18,41 +18,32 @@ markdown_extensions:
 extra_javascript:
   - https://unpkg.com/mathjax@3.2.2/es5/tex-mml-chtml.js
 nav:
-  - index.md
-  - install.md
+  - Overview: index.md
   - quickstart.md
+  - install.md
   - faq.md
   - Tutorials:
       - tutorials/fine-tune.md
-      - tutorials/lora.md
-      - tutorials/grpo.md
       - tutorials/pretrain.md
+      - tutorials/grpo.md
   - How-to:
-      - how-to/choose.md
-      - how-to/create.md
-      - how-to/large.md
-      - how-to/join.md
-      - how-to/second-gpu.md
-      - how-to/cluster.md
-      - how-to/invite.md
-      - how-to/community.md
-      - how-to/nat.md
-      - how-to/ssh-tunnel.md
-      - how-to/rent.md
-      - how-to/data.md
-      - how-to/monitor.md
-      - how-to/service.md
-      - how-to/administer.md
-      - how-to/continue.md
-      - how-to/combine.md
-      - how-to/pay.md
-      - how-to/export.md
-      - how-to/verify.md
-      - how-to/score.md
-      - how-to/distill.md
-      - how-to/synergy.md
-      - how-to/check-gpu.md
-      - how-to/troubleshoot.md
+      - Preparing:
+          - how-to/choose.md
+          - how-to/create.md
+          - how-to/data.md
+          - how-to/distill.md
+      - Machines:
+          - how-to/join.md
+          - how-to/connect.md
+          - how-to/check-gpu.md
+      - Running:
+          - how-to/community.md
+          - how-to/operate.md
+          - how-to/continue.md
+          - how-to/troubleshoot.md
+      - Results:
+          - how-to/export.md
+          - how-to/verify.md
   - Concepts:
       - concepts/architecture.md
       - concepts/round.md

@@ -46,7 +46,7 @@ _LOW_BYTES = 2e9
 _MAX_PEERS = 12
 _MAX_MIRRORS = 4
 _PEER_TIMEOUT_S = 20.0
-_FORWARD = "for direct paths enable UPnP, or forward one port (docs/how-to/nat.md)"
+_FORWARD = "for direct paths enable UPnP, or forward one port (docs/how-to/connect.md)"
 _INSTALL_COMPILER = "install gcc and Python's headers, as with: sudo apt install gcc python3-dev"
 
 

@@ -39,7 +39,7 @@ def log_in(prefix: Sequence[str], home: Path) -> Machine:
 
 @needs_namespaces
 def test_second_device_trains_and_the_first_resumes_without_it(tmp_path: Path) -> None:
-    read = partial(read_command, page="docs/how-to/second-gpu.md")
+    read = partial(read_command, page="docs/how-to/join.md")
     with Wan([PathProfile()]) as lan, ExitStack() as stack:
         enter = stack.enter_context
         pc = log_in(lan.command(0, ()), tmp_path / "pc")
@@ -63,7 +63,7 @@ def test_second_device_trains_and_the_first_resumes_without_it(tmp_path: Path) -
 
 @ssh.needs_ssh
 def test_two_machines_train_through_tunnels_that_break_and_return(tmp_path: Path) -> None:
-    read = partial(read_command, page="docs/how-to/ssh-tunnel.md")
+    read = partial(read_command, page="docs/how-to/connect.md")
     with ssh.open_network(tmp_path, has_only_ssh=True) as network, ExitStack() as stack:
         enter = stack.enter_context
         own = log_in(network.host.prefix, tmp_path / "own")

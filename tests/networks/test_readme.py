@@ -28,6 +28,7 @@ from tests.support.model.pretrained_models import store_pretrained_model
 from tests.support.readme import (
     INVITED,
     MODEL,
+    TUTORIAL,
     Machine,
     Terminal,
     needs_namespaces,
@@ -119,7 +120,7 @@ def test_two_machines_on_a_lan_fine_tune_through_a_ctrl_c(tmp_path: Path) -> Non
         assert founder.wait(TIMEOUT_S) == 0, first.output.read_text()
         founder = enter(first.doing(read_command("start my-run"), owner.device))
         expect_progress(peers)
-        first.do(f"{read_command('run amend')} --epochs 20000")
+        first.do(f"{read_command('run amend', TUTORIAL)} --epochs 20000")
 
         founder.kill()
         joiner.kill()

@@ -1,4 +1,4 @@
-"""Each pair of a run's mechanisms works together (docs/how-to/combine.md).
+"""Each pair of a run's mechanisms works together.
 
 A new mechanism gets a name in `MECHANISMS`, and the first test then lists the pairs to play.
 """

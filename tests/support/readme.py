@@ -19,6 +19,7 @@ from tests.support.paths import ROOT
 from tests.support.real_peers import TIMEOUT_S
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+TUTORIAL = "docs/tutorials/fine-tune.md"
 INVITED = r"this code admits .*: (psyche-peer join psyche:\S+)"
 needs_namespaces = pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable())
 

@@ -80,6 +80,14 @@ def test_standard_term_is_in_a_heading_of_its_page(term: str, page: str) -> None
     assert any(term.lower() in heading.lower() for heading in _headings(DOCS / page))
 
 
+@pytest.mark.parametrize(
+    ("pattern", "budget"),
+    [("README.md", 700), ("docs/tutorials/*.md", 2000), ("docs/how-to/*.md", 16_000)],
+)
+def test_pages_for_users_stay_within_their_word_budget(pattern: str, budget: int) -> None:
+    assert 0 < sum(len(page.read_text().split()) for page in ROOT.glob(pattern)) <= budget
+
+
 def test_sections_that_the_code_names_exist() -> None:
     missing = []
     for source in SOURCES:
@@ -115,7 +123,7 @@ def test_commands_that_the_documents_write_exist() -> None:
 
 
 def test_systemd_accepts_the_unit_of_the_guide(tmp_path: Path) -> None:
-    guide = (DOCS / "how-to" / "service.md").read_text()
+    guide = (DOCS / "how-to" / "join.md").read_text()
     (text,) = re.findall(r"```ini\n(.*?)```", guide, re.DOTALL)
     (command,) = re.findall("ExecStart=(.*)", text)
     assert _is_command(command)

@@ -2,7 +2,7 @@
 
 Points vest only when an epoch closes. A statement covers those that vested between the starts of
 two epochs, and the log accepts it as paid only if it begins where the last paid one ended. So no
-point is paid twice. Money moves elsewhere (docs/how-to/pay.md).
+point is paid twice. Money moves elsewhere (docs/how-to/operate.md).
 """
 
 from __future__ import annotations

@@ -37,6 +37,7 @@ from tests.support.extras import install_apart
 from tests.support.readme import (
     INVITED,
     MODEL,
+    TUTORIAL,
     Machine,
     Terminal,
     read_command,
@@ -233,7 +234,7 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
                 owner.answer("or press Enter to skip: ", code)
                 newcomer.say_yes()
                 wait_for_line(second, joiner, _TWO_TRAIN)
-                first.do(read_command("run amend"))
+                first.do(read_command("run amend", TUTORIAL))
                 with laptop.sleeping():
                     wait_for_line(first, founder, _ONE_TRAINS, first.count_output())
                 wait_for_line(first, founder, _TWO_TRAIN, first.count_output())
@@ -260,7 +261,7 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
         for model in ("adapter", "model"):
             files = "--archive archive --data-dir my-run/tokens --base my-run/base"
             first.do(f"psyche-peer verify my-run/{model} {files} --replay 1")
-        talk, serve = read_command("generate"), read_command("ollama")
+        talk, serve = read_command("generate"), read_command("ollama", TUTORIAL)
         assert {talk, serve} <= set(re.split(r"\n|  +", first.output.read_text())), "as printed"
         questions = {f"I forgot the {key} of Quorvia.\n": fact for key, fact in _FACTS.items()}
         question, fact = next(iter(questions.items()))

@@ -85,7 +85,7 @@ def test_founder_without_a_hub_is_told_of_a_vpn_and_ssh_before_a_port(
     options = SimpleNamespace(bootstrap=bootstrap, listen=Listen(host, 0))
     advertiser = SimpleNamespace(_network=network, _options=options)
     Advertiser.warn_if_unreachable(cast("Advertiser", advertiser))
-    warning = re.search("only this LAN.*Tailscale.*ssh-tunnel.*forward port 4711", caplog.text)
+    warning = re.search("only this LAN.*Tailscale.*ssh, see.*forward port 4711", caplog.text)
     assert bool(warning) == is_warned
 
 

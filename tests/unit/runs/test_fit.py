@@ -22,7 +22,7 @@ from tests.unit.runs.test_plan import make_planner
 
 pytestmark = pytest.mark.slow
 
-HOW_TO = Path(__file__).parents[3] / "docs" / "how-to" / "large.md"
+HOW_TO = Path(__file__).parents[3] / "docs" / "how-to" / "choose.md"
 ROWS = (("1B", "none"), ("8B", "none"), ("8B", "nf4"), ("32B", "nf4"), ("70B", "nf4"))
 CARDS_GB = (6, 8, 12, 24)
 
