@@ -76,7 +76,10 @@ def check_gradients(config: ModelConfig) -> None:
         is_held_f = torch.tensor([any(n in part for part in block) for n in range(width)])
         masks = {None: torch.ones(()), 0: is_held_f[:, None], 1: is_held_f}
         for name, gradient in backpropagate(full).items():
-            torch.testing.assert_close(found[name], gradient * masks[matformer_prefix_dim(name)])
+            # A helper sums the neurons in another order, so rounding scales with the whole tensor.
+            rounding = 1e-5 * float(gradient.abs().max())
+            expected = gradient * masks[matformer_prefix_dim(name)]
+            torch.testing.assert_close(found[name], expected, rtol=0, atol=rounding)
 
 
 def test_helper_evaluates_every_tier() -> None:
