@@ -55,8 +55,7 @@ _SETTLED_SHARE = 0.8
 """A run has found its round size once its rounds have this share of their final samples."""
 _REQUIRED_SHARE = 0.9
 """A cell must reach this share of its speedup in `CELLS`."""
-_MAX_SETTLING_PERCENT = 6
-"""The shortest run lasts two hours, of which settling takes six minutes."""
+_MAX_SETTLING_PERCENT = 5
 _MAX_PREDICTION_ERROR = 0.15
 _CONFIRMED_POINTS = 5
 # The host's nanoseconds per parameter, measured on one core. More threads get no credit here.
