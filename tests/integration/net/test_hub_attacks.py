@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import stat
+import tracemalloc
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
+from ipaddress import IPv4Address
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.ids import PeerId, PublicKey, peer_id_from_public_key
+from psyche_p2p.net import limits
 from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact
 from psyche_p2p.net.bulk.protocol import Busy, Unreachable
 from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool
+from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.limits import CallLimiter, CallLimits
 from psyche_p2p.net.streams import hub as hubs
 from psyche_p2p.net.streams.stream import STREAM_ERRORS, Stream, splice
@@ -28,6 +35,7 @@ from psyche_p2p.node.endpoints.bulk_endpoint import (
     Credentials,
     ServedRun,
 )
+from psyche_p2p.wire import decode, encode
 from psyche_p2p.wire.requests import HubReply, HubRequest, Introduction, Service
 from tests.support.coordinator.world import make_config
 from tests.support.net.builders import LONG_TIMEOUTS, RUN, make_blob, open_store
@@ -224,6 +232,65 @@ async def test_stranger_that_poses_as_a_hub_forges_no_source_and_causes_no_dial(
         await introduce(hub, hubs.INTRODUCE_SPLICE)
         assert bob.sources == ["127.0.0.1", "127.0.0.1 via 127.0.0.1"]
         assert not await victim.daemon.control.connected_peers()
+
+
+def measure_retained_bytes() -> int:
+    """Return the live bytes that the package's own code has allocated since tracing began."""
+    gc.collect()
+    own = tracemalloc.Filter(inclusive=True, filename_pattern="*/psyche_p2p/*")
+    return sum(trace.size for trace in tracemalloc.take_snapshot().filter_traces([own]).traces)
+
+
+async def test_member_that_poses_as_a_hub_and_invents_peers_costs_bounded_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # The rate limit of a hub would stretch 4,096 invented callers over 20 s.
+    monkeypatch.setattr(limits, "MAX_REMEMBERED_CALLERS", 16)
+    random = Random(0)
+
+    def invent_peer() -> PeerId:
+        # Each id is decoded, as a real one is, so that the bounded caches of ids are soon full.
+        request = HubRequest(peer_id_from_public_key(PublicKey(random.randbytes(32))))
+        peer = decode(HubRequest, encode(request)).peer
+        assert peer is not None
+        return peer
+
+    async with open_scene() as scene:
+        hub = await scene.public("hub")
+        alice, bob = await scene.hidden("alice", hub), await scene.hidden("bob", hub)
+        eve = await scene.public("eve")
+        await bob.paths.host.dial(eve.peer, eve.daemon.listen)
+        bob.paths.host.members = frozenset({eve.peer})  # so Bob believes her about her callers
+
+        async def introduce(protocol: str) -> None:
+            host = IPv4Address(b"\x7f" + random.randbytes(3))  # Bob may dial it, so on loopback
+            address = parse_multiaddr(f"/ip4/{host}/tcp/1")
+            forged = Introduction(invent_peer(), address.to_bytes(), Service.JOINERS)
+            stream = await eve.paths.host.open(bob.peer, protocol)
+            with closing(stream), suppress(*STREAM_ERRORS):  # Bob refuses some of them
+                await stream.send(forged)
+                await stream.write(b"x")
+                await stream.read()
+
+        async def flood() -> int:
+            for _ in range(5000):  # her records in the DHT, each of which claims to be a hub
+                bob.paths.learn(invent_peer(), (NOWHERE,), is_hub=True)
+            while len(bob.sources) < 300:
+                await introduce(hubs.INTRODUCE_PUNCH)
+                await introduce(hubs.INTRODUCE_SPLICE)
+            bob.sources.clear()
+            return measure_retained_bytes()
+
+        tracemalloc.start()
+        try:
+            await flood()  # fills the tables, which then grow once as their entries turn over
+            before_bytes = await flood()
+            after_bytes = await flood()
+        finally:
+            tracemalloc.stop()
+        assert after_bytes - before_bytes < 32 << 10
+        await alice.echo(bob)
+        await bob.echo(alice)
 
 
 Tamper = Callable[[bytes], bytes]
