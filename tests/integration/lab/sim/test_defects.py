@@ -213,7 +213,7 @@ DEFECTS = (
     ),
     Defect(
         "departures lower the fault bound",
-        ((faults, "_count_attackers", lambda state: max_faulty(len(state.voters))),),
+        ((faults, "count_attackers", lambda state: max_faulty(len(state.voters))),),
         lambda: _simulate(
             seeds=1,
             peers=7,
