@@ -25,6 +25,8 @@ ANSWER_TIMEOUT_S = 10.0
 STREAM_ERRORS = (PsycheError, OSError, asyncio.TimeoutError)
 """The ways in which a stream, or the peer at its other end, can fail."""
 READ_BYTES = 128 << 10
+_READS_PER_TURN = 8
+"""The most reads in one turn of the event loop. A turn costs more CPU time than a small read."""
 _IDLE_S = 330.0
 """The seconds without traffic after which a splice ends.
 
@@ -42,12 +44,16 @@ class Stream:
     def __init__(self, connection: socket.socket, source: str = "") -> None:
         connection.settimeout(0)  # non-blocking
         self._socket = connection
+        self._reads = 0
         self.source = source
         """The rate-limit key of the other end, derived from its network address."""
 
     async def read(self, max_bytes: int = READ_BYTES) -> bytes:
         """Return the next bytes; empty once the stream has ended or broken."""
-        await asyncio.sleep(0)  # a busy stream must not monopolize the event loop
+        # A read returns at once if bytes are waiting, so a busy stream would monopolize the loop.
+        self._reads += 1
+        if self._reads % _READS_PER_TURN == 0:
+            await asyncio.sleep(0)
         try:
             return await asyncio.get_running_loop().sock_recv(self._socket, max_bytes)
         except OSError:
