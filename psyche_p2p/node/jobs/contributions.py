@@ -38,6 +38,7 @@ from psyche_p2p.common.events import Event, Received
 from psyche_p2p.common.ids import (
     BlobHash,
     BlockHash,
+    EpochIndex,
     PeerId,
     RoundIndex,
     Tier,
@@ -118,8 +119,8 @@ class Contributions:
         """The pins that this process has set, as pairs of a blob and the round that needs it."""
         self._intact: set[BlobHash] = set()
         """The blobs that were fetched, made or hashed since the last `distrust_disk`."""
-        self._reported: set[tuple[BlobHash, RoundIndex]] = set()
-        """The sharded updates that have had their `Received` event."""
+        self._valid_indexes: dict[tuple[BlobHash, RoundIndex], tuple[EpochIndex, AttestedBlob]] = {}
+        """For each pinned index that has been validated, the claim that it was checked against."""
         self._checks: dict[asyncio.Task[None], tuple[RoundIndex, BlobHash | None]] = {}
         """The running tasks, each with its round and the blob that it fetches, if any."""
         self._prefetches: dict[RoundIndex, asyncio.Task[None]] = {}
@@ -221,6 +222,12 @@ class Contributions:
         blob = request.blob
         index = request.opened.round
         commitment = request.commitment
+        key = blob.blob_hash, index
+        claim = request.epoch, blob
+        # Once its round has closed, an index is needed again, and only a commitment adds checks.
+        if commitment is None and self._valid_indexes.get(key) == claim:
+            await self._fetch(blob.blob_hash, request.holders)
+            return
         size_bytes = None if commitment is None else commitment.size_bytes
         expected = expect_update(
             self.config, request.epoch, request.opened, request.slot, blob.payload_hash, size_bytes
@@ -232,13 +239,12 @@ class Contributions:
             if reasons := self._check_update(request, data, expected):
                 raise BlobError(str(reasons[0]))
 
-        key = blob.blob_hash, index
         is_new = key not in self._kept
         await self.fetch_valid(blob.blob_hash, size_bytes, index, request.holders, check)
-        view = read_layout(self.store.read(blob.blob_hash))
-        if is_new and key not in self._reported:  # its pieces may be fetched side by side
-            self._reported.add(key)
-            self._dispatch(self._describe_received(view.header, request.slot))
+        if is_new and key not in self._valid_indexes:  # its pieces may be fetched side by side
+            header = read_layout(self.store.read(blob.blob_hash)).header
+            self._dispatch(self._describe_received(header, request.slot))
+        self._valid_indexes[key] = claim
 
     async def fetch_piece(
         self,
@@ -384,7 +390,9 @@ class Contributions:
         """Unpin the blobs of earlier rounds."""
         self.store.release_rounds(round_index)
         self._kept = {pin for pin in self._kept if pin[1] >= round_index}
-        self._reported &= self._kept
+        self._valid_indexes = {
+            pin: claim for pin, claim in self._valid_indexes.items() if pin in self._kept
+        }
         self._intact &= {blob for blob, _ in self._kept}
 
     def _check_update(

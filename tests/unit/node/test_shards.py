@@ -11,11 +11,12 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
-from psyche_p2p.blobs import BlobStore, Origin, SealedBlob, read_layout
+from psyche_p2p.blobs import BlobError, BlobStore, Origin, SealedBlob, read_layout, validate_blob
 from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.shards import (
     SALT,
@@ -349,6 +350,27 @@ def test_false_or_excessive_norm_and_other_bits_are_refused(
     assert not answer.is_held
     assert answer.fault is not None
     assert fault in answer.fault
+
+
+async def test_index_is_validated_once_for_each_claim(
+    published: Round, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    validate = Mock(wraps=validate_blob)
+    monkeypatch.setattr("psyche_p2p.node.jobs.contributions.validate_blob", validate)
+    node = published.node()
+    members: Any = SimpleNamespace(members=lambda: {peer: peer for peer in PEERS})
+    contributions = Contributions(CONFIG, node.store, node, members, Random(0), lambda _: None)
+    blob = published.closed.accepted[0]
+    accepted = replace(fetch_piece(SLOTS[0], blob), commitment=None)
+    await contributions.fetch_index(accepted)
+    await contributions.fetch_index(accepted)
+    assert validate.call_count == 1
+
+    stolen = replace(blob, batch=SLOTS[1].batch, trainer=SLOTS[1].trainer)
+    with pytest.raises(BlobError):
+        await contributions.fetch_index(replace(accepted, slot=SLOTS[1], blob=stolen))
+    with pytest.raises(BlobError):
+        await contributions.fetch_index(replace(accepted, epoch=EpochIndex(EPOCH + 1)))
 
 
 def test_withheld_piece_is_no_fault(published: Round) -> None:
