@@ -108,7 +108,7 @@ def test_printed_code_admits_one_machine_and_its_secret_is_in_no_event(world: Wo
 
     code = parse_invite_code(read_code())
     world.until_training(world.join(world.add(trusted_block=trusted_block_of(code)), code))
-    assert parse_invite_code(read_code()).voucher not in (None, code.voucher)
+    assert parse_invite_code(read_code()) == code
     public = [parse_invite_code(event.invitation) for event in founder.seen(events.Invited)]
     assert {code.voucher for code in public} == {None}
     assert trusted_block_of(public[-1]) is not None
