@@ -112,9 +112,7 @@ def require_no_timeout(world: World, minutes: int) -> None:
         assert (review.coverage, review.peers) == ("complete", ()), "the last audits had time"
     logs = world.merge_logs()
     assert "recomputing the weights" not in logs
-    # A joiner may draw an audit of a round before its snapshot. A stalled download would warn too.
-    warnings = re.findall("WARNING (.*)", logs)
-    assert [warning for warning in warnings if "no snapshot for round" not in warning] == []
+    assert re.findall("WARNING (.*)", logs) == []  # a stalled download would warn
 
 
 def test_rounds_of_25_minutes_admit_a_joiner_that_applies_the_missed_ones(world: World) -> None:

@@ -347,6 +347,18 @@ async def test_auditor_that_cannot_tell_abstains(name: str, value: object) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("has_trained", [False, True])
+async def test_missing_snapshot_is_a_warning_only_for_a_round_in_which_this_peer_trained(
+    caplog: pytest.LogCaptureFixture, has_trained: bool
+) -> None:
+    harness = Harness()
+    harness.has_snapshot = False
+    harness.peer = ME if has_trained else identity(9).peer_id
+    assert await harness.judge(work_of(THIRD)) == [None]
+    assert ("WARNING" in caplog.text) == has_trained
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "work",
     [work_of(THIRD, 6), replace(work_of(THIRD), tier=Tier(1)), work_of(identity(9).peer_id)],
