@@ -23,8 +23,8 @@ from psyche_p2p.common.errors import ConfigError
 
 HUB = "https://huggingface.co"
 _DEFAULT_PORTS = {"http": 80, "https": 443}
-_CDN_DOMAINS = {"huggingface.co": ("huggingface.co", "hf.co")}
-"""For each host, the domains to whose changing subdomains it redirects its downloads."""
+_CDN_DOMAINS = ("huggingface.co", "hf.co")
+"""The domains to whose changing subdomains the Hub and its mirrors redirect their downloads."""
 _GLOBAL_UNICAST = IPv6Network("2000::/3")
 _NAT64 = IPv6Network("64:ff9b::/96")
 
@@ -41,21 +41,25 @@ class HostPolicy:
     """The hosts that the run names. They are reachable at global addresses only."""
     allowed: tuple[str, ...]
     """The hosts that the operator names with --allow-host. They are reachable at any address."""
+    cdn_domains: tuple[str, ...] = ()
+    """The domains to whose subdomains a public host may redirect, over HTTPS."""
 
     @classmethod
-    def for_urls(cls, urls: Iterable[str], allowed: Iterable[str] = ()) -> HostPolicy:
-        """Return the policy for downloads that start from these URLs."""
-        return cls(tuple(sorted({host_of(url) for url in urls})), tuple(allowed))
+    def for_urls(
+        cls, urls: Iterable[str], allowed: Iterable[str] = (), *, has_hub: bool = False
+    ) -> HostPolicy:
+        """Return the policy for downloads that start from these URLs.
+
+        `has_hub` says that one of them is on the Hub, or on the mirror that the operator uses.
+        """
+        public = tuple(sorted({host_of(url) for url in urls}))
+        has_cdn = has_hub or host_of(HUB) in public
+        return cls(public, tuple(allowed), _CDN_DOMAINS if has_cdn else ())
 
     @classmethod
     def trusting(cls, url: str) -> HostPolicy:
         """Return the policy for a server that the run did not choose, like the peer's own."""
         return cls((), (host_of(url),))
-
-    @property
-    def cdn_domains(self) -> tuple[str, ...]:
-        """The domains to whose subdomains a public host may redirect, over HTTPS."""
-        return tuple(domain for host in self.public for domain in _CDN_DOMAINS.get(host, ()))
 
     def permits(self, url: str) -> bool:
         """Return True if the URL's host is listed. Its addresses are checked by `connect`."""

@@ -81,7 +81,7 @@ class Downloads:
         """Return a directory of the Hub."""
         endpoint, allowed_hosts = find_hub(self.allowed_hosts)
         urls = [f"{self.hub or endpoint}/{directory}"]
-        policy = HostPolicy.for_urls(urls, allowed_hosts)
+        policy = HostPolicy.for_urls(urls, allowed_hosts, has_hub=True)
         return Mirrors(urls, policy, HUB_TIMEOUT_S, is_patient=self.waits_for_hub)
 
 

@@ -46,7 +46,7 @@ def download_base(folder: Path, model: ModelConfig, url: str, allowed_hosts: Seq
     Raises:
         ModelError: The hub is unreachable, or does not have the pinned files.
     """
-    policy = HostPolicy.for_urls([url], allowed_hosts)
+    policy = HostPolicy.for_urls([url], allowed_hosts, has_hub=True)
     with closing(Mirrors([url], policy, HUB_TIMEOUT_S)) as hub:
         try:
             for line in model.lora.files:

@@ -144,7 +144,7 @@ def compute_footprint(
     tokenizers_bytes = (kept + _FURTHER_COPIES) * _sum_sizes(list_shared_files(model))
     return Footprint(
         store_bytes=store_bytes,
-        hosts=HostPolicy.for_urls(urls, options.allowed_hosts),
+        hosts=HostPolicy.for_urls(urls, options.allowed_hosts, has_hub=bool(base_url or data_hub)),
         local_patterns=tuple(pattern for place in local for pattern in place.files),
         data_bytes=data_bytes,
         kept_data_bytes=kept_data_bytes,

@@ -468,6 +468,24 @@ def test_a_redirect_to_another_host_is_not_followed(hub: FineWebHub) -> None:
     assert hub.cdn.asked == []
 
 
+def test_a_mirror_may_redirect_to_the_hubs_cdn_and_the_prompt_says_so(
+    hub: FineWebHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = pin()
+    options = PeerOptions(hub=hub.site.address)
+    shown = "\n".join(describe_footprint(config, options, compute_footprint(config, options)))
+    assert "redirects may lead to *.huggingface.co, *.hf.co" in shown
+    cdn = "https://cas-bridge.xethub.hf.co/a"
+    hub.site.behaviour = lambda request: request.answer(b"Found", 302, Location=cdn)
+    resolve = socket.getaddrinfo
+    monkeypatch.setattr(
+        socket, "getaddrinfo", lambda _, *rest, **how: resolve("127.0.0.1", *rest, **how)
+    )
+    # The policy admits the name, and still checks the address that it resolves to.
+    with pytest.raises(DataError, match="is not a public address"):
+        read(load(hub, config))
+
+
 def test_the_prompt_shows_the_whole_download_the_traffic_and_the_cdn(hub: FineWebHub) -> None:
     config = pin()
     options = PeerOptions(hub=HUB)
