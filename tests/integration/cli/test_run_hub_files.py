@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -11,8 +12,9 @@ import numpy as np
 import pytest
 
 from psyche_p2p.common.errors import ExitCode
-from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.data.load import load_samples
+from psyche_p2p.node.storage.home import Home
 from psyche_p2p.runs.creation.origins import _FromFile
 from tests.support.cli import shell
 from tests.support.data.fineweb_hub import VALIDATION, FineWebHub, name_file, write_tokens
@@ -71,3 +73,15 @@ def test_an_epoch_is_a_pass_over_all_files(hub: FineWebHub) -> None:
     config = create(hub, "fineweb-124m", "half", "--epochs", 0.5)
     assert len(config.data.hub.files) == 21
     assert config.run.total_tokens == 10 * FILE_TOKENS
+
+
+def test_eval_reads_the_validation_file_that_the_peer_has_downloaded(hub: FineWebHub) -> None:
+    config = create(hub, "fineweb-124m", "run", "--tokens", 4 * FILE_TOKENS)
+    home = hub.folder.with_name("home")
+    downloaded = Home(home).run_folder(run_id(config)).data
+    downloaded.mkdir()
+    shutil.copy(hub.folder / VALIDATION, downloaded)
+    hub.downloads.clear()
+    options = ("--home", home, "--samples", 2, "--allow-host", hub.cdn.host)
+    assert shell.run("eval", hub.folder.with_name("run"), *options) == ExitCode.OK
+    assert hub.downloads == []
