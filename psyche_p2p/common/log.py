@@ -151,11 +151,15 @@ class HumanFormatter(logging.Formatter):
         parts = [_timestamp(record).astimezone().strftime("%H:%M:%S")]
         if record.levelno >= logging.WARNING:
             parts.append(_level_name(record))
-        parts.append(record.getMessage())
-        fields: Mapping[str, Any] = getattr(record, "fields", {})
-        parts += [f"{key}={_one_line(value)}" for key, value in fields.items()]
-        line = " ".join(parts)
+        line = " ".join([*parts, format_event(record)])
         return f"{line}\n{self.formatException(record.exc_info)}" if record.exc_info else line
+
+
+def format_event(record: logging.LogRecord) -> str:
+    """Return a record's message and fields as one line."""
+    fields: Mapping[str, Any] = getattr(record, "fields", {})
+    pairs = (f"{key}={_one_line(value)}" for key, value in fields.items())
+    return " ".join([record.getMessage(), *pairs])
 
 
 def configure_logging(

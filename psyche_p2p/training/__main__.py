@@ -18,12 +18,12 @@ import signal
 import sys
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import NoReturn
 
 from psyche_p2p.common.awake import keep_awake
 from psyche_p2p.common.errors import PsycheError
-from psyche_p2p.common.log import configure_logging
+from psyche_p2p.common.log import ROOT_LOGGER, configure_logging, format_event
 from psyche_p2p.data.outages import OutageWaiter
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.devices.memory import share_one_heap, unmap_freed_tensors
@@ -60,7 +60,20 @@ def main() -> int:
         return 0  # the peer has closed the pipe
 
 
+class _WarningForwarder(logging.Handler):
+    """Has the node log this process's warnings: a line of our own would tear its live panel."""
+
+    def __init__(self, pipe: MessagePipe) -> None:
+        super().__init__()
+        self._pipe = pipe
+
+    def emit(self, record: logging.LogRecord) -> None:
+        with suppress(BrokenPipeError):  # the peer has closed the pipe
+            self._pipe.send(Warned(format_event(record)))
+
+
 def _serve(pipe: MessagePipe) -> int:
+    logging.getLogger(ROOT_LOGGER).handlers = [_WarningForwarder(pipe)]
     setup = pipe.receive()
     if setup is None:
         return 0

@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -16,6 +16,7 @@ from lab.trainer.options import TrainerOptions
 
 from psyche_p2p.common.errors import ExitCode, Unavailable
 from psyche_p2p.common.ids import BlobHash
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.node.jobs.trainer_client import (
     TrainerFailed,
@@ -30,9 +31,12 @@ from psyche_p2p.training.ipc.messages import (
     Setup,
     TrainerEvent,
     UpdateStored,
+    Warned,
 )
+from tests.support.data.web_server import WebServer
 from tests.support.training.process import start_trainer
-from tests.unit.node.test_trainer_client import BITS, result_of, setup_in
+from tests.support.training.teams import make_setup
+from tests.unit.node.test_trainer_client import BITS, CONFIG, result_of, setup_in
 
 
 async def trained_by(trainers: Sequence[TrainerProcess], round_index: int) -> list[UpdateStored]:
@@ -82,6 +86,22 @@ def test_different_tiers_reach_the_same_roots(tmp_path: Path) -> None:
             assert bind_roots((await again.ready()).roots, saved.optimizer_roots) == full
 
     asyncio.run(scenario())
+
+
+def test_trainers_warning_goes_to_the_node_and_not_to_the_terminal(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    async def receive_first(setup: Setup) -> TrainerEvent:
+        async with start_trainer(setup) as trainer:
+            return await trainer.receive()
+
+    with closing(WebServer(tmp_path)) as empty:
+        config = with_changes(CONFIG, {"data.provider": "http", "data.mirrors": [empty.address]})
+        setup = make_setup(tmp_path, config, 0, allowed_hosts=(empty.host,))
+        event = asyncio.run(receive_first(setup))
+    assert isinstance(event, Warned)
+    assert event.text.startswith(f"mirror failed mirror={empty.address}")
+    assert "mirror failed" not in capfd.readouterr().err
 
 
 def test_trainer_outlives_a_failed_command_and_its_death_is_noticed(tmp_path: Path) -> None:
