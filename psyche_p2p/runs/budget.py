@@ -1,4 +1,4 @@
-"""Changing a run's token budget, for `run amend` and `run continue`. Imports no torch."""
+"""What a token budget means for a run's data and schedules. Imports no torch."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import math
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.common.text import show_count
 from psyche_p2p.config import RunConfig
+from psyche_p2p.coordinator.state.schedule import compute_distillation_beta, compute_gate_openness
 
 
 def count_earlier_tokens(config: RunConfig) -> int:
@@ -26,6 +27,24 @@ def describe_repeats(config: RunConfig, total_tokens: int) -> str | None:
         f"the budget is {epochs:,.2f} times the {show_count(data.epoch_tokens)} tokens that the "
         f"run has pinned, so samples are used up to {math.ceil(epochs):,} times; any rest of the "
         "dataset stays unused"
+    )
+
+
+def describe_unfinished_schedule(config: RunConfig, rounds: int) -> str | None:
+    """Return a warning if the suffix gate or distillation still ramps up after so many rounds."""
+    distillation = config.distillation
+    last_round = config.resume.round + rounds - 1
+    lacking = []
+    if (openness := compute_gate_openness(distillation, last_round)) < 1:
+        lacking.append(f"the suffix gate is {openness:.0%} open")
+    beta = compute_distillation_beta(distillation, last_round)
+    if distillation.enabled and beta < distillation.beta_max:
+        lacking.append(f"distillation has {beta / distillation.beta_max:.0%} of its weight")
+    if not lacking:
+        return None
+    return (
+        f"the schedule is longer than the run: after about {rounds:,} rounds, "
+        f"{' and '.join(lacking)}; train longer, or begin and end the ramp earlier"
     )
 
 

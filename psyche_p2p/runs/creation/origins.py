@@ -44,8 +44,8 @@ from psyche_p2p.data.prepare.preparation import Preparation
 from psyche_p2p.data.prepare.prompts import read_prompts
 from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.prepare.splits import find_hub_name
-from psyche_p2p.data.samples import SampleSource, SlotSamples
-from psyche_p2p.data.tokens import TOKENIZER, DatasetInfo, read_dataset_info
+from psyche_p2p.data.samples import MixedSamples, SampleSource, SlotSamples
+from psyche_p2p.data.tokens import TOKENIZER, DatasetInfo, find_packing, read_dataset_info
 from psyche_p2p.model.checkpoint.pretrained import find_files
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.spec.tokenizer_files import (
@@ -261,7 +261,24 @@ class _FromFile:
         if isinstance(samples, HubSamples):
             progress.on_step("downloading two of the token files")
             samples.require_first_files()
+        if not config.objective.rewards:  # prompts are shown with their first rollouts
+            self._show_loss_masks(config, samples, progress)
         return config, samples
+
+    def _show_loss_masks(
+        self, config: RunConfig, samples: SampleSource, progress: Progress
+    ) -> None:
+        """Show a sample of each local part of a mixture that holds packed rows, such as chats."""
+        folder = self.file.data_dir
+        if folder is None or not isinstance(samples, MixedSamples):
+            return
+        for place, part in zip(config.data.parts, samples.parts, strict=True):
+            if place.provider != "tokens" or find_packing(folder, place.files) is None:
+                continue
+            tokenizer = (folder / place.files[0]).with_name(TOKENIZER)
+            if tokenizer.exists():
+                first_t = part.samples.train_samples(BatchInterval(0, 1))[0]
+                progress.on_message(f"of {part.name}, {render_sample(tokenizer, first_t)}")
 
     def complete_data(self, planner: Planner, progress: Progress) -> Planner:
         config = planner.config

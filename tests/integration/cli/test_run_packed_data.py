@@ -104,6 +104,20 @@ def test_no_heldout_row_is_trained_on(data: str) -> None:
     assert not heldout & trained
 
 
+def test_plan_of_a_mixture_shows_each_parts_epochs_and_loss_mask(capsys: Output) -> None:
+    capsys.readouterr()
+    assert create(mix(name_files("a"), name_files("b"))) == ExitCode.OK
+    printed = capsys.readouterr()
+    assert "data:    a mixture in samples of 160 tokens" in printed.out
+    config = read_created()
+    parts = re.findall(r"50% from (\w+): ([\d.]+) epochs of (\d+) samples", printed.out)
+    assert [name for name, _, _ in parts] == ["part0", "part1"]
+    for name, epochs, samples in parts:
+        tokens = float(epochs) * int(samples) * LENGTH
+        assert tokens == pytest.approx(config.run.total_tokens / 2, rel=0.05)
+        assert re.search(f"of {name}, a sample.*\n +masked .*\n +trained .*Yes", printed.err)
+
+
 def test_length_and_heldout_rows_come_from_a_web_server_too() -> None:
     with closing(WebServer(Path("a"))) as server:
         served = f'provider = "http"\nmirrors = ["{server.address}"]\ntoken_bytes = 4\n'

@@ -63,7 +63,7 @@ def test_create_reports_the_traffic_and_the_disk_requirement(tmp_path: Path) -> 
     assert "with 3 machines of speeds 4:1:1 at 0.01 Mbit/s" in output
     assert "each machine sends and receives 0.6 MB per round (2-bit updates)" in output
     assert "a limit of 17 GB for updates and weights" in output
-    assert "0.013 GB of checkpoints" in output
+    assert "13 MB of checkpoints" in output
 
 
 def test_existing_directory_is_left_untouched(tmp_path: Path) -> None:

@@ -98,6 +98,11 @@ def test_plan_of_grpo_promises_no_speed_for_offloading() -> None:
     assert "times as long" not in text
 
 
+def test_plan_offers_no_quantization_if_the_smallest_gpu_holds_the_model() -> None:
+    assert "nf4" not in describe_gpus(make_lora_run("135M", "none"))
+    assert "nf4" in describe_gpus(make_lora_run("8B", "none"))
+
+
 def test_plan_says_when_no_card_can_join() -> None:
     config = with_changes(make_lora_run("70B", "nf4"), {"data.sequence_length": 131_072})
     assert "no GPU has enough memory; lower --sequence-length" in describe_gpus(config)

@@ -238,3 +238,30 @@ def test_slow_machines_take_fewer_samples_for_the_last_loss(
     """A sample takes 5 s, and the machines have 30 s."""
     planner = make_planner(changes=changes).limit_final_evaluation()
     assert planner.config.checkpoint.final_eval_samples == samples
+
+
+@pytest.mark.parametrize(
+    ("schedule", "reached"),
+    [
+        ({"synergy.phase_a_rounds": 9, "synergy.ramp_rounds": 10}, None),
+        (
+            {"synergy.phase_a_rounds": 9, "synergy.ramp_rounds": 20},
+            "the suffix gate is 50% open and distillation has 50% of its weight;",
+        ),
+        ({"start_round": 20}, "distillation has 0% of its weight;"),
+        ({"suffix_gate.warmup_rounds": 76}, "the suffix gate is 25% open;"),
+    ],
+)
+def test_schedule_that_is_longer_than_the_run_gets_a_warning(
+    schedule: dict[str, int], reached: str | None
+) -> None:
+    keys = {"enabled": True, "suffix_gate.enabled": True, "targets_wait_s": 1.0, **schedule}
+    changes = {f"distillation.{key}": value for key, value in keys.items()}
+    planner = make_planner(changes=changes | {"rounds.max_batch_growth": 1})
+    budget = {"run.total_tokens": 20 * planner.config.round_tokens, "schedule.warmup_tokens": 0}
+    lines = summarize(with_changes(planner.config, budget), planner).lines
+    warnings = [line for line in lines if "the schedule is longer than the run" in line]
+    if reached is None:
+        assert warnings == []
+    else:
+        assert f"after about 20 rounds, {reached}" in warnings[0]
