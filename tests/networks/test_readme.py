@@ -88,7 +88,7 @@ def test_full_peer_helper_and_slice_end_with_a_model_for_transformers(tmp_path: 
 
 def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:
     summary = run_localnet(tmp_path)
-    assert "distillation    off; --distill turns it on" in summary
+    assert "distillation" not in summary
     assert re.search(r"attested +[1-9]\d* updates", summary)
     assert re.search(r"witness +peer 2 validated \d+ updates, and rejected 0", summary)
     assert "  | The people of the" in summary  # so the trained checkpoint has the tokenizer

@@ -52,9 +52,11 @@ from lab.localnet.summary import (
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.files import storage_error
-from psyche_p2p.config import load_run_config
+from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.model.spec.tokenizer_files import is_byte_level
 from psyche_p2p.observe.dashboard import Dashboard
+from psyche_p2p.runs.budget import describe_unfinished_schedule
+from psyche_p2p.runs.creation.plan import count_rounds
 
 _PROMPT = "The people of the"
 
@@ -211,6 +213,7 @@ def localnet(
     config = make_run_config(base, plan, exit_after_rounds, changes)
     require_helpers(plan, config)
     require_convictable(plan, config)
+    _warn_of_long_schedule(config)
     with emulated_links(wan, plan.peers, plan.seed) as links, work_folder(keep) as work:
         click.echo(f"run {config.run.name}, seed {plan.seed}\n{config.run.description}")
         click.echo(f"{_describe_peers(plan)}\nstate directories: {work.path}")
@@ -235,7 +238,7 @@ def localnet(
                 plan = replace(plan, data_dir=_keep(work.path / "tokens", "tokens", work.path))
     lines = [
         *describe_training(outcome),
-        describe_distillation(network.honest, config.distillation),
+        *describe_distillation(network.honest, config.distillation),
     ]
     if not outcome.problems:
         lines += describe_learning(network.honest, config.model)
@@ -247,6 +250,11 @@ def localnet(
     if model is not None and archive is not None:
         lines.append(_advise_verifying(model, archive, plan))
     return conclude(outcome, lines, json_path)
+
+
+def _warn_of_long_schedule(config: RunConfig) -> None:
+    if warning := describe_unfinished_schedule(config, count_rounds(config)):
+        click.echo(f"warning: {warning}", err=True)
 
 
 def _describe_peers(plan: Plan) -> str:

@@ -57,13 +57,13 @@ def describe_training(outcome: Outcome) -> Iterator[str]:
             yield f"{name:15} {sum(event.get('count', 1) for event in events)}"
 
 
-def describe_distillation(peers: Sequence[Peer], config: DistillationConfig) -> str:
-    """Say whether distillation was on, and how many batches had a teacher's targets."""
+def describe_distillation(peers: Sequence[Peer], config: DistillationConfig) -> Iterator[str]:
+    """Say how many batches had a teacher's targets, if the run distills."""
     if not config.enabled:
-        return "distillation    off; --distill turns it on"
+        return
     metrics = (event for peer in peers for event in peer.tally.noted if isinstance(event, Metrics))
     batches = sum("teacher_divergence" in event.values for event in metrics)
-    return f"distillation    on; {batches} batches were trained with a teacher's targets"
+    yield f"distillation    on; {batches} batches were trained with a teacher's targets"
 
 
 def describe_learning(peers: Sequence[Peer], model: ModelConfig) -> list[str]:

@@ -342,6 +342,8 @@ def test_behind_slow_links_peers_listen_where_others_see_them(tmp_path: Path) ->
         (["--wan", "fast"], 2, "is not a delay"),
         (["--program", "/no/such/peer"], 10, "there is no program"),
         (["--keep", "."], 5, "this directory is not empty; name a new one"),
+        (["--synergy-phase-a-rounds=4", "--synergy-ramp-rounds=10", "--exit-after-rounds=10",
+          "--keep", "."], 5, "longer than the run: after about 10 rounds, the suffix gate is 50%"),
         (["--json", "nowhere/out.json"], 5, "there is no such directory; create it first"),
         (["--config", "nowhere.toml"], 3, "no such file; check the path"),
     ],
