@@ -132,6 +132,8 @@ async def test_founder_is_asked_to_start_and_not_to_join(options: PeerOptions) -
     operator = Operator(agrees=True)
     await obtain_consent(make_config(data=HTTP | PIN), founder, operator)
     assert operator.questions[0].endswith("Start this run? [y/N] ")
+    assert "download: " in operator.questions[0]
+    assert "weights" not in operator.questions[0]
 
 
 async def test_run_file_needs_consent_only_for_web_servers(options: PeerOptions) -> None:
