@@ -200,6 +200,17 @@ def test_checkpoint_with_the_lowest_heldout_loss_is_kept_beside_the_last(
 
 
 @pytest.mark.slow
+def test_checkpoint_whose_loss_prints_like_the_last_is_not_the_best(
+    checkpoints: Checkpoints, history: RoundHistory
+) -> None:
+    for seed, (param_round, loss) in enumerate({4: 3.9551, 8: 3.9553}.items()):
+        checkpoints.record_losses(write(checkpoints, param_round, seed), {0: loss}, loss)
+        history.on_state(state_after(param_round, roots(seed)))
+        settle(checkpoints)
+    assert checkpoints.find_best() is None
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "claimed",
     [(1.0, 0.1, 0.1, 3.0), (9.0, 2.0, 2.5, 3.0), (None, 2.0, 2.5, 3.0)],
