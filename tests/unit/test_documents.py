@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import shlex
 import shutil
 import subprocess
 import sys
 import textwrap
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
 import pytest
 
 from psyche_p2p.cli.main import cli
+from psyche_p2p.net.dht.records import CLOCK_TOLERANCE_S
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
@@ -97,6 +100,54 @@ def test_sections_that_the_code_names_exist() -> None:
             if not page.exists() or (section and section.rstrip(",.") not in _headings(page)):
                 missing.append(f"{source.relative_to(ROOT)}: {name} {section}")
     assert missing == []
+
+
+def _list_texts() -> Iterator[tuple[Path, str]]:
+    """Yield all that the package and the tools can print: their strings, and the dashboard."""
+    launchers = [path for path in (ROOT / "tools").iterdir() if path.is_file() and not path.suffix]
+    modules = [path for name in ("psyche_p2p", "tools") for path in (ROOT / name).rglob("*.py")]
+    for path in (*launchers, *modules):
+        # The parser joins adjacent literals, between which a link may be split.
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                yield path, " ".join(node.value.split())
+    for path in (ROOT / "psyche_p2p" / "observe" / "web").iterdir():
+        yield path, path.read_text()
+
+
+@pytest.mark.slow
+def test_links_in_messages_and_help_resolve() -> None:
+    link = r'\b((?:docs/[\w/-]+|README|SECURITY|CONTRIBUTING)\.md)(?:#([\w-]+)|, "([^"]+)")?'
+    found = [(path, *parts) for path, text in _list_texts() for parts in re.findall(link, text)]
+    broken = []
+    for path, name, anchor, section in found:
+        page = ROOT / name
+        wanted = anchor or _anchor(section)
+        if not page.exists() or (wanted and wanted not in map(_anchor, _headings(page))):
+            broken.append(f"{path.relative_to(ROOT)}: {name} {wanted}")
+    assert len(found) > 20
+    assert broken == []
+
+
+@pytest.mark.parametrize(
+    ("question", "answer"),
+    [
+        ("crashed peer's samples", "reassigns"),
+        ("Where is my identity", "peer.key"),
+        ("two machines share", "needs its own"),
+        ("lost my key", "new invite code"),
+        ("my clock", f"more than {CLOCK_TOLERANCE_S:g} s"),
+        ("Slurm", "how-to/join.md#"),
+        ("without sharing my GPU", "psyche-peer witness"),
+        ("image model", "causal language models"),
+        ("stream a dataset", "held-out"),
+        ("when I disconnect", "tmux"),
+    ],
+)
+def test_faq_answers_what_users_of_other_systems_have_asked(question: str, answer: str) -> None:
+    """The index links to every page, so each answer is one click away."""
+    sections = [text.partition("\n") for text in (DOCS / "faq.md").read_text().split("\n### ")]
+    assert any(question in heading and answer in body for heading, _, body in sections)
 
 
 def test_tests_that_the_documents_name_exist() -> None:
