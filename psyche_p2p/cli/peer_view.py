@@ -52,8 +52,8 @@ from psyche_p2p.observe.summary import (
 
 QUIET_S = 3.5
 """The seconds without a log line after which a status line is logged, if no live panel shows."""
-_STALLED_QUIET_S = 60.0
-"""The same for a run that is stalled or waits for machines, which may take days."""
+_REPEAT_S = 60.0
+"""The same for a status that the log has already. A stall or a wait for machines may take days."""
 _TICK_S = 0.5
 _MAX_WIDTH = 80
 """The panel's greatest width, in columns. A wider panel would wrap, and leave lines behind, when
@@ -93,6 +93,8 @@ class PeerView(logging.Handler):
         self._question: str | None = None
         """The last line of the question that awaits its answer."""
         self._logged_s = time.monotonic()
+        self._status: tuple[str, int] | None = None
+        """The text of the last status line, and the progress of its activity."""
         self._drawing = threading.Lock()
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="view", daemon=True)
@@ -162,7 +164,10 @@ class PeerView(logging.Handler):
         history = self._read_history()
         activity = _find_activity(history)
         is_stalled = history.run_history.stall is not None and activity is None
-        if not is_stalled or time.monotonic() - self._logged_s >= _STALLED_QUIET_S:
+        status = (activity.what, activity.done) if activity else (describe_wait(history), 0)
+        is_new = status != self._status and not is_stalled
+        if is_new or time.monotonic() - self._logged_s >= _REPEAT_S:
+            self._status = status
             self._logged_s = time.monotonic()
             log_status(history, activity)
 
@@ -229,8 +234,11 @@ def render_status(
     if history.run_history.phase is not None:
         for label, value in _render_run(summary):
             grid.add_row(_text(label), value)
-        if summary.verified:
-            for fact in (*summary.verified, *describe_own_verified(history)):
+        verification = history.run_history.verification
+        if summary.verified and (run := verification.count_run()) is not None:
+            counts = verification.count_peer()
+            own = describe_own_verified(counts, run, with_audits=not history.is_witness)
+            for fact in (*summary.verified, *own):
                 grid.add_row(fact.label, _text(fact.value, _TONES[fact.tone]))
         if summary.members:
             parts += [Text(), _render_members(summary.members)]

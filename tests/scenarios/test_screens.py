@@ -1,4 +1,4 @@
-"""A healthy run's default screens speak of rounds, epochs and machines, and not of consensus."""
+"""A healthy run's screens speak of rounds, epochs and machines: no alarms, and no consensus."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from psyche_p2p.api.status import fetch_report
 from psyche_p2p.cli.run.report import run_sheets
 from psyche_p2p.common import events
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.node.joining.invite_code import parse_invite_code
 from tests.support.cli.screens import read_screens
 
-_ALARMS = "WARNING|ERROR|stalled|waits"
+_ALARMS = "WARNING|ERROR|stalled|waits|waiting up to|the run continues|off"
 _PROTOCOL = (
     "height|block|genesis|quorum|vote|voter|committee|(?<!parameter )root|member|period|"
     "certificate|point|vested|snapshot|run_id|distance|peers asked|(?:next|this|the) epoch"
@@ -25,6 +26,10 @@ _FOREIGN = re.compile(rf"\b(?:{_ALARMS}|{_PROTOCOL})s?(?![a-z])")
 
 def find_foreign(lines: list[str]) -> list[str]:
     return [line for line in lines if _FOREIGN.search(line)]
+
+
+def list_codes(machine: Machine) -> list[str]:
+    return re.findall(r"psyche:\S+", "\n".join(machine.log))
 
 
 def start_pair(
@@ -64,6 +69,33 @@ def test_awaited_friend_and_slow_rounds_are_explained_without_alarm(world: World
         assert find_foreign(machine.log) == []
     assert founder.has_logged("waiting for 1 more machine")
     assert founder.has_logged(founder.seen(events.Waiting)[0].cause)
+
+
+@pytest.mark.parametrize("round_s", [4, 25, 70])
+def test_friend_that_joins_late_with_the_printed_code_causes_no_noise(
+    world: World, round_s: int
+) -> None:
+    world.patience_s += 20 * round_s
+    founder = world.add()
+    friend = world.add()
+    run = plan_run("built-in", 16, round_s)
+    founder.device.tokens_per_s = run.round_tokens / round_s
+    friend.device.tokens_per_s = founder.device.tokens_per_s
+    # Audits in every round soon draw one from before the friend's weights.
+    config = world.create_run(with_changes(run, {"committee.audit_fraction": 0.25}), founder)
+    founder.start()
+    world.until_round(5)
+    alone = "\n".join(read_screens(world, founder).values())
+    assert not re.search("distillation|audit|validated", alone)
+    (printed,) = list_codes(founder)
+    world.join(friend, parse_invite_code(printed))
+    for machine in (founder, friend):
+        assert world.until_exit(machine).config == config
+        assert find_foreign(machine.log) == []
+        assert sum("a round trains for" in line for line in machine.log) <= 1
+    assert friend.seen(events.Audited, verdict="pass")
+    assert list_codes(founder) + list_codes(friend) == [printed]
+    assert founder.has_logged("for another code, run: psyche-peer run invite --home")
 
 
 def test_status_leads_with_progress_loss_machines_and_the_true_time_left(world: World) -> None:

@@ -79,6 +79,10 @@ def test_panel_shows_progress_speed_losses_and_names() -> None:
     assert "OwnPeer1" not in text
 
 
+def test_panel_states_no_speed_before_the_first_round() -> None:
+    assert "in total" not in draw(80, run=lambda _: run_events(0))
+
+
 def test_panel_of_a_grpo_run_shows_a_rising_reward_and_prompts() -> None:
     text = draw(80, run=grpo_events)
     for expected in ("240 of 1.2k prompts", "12 prompts/s in total", "0.480 at round 19 ▁▁▂"):
@@ -142,6 +146,17 @@ def test_stalled_run_repeats_its_status_once_a_minute(events: Path, stall: Stall
             view._logged_s -= 20
             view._break_silence()
     assert [record.getMessage() for record in records.queue] == [stall.cause] * 2
+
+
+def test_status_is_repeated_within_a_minute_only_if_it_has_changed(events: Path) -> None:
+    records: queue.Queue[logging.LogRecord] = queue.Queue()
+    logging.getLogger(ROOT_LOGGER).addHandler(QueueHandler(records))
+    view = PeerView(events)
+    with closing(view._watcher), activity("downloading", 9, "MB") as download:
+        for done in (0, 0, 0, 5, 5):
+            download.done = done
+            view._break_silence()
+    assert [vars(record)["fields"]["MB"] for record in records.queue] == ["0/9", "5/9"]
 
 
 @pytest.mark.parametrize("is_over", [False, True])

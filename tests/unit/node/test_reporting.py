@@ -27,6 +27,7 @@ from psyche_p2p.wire.records import MemberStatus
 from psyche_p2p.wire.requests import LossReport
 from tests.support.coordinator.world import World, make_config
 from tests.support.observe.run_events import ME, OTHER, THIRD, grpo_events, run_events
+from tests.unit.config.test_families import make_run
 
 
 def test_latest_losses_are_reported() -> None:
@@ -150,3 +151,7 @@ def test_generate_command_matches_the_model_type(tmp_path: Path) -> None:
     )
     (folder / "chat_template.jinja").write_text("{{ messages }}")
     assert "--chat" in format_generate_command(folder)
+
+
+def test_local_model_is_named_by_its_family() -> None:
+    assert run_event(make_run("Qwen3-0.6B")).model.startswith("qwen3, ")

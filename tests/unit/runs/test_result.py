@@ -18,7 +18,7 @@ import click
 import pytest
 import torch
 
-from psyche_p2p.cli.result import conclude
+from psyche_p2p.cli.result import conclude, conclude_untrained
 from psyche_p2p.common.errors import AuditFailed, ExitCode, LossDiverged, StorageError
 from psyche_p2p.common.events import Audited, Evaluated, WorkReviewed
 from psyche_p2p.common.ids import PeerId, RoundIndex
@@ -82,6 +82,15 @@ def test_stopped_run_leaves_its_last_and_best_model(
         assert open_checkpoint(out / name).manifest == open_checkpoint(tmp_path / source).manifest
     list(export_result(replace(trained, best=None), out))
     assert sorted(path.name for path in out.iterdir()) == ["model", "report.html"]
+
+
+def test_peer_that_stops_early_counts_its_round_and_says_how_to_resume(
+    trained: TrainedModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    conclude(replace(trained, rounds=RoundIndex(1)), tmp_path / "events", tmp_path / "out")
+    assert capsys.readouterr().out.startswith("Stopped after 1 round and")
+    conclude_untrained(tmp_path / "events", None)
+    assert "Resume repeat the same command" in " ".join(capsys.readouterr().out.split())
 
 
 def export_then_go_back(trained: TrainedModel, out: Path) -> TrainedModel:
@@ -302,7 +311,10 @@ def test_unmerged_adapter_comes_with_the_command_that_merges(
     conclude(trained, tmp_path / "events", out if is_founder else None, merges=not is_founder)
     written = {path.name for path in (out if is_founder else trained.home).iterdir()}
     assert written - {"runs"} == {"adapter", "best", "report.html"}
-    command = capsys.readouterr().out.partition("Merge it")[2].splitlines()[0]
+    printed = capsys.readouterr().out
+    trial = printed.partition("Try it")[2].splitlines()[0]
+    assert is_adapter(find_checkpoint(shlex.split(trial)[2]).folder)
+    command = printed.partition("Merge it")[2].splitlines()[0]
     monkeypatch.chdir(tmp_path)
     assert run(*shlex.split(command)[1:]) == ExitCode.OK
     merged = load_checkpoint(tmp_path / f"{CONFIG.run.name}-merged").model
