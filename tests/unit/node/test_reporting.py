@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from psyche_p2p.common.events import Evaluated, MemberChanged, RoundClosed, RoundResized
+from psyche_p2p.common.events import Evaluated, MemberChanged, RoundClosed, RoundResized, Slowdown
 from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator import State
 from psyche_p2p.node.status.reporting import (
@@ -105,6 +106,13 @@ def test_new_batch_size_is_logged_and_new_bits_are_not(caplog: pytest.LogCapture
     assert not caplog.messages
     log_event(RoundResized(9, bits=2, samples=32, local_steps=1, previous_samples=16), history)
     assert caplog.messages == ["the batch size changes"]
+
+
+def test_only_a_notable_slowdown_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "psyche_p2p")
+    for factor in (1.04, 1.5):
+        log_event(Slowdown(factor, "a cause", "a remedy"), RunHistory())
+    assert [record.levelno for record in caplog.records] == [logging.INFO, logging.WARNING]
 
 
 def test_members_event_lists_each_members_work() -> None:
