@@ -234,10 +234,10 @@ def render_status(
     if history.run_history.phase is not None:
         for label, value in _render_run(summary):
             grid.add_row(_text(label), value)
-        verification = history.run_history.verification
-        if summary.verified and (run := verification.count_run()) is not None:
-            counts = verification.count_peer()
-            own = describe_own_verified(counts, run, with_audits=not history.is_witness)
+        seen = history.run_history
+        if summary.verified and seen.run is not None:
+            with_audits = seen.run.has_audits and not history.is_witness
+            own = describe_own_verified(seen.verification.count_peer(), with_audits=with_audits)
             for fact in (*summary.verified, *own):
                 grid.add_row(fact.label, _text(fact.value, _TONES[fact.tone]))
         if summary.members:

@@ -7,6 +7,7 @@ import re
 import pytest
 from lab.virtual.homes import plan_run
 from lab.virtual.machine import Machine
+from lab.virtual.scenes import start_run
 from lab.virtual.world import World
 
 from psyche_p2p.api.status import fetch_report
@@ -96,6 +97,14 @@ def test_friend_that_joins_late_with_the_printed_code_causes_no_noise(
     assert friend.seen(events.Audited, verdict="pass")
     assert list_codes(founder) + list_codes(friend) == [printed]
     assert founder.has_logged("for another code, run: psyche-peer run invite --home")
+
+
+def test_run_without_audits_shows_no_line_about_them(world: World) -> None:
+    founder, _ = start_run(world, (0, 0), "committee.audit_fraction=0")
+    world.until_round(1)
+    shown = "\n".join(read_screens(world, founder).values())
+    assert "validated" in shown
+    assert "audit" not in shown
 
 
 def test_status_leads_with_progress_loss_machines_and_the_true_time_left(world: World) -> None:

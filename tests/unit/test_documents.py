@@ -118,9 +118,9 @@ def _list_texts() -> Iterator[tuple[Path, str]]:
 @pytest.mark.slow
 def test_links_in_messages_and_help_resolve() -> None:
     link = r'\b((?:docs/[\w/-]+|README|SECURITY|CONTRIBUTING)\.md)(?:#([\w-]+)|, "([^"]+)")?'
-    found = [(path, *parts) for path, text in _list_texts() for parts in re.findall(link, text)]
+    found = [(path, parts) for path, text in _list_texts() for parts in re.findall(link, text)]
     broken = []
-    for path, name, anchor, section in found:
+    for path, (name, anchor, section) in found:
         page = ROOT / name
         wanted = anchor or _anchor(section)
         if not page.exists() or (wanted and wanted not in map(_anchor, _headings(page))):
