@@ -14,7 +14,7 @@ import click
 
 from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.cli.terminal import name_peer
+from psyche_p2p.cli.terminal import name_peer, show_steps
 from psyche_p2p.common.errors import ExitCode, Rejected, StorageError
 from psyche_p2p.common.files import storage_error
 from psyche_p2p.common.ids import PeerId, Tier, short_id
@@ -81,7 +81,8 @@ def log(path: Path | None, home: Path, verify: bool, as_json: bool) -> int:
 
 def _show(path: Path, *, as_json: bool) -> int:
     try:
-        with _read_frames(path) as frames:
+        # A progress bar would run into the printed lines.
+        with _read_frames(path, shows_progress=False) as frames:
             lines = _BlockLines(decode_log_head(frames))
             if not as_json:
                 click.echo(_HEADING)
@@ -117,7 +118,7 @@ def verify_log(
     path: Path, on_state: Callable[[State], None] = lambda _: None
 ) -> tuple[LogHead, State]:
     """Replay a log file, verifying everything. Raises BrokenLog at the first invalid block."""
-    with _read_frames(path) as frames:
+    with _read_frames(path, shows_progress=sys.stderr.isatty()) as frames:
         head = decode_log_head(frames)
         state = begin_log(head)
         try:
@@ -130,14 +131,12 @@ def verify_log(
 
 
 @contextmanager
-def _read_frames(path: Path) -> Iterator[Iterator[bytes]]:
-    """Yield the frames of a log file, with a progress bar on a terminal."""
+def _read_frames(path: Path, *, shows_progress: bool) -> Iterator[Iterator[bytes]]:
+    """Yield the frames of a log file."""
     try:
         size_bytes = path.stat().st_size
-        with click.progressbar(
-            length=size_bytes, label="reading", file=sys.stderr, hidden=not sys.stderr.isatty()
-        ) as bar:
-            yield _frames(path, bar)
+        with show_steps("reading", size_bytes, hidden=not shows_progress) as advance:
+            yield _frames(path, advance)
     except FileNotFoundError as error:
         raise StorageError(f"{path}: no such file", "check the path") from error
     except BrokenPipeError:  # from standard output, not from the log file
@@ -146,12 +145,12 @@ def _read_frames(path: Path) -> Iterator[Iterator[bytes]]:
         raise storage_error("cannot read", path, error) from error
 
 
-def _frames(path: Path, bar: Any) -> Iterator[bytes]:
+def _frames(path: Path, advance: Callable[[int], None]) -> Iterator[bytes]:
     decoder = FrameDecoder(MAX_LOG_FRAME_BYTES)
     with path.open("rb") as file:
         while chunk := file.read(_CHUNK_BYTES):
             yield from decoder.feed(chunk)
-            bar.update(len(chunk))
+            advance(len(chunk))
     decoder.finish()
 
 

@@ -68,6 +68,17 @@ def test_show_names_every_block(tmp_path: Path) -> None:
     assert (first["height"], first["commands"], first["signatures"]) == (1, ["OpenEpoch"], 3)
 
 
+def test_show_draws_no_progress_bar_between_the_lines_on_a_terminal(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    path = str(RECORDED.write(tmp_path / "run.log"))
+    log.main([path], standalone_mode=False)
+    assert capsys.readouterr().err == ""
+    log.main([path, "--verify"], standalone_mode=False)
+    assert "reading" in capsys.readouterr().err
+
+
 def test_show_names_the_admitted_peer_and_marks_a_repetition(tmp_path: Path) -> None:
     world = World.start(CONFIG, JOINS)
     key = identity(9)
