@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from types import SimpleNamespace
 from typing import cast
@@ -64,7 +65,7 @@ def test_malformed_address_of_a_hub_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("is_hub", "in_vpn", "bootstrap", "host", "is_warned"),
+    ("is_hub", "in_vpn", "bootstrap", "host", "is_advised"),
     [
         (False, (), (), "0.0.0.0", True),
         (True, (), (), "0.0.0.0", False),
@@ -78,15 +79,17 @@ def test_founder_without_a_hub_is_told_of_a_vpn_and_ssh_before_a_port(
     in_vpn: tuple[Multiaddr, ...],
     bootstrap: tuple[Multiaddr, ...],
     host: str,
-    is_warned: bool,
+    is_advised: bool,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     network = SimpleNamespace(locate=lambda: Location(PEER, in_vpn, 4711, is_hub, in_vpn=in_vpn))
     options = SimpleNamespace(bootstrap=bootstrap, listen=Listen(host, 0))
     advertiser = SimpleNamespace(_network=network, _options=options)
-    Advertiser.warn_if_unreachable(cast("Advertiser", advertiser))
-    warning = re.search("only this LAN.*Tailscale.*ssh, see.*forward port 4711", caplog.text)
-    assert bool(warning) == is_warned
+    caplog.set_level(logging.INFO)
+    Advertiser.advise_if_unreachable(cast("Advertiser", advertiser))
+    advice = re.search("only this LAN.*Tailscale.*ssh, see.*forward port 4711", caplog.text)
+    assert bool(advice) == is_advised
+    assert "WARNING" not in caplog.text, "a run within one LAN is healthy"
 
 
 def pretend_interfaces(monkeypatch: pytest.MonkeyPatch, *lines: str) -> None:
