@@ -4,8 +4,8 @@ Complete blobs are immutable. They appear by a rename once every chunk is verifi
 
 A round *pins* the blobs that it needs. Blobs are evicted only when space is needed: first the
 unpinned ones, oldest first, and then the blobs of the earliest rounds, which can then no longer be
-audited. The blobs of the latest rounds stay, and so do the snapshots that are pinned for `ALWAYS`.
-If eviction cannot free enough space, nothing is evicted.
+audited. The snapshots that are pinned for `ALWAYS` stay, and so do the blobs of the latest rounds
+that no such snapshot includes. If eviction cannot free enough space, nothing is evicted.
 
 See `folders.py` for the files, and docs/internals/decisions.md, "Blobs", for what each crash leaves
 behind.
@@ -55,7 +55,7 @@ _BLOCK_BYTES = 4096
 _COUNT_BYTES = 8
 """The size of the number in the lock file: an upper bound on the held or reserved bytes."""
 _LAST_ROUNDS = 4
-"""The number of latest rounds whose blobs are never evicted, because they may be in progress."""
+"""The number of latest rounds that may be in progress."""
 _NO_ROUND = -1
 """The `last_round` of a blob without pins, which thus comes first in the order of eviction."""
 ALWAYS = RoundIndex(10**18)
@@ -319,10 +319,7 @@ def _make_room(
     """
     all_stored = [held for held in _list_stored(folders) if held.blob_hash != keep]
     held_bytes = sum(stored.size_bytes for stored in all_stored)
-    # `ALWAYS` is left out: if it counted as the newest round, the open rounds would look old.
-    rounds = (stored.last_round for stored in all_stored if stored.last_round != ALWAYS)
-    newest = max(rounds, default=_NO_ROUND)
-    first_kept = max(0, newest + 1 - _LAST_ROUNDS)
+    first_kept = _find_first_kept(folders, all_stored)
     candidates = sorted(
         stored for stored in all_stored if _is_evictable(folders, stored, first_kept)
     )
@@ -343,6 +340,21 @@ def _make_room(
     if held_bytes + wanted > max_bytes:  # another process has just locked a candidate
         raise _no_room(wanted, max_bytes)
     return max(held_bytes, reserved_bytes)
+
+
+def _find_first_kept(folders: StoreFolders, all_stored: list[_StoredBlob]) -> int:
+    """Return the earliest round that may be in progress, and whose blobs must therefore stay."""
+    # `ALWAYS` is left out: if it counted as the newest round, the open rounds would look old.
+    rounds = (stored.last_round for stored in all_stored if stored.last_round != ALWAYS)
+    newest = max(rounds, default=_NO_ROUND)
+    first = max(0, newest + 1 - _LAST_ROUNDS)
+    # A snapshot is also pinned for the round that follows it, so the earlier rounds are over. If
+    # they stayed, the previous snapshot could leave no room for that round, and never grow old.
+    snapshots = [stored.blob_hash for stored in all_stored if stored.last_round == ALWAYS]
+    for index in range(first + _LAST_ROUNDS, first, -1):
+        if any(folders.pin(snapshot, RoundIndex(index)).exists() for snapshot in snapshots):
+            return index
+    return first
 
 
 def _is_evictable(folders: StoreFolders, stored: _StoredBlob, first_kept: int) -> bool:

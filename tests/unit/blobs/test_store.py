@@ -272,6 +272,22 @@ def test_blob_pinned_for_ever_does_not_make_the_open_round_look_old(tmp_path: Pa
     assert store.has(update)
 
 
+def test_snapshot_frees_the_rounds_that_it_includes(tmp_path: Path) -> None:
+    """Otherwise two snapshots in a row would keep a small store from ever taking the next round."""
+    store = BlobStore.open(tmp_path, 3_500_000)
+    older, newest, update = (store.add(make_large(1_000_000, seed)) for seed in range(3))
+    store.pin(older, RoundIndex(ROUND - 1))
+    store.pin(newest, ROUND)
+    store.pin(newest, store_module.ALWAYS)
+    store.pin(update, ROUND)
+    store.pin(store.add(make_large(1_000_000, 3)), ROUND)
+    assert not store.has(older)
+    with pytest.raises(StorageError, match="too much of that is held"):
+        store.add(make_large(1_000_000, 4))
+    assert store.has(newest)
+    assert store.has(update)
+
+
 def test_blob_that_cannot_fit_evicts_nothing(tmp_path: Path) -> None:
     store = BlobStore.open(tmp_path, 2_500_000)
     held, free = make_large(1_000_000, 0), make_large(1_000_000, 1)
