@@ -45,6 +45,8 @@ def test_owner_goes_on_without_a_friend_that_had_all_samples(
     world: World, kind: str, speeds: tuple[float, ...], vanish: Callable[[Machine], None]
 ) -> None:
     run = add_machines(world, kind, *speeds)
+    if len(world.machines) >= 4:  # the speed cap would keep the friend from getting all samples
+        run = with_changes(run, {"rounds.max_speed_ratio": 0})
     _, fast, *_ = gather(world, run)
     world.until(lambda: world.rounds[world.last_round].trainers == (fast.id,))
     vanish(fast)
