@@ -475,7 +475,9 @@ def test_download_of_minutes_is_neither_aborted_nor_taken_for_silence(run: LongR
 def test_peer_that_answers_and_does_not_deliver_costs_two_rounds_at_most(
     run: LongRun, peers: int, fault: str
 ) -> None:
-    *_, culprit = run.start(peers, parameters=300e6)
+    # The others pass the chunks on, so even one copy of a trickling update must be too late.
+    scale = peers - 1 if fault == "trickles" else 1
+    *_, culprit = run.start(peers, parameters=scale * 300e6)
     usual_s = run.time_round()
     if fault == "hangs":
         culprit.device.hangs = True
