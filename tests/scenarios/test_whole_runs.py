@@ -42,7 +42,7 @@ def _keep_archive(world: World) -> None:
     world.archive = world.folder / "archive"
 
 
-def finish(world: World, trainers: list[Machine]) -> list[Any]:
+def finish(world: World, trainers: list[Machine], **verify_options: Any) -> list[Any]:
     """Let the run end, with each trainer in every round and a lower loss; return their results."""
     results = [world.until_exit(machine) for machine in trainers]
     assert {(result.is_finished, result.rounds) for result in results} == {(True, _ROUNDS)}
@@ -53,7 +53,7 @@ def finish(world: World, trainers: list[Machine]) -> list[Any]:
     first, *_, last = trainers[0].seen(events.Evaluated, tier=0)
     assert last.loss < first.loss
     if world.archive is not None:
-        found = verify_result(world, results[0].newest, replay=4)
+        found = verify_result(world, results[0].newest, replay=4, **verify_options)
         assert found.verdict == "verified", found
     return results
 
@@ -135,7 +135,7 @@ def test_joiner_ends_with_a_pretrained_model_that_transformers_loads(world: Worl
     trainers = [world.add(data_dir=data, checkpoint=checkpoint), world.add(1, data_dir=data)]
     world.start_run(_shorten(template))
     tokens_bt, tokenizer = torch.arange(40).view(2, 20), (checkpoint / "tokenizer.json").read_text()
-    for result in finish(world, trainers):
+    for result in finish(world, trainers, base=str(world.folder / "known")):
         assert (result.newest / "tokenizer.json").read_text() == tokenizer
         with torch.no_grad():
             theirs = AutoModelForCausalLM.from_pretrained(result.newest)(tokens_bt).logits
