@@ -16,7 +16,7 @@ from psyche_p2p.optim.working import MOMENTUM, WorkingCopy
 from psyche_p2p.training.state import count_frequencies
 
 RIVAL_MUON = "muon-scaled-tables"
-"""The better Muon for a single machine on the narrow model of `tools/bench speedup pretrain`."""
+"""The better Muon for a single machine on the narrow models of the benchmarks."""
 _CLIP = 1.0
 _SCALED_TABLE_SIZE = 1.5
 _COUNT_FLOOR = 0.1

@@ -9,7 +9,6 @@ from psyche_p2p.cli.exit_codes import run_command
 
 BENCHMARKS = {
     "audits": "Accuracy of audits, time to eject an attacker, and the cost of attacks.",
-    "chats": "CPU time to prepare chats, against datasets.map, and their padding.",
     "competitors": "Pre-training against torchft and hivemind, with low bandwidth and a crash.",
     "community": "Sixteen unequal virtual peers on home connections, against fewer machines.",
     "curve": "Loss curves and loss spikes of the presets.",
@@ -30,7 +29,7 @@ BENCHMARKS = {
     "plots": "Redraw the documentation's plots from the committed results.",
     "ram": "The RAM of auditing peers at 100M parameters, extrapolated to 1B.",
     "recipe": "Compare the quality of the default fine-tuning with tuned TRL trainers.",
-    "speedup": "Time to equal held-out loss against one machine, DDP and DiLoCo.",
+    "speedup": "The default recipes against a single machine and untuned recipes.",
     "synergy": "How much slices and helpers improve the full model.",
     "scale": "Simulated traffic and round time against the number of peers.",
     "utilization": "Simulated GPU utilization of pre-training on 3 to 32 home connections.",
@@ -38,7 +37,6 @@ BENCHMARKS = {
 }
 _MODULES = {
     "audits": "audits.audits",
-    "chats": "training.chats",
     "competitors": "competitors.competitors",
     "community": "community.community",
     "curve": "training.curve",

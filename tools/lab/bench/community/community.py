@@ -29,8 +29,7 @@ import torch
 from lab.bench.community import runs, scene
 from lab.bench.figures import Figure, Result, print_figures, remember, shared_options
 from lab.bench.network import bench_folder
-from lab.bench.speedup.contest import Recipe
-from lab.bench.speedup.pretrain import find_length
+from lab.bench.speedup.contest import Recipe, find_length
 from lab.localnet.options import stop_on_signals
 from psyche_p2p.common.errors import ExitCode
 

@@ -33,8 +33,7 @@ from lab.bench.figures import (
 )
 from lab.bench.network import bench_folder
 from lab.bench.report import report
-from lab.bench.speedup.contest import MODEL, SAMPLES
-from lab.bench.speedup.pretrain import find_length
+from lab.bench.speedup.contest import MODEL, SAMPLES, find_length
 from lab.localnet.options import stop_on_signals
 from lab.simulate_training import train_dense
 from lab.text import tokenize_speeches

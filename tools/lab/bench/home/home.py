@@ -15,7 +15,7 @@ from psyche_p2p.common.errors import ExitCode
 
 
 @click.command(epilog="Example: tools/bench home random --quick --check")
-@click.argument("part", type=click.Choice(("random", "absences", "recovery", "flood")))
+@click.argument("part", type=click.Choice(("random", "absences", "flood")))
 @click.option("--quick", is_flag=True, help="Run a smaller size, which takes at most five minutes.")
 @click.option(
     "--homes",
@@ -48,21 +48,15 @@ def bench(
               and those that end in 2, 5 or 8 have colluding attackers.
     absences  Simulate how much time a run's owner loses when other machines
               are suspended, switch off or leave.
-    recovery  Time two real peers' recovery from SIGSTOP, SIGKILL and a full disk.
     flood     Measure two real peers' throughput while an uninvited peer floods
               one of them with messages.
     """
 
     def measure(folder: Path) -> Iterator[Figure]:
-        if part in ("recovery", "flood"):
-            from lab.bench.home.real import measure_floods, measure_recovery
+        if part == "flood":
+            from lab.bench.home.real import measure_floods
 
-            is_flood = part == "flood"
-            return (
-                measure_floods(folder, 30 if quick else 90)
-                if is_flood
-                else measure_recovery(folder)
-            )
+            return measure_floods(folder, 30 if quick else 90)
         from lab.bench.home.virtual import measure_absences, play_homes
 
         if part == "absences":

@@ -1,10 +1,7 @@
-"""Two real peers on loopback, with trainers that mostly sleep, under faults and floods."""
+"""Two real peers on loopback, with trainers that mostly sleep, under floods of messages."""
 
 from __future__ import annotations
 
-import os
-import resource
-import signal
 import subprocess
 import sys
 import time
@@ -13,13 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 
-import psutil
-
 from lab.bench.figures import Figure
 from lab.localnet.network import LocalNetwork
-from lab.localnet.peer import Peer
 from lab.localnet.plan import Plan, make_run_config
-from lab.processes import children
 from lab.trainer.options import TrainerOptions
 from psyche_p2p.common.errors import LocalError
 from psyche_p2p.common.events import Restarted
@@ -57,60 +50,17 @@ def _two_peers(folder: Path) -> Iterator[LocalNetwork]:
             peer.close()
 
 
-def _wait(network: LocalNetwork, is_reached: Callable[[], object]) -> float:
-    """Follow the peers' events until a goal is reached, and return the seconds that it took."""
+def _wait(network: LocalNetwork, is_reached: Callable[[], object]) -> None:
+    """Follow the peers' events until a goal is reached."""
     began_s = time.monotonic()
     while True:
         for peer in network.peers:
             peer.update()
         if is_reached():
-            return time.monotonic() - began_s
+            return
         if time.monotonic() - began_s > _PATIENCE_S:
             raise LocalError("the run has stalled", f"look at the logs in {network.folder}")
         time.sleep(_POLL_S)
-
-
-def measure_recovery(folder: Path) -> Iterator[Figure]:
-    """Time the founder's next round without the laptop, and the laptop's first one once back."""
-    with _two_peers(folder) as network:
-        founder, laptop = network.peers
-        accepted, its = founder.tally.accepted, laptop.tally.peer
-        faults: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
-            "sigstop": (
-                lambda: _signal(laptop, signal.SIGSTOP),
-                lambda: _signal(laptop, signal.SIGCONT),
-            ),
-            "sigkill": (laptop.kill, lambda: network.start(laptop)),
-            "full_disk": (lambda: _limit_files(laptop, 0), lambda: _limit_files(laptop, -1)),
-        }
-
-        def wait_for_round(*, with_laptop: bool) -> float:
-            known = len(accepted)
-            return _wait(
-                network, lambda: with_laptop in [its in t for t in list(accepted.values())[known:]]
-            )
-
-        for name, (begin, end) in faults.items():
-            begin()
-            yield Figure(f"{name}.next_round", wait_for_round(with_laptop=False), "s", most=15)
-            for _ in range(4):
-                wait_for_round(with_laptop=False)
-            end()
-            yield Figure(f"{name}.trains_again", wait_for_round(with_laptop=True), "s", most=30)
-            for _ in range(4):
-                wait_for_round(with_laptop=True)
-
-
-def _signal(peer: Peer, number: int) -> None:
-    for pid in (peer.pid, *children(peer.pid).values()):
-        os.kill(pid, number)
-
-
-def _limit_files(peer: Peer, size_bytes: int) -> None:
-    """Have the kernel refuse all of a peer's writes to files, or with -1 allow them again."""
-    for pid in (peer.pid, *children(peer.pid).values()):
-        limits = size_bytes, resource.RLIM_INFINITY
-        psutil.Process(pid).rlimit(resource.RLIMIT_FSIZE, limits)  # Linux only
 
 
 def measure_floods(folder: Path, seconds: float) -> Iterator[Figure]:

@@ -34,17 +34,16 @@ import torch
 from lab.bench.figures import Figure, Result, print_figures, remember, seed_option, shared_options
 from lab.bench.network import bench_folder
 from lab.bench.speedup import first_task
-from lab.bench.speedup.finetune import (
-    MODEL,
+from lab.bench.speedup.first_peers import (
     follow_peers,
     list_cores,
-    make_job,
     measure_children_s,
     pin,
     run_checked,
     start_peer,
 )
 from lab.bench.speedup.first_task import QUESTIONS, Chat
+from lab.bench.speedup.peft_alone import Job
 from lab.localnet.options import stop_on_signals
 from lab.localnet.peer import Peer, Tally, end_all
 from lab.localnet.plan import PSYCHE_PEER
@@ -55,15 +54,18 @@ from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.model.checkpoint.pretrained import find_model
+from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.node.options import ADAPTER_FOLDER, RUN_FILE, TOKENS_FOLDER
 from psyche_p2p.runs.creation.plan import count_rounds
 
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 _EPOCHS = 2
 CREATE = f"run create --from {MODEL} --data my-data/ --epochs {_EPOCHS} --out my-run"
 """The README's command."""
 _PARTS = ("tutorial", "one-peer", "long-chat")
 _CHATS = 200
+_MICRO_BATCH = 4
 _UNSEEN_CHATS = 200
 _MIN_NAMED = 7
 _MAX_LOSS_GAP = 0.05
@@ -163,6 +165,28 @@ def _time_script(trial: Trial, adapter: Path) -> Result:
     config = load_run_config(trial.run / RUN_FILE)
     recipe = (config.model.lora.rank, config.model.lora.alpha, config.schedule.learning_rate)
     return _time_module("sft_alone", find_model(trial.model), trial.data, adapter, *recipe, _EPOCHS)
+
+
+def make_job(setting: Setting, base: Path) -> Job:
+    """Describe a run to peft."""
+    config, optimizer = setting.config, setting.config.optimizer
+    return Job(
+        base=str(base),
+        rank=config.model.lora.rank,
+        alpha=config.model.lora.alpha,
+        seed=config.run.seed,
+        adamw={
+            "betas": (optimizer.adam_beta1, optimizer.adam_beta2),
+            "eps": optimizer.adam_epsilon,
+            "weight_decay": optimizer.weight_decay,
+        },
+        max_grad_norm=optimizer.max_grad_norm,
+        micro_batch=_MICRO_BATCH,
+        rounds=[
+            (setting.compute_rate(index), *split_tokens(torch.cat(setting.load_batches(index))))
+            for index in range(setting.rounds)
+        ],
+    )
 
 
 def _time_loop(trial: Trial) -> Result:

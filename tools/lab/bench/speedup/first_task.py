@@ -17,7 +17,7 @@ from tokenizers import ByteLevelBPETokenizer
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
 from lab.bench.figures import Result
-from lab.bench.speedup.finetune import run_checked
+from lab.bench.speedup.first_peers import run_checked
 from lab.bench.speedup.peft_alone import load_base
 from lab.text import make_chats, read_speeches
 

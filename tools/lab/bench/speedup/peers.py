@@ -35,8 +35,7 @@ from lab.bench.figures import (
     shared_options,
 )
 from lab.bench.network import bench_folder
-from lab.bench.speedup.contest import Recipe, make_config
-from lab.bench.speedup.pretrain import find_length
+from lab.bench.speedup.contest import Recipe, find_length, make_config
 from lab.dense import RIVAL_MUON
 from lab.simulate_training import Setting, Simulation, train_dense
 from lab.text import make_samples, tokenize_speeches
