@@ -66,17 +66,7 @@ nav:
       - reference/python-api.md
       - reference/exit-codes.md
       - reference/protocol.md
-  - Benchmarks:
-      - benchmarks.md
-      - benchmarks/competitors.md
-      - benchmarks/pre-training.md
-      - benchmarks/fine-tuning.md
-      - benchmarks/recipe.md
-      - benchmarks/overhead.md
-      - benchmarks/tiers.md
-      - benchmarks/fault-tolerance.md
-      - benchmarks/memory.md
-      - benchmarks/running.md
+  - Benchmarks: benchmarks.md
   - Internals:
       - internals/code-tour.md
       - internals/extending.md

@@ -74,7 +74,7 @@ def test_index_links_to_every_page() -> None:
         ("MatFormer", "concepts/tiers.md"),
         ("fault tolerance", "how-to/continue.md"),
         ("bandwidth", "how-to/choose.md"),
-        ("overhead", "benchmarks/overhead.md"),
+        ("overhead", "benchmarks.md"),
         ("gradient compression", "concepts/optimizer.md"),
     ],
 )
@@ -89,6 +89,12 @@ def test_standard_term_is_in_a_heading_of_its_page(term: str, page: str) -> None
 )
 def test_pages_for_users_stay_within_their_word_budget(pattern: str, budget: int) -> None:
     assert 0 < sum(len(page.read_text().split()) for page in ROOT.glob(pattern)) <= budget
+
+
+def test_hand_written_pages_stay_within_their_word_budget() -> None:
+    texts = [page.read_text() for page in DOCS.rglob("*.md")]
+    hand_written = [text for text in texts if not text.startswith("<!-- Generated")]
+    assert sum(len(text.split()) for text in hand_written) <= 62_000
 
 
 def test_sections_that_the_code_names_exist() -> None:

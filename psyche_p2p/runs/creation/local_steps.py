@@ -2,7 +2,7 @@
 
 With AdamW, every step pays for encoding, exchanging and applying an update, which can take longer
 than a GPU's passes. MuLoCo pays once per round. The run is planned for AdamW first, and keeps that
-plan's steps, their samples and the learning rate (docs/benchmarks/overhead.md).
+plan's steps, their samples and the learning rate (docs/benchmarks.md, "Fine-tuning").
 """
 
 from __future__ import annotations

@@ -21,8 +21,7 @@ from lab.sim.__main__ import simulate
 from psyche_p2p.common.errors import ExitCode
 from tests.support.paths import ROOT
 
-PAGES = [ROOT / "docs" / "benchmarks.md", *sorted((ROOT / "docs" / "benchmarks").glob("*.md"))]
-RESULTS = "\n".join(page.read_text() for page in PAGES)
+RESULTS = (ROOT / "docs" / "benchmarks.md").read_text()
 TOOLS = {"bench": bench, "experiments": experiments, "sim": simulate}
 
 
@@ -103,7 +102,7 @@ def test_bound_is_printed_beside_its_figure(capsys: pytest.CaptureFixture[str]) 
 def test_table_of_regression_baselines_has_exactly_those_of_the_code() -> None:
     code = "".join(path.read_text() for path in Path(report.__file__).parent.rglob("*.py"))
     in_code = re.findall(r"RegressionBaseline\(([\d.]+)\)\.(\w+)", code)
-    table = PAGES[0].read_text().partition("## Regression baselines")[2]
+    table = RESULTS.partition("## Regression baselines")[2]
     rows = re.findall(r"\| ([\d.]+) \| At (\w+) ([\d.]+) \|$", table, re.MULTILINE)
     assert sorted((measured, side) for measured, side, _ in rows) == sorted(in_code)
     for measured, side, bound in rows:

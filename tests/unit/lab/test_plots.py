@@ -1,4 +1,4 @@
-"""The benchmark pages' plots, summary and tables agree with the committed results."""
+"""The benchmark page's plots, summary and tables agree with the committed results."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from lab.plot import Axis
 from psyche_p2p.common.errors import LocalError
 
 
-def read_row(page: str, *first_cells: object) -> list[str]:
+def read_row(*first_cells: object) -> list[str]:
     """Return the remaining cells of the first table row that begins with these."""
     start = "| " + "".join(f"{cell} | " for cell in first_cells)
-    lines = (DOCS / "benchmarks" / page).read_text().splitlines()
+    lines = (DOCS / "benchmarks.md").read_text().splitlines()
     row = next(line for line in lines if line.startswith(start))
     return [cell.strip(" *") for cell in row.removeprefix(start).split("|")[:-1]]
 
@@ -48,7 +48,7 @@ def test_table_of_competitors_has_the_results() -> None:
     results = Results("competitors")
     decimals = {"speedup": 2, "loss": 3, "time": 0, "utilization": 0, "sent": 0, "pause": 1}
     for system in SYSTEMS:
-        for figure, cell in zip(decimals, read_row("competitors.md", system), strict=True):
+        for figure, cell in zip(decimals, read_row(system), strict=True):
             values = [results.get_value(f"competitors.seed{n}.{system}.{figure}") for n in SEEDS]
             assert cell == " / ".join(f"{value:.{decimals[figure]}f}" for value in values)
 
@@ -56,7 +56,7 @@ def test_table_of_competitors_has_the_results() -> None:
 def test_table_of_utilization_has_the_results() -> None:
     results = Results("utilization")
     for model, peers in product(MODELS, PEERS):
-        utilization, *_, speedup = read_row("pre-training.md", model, peers)
+        utilization, *_, speedup = read_row(model, peers)
         case = f"utilization.{model}, {peers} peers"
         assert utilization == f"{results.get_value(f'{case}: utilization'):.0f}%"
         assert speedup == f"{results.get_value(f'{case}: estimated speedup'):.1f}"

@@ -67,6 +67,9 @@ def bench(
     Mbit/s down, and no option that describes its connection. Updates have the size of those of
     fineweb-124m, and compute is simulated.
 
+    The connections have queues of 300 ms and lose 0.05% of the packets. Trainers publish noise, and
+    there are no audits. The peers share this machine's cores, so each sum is computed only once.
+
     Each round is printed as it ends, with the fraction of this machine's CPU time that was in use.
     Near 1, the CPU was the limit, and not the connections. This needs root, and 5 GB of disk.
     """

@@ -243,7 +243,7 @@ def localnet(
     if not outcome.problems:
         lines += describe_learning(network.honest, config.model)
         if is_demo and len(set(plan.tiers)) > 1:
-            lines.append("model width     matters only in long runs: see docs/benchmarks/tiers.md")
+            lines.append("model width     matters only in long runs: see docs/benchmarks.md")
     if model is not None:
         lines += _describe_trial(model, has_sample=is_demo or is_byte_level(config.model))
     lines += ["", *describe_verification(outcome, network)]

@@ -6,6 +6,11 @@ volunteers come and go and nobody intervenes. The peers run the complete node co
 Compute is a delay with the estimated speed of a compiled RTX 4090, a replay takes 1.6 times as
 long, and connections have 20 Mbit/s up and 100 down. The initial download of the data is left out.
 
+A volunteer stays for four hours on average, and then leaves for about an hour, silently in half of
+the cases. A machine restarts about every eight hours, and every second volunteer sleeps for nine
+hours from the run's first hour on. The organizer's machine stays on. A round has up to 131,072
+samples.
+
 Each run prints where the rest of the time went. --check bounds the median over the seeds.
 """
 

@@ -3,7 +3,8 @@
 Both sides train a reduced Pythia-14M for two epochs, and are scored on the same 1,000 unseen rows.
 psyche-p2p gets the plan that `run create` makes for a GPU, and trains it in this process, as one
 machine and as two. TRL gets the best of three learning rates on --seed. The sides are then compared
-on the next three seeds.
+on the next three seeds. To save time, both keep only the corpus's 1,024 commonest tokens, and adapt
+only the last two of six layers. The model `smollm2` is not reduced.
 
 \b
   json-5000    name a definition's subject as JSON    at most 5 points behind TRL

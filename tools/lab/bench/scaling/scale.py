@@ -227,4 +227,4 @@ def bench(peers: Sequence[int], slow_uplink: int, check: bool, **options: Any) -
         if slow_uplink:
             slow[count] = _measure_and_report(replace(scenario, slow_uplink=slow_uplink))
     if check and (misses := list(find_misses(equal, slow))):
-        raise LocalError("; ".join(misses), "compare with docs/benchmarks/pre-training.md")
+        raise LocalError("; ".join(misses), "compare with docs/benchmarks.md")
