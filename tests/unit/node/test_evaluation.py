@@ -20,7 +20,7 @@ from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire.codec import decode
 from psyche_p2p.wire.generated import round_pb2
 from psyche_p2p.wire.messages import HeldoutLoss
-from psyche_p2p.wire.records import Slot, Trust
+from psyche_p2p.wire.records import RewindRound, Slot, Trust
 from tests.support.coordinator.world import make_config
 
 CONFIG = make_config()
@@ -207,3 +207,14 @@ def test_rewind_ends_a_divergence_and_its_higher_loss_is_no_jump(tmp_path: Path)
         jumps.append(evaluator.has_jumped)
     assert jumps == [False, False, True, False, False, False]
     evaluator.require_converging(0.04)
+
+
+def test_loss_of_weights_that_a_rewind_has_undone_meanwhile_does_not_count(tmp_path: Path) -> None:
+    """Or the restored weights' higher losses would look like a divergence, and stop the peer."""
+    harness = Harness(tmp_path, (slot(ME, 1),))
+    harness.rewinds = (RewindRound(RoundIndex(12), RoundIndex(0)),)
+    harness.evaluator.on_rewound()
+    for applied, harness.loss in ((12, 2.0), (16, 9.0), (20, 8.0), (24, 7.0)):
+        harness.evaluate(applied)
+        harness.evaluator.require_converging(0.04)
+    assert harness.curve == [(16, 9.0), (20, 8.0), (24, 7.0)]
