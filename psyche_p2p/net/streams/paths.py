@@ -220,7 +220,12 @@ class Paths:
         route = self._route(peer)
         if route.hub is None or _now() < route.spliced_at_s + _SUSPECT_AFTER_S:
             return
-        _log.warning("calls through a hub fail", hub=short_id(route.hub), peer=short_id(peer))
+        # No warning: a suspended machine looks the same, and this peer changes its hub by itself.
+        _log.info(
+            "calls through a hub fail, or the peer is offline",
+            hub=short_id(route.hub),
+            peer=short_id(peer),
+        )
         self._blame(route.hub)
         route.spliced_at_s = _now()
         # Leave the hub unless it still ranks first: a suspect hub is better than none.
@@ -426,7 +431,7 @@ class Paths:
         stream, _ = await self._ask_hubs(peer, hubs.SPLICE, HubRequest(peer, service))
         route = self._route(peer)
         if route.hub != stream.peer:
-            _log.info(
+            _log.debug(
                 "reaching a peer through a hub", peer=short_id(peer), hub=short_id(stream.peer)
             )
             route.hub = stream.peer
@@ -487,7 +492,7 @@ class Paths:
         """Keep pinging a connected peer, and return whether its connection is alive."""
         route = self._route(peer)
         if route.hub is not None:
-            _log.info("the path to a peer is now direct", peer=short_id(peer))
+            _log.debug("the path to a peer is now direct", peer=short_id(peer))
             route.leave_hub()
         if route.pinging is None:  # newly connected
             self._notify(peer)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import stat
 import tracemalloc
 from collections.abc import Callable
@@ -18,6 +19,7 @@ import pytest
 
 from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.ids import PeerId, PublicKey, peer_id_from_public_key
+from psyche_p2p.common.log import ROOT_LOGGER
 from psyche_p2p.net import limits
 from psyche_p2p.net.bulk.auth import MemberTrust
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact
@@ -318,6 +320,7 @@ def tamper_at(monkeypatch: pytest.MonkeyPatch, hub: Node, tamper: Tamper) -> Non
 async def test_hub_that_tampers_is_named_and_replaced(
     how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level(logging.INFO, ROOT_LOGGER)
     async with open_scene() as scene:
         both = [await scene.public("hub"), await scene.public("other hub")]
         hostile, honest = sorted(both, key=lambda hub: hub.peer)  # the first is asked first
@@ -354,6 +357,7 @@ async def time_out_once(caller: Node, callee: Node, caplog: pytest.LogCaptureFix
         caller.paths.suspect(callee.peer)
         return "calls through a hub fail" in caplog.text
 
+    caplog.set_level(logging.INFO, ROOT_LOGGER)
     caplog.clear()
     await until(is_blamed)
 
