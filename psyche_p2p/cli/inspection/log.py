@@ -32,7 +32,16 @@ from psyche_p2p.coordinator.log_format import (
 from psyche_p2p.node.storage.home import RunFolder
 from psyche_p2p.node.storage.home_version import open_home, open_newest_run
 from psyche_p2p.wire import DecidedBlock, FrameDecoder
-from psyche_p2p.wire.commands import Admit, CloseRound, OwnerCommand, Release
+from psyche_p2p.wire.commands import (
+    Admit,
+    CloseRound,
+    EjectForCommitments,
+    EjectForVotes,
+    OwnerCommand,
+    RecordAbsence,
+    RecordVerdict,
+    Release,
+)
 from psyche_p2p.wire.messages import Anchor, Block
 
 _CHUNK_BYTES = 1 << 18
@@ -229,8 +238,11 @@ class _BlockLines:
                 speed = command.join.capabilities.tokens_per_s
                 at_speed = f" at {speed:,} tokens/s" if speed else ""
                 return f"{kind} {self._name(command.peer)}{again}{at_speed}"
-            case Release():
+            case Release() | RecordAbsence() | EjectForVotes() | EjectForCommitments():
                 return f"{kind} {self._name(command.peer)}"
+            case RecordVerdict(verdict=verdict):
+                outcome = "FAILED" if verdict.is_failed else "passed"
+                return f"{kind} {self._name(verdict.peer)} {outcome} in round {verdict.round}"
             case _:
                 return kind
 

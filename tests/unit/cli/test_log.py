@@ -14,16 +14,18 @@ from click.testing import CliRunner, Result
 
 from psyche_p2p.cli.inspection.log import log
 from psyche_p2p.common.errors import ExitCode, StorageError
-from psyche_p2p.common.ids import Signature, Tier, View, short_id
+from psyche_p2p.common.ids import RoundIndex, Signature, Tier, View, short_id
 from psyche_p2p.coordinator import (
     apply,
     compute_block_hash,
     decode_command,
+    encode_command,
     proposer_at,
 )
 from psyche_p2p.coordinator.log_format import encode_log_head
 from psyche_p2p.wire import Block, DecidedBlock, encode_frame
-from psyche_p2p.wire.commands import CloseRound, OpenEpoch
+from psyche_p2p.wire.commands import CloseRound, OpenEpoch, RecordVerdict
+from psyche_p2p.wire.messages import Verdict
 from tests.support.coordinator.recorded import JOINS, Recorded, certify, certify_last
 from tests.support.coordinator.world import (
     START_MS,
@@ -91,6 +93,17 @@ def test_show_names_the_admitted_peer_and_marks_a_repetition(tmp_path: Path) -> 
     _, first, second = run(RECORDED.write(tmp_path / "run.log", decided)).output.splitlines()
     assert first.endswith(f"Admit ada ({short_id(key.peer_id)}) at 100 tokens/s")
     assert second.endswith(f"Admit ada ({short_id(key.peer_id)}) again at 200 tokens/s")
+
+
+@pytest.mark.parametrize(("is_failed", "outcome"), [(False, "passed"), (True, "FAILED")])
+def test_show_names_the_audited_trainer(tmp_path: Path, is_failed: bool, outcome: str) -> None:
+    trainer = identity(9).peer_id
+    verdict = Verdict(trainer, RoundIndex(7), Tier(0), is_failed=is_failed)
+    command = RecordVerdict(identity(8).peer_id, verdict, Signature(bytes(64)))
+    first = RECORDED.decided[0]
+    decided = replace(first, block=replace(first.block, commands=(encode_command(command),)))
+    _, line = run(RECORDED.write(tmp_path / "run.log", [decided])).output.splitlines()
+    assert line.endswith(f"RecordVerdict {short_id(trainer)} {outcome} in round 7")
 
 
 def test_show_as_json_names_the_updates_of_a_round(tmp_path: Path) -> None:
