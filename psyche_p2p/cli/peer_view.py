@@ -229,7 +229,11 @@ def render_status(
         history = PeerHistory()
     grid = _make_grid()
     summary = summarize([history], history.seen_ms)
-    grid.add_row("this peer", _render_activity(activity) if activity else describe_wait(history))
+    # A stall has a row of its own, and its cause may take several lines.
+    stall = history.run_history.stall
+    is_shown = stall is not None and any(fact.value == stall.cause for fact in summary.figures)
+    wait = "waiting" if is_shown else describe_wait(history)
+    grid.add_row("this peer", _render_activity(activity) if activity else wait)
     parts: list[RenderableType] = [grid]
     if history.run_history.phase is not None:
         for label, value in _render_run(summary):

@@ -29,6 +29,14 @@ def test_round_names_the_trainers_that_it_waits_for_once(world: World) -> None:
     assert founder.seen(events.Waiting) == [waiting]
 
 
+def test_this_machine_comes_first_among_several_slow_trainers(world: World) -> None:
+    machines = start_run(world, (0, 0, 0))
+    world.until_round(1)
+    for machine in machines:
+        machine.device.tokens_per_s = 0.1
+    assert "the updates of this machine, " in until_told(world, machines[0]).cause
+
+
 def test_trainer_that_holds_the_round_up_does_not_name_itself_as_another_peer(world: World) -> None:
     (founder,) = start_run(world, [0])
     world.until_round(1)

@@ -176,6 +176,15 @@ def test_trainer_that_waits_for_its_data_is_not_shown_as_training(
     assert [record.getMessage() for record in records.queue] == [expected]
 
 
+def test_panel_states_the_cause_of_a_stall_once() -> None:
+    history = PeerHistory()
+    for recorded in (*run_events(20), Recorded(20_000, DataAwaited("status 503"))):
+        history.on_event(recorded)
+    screen = io.StringIO()
+    Console(file=screen, width=80).print(render_status(history, None, None, 80))
+    assert screen.getvalue().count("waiting for the training data: status 503") == 1
+
+
 def test_terminal_gets_the_panel_which_gives_way_to_a_question(
     events: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -58,8 +58,9 @@ def test_no_checkpoint_gives_the_same_param_root(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_create_reports_the_traffic_and_the_disk_requirement(tmp_path: Path) -> None:
     """1.1 million parameters at 2.15 bits, to two other machines."""
-    named = ("--predict-for", "4:1:1", "--link-mbit", "0.01")
+    named = ("--machines", "2", "--predict-for", "4:1:1", "--link-mbit", "0.01")
     output = create("--out", str(tmp_path / "run"), "--no-checkpoint", *named).stdout
+    assert "training begins once 2 machines have joined\n" in output
     assert "with 3 machines of speeds 4:1:1 at 0.01 Mbit/s" in output
     assert "each machine sends and receives 0.6 MB per round (2-bit updates)" in output
     assert "a limit of 17 GB for updates and weights" in output
