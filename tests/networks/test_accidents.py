@@ -5,12 +5,10 @@ from __future__ import annotations
 import os
 import shlex
 import signal
-import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import numpy as np
@@ -24,7 +22,7 @@ from psyche_p2p.data.prepare.preparation import Preparation, prepare
 from psyche_p2p.observe.event_log import read_events
 from tests.networks.test_readme import watch
 from tests.support.data.web_server import Request, WebServer
-from tests.support.readme import INVITED, Machine, wait_for_line
+from tests.support.readme import INVITED, Machine, Window, wait_for_line
 from tests.support.real_peers import (
     SLOW_MACHINE,
     SMALL_MODEL,
@@ -50,41 +48,6 @@ def log_in(home: Path) -> Machine:
 def watch_started(number: int, machine: Machine) -> Peer:
     wait_until([], "the peer has a key", (machine.home / ".psyche-p2p/peer.key").exists)
     return watch(number, machine)
-
-
-class Window:
-    """A terminal window in which a command runs."""
-
-    def __init__(self, machine: Machine, line: str) -> None:
-        self._ours, device = os.openpty()
-        self.process = subprocess.Popen(
-            ["setsid", "--ctty", *shlex.split(line)],
-            cwd=machine.home,
-            env=machine.environment | {"TERM": "xterm"},
-            stdin=device,
-            stdout=device,
-            stderr=device,
-        )
-        os.close(device)
-        self._is_closed = threading.Event()
-        self._reader = threading.Thread(target=self._read)
-        self._reader.start()
-
-    def _read(self) -> None:
-        """Read the panel, which is redrawn all the time, and close the terminal when told to."""
-        with suppress(OSError):  # the command has ended
-            while not self._is_closed.is_set():
-                os.read(self._ours, 1 << 16)
-        os.close(self._ours)
-
-    def hang_up(self) -> None:
-        self._is_closed.set()
-        self._reader.join()
-
-    def close(self) -> None:
-        self.process.kill()
-        self.process.wait()
-        self.hang_up()
 
 
 def test_closing_the_owners_terminal_exports_the_model_and_the_friend_finishes(

@@ -1,55 +1,77 @@
-"""The organizer's guide from the wheel, with nine homes on an emulated internet.
+"""The organizer's guide from the wheel, on an emulated internet, with unattended accidents.
 
+Eight homes start the run, and a ninth joins late. Each peer runs in a terminal window.
 This keeps two cores busy for about a quarter of an hour.
 """
 
 from __future__ import annotations
 
 import ctypes
+import json
 import re
+import shlex
 import shutil
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
+import psutil
 import pytest
 from lab.attacks.catalogue import Attack, set_attack
 from lab.localnet.outcome import find_differences
 from lab.localnet.peer import Peer
 from lab.nat.routers import Internet, Nat, why_unavailable
+from lab.wan.switch import DEVICE_NAME
 
 from psyche_p2p.common import events
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.observe.event_log import read_events
 from tests.networks.test_readme import watch
-from tests.support.data.fineweb_hub import COMMIT, DATASET, FineWebHub, write_speeches
-from tests.support.data.web_server import WebServer
+from tests.support.data.fineweb_hub import COMMIT, DATASET, FineWebHub, name_file, write_speeches
+from tests.support.data.web_server import Request, WebServer
 from tests.support.paths import ROOT
-from tests.support.readme import Machine, Terminal, wait_for_line
+from tests.support.readme import Machine, Window
 from tests.support.real_peers import TIMEOUT_S, wait_until
-from tests.support.wheel import copy_source, install
+from tests.support.wheel import copy_source, install_wheel
 
 _GUIDE = (ROOT / "docs/how-to/community.md").read_text()
 _HOMES = {
     "organizer": Nat.PUBLIC,
     "anna": Nat.UPNP,
-    "ben": Nat.UPNP,
-    "cleo": Nat.PRESERVING,
-    "dana": Nat.PRESERVING,
+    "ben": Nat.PRESERVING,
+    "relayed": Nat.SYMMETRIC,
+    "closing": Nat.PRESERVING,
     "mirrored": Nat.PRESERVING,
     "crashing": Nat.UPNP,
     "cheating": Nat.PUBLIC,
     "late": Nat.SYMMETRIC,
 }
+_SLEEPERS = ("anna", "ben")
 _SMALL = (
-    "--sequence-length 32 --batch-size 32 --tokens 20480 --set optimizer.local_steps=2 "
+    "--sequence-length 32 --batch-size 320 --tokens 409600 "
     "--set model.num_layers=1 --set model.hidden_size=24 --set model.intermediate_size=256"
 )
+_FILE_TOKENS = 4096
+_OUTAGE_FILE = name_file(8)
+"""The first file that no peer prefetches at the start. The last fifth of the run needs it."""
 
 
 def _read_command(pattern: str) -> str:
     return str(re.findall(rf"^ *(psyche-peer {pattern}.*)$", _GUIDE, re.MULTILINE)[0])
+
+
+def _install(folder: Path) -> Path:
+    """Build the wheel as the organizer does, and return where a volunteer has its commands."""
+    source = copy_source(folder)
+    (build,) = re.findall(r"^pip wheel .*$", _GUIDE, re.MULTILINE)
+    subprocess.run([sys.executable, "-m", *shlex.split(build)], cwd=source, check=True)
+    (pattern,) = re.findall(r"^ *pip install (\S+)$", _GUIDE, re.MULTILINE)
+    (wheel,) = source.glob(pattern)
+    return install_wheel(folder, wheel)
 
 
 def _serve_data(internet: Internet, folder: Path) -> tuple[FineWebHub, WebServer]:
@@ -62,30 +84,33 @@ def _serve_data(internet: Internet, folder: Path) -> tuple[FineWebHub, WebServer
 
 
 class Community:
-    """The members' machines. Only the real Hub's CDN needs no --allow-host."""
+    """The machines of the members and of an outsider.
+
+    The commands are the guide's, with two additions. Only the real Hub's CDN needs no --allow-host,
+    and the machines share this one's cores.
+    """
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self._enter = stack.enter_context
-        copy_source(folder)
-        programs = install(folder, "pip install .")
+        programs = _install(folder)
         self._internet = self._enter(Internet([*_HOMES.values(), Nat.PUBLIC]))
         with ThreadPoolExecutor(1) as thread:
-            hub, self.mirror = thread.submit(_serve_data, self._internet, folder).result()
-        stack.callback(hub.close)
+            self.hub, self.mirror = thread.submit(_serve_data, self._internet, folder).result()
+        stack.callback(self.hub.close)
         stack.callback(self.mirror.close)
-        write_speeches(hub.folder, 4096)
-        shutil.copytree(hub.folder, folder / "mirror" / DATASET / "resolve" / COMMIT)
-        self.allow = f"--allow-host {hub.cdn.host}"
+        write_speeches(self.hub.folder, _FILE_TOKENS, files=48)
+        shutil.copytree(self.hub.folder, folder / "mirror" / DATASET / "resolve" / COMMIT)
+        self.allow = f"--allow-host {self.hub.cdn.host}"
         self.machines: dict[str, Machine] = {}
-        for site, name in enumerate(_HOMES):
+        for site, name in enumerate([*_HOMES, "outsider"]):
             machine = Machine(self._internet.command(site, ()), folder / name, programs)
             del machine.environment["HF_HUB_OFFLINE"]
-            server = self.mirror if name == "mirrored" else hub.site
+            server = self.mirror if name == "mirrored" else self.hub.site
             machine.environment["HF_ENDPOINT"] = server.address[:-1]
             self.machines[name] = machine
         self.machines["cheating"].environment["PYTHONPATH"] = str(ROOT / "tools")
         self.organizer = self.machines["organizer"]
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.windows: dict[str, Window] = {}
         self.peers: dict[str, Peer] = {}
         self._lines: dict[str, str] = {}
 
@@ -95,7 +120,7 @@ class Community:
         self.organizer.do(f"{create} {_SMALL} {self.allow}")
         start = _read_command("start commons").replace("203.0.113.7", self._internet.addresses[0])
         self._start("organizer", start)
-        wait_for_line(self.organizer, self.processes["organizer"], "(psyche-peer join)")
+        self.wait("the code is shown", lambda: self.windows["organizer"].has_shown("join psyche:"))
 
     def invite(self) -> str:
         output = self.organizer.do(_read_command("run invite --days"))
@@ -108,11 +133,59 @@ class Community:
             line += " --home .psyche-p2p"
         self._start(name, f"{line} {options}")
 
-    def restart(self, name: str, stdin: int = subprocess.DEVNULL) -> None:
-        self.processes[name] = self._enter(self.machines[name].doing(self._lines[name], stdin))
+    def open_window(self, name: str) -> None:
+        """Run a member's command, which is the same after a crash."""
+        self.windows[name] = self._enter(closing(Window(self.machines[name], self._lines[name])))
+
+    @contextmanager
+    def suspending(self, name: str) -> Iterator[None]:
+        """Suspend a machine: no process runs, and its kernel answers no packet."""
+        site = list(_HOMES).index(name)
+        peer = psutil.Process(self.windows[name].process.pid)
+        processes = [peer, *peer.children(recursive=True)]
+        route = self._internet.run(site, "ip route show default", f"ip link set {DEVICE_NAME} down")
+        for process in processes:
+            with suppress(psutil.NoSuchProcess):
+                process.suspend()
+        try:
+            yield
+        finally:
+            # As on a laptop, the programs wake before the network does.
+            for process in processes:
+                with suppress(psutil.NoSuchProcess):
+                    process.resume()
+            self._internet.run(site, f"ip link set {DEVICE_NAME} up", f"ip route add {route}")
+
+    @contextmanager
+    def failing_hub(self) -> Iterator[None]:
+        """Take the Hub down from the first request for `_OUTAGE_FILE` to the end of the block."""
+        site = self.hub.site
+        serve = site.behaviour
+
+        def fail_from_then_on(request: Request) -> None:
+            if any(_OUTAGE_FILE in path for path in site.asked):
+                request.answer(b"", 503)
+            else:
+                serve(request)
+
+        site.behaviour = fail_from_then_on
+        yield
+        site.behaviour = serve
+
+    def list_events(self, name: str) -> list[events.Event]:
+        return [line.event for line in read_events(self.peers[name].events_path)]
 
     def wait(self, goal: str, is_reached: Callable[[], object]) -> None:
-        wait_until(list(self.peers.values()), goal, is_reached)
+        """Wait for a goal, for as long as rounds keep closing."""
+        accepted = self.peers["organizer"].tally.accepted
+
+        def wait_for_round() -> None:
+            rounds = len(accepted)
+            peers = list(self.peers.values())
+            wait_until(peers, goal, lambda: is_reached() or len(accepted) > rounds)
+
+        while not is_reached():
+            wait_for_round()
 
     def wait_for_update(self, name: str) -> None:
         accepted = self.peers["organizer"].tally.accepted
@@ -122,12 +195,22 @@ class Community:
             f"{name} trains", lambda: any(peer in accepted[i] for i in accepted if i >= first)
         )
 
+    def list_voters(self) -> set[str]:
+        output = self.organizer.do(f"{_read_command('run status')} --json")
+        members = json.loads(output[output.index("{") :])["members"]
+        return {member["name"] for member in members if member["has_voting_rights"]}
+
+    def wait_for_exit(self, name: str) -> int:
+        process = self.windows.pop(name).process
+        self.wait(f"{name} exits", lambda: process.poll() is not None)
+        return process.returncode
+
     def _start(self, name: str, line: str) -> None:
-        terminal = self._enter(closing(Terminal()))
         self._lines[name] = f"{line} {self.allow} --threads 1"
-        self.restart(name, terminal.device)
-        terminal.say_yes()
+        self.open_window(name)
+        self.windows[name].say_yes()
         self.peers[name] = self._enter(closing(watch(len(self.peers), self.machines[name])))
+        self.peers[name].log_path = self.windows[name].screen
 
 
 @pytest.fixture
@@ -136,15 +219,12 @@ def community(tmp_path: Path) -> Iterator[Community]:
         yield Community(tmp_path, stack)
 
 
-@pytest.mark.nightly
-@pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable())
-def test_eight_voters_finish_with_a_mirror_a_helper_a_crash_and_a_cheater(
-    community: Community,
-) -> None:
+def gather(community: Community) -> None:
     community.found()
     codes = {name: community.invite() for name in list(_HOMES)[1:]}
     late_code = codes.pop("late")
-    community.machines["late"].do(_read_command("doctor").replace("psyche:...", late_code))
+    doctor = _read_command("doctor").replace("psyche:...", late_code)
+    assert "serves the run's data" in community.machines["late"].do(f"{doctor} {community.allow}")
     for name, code in codes.items():
         community.join(name, code)
     community.wait_for_update("mirrored")
@@ -152,26 +232,95 @@ def test_eight_voters_finish_with_a_mirror_a_helper_a_crash_and_a_cheater(
     community.join("late", late_code, "--helper-fraction 0.5")
     community.wait_for_update("late")
 
-    community.processes["crashing"].kill()
-    cheater = community.peers["cheating"]
-    set_attack(cheater.home, Attack.NEGATED)
-    community.wait_for_update("anna")
-    community.restart("crashing")
-    community.wait("the cheater exits", community.processes.pop("cheating").poll)
-    community.wait_for_update("crashing")
-    organizer = community.organizer
-    assert "helper" in organizer.do(_read_command("run status"))
-    for name, process in community.processes.items():
-        assert process.wait(TIMEOUT_S) == 0, community.machines[name].output.read_text()
 
-    tallies = [community.peers[name].tally for name in community.processes]
+def crash_and_cheat(community: Community) -> None:
+    community.windows["crashing"].process.kill()
+    set_attack(community.peers["cheating"].home, Attack.NEGATED)
+    community.wait_for_update("anna")
+    community.open_window("crashing")
+    assert community.wait_for_exit("cheating") != ExitCode.OK
+    community.wait_for_update("crashing")
+
+
+def suspend_and_close(community: Community) -> None:
+    """Two of the eight voters are suspended, and a third leaves before they return."""
+    assert community.list_voters() >= {*_SLEEPERS, "closing"}
+    with ExitStack() as asleep:
+        for name in _SLEEPERS:
+            asleep.enter_context(community.suspending(name))
+        while community.list_voters().intersection(_SLEEPERS):
+            community.wait_for_update("relayed")
+        community.windows["closing"].hang_up()
+        assert community.wait_for_exit("closing") == ExitCode.OK
+    assert "closing" not in community.list_voters()
+
+
+def wait_for_the_hub(community: Community) -> None:
+    for name in ("organizer", "relayed"):
+        says_why = partial(community.windows[name].has_shown, "waiting for the training data")
+        community.wait(f"{name} waits for the Hub", says_why)
+    status = community.organizer.do(_read_command("run status"))
+    assert "status 503" in status
+    assert "helper" in status
+    assert status.startswith("run fineweb-124m:"), "no log line comes first"
+
+
+def verify_as_outsider(community: Community) -> None:
+    """The model is verified, or refuted only by updates of the cheater, which are named."""
+    outsider = community.machines["outsider"]
+    shutil.copytree(community.organizer.home / "commons/model", outsider.home / "commons")
+    shutil.copytree(community.organizer.home / "archive", outsider.home / "commons-archive")
+    line = _read_command("verify").replace("--allow-host huggingface.co", community.allow)
+    with outsider.doing(line) as verifying:
+        exit_code = verifying.wait(TIMEOUT_S)
+    report = outsider.output.read_text()
+    assert "every accepted update is well-formed, and every sum is correct" in report, report
+    assert "the weights, the configuration and the tokenizer are the run's" in report, report
+    assert not re.findall("^not checked", report, re.MULTILINE), report
+
+    # The cheater began in the middle of the run, so its earlier updates are honest.
+    cheater = community.peers["cheating"].tally.peer
+    run = community.peers["organizer"].tally
+    stayed = [i for i in run.accepted if cheater in run.accepted[i] and i not in run.undone_rounds]
+    listed = re.findall(rf"^convicted +{cheater}, whose work of rounds (.*) stayed", report, re.M)
+    assert re.findall(r"\d+", " ".join(listed)) == list(map(str, stayed)), report
+    faults = re.findall("^FALSE +(.*)", report, re.MULTILINE)
+    assert all(f"the update of {cheater} is false" in fault for fault in faults), report
+    assert faults or run.undone_rounds, "only a rollback removes a forged update"
+    assert exit_code == (ExitCode.INVALID if faults else ExitCode.OK), report
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable())
+def test_an_unattended_community_finishes_and_an_outsider_verifies_its_model(
+    community: Community,
+) -> None:
+    with community.failing_hub():
+        gather(community)
+        crash_and_cheat(community)
+        suspend_and_close(community)
+        wait_for_the_hub(community)
+    for name in _SLEEPERS:
+        community.wait_for_update(name)
+    assert community.list_voters().issuperset(_SLEEPERS)
+
+    remaining = list(community.windows)
+    for name in remaining:
+        assert community.wait_for_exit(name) == ExitCode.OK, name
+    tallies = [community.peers[name].tally for name in remaining]
     community.wait("all have finished", lambda: all(tally.finished_at for tally in tallies))
     assert find_differences(tallies) == []
     counts = tallies[0].verification.count_run()
     assert counts is not None
-    assert list(counts.ejected) == [cheater.tally.peer]
-    seen = (line.event for line in read_events(community.peers["organizer"].events_path))
+    assert list(counts.ejected) == [community.peers["cheating"].tally.peer]
+    seen = community.list_events("organizer")
     assert any(isinstance(event, events.RoundClosed) and event.shards > 1 for event in seen)
-    community.machines["late"].do(_read_command("inspect log"))
-    score = organizer.do(f"{_read_command('eval commons')} {community.allow}")
+    seen = community.list_events("relayed")
+    assert any(isinstance(event, events.PathsChanged) and event.relayed for event in seen)
+
+    log = community.machines["late"].do(_read_command("inspect log"))
+    assert set(re.findall(r"(\w+) \(\w+\) FAILED", log)) == {"cheating"}
+    assert "Release closing" in log
+    score = community.organizer.do(f"{_read_command('eval commons')} {community.allow}")
     assert float(re.findall(r": +loss (\S+),", score)[0]) < 10.7
+    verify_as_outsider(community)

@@ -7,16 +7,17 @@ import re
 import select
 import shlex
 import subprocess
+import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 from lab.wan.network import why_unavailable
 
 from tests.support.paths import ROOT
-from tests.support.real_peers import TIMEOUT_S
+from tests.support.real_peers import TIMEOUT_S, wait_until
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TUTORIAL = "docs/tutorials/fine-tune.md"
@@ -36,7 +37,7 @@ class Machine:
     """A user's computer: a home directory, installed commands, and the namespace of `prefix`."""
 
     def __init__(self, prefix: Sequence[str], folder: Path, programs: Path) -> None:
-        self._prefix = prefix
+        self.prefix = prefix
         self.home = folder
         self.output = folder / "output"
         folder.mkdir()
@@ -52,7 +53,7 @@ class Machine:
         self, line: str, stdin: int = subprocess.DEVNULL
     ) -> Iterator[subprocess.Popen[bytes]]:
         """A command as it was typed; it is ended with the block."""
-        command = [*self._prefix, *shlex.split(line)]
+        command = [*self.prefix, *shlex.split(line)]
         with (
             self.output.open("ab") as output,
             subprocess.Popen(
@@ -103,6 +104,55 @@ class Terminal:
     def close(self) -> None:
         os.close(self._ours)
         os.close(self.device)
+
+
+class Window:
+    """A terminal window in which a command runs. The file `screen` gets all that it shows."""
+
+    def __init__(self, machine: Machine, line: str) -> None:
+        self.screen = machine.home / "screen"
+        self.screen.touch()
+        self._ours, device = os.openpty()
+        self.process = subprocess.Popen(
+            [*machine.prefix, "setsid", "--ctty", *shlex.split(line)],
+            cwd=machine.home,
+            env=machine.environment | {"TERM": "xterm"},
+            stdin=device,
+            stdout=device,
+            stderr=device,
+        )
+        os.close(device)
+        self._is_closed = threading.Event()
+        self._reader = threading.Thread(target=self._read)
+        self._reader.start()
+
+    def _read(self) -> None:
+        # OSError: the command has ended.
+        with suppress(OSError), self.screen.open("ab", buffering=0) as screen:
+            while not self._is_closed.is_set():
+                if select.select([self._ours], [], [], 0.2)[0]:
+                    screen.write(os.read(self._ours, 1 << 16))
+        self._is_closed.wait()
+        os.close(self._ours)
+
+    def has_shown(self, text: str) -> bool:
+        return text.encode() in self.screen.read_bytes()
+
+    def say_yes(self) -> None:
+        """Wait for the command's first question, and agree."""
+        wait_until([], "a question", lambda: self.has_shown("[y/N]") or self.process.poll())
+        assert self.process.poll() is None, self.screen.read_text()
+        os.write(self._ours, b"y\n")
+
+    def hang_up(self) -> None:
+        """Close the window. The kernel then sends SIGHUP, and fails every read and write."""
+        self._is_closed.set()
+        self._reader.join()
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.wait()
+        self.hang_up()
 
 
 def wait_for_line(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -31,4 +32,20 @@ def install(folder: Path, command: str) -> Path:
     # our own environment has this tree, which must not count as installed
     arguments = [*command.split()[1:], "--no-deps", "--ignore-installed"]
     subprocess.run([*pip, *arguments], cwd=folder / "source", check=True)
+    return python.parent
+
+
+def install_wheel(folder: Path, wheel: Path) -> Path:
+    """Install a wheel into a new environment, and return the directory of its commands.
+
+    With PSYCHE_TEST_TORCH=VERSION it borrows nothing, and gets that torch and the newest of all
+    other dependencies, as a user would. PyPI's torch downloads gigabytes.
+    """
+    version = os.environ.get("PSYCHE_TEST_TORCH")
+    if not version:
+        return install(folder, f"pip install {wheel}")
+    venv.create(folder / "env")
+    python = folder / "env" / "bin" / "python"
+    uv = [sys.executable, "-m", "uv", "pip", "install", "--no-cache", f"--python={python}"]
+    subprocess.run([*uv, str(wheel), f"torch=={version}"], check=True)
     return python.parent

@@ -1,8 +1,4 @@
-"""The README's commands, run word for word on machines that have only the wheel.
-
-The wheel borrows its dependencies from this environment. With PSYCHE_TEST_TORCH=VERSION it gets
-that torch and the newest of all others instead, as a user would: PyPI's torch downloads gigabytes.
-"""
+"""The README's commands, run word for word on machines that have only the wheel."""
 
 from __future__ import annotations
 
@@ -15,7 +11,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import venv
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from functools import partial
@@ -45,7 +40,7 @@ from tests.support.readme import (
 )
 from tests.support.real_peers import TIMEOUT_S
 from tests.support.ssh import Computer, needs_ssh, open_network
-from tests.support.wheel import copy_source, install
+from tests.support.wheel import copy_source, install, install_wheel
 
 _ONE_TRAINS = r"(trained rounds=\d+ .*machines=1)"
 _TWO_TRAIN = r"(trained rounds=\d+ .*machines=2)"
@@ -71,20 +66,8 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     run([sys.executable, "-m", "build", "--outdir", folder / "dist"])
     wheel, sdist = sorted((folder / "dist").iterdir())
     run([sys.executable, "-m", "twine", "check", "--strict", wheel, sdist])
-    if torch_version := os.environ.get("PSYCHE_TEST_TORCH"):
-        yield install_with_torch(folder, wheel, torch_version)
-    else:
-        yield install(folder, f"pip install {wheel}")
+    yield install_wheel(folder, wheel)
     shutil.rmtree(folder)
-
-
-def install_with_torch(folder: Path, wheel: Path, version: str) -> Path:
-    """Install the wheel into a new environment that borrows nothing and ignores the lock."""
-    venv.create(folder / "env")
-    python = folder / "env" / "bin" / "python"
-    uv = [sys.executable, "-m", "uv", "pip", "install", "--no-cache", f"--python={python}"]
-    subprocess.run([*uv, str(wheel), f"torch=={version}"], check=True)
-    return python.parent
 
 
 def test_the_command_installs_from_a_clone(tmp_path: Path) -> None:
