@@ -10,6 +10,7 @@ from psyche_p2p.cli.exit_codes import run_command
 BENCHMARKS = {
     "audits": "Accuracy of audits, time to eject an attacker, and the cost of attacks.",
     "competitors": "Pre-training against torchft and hivemind, with low bandwidth and a crash.",
+    "community": "Sixteen unequal virtual peers on home connections, against fewer machines.",
     "curve": "Loss curves and loss spikes of the presets.",
     "demo": "Time, held-out loss and text of the README's tools/localnet.",
     "distill": "Three-stage distillation of tiny models, against training only on the data.",
@@ -37,6 +38,7 @@ BENCHMARKS = {
 _MODULES = {
     "audits": "audits.audits",
     "competitors": "competitors.competitors",
+    "community": "community.community",
     "curve": "training.curve",
     "demo": "training.demo",
     "distill": "training.distill",

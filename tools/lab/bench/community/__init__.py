@@ -1,0 +1,1 @@
+"""`tools/bench community`: sixteen unequal virtual peers pre-train on home connections."""
