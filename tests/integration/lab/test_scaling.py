@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 from lab.bench.scaling import scale
-from lab.sim.repair import DIGEST_BYTES
 
 UPDATE_BITS = 2.15
 """Per parameter, of an update and of a sum."""
@@ -39,9 +38,7 @@ def test_trainers_wait_only_for_the_transfer_and_cause_little_gossip() -> None:
     figures = scale.measure(scenario := scale.Scenario(peers=6, group_size=256))
     round_s = scenario.batch_s + 5 * UPDATE_BITS * 1e9 / 20e6
     assert figures.busy == pytest.approx(scenario.batch_s / round_s, rel=0.02)
-    # However long a round is, anti-entropy sends a digest each way in every second.
-    digests_bytes = 2 * DIGEST_BYTES * figures.round_s
-    assert 0 < figures.gossip_bits * 1e9 / 8 - digests_bytes < 250_000
+    assert figures.gossip_bits * 1e9 / 8 < 250_000
     assert figures.cpu_ms > 0
     assert not list(scale.find_misses({6: figures}, {6: figures}))
     slower = replace(

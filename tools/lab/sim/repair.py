@@ -16,7 +16,7 @@ from psyche_p2p.net.gossip.anti_entropy import AntiEntropy
 from psyche_p2p.net.gossip.statement_pool import Frontier, StatementPool
 from psyche_p2p.wire import DecidedBlock, Envelope
 
-DIGEST_BYTES = 220
+_DIGEST_BYTES = 220
 _ID_BYTES = 34
 
 
@@ -143,9 +143,9 @@ class Repair:
     def _exchange(self, other: Partner) -> Iterator[int]:
         """Perform the calls of one exchange, and yield the size of each message on its way."""
         peer = self._peer
-        yield DIGEST_BYTES
+        yield _DIGEST_BYTES
         theirs = other.repair._pool.digest()
-        yield DIGEST_BYTES
+        yield _DIGEST_BYTES
         plan = self._core.on_digest(theirs)
         if plan.first_block is not None:
             yield _ID_BYTES
