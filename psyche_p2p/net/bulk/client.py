@@ -248,9 +248,9 @@ class BulkClient:
         return await self._call_in_pieces(contact, "Schema", request, MAX_DOCUMENT_PIECES)
 
     async def compare(self, contact: Contact, ours: AntiEntropyDigest) -> AntiEntropyDigest:
-        """Exchange anti-entropy digests and return the peer's."""
-        raw = await self._call(contact, "Compare", encode(ours))
-        return _decode(contact, AntiEntropyDigest, raw)
+        """Return the peer's anti-entropy digest, which it sends only if it differs from ours."""
+        raw = await self._call(contact, "Compare", hash_bytes(encode(ours)))
+        return _decode(contact, AntiEntropyDigest, raw) if raw else ours
 
     async def pull(self, contact: Contact, ours: PullRequest) -> tuple[PullRequest, list[bytes]]:
         """Return the ids of statements that the peer lacks, and the envelopes that we lack.

@@ -12,6 +12,7 @@ import grpc
 from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.errors import StorageError, WireCode, WireError
 from psyche_p2p.common.ids import MAX_TIER, BlobHash, Height, RunId, Tier, short_id
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.net.bulk.chunks import NOTHING, ChunkCache, ChunkReader, OpenBlob
 from psyche_p2p.net.bulk.protocol import (
     JOINER_SERVICE,
@@ -261,8 +262,9 @@ class StatementMethods:
         self._statements = statements
 
     async def compare(self, _: Call, request: bytes) -> bytes:
-        decode(AntiEntropyDigest, request)  # only validated: the caller does the comparing
-        return encode(self._statements.digest())
+        """Return our digest, or nothing if the request is its hash, as for most of a round."""
+        digest = encode(self._statements.digest())
+        return b"" if request == hash_bytes(digest) else digest
 
     async def pull(self, call: Call, request: bytes) -> None:
         query = decode(PullRequest, request)

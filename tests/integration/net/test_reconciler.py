@@ -305,6 +305,14 @@ async def test_push_delivers_new_statements_and_refuses_invalid_ones(tmp_path: P
         assert count_held(receiver.pool) == 5
 
 
+async def test_digest_is_sent_only_if_it_differs(tmp_path: Path) -> None:
+    async with network(tmp_path, PEOPLE[:2]) as (ours, theirs):
+        contact, digest = theirs.host.contact(), ours.pool.digest()
+        assert await ours.client.compare(contact, digest) is digest  # a decoded one is a copy
+        theirs.pool.accept(make_statement(PEOPLE[1].identity, 0))
+        assert await ours.client.compare(contact, digest) == theirs.pool.digest() != digest
+
+
 async def test_pull_returns_missing_statements_and_wanted_ids(tmp_path: Path) -> None:
     async with network(tmp_path, PEOPLE[:2]) as (ours, theirs):
         raw = make_statement(PEOPLE[1].identity, 0)

@@ -143,9 +143,10 @@ class Repair:
     def _exchange(self, other: Partner) -> Iterator[int]:
         """Perform the calls of one exchange, and yield the size of each message on its way."""
         peer = self._peer
-        yield _DIGEST_BYTES
+        ours = self._pool.digest()
+        yield _ID_BYTES
         theirs = other.repair._pool.digest()
-        yield _DIGEST_BYTES
+        yield 0 if theirs == ours else _DIGEST_BYTES
         plan = self._core.on_digest(theirs)
         if plan.first_block is not None:
             yield _ID_BYTES
