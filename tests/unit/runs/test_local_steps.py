@@ -120,6 +120,14 @@ def test_plan_states_the_choice_and_claims_no_speedup_at_equal_loss() -> None:
     assert not re.search("speedup|warning", text)
 
 
+def test_plan_states_the_fewer_steps_of_more_machines_than_a_step_has_samples() -> None:
+    config = plan(make_planner())
+    many = make_planner(speeds=(1.0,) * 16)
+    text = "\n".join(summarize(config, many, dataset=make_info(400)).lines)
+    assert f"{MAX_LOCAL_STEPS // 2} local steps of 16 samples" in text
+    assert "more than 8 machines would each take fewer steps" in text
+
+
 def test_advised_batch_size_is_that_of_a_step() -> None:
     planner = make_planner()
     text = "\n".join(summarize(plan(planner), planner, dataset=make_info(1600)).lines)
