@@ -100,7 +100,7 @@ def test_two_of_three_convict_a_saboteur_whom_they_suspect(
     founder, second, saboteur = start_with_attacker(world, (0, 0, 0), *optimizer, rare)
     saboteur.attack(Attack.NEGATED)
     expect_ejection(world, saboteur)
-    assert founder.has_logged("auditing a suspect")
+    assert founder.has_logged("auditing an unusual update")
     until_rewound(world, founder, second)
     assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}
     world.expect_one_root()

@@ -91,12 +91,13 @@ class ParameterSource:
 
         with activity("downloading the weights", unit="MiB") as download:
             fetched = await self._fetcher.fetch(ask, find_wanted, on_progress)
-        _log.info(
-            "weights downloaded",
-            megabytes=round(fetched.offer.size_bytes / 1e6, 1),
-            seconds=round(fetched.seconds, 2),
-            sources=len(fetched.sources),
-        )
+        if fetched.sources:  # otherwise the store already had them
+            _log.info(
+                "weights downloaded",
+                megabytes=round(fetched.offer.size_bytes / 1e6, 1),
+                seconds=round(fetched.seconds, 2),
+                sources=len(fetched.sources),
+            )
         self._emit(
             events.Resynced(
                 fetched.offer.param_round,
