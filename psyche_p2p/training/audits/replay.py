@@ -72,6 +72,10 @@ _ROUTED_LIMIT = 0.75
 """What replaces `MIN_LIMIT` in a confirming replay of a mixture-of-experts model: the trainer's
 rounding may send a token to other experts even where the auditor's rounding does not.
 """
+_ROUTED_LOCAL_STEPS_LIMIT = 1.1
+"""What replaces `_ROUTED_LIMIT` in a round of several local steps, where one flipped route changes
+all later steps. Honest updates have reached 0.94, and those from other data at least 1.2.
+"""
 _MARGIN = 4
 """The limit, as a multiple of the distance between the auditor's own bf16 and fp32 replays."""
 _LOCAL_STEPS_MARGIN = 8
@@ -268,7 +272,7 @@ class Replay:
             in_limits = compare_margins(theirs, ours, has_experts=self._has_experts)
             return min(FAR, MIN_LIMIT * in_limits)
 
-        tokens = self._judge(compute, measure, precision, _MARGIN)
+        tokens = self._judge(compute, measure, precision)
         if tokens.outcome == "fail":
             return tokens
         # Only the outcome "fail" may end the audit here, or a trainer could hide a false
@@ -313,8 +317,7 @@ class Replay:
                 parts = zip(stripes, rounded, strict=True)
             return measure_distance(parts, ours, state.tier)
 
-        margin = _LOCAL_STEPS_MARGIN if command.local_steps > 1 else _MARGIN
-        return self._judge(compute, measure, precision, margin)
+        return self._judge(compute, measure, precision, has_local_steps=command.local_steps > 1)
 
     def _check_targets(self, header: BlobHeader, precision: Precision) -> Reexecuted:
         """Score the student's samples as its teacher, and compare with the published targets."""
@@ -347,20 +350,20 @@ class Replay:
         def measure(theirs: TeacherTargets | None, ours: TeacherTargets) -> float:
             return min(FAR, (theirs or published).measure_distance(ours))
 
-        return self._judge(compute, measure, precision, _MARGIN)
+        return self._judge(compute, measure, precision)
 
     def _judge(
         self,
         compute: Callable[[Precision], ResultT],
         measure: Callable[[ResultT | None, ResultT], float],
         precision: Precision,
-        margin: int,
+        *,
+        has_local_steps: bool = False,
     ) -> Reexecuted:
         """Replay in one precision, and in both if that is too far; return distance and limit.
 
         `measure(theirs, ours)` is the distance between two results, where `theirs` is None for the
-        published work. `margin` is the limit as a multiple of the distance between our own two
-        replays.
+        published work.
         """
         results = {precision: compute(precision)}
         if (distance := measure(None, results[precision])) <= MIN_LIMIT:
@@ -372,7 +375,9 @@ class Replay:
                 results[other] = compute(other)
         exact = results[Precision.FLOAT32]
         rounding = measure(results[Precision.BFLOAT16], exact)
-        limit = max(_ROUTED_LIMIT if self._has_experts else MIN_LIMIT, margin * rounding)
+        margin = _LOCAL_STEPS_MARGIN if has_local_steps else _MARGIN
+        routed_limit = _ROUTED_LOCAL_STEPS_LIMIT if has_local_steps else _ROUTED_LIMIT
+        limit = max(routed_limit if self._has_experts else MIN_LIMIT, margin * rounding)
         return Reexecuted(
             self._work.round, measure(None, exact), min(limit, FAR), tolerance=self._work.tolerance
         )

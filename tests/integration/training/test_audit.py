@@ -109,11 +109,24 @@ def test_moe_whose_routing_flips_under_bf16(tmp_path: Path, name: str) -> None:
 
 
 def test_auditor_abstains_on_moe_work_that_flipped_routes_may_explain(tmp_path: Path) -> None:
-    """One replaced sample is as far from the replay as honest work with local steps has been."""
+    """One replaced sample is as far from the replay as flipped routes may take honest work."""
     run = AuditedRun(tmp_path, make_config("adamw", model=MOE))
     run.play(10)  # until the model knows the byte frequencies, all English gives similar gradients
     result = run.audit(0, run.train_on_other_samples(0, 1))
     assert result.outcome == "abstain"
+
+
+def test_moe_work_as_far_as_honest_local_steps_have_been_does_not_fail(tmp_path: Path) -> None:
+    """An honest update has reached 0.94, and by chance an auditor's own replays may hardly differ.
+
+    Honest work is rarely that far, so replaced samples stand in for flipped routes.
+    """
+    run = AuditedRun(tmp_path, make_config("muloco", model=MOE))
+    results = []
+    for _ in range(8):
+        run.play()
+        results += [run.audit(0, run.train_on_other_samples(0, count)) for count in (3, 4)]
+    assert {result.outcome for result in results if 0.75 < result.distance < 1} == {"abstain"}
 
 
 @pytest.mark.ci_cases("adamw-nf4")
