@@ -24,5 +24,8 @@ def test_no_update_is_lost_and_only_badly_connected_peers_stop_reducing(
         assert run.count_forks() == 0
     assert [exchange.accepted for exchange in exchanges] == [PEERS] * 3
     assert exchanges[-1].suspected == []
-    resting = set(range(PEERS)) - set(exchanges[-1].reducers)
-    assert resting == {*troubles.relayed, *troubles.slow}
+    troubled = {*troubles.relayed, *troubles.slow}
+    assert set(exchanges[-1].excused) == troubled
+    assert troubled.isdisjoint(exchanges[-1].reducers)
+    # Six or seven peers form two groups of three, so the seventh is a spare.
+    assert len(exchanges[-1].reducers) == (6 if troubled else PEERS)

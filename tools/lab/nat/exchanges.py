@@ -70,6 +70,8 @@ class Exchange:
     suspected: list[int]
     """The peers that any other has declared gone so far, although all are alive."""
     reducers: list[int]
+    excused: list[int]
+    """The peers that have given up reducing so far, because of a bad connection."""
 
 
 class HomeRun:
@@ -115,6 +117,7 @@ class HomeRun:
                 for peer in peers
                 if any(event.round == index for event in list_events(peer, events.Reduced))
             ],
+            excused=[peer.number for peer in peers if list_events(peer, events.ReducingStopped)],
         )
 
     def count_forks(self) -> int:
