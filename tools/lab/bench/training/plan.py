@@ -8,8 +8,7 @@ processes. `plan.duration` is the actual time divided by the predicted time, and
 machine. `plan.silence` is the longest time in which `run create` printed nothing.
 
 With --check, the exit code is 11 unless `plan.memory` is 1 to 1.3, or with --max-memory at least 1.
-With --minutes, the duration must also be within 30%, and the silence at most 5 s. distilgpt2 is
-an exception: its ratio for memory has a regression baseline of 1.45.
+With --minutes, the duration must also be within 30%, and the silence at most 5 s.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from typing import Any
 
 import click
 
-from lab.bench.figures import Figure, RegressionBaseline
+from lab.bench.figures import Figure
 from lab.bench.network import bench_folder
 from lab.bench.report import check_bounds, check_option, report
 from lab.localnet.options import stop_on_signals
@@ -39,7 +38,6 @@ from psyche_p2p.common.errors import ExitCode, LocalError
 
 _SAMPLE_S = 0.2
 _TOLERANCE, _MAX_SILENCE_S = 0.3, 5.0
-_MAX_DISTILGPT2_RATIO = RegressionBaseline(1.45).most
 _ALONE = ("--listen", "127.0.0.1", "--dashboard-port", "off", "--yes")
 
 
@@ -78,9 +76,7 @@ def bench(
     )
     sizes = {"printed_gb": printed / 1e9, "peak_gb": round(usage.peak_bytes / 1e9, 2)}
     megabytes = [size // 10**6 for size in usage.processes]
-    is_distilgpt2 = any(option.endswith("distilgpt2") for option in options)
-    max_ratio = _MAX_DISTILGPT2_RATIO if is_distilgpt2 else 1 + _TOLERANCE
-    most = max_ratio if max_memory is None else math.inf
+    most = 1 + _TOLERANCE if max_memory is None else math.inf
     memory = Figure("memory", printed / usage.peak_bytes, least=1, most=most)
     memory.print_json("plan", **sizes, processes_mb=megabytes)
     times = {"printed_s": planned_s, "taken_s": round(usage.seconds, 1)}
