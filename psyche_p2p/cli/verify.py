@@ -23,8 +23,10 @@ _GROUPS = {
     "Options": ("--archive", "--data-dir", "--base", "--reward", "--allow-host", "--json"),
     "Re-execution": ("--replay", "--trainer", "--round", "--device", "--threads"),
 }
-_EXIT_CODES = {
+_EXIT_CODES: dict[verification.Verdict, ExitCode] = {
     "verified": ExitCode.OK,
+    "spot-checked": ExitCode.OK,
+    "tainted": ExitCode.TAINTED,
     "refuted": ExitCode.INVALID,
     "incomplete": ExitCode.INCOMPLETE,
 }
@@ -45,10 +47,12 @@ def verify(as_json: bool, **arguments: Any) -> int:
     """Verify how MODEL was trained, from the archive that a peer has kept with --archive.
 
     The command checks the signatures in the run's log, recomputes every sum and optimizer step from
-    the initial weights, and compares the result with MODEL. It also re-executes a random sample of
-    the trainers' updates, which needs the run's data. It needs no state directory, key or peer.
+    the initial weights, and compares the result with MODEL. It also re-executes the trainers'
+    updates, or a sample of them, which needs the run's data. It needs no state directory, key or
+    peer.
 
-    Exit codes: 0: verified. 11: refuted. 13: incomplete, since something could not be checked.
+    Exit codes: 0: verified (every update has passed) or spot-checked (a sample has). 11: refuted.
+    13: incomplete (something could not be checked). 14: tainted (a convict's work stayed).
     """
     exit_code = ExitCode.INCOMPLETE
     # Other commands take a closed pipe, as with `| head`, for a success.
@@ -67,13 +71,26 @@ def _list_lines(found: verification.Verification) -> Iterator[tuple[str, str]]:
     for place, (run, owner) in enumerate(reversed(found.runs.items())):
         yield "continues" if place else "run", run
         yield "owner", owner or "none has signed this run"
+    yield from (("data", text) for text in found.data)
+    if found.updates:
+        rate = f"a peak learning rate of {found.peak_learning_rate:.3g}"
+        yield "trained", f"{found.tokens:,} tokens, with {rate}"
     yield from (("proved", text) for text in found.proved)
     if share := found.detectable_share:
         yield "sample", f"finds forged work in {share:.0%} of the samples with 95% probability"
+    if found.unchecked_files:
+        yield "ignored", f"these files may say anything: {', '.join(found.unchecked_files)}"
+    yield from (("not excluded", text) for text in found.not_excluded)
+    # What needs the reader's attention comes last, where no long list can scroll it away.
+    for name, keys in found.changed_files.items():
+        where = f", in {', '.join(keys)}" if keys else ""
+        yield "changed", f"{name} differs from the base model's{where}"
     for peer, rounds in found.convicts.items():
         shown = ", ".join(map(str, dict.fromkeys(rounds)))
         yield "convicted", f"{peer}, whose work of rounds {shown} stayed in the model"
-    yield from (("not excluded", text) for text in found.not_excluded)
+    if found.convicts:
+        share = found.tainted_share
+        yield "convicted", f"that is {share:.0%} of the training; --trainer PEER re-executes it"
     yield from (("not checked", text) for text in found.gaps)
     yield from (("FALSE", text) for text in found.faults)
     yield "result", found.verdict

@@ -49,6 +49,7 @@ class ExitCode(IntEnum):
     INVALID = 11
     DIVERGED = 12
     INCOMPLETE = 13
+    TAINTED = 14
     INTERRUPTED = 130
 
 

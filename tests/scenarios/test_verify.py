@@ -13,12 +13,13 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from lab.virtual.scenes import lasting, tiny_run
+from lab.virtual.scenes import ROUND_TOKENS, lasting, tiny_run
 from lab.virtual.world import open_world
 
 from psyche_p2p import verify
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import BatchInterval, Signature
+from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.log_format import (
@@ -190,9 +191,18 @@ def test_tampering_is_refused_with_its_place(capsys: Output, name: str) -> None:
 
 
 @pytest.mark.usefixtures("copy")
-def test_honest_model_verifies_with_the_default_sample(capsys: Output) -> None:
-    code, found = run(capsys, "--threads", 3)
+def test_only_a_replay_of_every_update_verifies(capsys: Output) -> None:
+    # By this speed, all updates take just under a minute, and then just over it.
+    tokens_per_s = _ROUNDS * ROUND_TOKENS / 60
+    with patch.object(Trainer, "measure", return_value=Measured(1.01 * tokens_per_s, 0)):
+        code, found = run(capsys, "--threads", 3)
     assert (code, found["verdict"], found["passed"]) == (ExitCode.OK, "verified", 2 * _ROUNDS)
+    assert found["tokens"] == _ROUNDS * ROUND_TOKENS
+    with patch.object(Trainer, "measure", return_value=Measured(0.99 * tokens_per_s, 0)):
+        code, found = run(capsys)
+    assert (code, found["verdict"]) == (ExitCode.OK, "spot-checked")
+    assert _ROUNDS < found["passed"] < found["updates"]
+
     assert shell.run("verify", "model", "--archive=archive", "--data-dir=tokens", "--replay=2") == 0
     text = capsys.readouterr().out
     ((run_id, owner),) = found["runs"].items()
@@ -222,7 +232,14 @@ def test_nothing_is_verified_without_a_fair_sample_that_passes(capsys: Output) -
     assert "--replay 1 would take about" in found["gaps"][0]
     passing, abstaining = Reexecuted(0, 0, 0.2), Reexecuted(0, 0.6, 0.7)
     with patch.object(Replay, "check", side_effect=[passing, abstaining]):
-        assert run(capsys, "--replay", 2)[0] == _INCOMPLETE
+        assert run(capsys, "--replay", 1)[0] == _INCOMPLETE
+
+
+@pytest.mark.usefixtures("copy")
+def test_archive_of_another_protocol_version_is_refused(capsys: Output) -> None:
+    with patch("psyche_p2p.common.version.PROTOCOL_VERSION", PROTOCOL_VERSION + 1):
+        assert shell.run("verify", "model", "--archive", "archive") == ExitCode.CONFIG
+    assert f"is for protocol version {PROTOCOL_VERSION}" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("copy")
@@ -268,4 +285,4 @@ def test_host_that_an_archive_names_needs_consent(original: Path, tmp_path: Path
         assert (found.verdict, server.asked) == ("incomplete", [])
         assert f"to download it from there, add --allow-host {server.host}" in found.gaps[0]
         found = verify(tmp_path / "model", tmp_path / "archive", replay=1, allowed_hosts=hosts)
-        assert found.verdict == "verified"
+        assert found.verdict == "spot-checked"

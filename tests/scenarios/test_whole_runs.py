@@ -54,7 +54,7 @@ def finish(world: World, trainers: list[Machine], **verify_options: Any) -> list
     assert last.loss < first.loss
     if world.archive is not None:
         found = verify_result(world, results[0].newest, replay=4, **verify_options)
-        assert found.verdict == "verified", found
+        assert found.verdict == "spot-checked", found
     return results
 
 

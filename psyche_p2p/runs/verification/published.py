@@ -7,6 +7,7 @@ Comparing parsed values would miss whatever another library parses differently.
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -22,13 +23,25 @@ from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
 from psyche_p2p.model.checkpoint.peft import is_adapter, read_base_name, write_adapter
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint, write_tier
-from psyche_p2p.model.nn.feed_forward import compute_gate
-from psyche_p2p.model.nn.hf_config import read_values, without_own_keys
+from psyche_p2p.model.nn.feed_forward import SuffixGate, compute_gate
+from psyche_p2p.model.nn.hf_config import (
+    CONFIG_FILE,
+    read_values,
+    to_hugging_face,
+    without_own_keys,
+)
+from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.model.spec.tokenizer_files import (
     TokenizerFiles,
     describe_tokenizer_files,
     read_tokenizer_files,
+)
+from psyche_p2p.model.spec.tokenizer_settings import (
+    GENERATION_FILE,
+    SPECIAL_TOKENS,
+    TOKENIZER_SETTINGS,
+    read_settings,
 )
 from psyche_p2p.training.state import ReplicaState
 
@@ -37,6 +50,7 @@ _INERT = (
     *("*.md", "LICENSE", "LICENSE.txt", ".git", ".gitattributes", ".cache", ".DS_Store"),
 )
 """The entries that say nothing about a model's outputs. A loader may prefer any other file."""
+_SETTINGS = (GENERATION_FILE, SPECIAL_TOKENS, TOKENIZER_SETTINGS)
 _MERGE_ERROR = 2**-20
 """The error of a merge in float32, relative to the matrix's largest value: 8 units of rounding."""
 
@@ -47,6 +61,11 @@ def open_given_base(model: ModelConfig, source: str) -> Checkpoint | None:
         if model.lora.rank:
             raise StorageError("this run trains LoRA adapters", "give their base model as --base")
         return None
+    # The adapter and the model card send their users to the model of the run's name.
+    name = model.pretrained.name
+    if name and source != name and not Path(source).expanduser().is_dir():
+        cause = f"the run names {name} as its base model, and not {source}"
+        raise StorageError(cause, "give that name as --base only if you trust it")
     try:
         folder = locate_base(source, model.pretrained.revision or None)
         if not model.lora.rank:
@@ -55,6 +74,49 @@ def open_given_base(model: ModelConfig, source: str) -> Checkpoint | None:
         return open_base(model, folder)
     except ModelError as error:  # the verifier's mistake, which refutes nothing
         raise StorageError(f"--base: {error.cause}", error.remedy) from error
+
+
+def list_unchecked_files(folder: Path) -> list[str]:
+    """Name the entries of a model's directory that `compare_model` allows, but does not compare."""
+    return sorted(path.name for path in folder.iterdir() if _is_inert(path))
+
+
+def list_changed_files(folder: Path, state: ReplicaState, base: Checkpoint) -> dict[str, list[str]]:
+    """Return the files, besides the weights, in which a model differs from its base.
+
+    Each comes with the keys that differ, if it holds settings. Both sides are read as a run would
+    write them, so that a file is not named for its formatting, or for a key that all runs drop.
+    """
+    gate = compute_gate(state.config, state.replica.rounds)
+    ours = _describe_files(folder, without_adapter(state.config.model), gate)
+    theirs = _describe_files(base.folder, base.config, base.suffix_gate)
+    changed = {}
+    for name in sorted(ours.keys() | theirs.keys()):
+        match ours.get(name), theirs.get(name):
+            case own, other if own == other:
+                pass
+            case dict(own), dict(other):
+                keys = sorted(own.keys() | other.keys())
+                changed[name] = [key for key in keys if own.get(key, ...) != other.get(key, ...)]
+            case _:
+                changed[name] = []
+    return changed
+
+
+def _describe_files(
+    folder: Path, model: ModelConfig, gate: SuffixGate | None
+) -> dict[str, bytes | dict[str, Any]]:
+    """Return the values of each file of settings, and the bytes of the tokenizer's other files."""
+    files = read_tokenizer_files(folder)
+    settings = {name: read_settings(files, name) for name in _SETTINGS if name in files}
+    # Tiers change nothing that the full model computes.
+    untiered = model.model_copy(update={"max_tier": 0})
+    config = to_hugging_face(untiered, UNIVERSAL, "float32", gate)
+    return {**files, **settings, CONFIG_FILE: config}
+
+
+def _is_inert(path: Path) -> bool:
+    return any(map(path.match, _INERT))
 
 
 def compare_model(folder: Path, state: ReplicaState, base: Checkpoint | None, scratch: Path) -> str:
@@ -72,7 +134,7 @@ def compare_model(folder: Path, state: ReplicaState, base: Checkpoint | None, sc
         if not is_same_size or digest_file(path) != digest_file(ours / name):
             raise ModelError(f"{path} is not the run's result after {state.replica.rounds} rounds")
     for path in sorted(folder.iterdir()):
-        if path.name not in expected and not any(map(path.match, _INERT)):
+        if path.name not in expected and not _is_inert(path):
             raise StorageError(f"{path} is not from the run, and may be loaded", "remove it")
     return form
 

@@ -32,6 +32,9 @@ from psyche_p2p.training.step import apply_round
 from psyche_p2p.wire import AttestedBlob, Slot
 from psyche_p2p.wire.records import ClosedRound
 
+SEED = "the seed"
+"""The origin of random initial weights, and of a new adapter."""
+
 
 def open_start(
     run: ArchivedRun, setup: Setup, earlier: ReplicaState | None, base: Checkpoint | None
@@ -46,7 +49,7 @@ def open_start(
     for name, weight in state.replica.weights.items():
         weight[...] = initial_values(config.model, config.run.seed, name, weight.shape)
     if _has_logged_roots(run, state):
-        return state, "the seed"
+        return state, SEED
     if base is not None and {name: each.shape for name, each in base.tensors.items()} != shapes:
         base = None
     if base is not None:
@@ -61,12 +64,27 @@ def open_start(
     if not _has_logged_roots(run, state):
         path = run.archive.locate("initial", snapshot)
         raise RemoteError(f"{path} does not hold the weights that the run began with")
-    # For tiers, `run create` sorts a base's neurons by their activations, which is not exact.
-    if base is not None:
-        archived = _hash_neurons(shapes, state.masters.__getitem__)
-        if archived == _hash_neurons(shapes, base.read_tensor):
-            return state, f"the model in {base.folder}, with its FFN neurons in another order"
+    if base is not None and _is_reordered_base(state, base):
+        return state, f"the model in {base.folder}, with its FFN neurons in another order"
     return state, None
+
+
+def _is_reordered_base(state: ReplicaState, base: Checkpoint) -> bool:
+    """Return True if a state is the base with its neurons in another order, and nothing else.
+
+    For tiers, `run create` sorts a base's neurons by their activations, which is not exact.
+    """
+    model = state.config.model
+    # Only a model with tiers has no further tensor that follows the order, as Phi-3's fused one
+    # does. A learned gate scales neurons by their position.
+    if not model.max_tier or model.learned_gate_tier:
+        return False
+    # A planted momentum would carry the weights anywhere, with none but honest updates.
+    _, optimizer_roots = state.replica.compute_roots(torch.get_num_threads())
+    if optimizer_roots:
+        return False
+    names = parameter_shapes(model)
+    return _hash_neurons(names, state.masters.__getitem__) == _hash_neurons(names, base.read_tensor)
 
 
 def _inherit(run: ArchivedRun, state: ReplicaState, earlier: ReplicaState) -> None:

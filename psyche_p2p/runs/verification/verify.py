@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import heapq
 import secrets
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeAlias
 
 from psyche_p2p.common.errors import (
     ConfigError,
@@ -23,7 +21,8 @@ from psyche_p2p.common.errors import (
 )
 from psyche_p2p.common.ids import BlobHash, PeerId, short_id
 from psyche_p2p.common.text import show_duration
-from psyche_p2p.config import canonical_bytes
+from psyche_p2p.config import ModelConfig, canonical_bytes
+from psyche_p2p.coordinator import learning_rate_from_bits
 from psyche_p2p.coordinator.audits import find_tolerance
 from psyche_p2p.data.hosts import find_hub
 from psyche_p2p.model.checkpoint.reader import Checkpoint
@@ -34,9 +33,16 @@ from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.runs.audit import Replayer
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.result import find_stamp
+from psyche_p2p.runs.verification import sample
+from psyche_p2p.runs.verification.claims import describe_data, list_unproved_claims
 from psyche_p2p.runs.verification.history import ArchivedRun, LoggedRound, read_lineage
-from psyche_p2p.runs.verification.published import compare_model, open_given_base
-from psyche_p2p.runs.verification.rounds import check_round, open_start, take_step
+from psyche_p2p.runs.verification.published import (
+    compare_model,
+    list_changed_files,
+    list_unchecked_files,
+    open_given_base,
+)
+from psyche_p2p.runs.verification.rounds import SEED, check_round, open_start, take_step
 from psyche_p2p.training.audits.past import HeldWeights, read_header
 from psyche_p2p.training.audits.replay import Replay
 from psyche_p2p.training.devices.memory import require_batch_memory, translate_out_of_memory
@@ -48,15 +54,13 @@ from psyche_p2p.training.state import ReplicaState
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import Phase
 
-_USUAL_REPLAYS = 20
+Verdict: TypeAlias = Literal["verified", "spot-checked", "tainted", "incomplete", "refuted"]
 _USUAL_S = 60.0
 _LONGEST_S = 1800.0
-_CONFIDENCE = 0.95
 _ALWAYS_OPEN = (
     "an update that is forged within the tolerance of an audit, such as a subtle backdoor",
     "harmful data or settings, and valid updates that the run's members have left out",
     "a run that a stranger has made: compare its id and owner with those that you expect",
-    "false statements in the model card or psyche.json, or in the name of a base model",
 )
 
 
@@ -71,24 +75,40 @@ class Verification:
         ```
     """
 
-    verdict: Literal["verified", "incomplete", "refuted"] = "incomplete"
-    """`verified` only if there is neither a fault nor a gap."""
+    verdict: Verdict = "incomplete"
+    """`refuted` with a fault, else `incomplete` with a gap, else `tainted` with a convict's work.
+    Otherwise `verified` if every update has passed, and `spot-checked` if a sample has.
+    """
     runs: dict[str, str | None] = field(default_factory=dict)
     """The id and the owner of each run, oldest first. The owner is None unless it has signed."""
+    data: list[str] = field(default_factory=list)
+    """The data of these runs, and whether its origin is known."""
+    tokens: int = 0
+    """The tokens that the weights were trained on, by the logs in the archive."""
+    peak_learning_rate: float = 0.0
+    """The highest learning rate of those rounds."""
     proved: list[str] = field(default_factory=list)
     """What was checked and found true."""
     faults: list[str] = field(default_factory=list)
     """What was found false, with the file or the round."""
     gaps: list[str] = field(default_factory=list)
     """What could not be checked, and why."""
+    changed_files: dict[str, list[str]] = field(default_factory=dict)
+    """The files, besides the weights, that differ from those of `base`, with any changed keys."""
+    unchecked_files: list[str] = field(default_factory=list)
+    """The model's files that no loader computes with, such as its card. They may say anything."""
     not_excluded: list[str] = field(default_factory=list)
     """What may be wrong even with a verified model."""
+    updates: int = 0
+    """The number of accepted updates in the weights."""
     passed: int = 0
     """The number of updates that have passed their re-execution."""
     detectable_share: float | None = None
     """The share of forged samples that the draw finds with 95% probability; 0 after all updates."""
     convicts: dict[PeerId, list[int]] = field(default_factory=dict)
     """For each peer that the run has convicted, the rounds whose work stayed in the model."""
+    tainted_share: float = 0.0
+    """That work's share of the samples or of the steps' length, whichever is larger."""
 
 
 def _parse_count(text: str) -> int | str:
@@ -114,17 +134,27 @@ class VerifyOptions:
     ] = ()
     """Allow downloads of the run's data from this host. Repeatable."""
     replay: Annotated[int | Literal["all"] | None, Flag(metavar="N|all", parse=_parse_count)] = None
-    """The number of updates to re-execute, besides those of convicted peers. By default, as many as
-    fit a minute, up to 20, or one if that fits half an hour.
+    """Re-execute N updates that are drawn by their samples, and a quarter as many more by the
+    length of their step. By default, all that fit a minute, or N = 1 if that fits half an hour.
     """
     trainer: Annotated[str | None, Flag(metavar="PEER")] = None
-    """Re-execute only this peer's work."""
+    """Re-execute only this peer's work, also if the run has convicted it."""
     round_index: Annotated[int | None, Flag("--round", minimum=0)] = None
     """Re-execute only this round."""
     device: Annotated[str, Flag()] = "auto"
     """The device for re-execution: auto, cpu, cuda, cuda:N or mps."""
     threads: Annotated[int, Flag(minimum=0)] = 0
     """CPU threads. 0 takes OMP_NUM_THREADS, or 3/4 of the cores."""
+
+    @property
+    def has_selection(self) -> bool:
+        """Whether only the work of one trainer or one round is examined."""
+        return self.trainer is not None or self.round_index is not None
+
+    def selects(self, update: sample.Update) -> bool:
+        """Return True if an update is of the selected trainer and round."""
+        names = (*update.authors, *map(short_id, update.authors))
+        return self.trainer in (None, *names) and self.round_index in (None, update.round)
 
 
 def verify(
@@ -147,7 +177,9 @@ def verify(
 
     Example:
         ```python
-        found = psyche_p2p.verify("my-run/model", "archive", data_dirs=["my-run/tokens"])
+        found = psyche_p2p.verify(
+            "my-run/model", "my-run/archive", data_dirs=["my-run/tokens"], replay="all"
+        )
         assert found.verdict == "verified", found.faults + found.gaps
         ```
     """
@@ -162,11 +194,18 @@ def verify(
             found.faults.append(error.cause)
         except (LocalError, Unavailable, OSError) as error:
             found.gaps.append(str(error))
-    if found.faults:
-        found.verdict = "refuted"
-    elif found.passed and not found.gaps:
-        found.verdict = "verified"
+    found.verdict = _judge(found)
     return found
+
+
+def _judge(found: Verification) -> Verdict:
+    if found.faults:
+        return "refuted"
+    if found.gaps or not found.passed:
+        return "incomplete"
+    if found.convicts:
+        return "tainted"
+    return "verified" if found.passed == found.updates else "spot-checked"
 
 
 class _Verifier:
@@ -182,7 +221,9 @@ class _Verifier:
         self._base: Checkpoint | None = None
         self._replayer = Replayer()
         self._drawn: set[BlobHash] = set()
-        """The updates to re-execute: a random sample, and all those of convicts."""
+        """The updates to re-execute."""
+        self._is_sampled = False
+        """True if the draw has left out an update that it could have taken."""
         self._incomplete_rounds = 0
 
     def verify(self, archive: Path, progress: Progress) -> None:
@@ -193,10 +234,9 @@ class _Verifier:
         runs = read_lineage(archive, find_stamp(self._model))
         self._describe(runs)
         self._base = open_given_base(runs[-1].config.model, self._options.base)
-        if self._base is not None and runs[-1].config.model.lora.rank:
-            found.proved.append(f"the run adapts the model in {self._base.folder}")
+        self._describe_base(runs[-1].config.model)
         setups = [self._prepare_replays(run) for run in runs]
-        updates, sample_size = self._draw(runs, setups[-1])
+        count = self._draw(self._survey(runs), setups[-1])
         state = None
         for run, setup in zip(runs, setups, strict=True):
             state = self._start(run, state)
@@ -208,24 +248,46 @@ class _Verifier:
         else:
             found.proved.append("every accepted update is well-formed, and every sum is correct")
         found.proved.append(f"the steps of {rounds} rounds lead to the roots in the log")
-        self._describe_sample(updates, sample_size)
+        self._describe_sample(count)
         form = compare_model(self._model, state, self._base, self._scratch)
-        stage = f"after {runs[-1].end} of the log's {runs[-1].last.closed_count} rounds"
+        later = runs[-1].last.closed_count - runs[-1].end
+        stage = f"before the log's last {later} rounds" if later else "at the log's end"
         found.proved.append(f"{form}, the configuration and the tokenizer are the run's, {stage}")
+        found.unchecked_files = list_unchecked_files(self._model)
+        if self._base is not None:
+            found.changed_files = list_changed_files(self._model, state, self._base)
 
     def _describe(self, runs: list[ArchivedRun]) -> None:
         found = self._found
         for run in runs:
             owner = run.config.run.owner
             found.runs[run.archive.run_id] = owner if owner and is_announced(run.config) else None
+        found.data = list(dict.fromkeys(map(describe_data, runs)))
+        found.gaps += list_unproved_claims(runs)
         found.proved.append(f"{sum(run.last.height for run in runs)} blocks are valid and signed")
         if runs[-1].last.phase is not Phase.FINISHED:
             found.not_excluded.append("a later conviction or rollback: the log is not finished")
         if runs[-1].is_undone:
             found.gaps.append("the run has rolled these weights back")
         if any(run.config.distillation.teachers for run in runs):
-            found.not_excluded.append("false targets: a named teacher's cannot be re-executed")
+            # Such targets can steer honest updates to any model.
+            found.gaps.append("the targets of a named teacher cannot be re-executed")
         found.not_excluded += _ALWAYS_OPEN
+
+    def _describe_base(self, model: ModelConfig) -> None:
+        found = self._found
+        if self._base is None:
+            return
+        if model.lora.rank:
+            found.proved.append(f"the run adapts the model in {self._base.folder}")
+        name = model.pretrained.name
+        if name and self._options.base != name:
+            found.not_excluded.append(
+                f"that {name}, which the run names as its base, is not --base"
+            )
+        elif revision := model.pretrained.revision:
+            # The Hub serves a pull request's commit under the model's name, too.
+            found.not_excluded.append(f"that a stranger has added revision {revision} to {name}")
 
     def _set_up(self, run: ArchivedRun) -> Setup:
         options = self._options
@@ -271,66 +333,76 @@ class _Verifier:
         if self._replayer.open(setup).samples.manifest.digest != run.data_manifest:
             raise DataError("the data is not the run's")
 
-    def _draw(self, runs: list[ArchivedRun], setup: Setup | None) -> tuple[int, int]:
-        """Draw updates secretly, weighted by their samples; return the counts of all and drawn."""
-        options = self._options
-        count = sys.maxsize if options.replay == "all" else options.replay
+    def _survey(self, runs: list[ArchivedRun]) -> list[sample.Update]:
+        """Note what the logs say about the training; return the updates that may be drawn."""
+        found = self._found
+        updates: list[sample.Update] = []
+        for run in runs:
+            for logged in run.list_rounds():
+                in_round = sample.list_updates(logged)
+                # Also without a step: a trainer may have looked ahead by such an update.
+                updates += in_round
+                if find_step(logged.closed) is not None:
+                    samples = sum(update.samples for update in in_round)
+                    found.tokens += samples * run.config.data.sequence_length
+                    rate = learning_rate_from_bits(logged.closed.learning_rate_bits)
+                    found.peak_learning_rate = max(found.peak_learning_rate, rate)
+        found.updates = len(updates)
         convicts = {peer for run in runs for peer in run.convicts}
-        suspects: dict[BlobHash, int] = {}
-        keyed: list[tuple[float, BlobHash]] = []
-        updates = samples = squares = 0
-        rng = secrets.SystemRandom()
-        # Honest updates that took no step would only thin out the sample.
-        rounds = (each for run in runs for each in run.list_rounds() if find_step(each.closed))
-        for logged in rounds:
-            index = logged.closed.round
-            for blob, slot in logged.list_updates():
-                authors = {slot.trainer, slot.teacher or slot.trainer}
-                for peer in authors & convicts:
-                    self._found.convicts.setdefault(peer, []).append(index)
-                is_theirs = options.trainer in (None, *authors, *map(short_id, authors))
-                if not is_theirs or options.round_index not in (None, index):
-                    continue
-                updates += 1
-                samples += blob.batch.size
-                squares += blob.batch.size**2
-                if authors & convicts:
-                    suspects[blob.blob_hash] = blob.batch.size
-                # The largest keys are a weighted sample (Efraimidis and Spirakis).
-                heapq.heappush(keyed, (-rng.expovariate(blob.batch.size), blob.blob_hash))
-                if len(keyed) > (count or _USUAL_REPLAYS):
-                    heapq.heappop(keyed)
-        if count is None and setup is not None and updates:
-            # The count follows from the mean size of a drawn update. If it followed from the draw,
-            # large updates would be re-executed less often than their share.
-            count = self._count_affordable(setup, squares / samples, list(suspects.values()))
-        sample = {blob for _, blob in heapq.nlargest(count or 0, keyed)}
-        if sample:
-            self._drawn = sample | suspects.keys()
-        return updates, len(sample)
+        tainted = [update for update in updates if update.authors & convicts]
+        found.tainted_share = sample.compute_share(tainted, updates)
+        for update in tainted:
+            for peer in update.authors & convicts:
+                found.convicts.setdefault(peer, []).append(update.round)
+        if self._options.has_selection:
+            return list(filter(self._options.selects, updates))
+        # The log admits that a convict's work may be false, and replaying it could take hours.
+        return [update for update in updates if not update.authors & convicts]
 
-    def _count_affordable(self, setup: Setup, mean_samples: float, suspects: list[int]) -> int:
-        """Time the device, and return the default size of the sample."""
+    def _draw(self, updates: list[sample.Update], setup: Setup | None) -> int:
+        """Draw updates secretly; return how many were drawn by their samples."""
+        match self._options.replay:
+            case "all":
+                count = len(updates)
+            case None:
+                count = self._count_affordable(updates, setup) if setup and updates else 0
+            case given:
+                count = min(given, len(updates))
+        drawn = sample.draw(updates, count, secrets.SystemRandom())
+        self._drawn = {update.blob_hash for update in drawn}
+        self._is_sampled = len(drawn) < len(updates)
+        return count
+
+    def _count_affordable(self, updates: list[sample.Update], setup: Setup) -> int:
+        """Time the device, and return the default of `--replay`."""
         state = self._replayer.open(setup)
         speed = Trainer(state, lambda _: None).measure()
         sample_s = state.config.data.sequence_length / speed.tokens_per_s
         steps_s = state.config.optimizer.steps_per_round * speed.step_s
-        update_s = mean_samples * sample_s + steps_s
-        least_s = update_s + sum(suspects) * sample_s + len(suspects) * steps_s
+
+        def estimate_s(samples: float) -> float:
+            return samples * sample_s + steps_s
+
+        if count := sample.count_affordable(updates, _USUAL_S, estimate_s):
+            return count
+        least_s = sample.count_drawn(1) * sample.estimate_drawn_s(updates, estimate_s)
         if least_s <= _LONGEST_S:
-            return max(1, min(_USUAL_REPLAYS, int(_USUAL_S / update_s)))
+            return 1
         cause = f"--replay 1 would take about {show_duration(least_s)} on {state.device}"
         self._found.gaps.append(f"{cause}; give that option, or a faster --device")
         return 0
 
     def _start(self, run: ArchivedRun, earlier: ReplicaState | None) -> ReplicaState:
         found = self._found
-        resume = run.config.resume
+        model = run.config.model
         state, origin = open_start(run, self._set_up(run), earlier, self._base)
-        if earlier is None and resume.run:
-            found.gaps.append(f"the archive lacks run {resume.run[:16]}, which this one continues")
+        is_base_claimed = self._base is not None or bool(model.pretrained.name)
+        if earlier is None and run.config.resume.run:  # that is a gap already
+            return state
+        if origin == SEED and is_base_claimed and not model.lora.rank:
+            found.gaps.append("the run begins with random weights, and not with a base model's")
         elif origin is None:  # or one honest round would verify any weights
-            cause = "the origin of the initial weights is unproved: only the archive has them"
+            cause = "the origin of the initial state is unproved: only the archive has it"
             found.gaps.append(f"{cause}; give the model that the run began with as --base")
         else:
             found.proved.append(f"run {run.archive.name} begins with the weights of {origin}")
@@ -409,19 +481,20 @@ class _Verifier:
         elif not work.is_targets:
             found.passed += 1
 
-    def _describe_sample(self, updates: int, sample_size: int) -> None:
+    def _describe_sample(self, count: int) -> None:
         found = self._found
         if found.passed:
-            found.proved.append(f"{found.passed} of {updates} updates have passed a re-execution")
+            passed = f"{found.passed} of {found.updates} updates"
+            found.proved.append(f"{passed} have passed a re-execution")
         if not self._drawn:
             found.gaps.append("no update was re-executed")
-        elif (self._options.trainer, self._options.round_index) != (None, None):
+        elif self._options.has_selection:
             found.gaps.append("the sample was drawn only from the selected trainer or round")
         # This holds whatever has kept a drawn update from its re-execution.
         if found.passed < len(self._drawn) and not found.faults:
             found.gaps.append(f"only {found.passed} of {len(self._drawn)} drawn updates passed")
-        if found.passed < updates:
+        if found.passed < found.updates:
             found.not_excluded.insert(0, "a forged update outside the sample, however harmful")
         if not found.gaps and not found.faults:
-            share = 1 - (1 - _CONFIDENCE) ** (1 / sample_size)
-            found.detectable_share = share if found.passed < updates else 0.0
+            share = sample.compute_detectable_share(count)
+            found.detectable_share = share if self._is_sampled else 0.0

@@ -1,0 +1,122 @@
+"""The secret draw of the updates that `verify` re-executes.
+
+Two draws serve two purposes. The one by samples finds a trainer that has forged much work. But a
+round of one sample takes a whole step, at any learning rate that the owner chooses, and a few such
+rounds can replace a model. The draw by step length finds those.
+
+An owner can dilute either draw with honest rounds, so no sample bounds the harm of what it misses.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from random import Random
+
+from psyche_p2p.common.ids import BlobHash, PeerId
+from psyche_p2p.runs.verification.history import LoggedRound
+from psyche_p2p.training.ipc.rounds import find_step
+
+_SAMPLE_DRAWS_PER_STEP_DRAW = 4
+_CONFIDENCE = 0.95
+
+
+@dataclass(frozen=True, slots=True)
+class Update:
+    """An accepted update, and how much it has contributed to the weights."""
+
+    blob_hash: BlobHash
+    round: int
+    authors: frozenset[PeerId]
+    """Its trainer, and its teacher if it had one."""
+    samples: int
+    step_length: float
+    """Its share of the round's step, times that step's learning rate and its own local steps."""
+
+
+def list_updates(logged: LoggedRound) -> list[Update]:
+    """List a round's updates. Those of a round without a step have a step length of 0."""
+    closed = logged.closed
+    step = find_step(closed)
+    rate = 0.0 if step is None else step.learning_rate
+    round_samples = sum(blob.batch.size for blob in closed.accepted)
+    updates = []
+    for blob, slot in logged.list_updates():
+        authors = frozenset({slot.trainer, slot.teacher or slot.trainer})
+        samples = blob.batch.size
+        length = rate * min(closed.local_steps, samples) * samples / round_samples
+        updates.append(Update(blob.blob_hash, closed.round, authors, samples, length))
+    return updates
+
+
+def draw(updates: Sequence[Update], count: int, rng: Random) -> list[Update]:
+    """Draw `count` updates by their samples, and a quarter as many others by their step length."""
+    by_samples = _draw_weighted(updates, count, lambda update: update.samples, rng)
+    taken = set(by_samples)
+    others = (update for update in updates if update not in taken)
+    by_step = _draw_weighted(others, _count_by_step(count), lambda update: update.step_length, rng)
+    return by_samples + by_step
+
+
+def count_affordable(
+    updates: Sequence[Update], seconds: float, estimate_s: Callable[[float], float]
+) -> int:
+    """Return the largest `count` whose draw is expected to take at most `seconds`.
+
+    `estimate_s` gives the time of a replay from its samples.
+    """
+    if sum(estimate_s(update.samples) for update in updates) <= seconds:
+        return len(updates)
+    count = 0
+    update_s = estimate_drawn_s(updates, estimate_s)
+    while count < len(updates) and count_drawn(count + 1) * update_s <= seconds:
+        count += 1
+    return count
+
+
+def estimate_drawn_s(updates: Sequence[Update], estimate_s: Callable[[float], float]) -> float:
+    """Return the mean time of a replay, if updates are drawn by their samples.
+
+    The count must follow from this mean. If it followed from the updates that were drawn, large
+    updates would be re-executed less often than their share.
+    """
+    squares = sum(update.samples**2 for update in updates)
+    return estimate_s(squares / sum(update.samples for update in updates))
+
+
+def count_drawn(count: int) -> int:
+    """Return the number of updates in both draws."""
+    return count + _count_by_step(count)
+
+
+def compute_share(part: Sequence[Update], updates: Sequence[Update]) -> float:
+    """Return some updates' share of the samples or of the step lengths, whichever is larger."""
+    if not part:
+        return 0.0
+    of_samples = sum(each.samples for each in part) / sum(each.samples for each in updates)
+    length = sum(each.step_length for each in updates)
+    of_length = sum(each.step_length for each in part) / length if length else 0.0
+    return max(of_samples, of_length)
+
+
+def compute_detectable_share(count: int) -> float:
+    """Return the share of forged samples that `count` draws find with 95% probability."""
+    return float(1 - (1 - _CONFIDENCE) ** (1 / count))
+
+
+def _count_by_step(count: int) -> int:
+    return -(-count // _SAMPLE_DRAWS_PER_STEP_DRAW)
+
+
+def _draw_weighted(
+    updates: Iterable[Update], count: int, weigh: Callable[[Update], float], rng: Random
+) -> list[Update]:
+    """Draw without replacement, in proportion to the weights (Efraimidis and Spirakis)."""
+
+    def draw_key(update: Update) -> float:
+        weight = weigh(update)
+        return rng.expovariate(weight) if weight else math.inf
+
+    return heapq.nsmallest(count, updates, key=draw_key)
