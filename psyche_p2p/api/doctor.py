@@ -24,6 +24,7 @@ from psyche_p2p.data.hosts import HUB, host_of
 from psyche_p2p.data.load import Downloads, list_places, probe_hub, probe_mirror
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
+from psyche_p2p.net.libp2p.launch import SCOPED_ABI, UNIX_SOCKET_ABI, find_landlock_abi
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.port_mapping import find_gateway
 from psyche_p2p.net.streams.paths import Paths
@@ -60,7 +61,7 @@ class Finding:
 
 
 def examine_machine(home: Path) -> Iterator[Finding]:
-    """Check the software, the device, its memory, and the disk that holds `home`."""
+    """Check the software, the device, its memory, the disk that holds `home`, and Landlock."""
     yield Finding("version", f"{__version__}, protocol {PROTOCOL_VERSION}")
     device = choose_device("auto")
     yield Finding("device", describe_driver(device), find_device_problem("auto", device))
@@ -76,6 +77,21 @@ def examine_machine(home: Path) -> Iterator[Finding]:
         open_home(home)
     except PsycheError as error:
         yield Finding("home", error.cause, error.remedy)
+    yield describe_sandbox(find_landlock_abi())
+
+
+def describe_sandbox(abi: int | None) -> Finding:
+    """Say how far this version of Landlock confines the libp2p daemon. A peer works without it."""
+    if abi is None:
+        return Finding("sandbox", "none: without Landlock, the libp2p daemon can read your files")
+    detail = f"Landlock {abi} keeps the libp2p daemon from your files and programs"
+    if abi < SCOPED_ABI:
+        detail += ", but not from signaling processes, or from Unix sockets such as D-Bus"
+    elif abi < UNIX_SOCKET_ABI:
+        detail += ", but not from Unix sockets such as D-Bus"
+    else:
+        detail += ", and from other processes' Unix sockets"
+    return Finding("sandbox", detail)
 
 
 def examine_compiler() -> Finding:

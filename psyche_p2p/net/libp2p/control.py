@@ -7,7 +7,7 @@ hivemind's client shares one connection and would wait forever.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -39,8 +39,10 @@ _DIAL_FAILURES = {
 class ControlSocket:
     """The daemon's request API. Methods raise Unavailable unless documented otherwise."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, on_dns_name: Callable[[], None]) -> None:
+        """`on_dns_name` is called whenever the daemon is asked to dial a DNS name."""
         self.path = path
+        self._on_dns_name = on_dns_name
 
     async def ask(
         self, request: bytes, timeout_s: float = CALL_TIMEOUT_S
@@ -71,6 +73,8 @@ class ControlSocket:
 
         Raises ConfigError if a different peer answers.
         """
+        if any(address.ip is None for address in addresses):
+            self._on_dns_name()
         raw = [address.without_peer.to_bytes() for address in addresses]
         request = control.connect_request(peer, raw, timeout_s)
         try:

@@ -1,7 +1,8 @@
 """Supervisor of go-libp2p's daemon (`p2pd`, from the hivemind wheel).
 
-The daemon dies with this process (net/libp2p/launch.py). If it dies alone, requests in flight fail
-as their sockets close, and it is restarted with the same key and ports; `running()` waits for that.
+The daemon is an old binary that faces the internet, so it runs confined, and it dies with this
+process (net/libp2p/launch.py). If it dies alone, requests in flight fail as their sockets close,
+and it is restarted with the same key and ports; `running()` waits for that.
 Callers restore other state (handlers, records) for each new `generation`. A daemon that hangs
 or outgrows its memory limit is killed.
 """
@@ -29,7 +30,7 @@ from psyche_p2p.common.ids import PeerId
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.crypto.identity import Identity, encode_key
 from psyche_p2p.net.libp2p.control import ControlSocket, daemon_gone
-from psyche_p2p.net.libp2p.launch import with_parent_death_signal
+from psyche_p2p.net.libp2p.launch import RESOLVER_FILES, find_landlock_abi, with_parent_death_signal
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.libp2p.ports import (
     EVERY_ADDRESS,
@@ -56,6 +57,7 @@ MAX_MEMORY_BYTES = 1 << 30
 It normally needs under 100 MB, but a remote peer can make its old quic-go hoard more.
 """
 MEMORY_CHECK_S = 1.0
+_RESOLVER_CHECK_S = 1.0
 _MAX_UNANSWERED = 3
 """The unanswered probes in a row that count as a hang. One alone may be due to a suspend."""
 _KEPT_LINES = 50
@@ -119,6 +121,9 @@ class Daemon:
         self._changed = asyncio.Condition()
         self._is_running = False
         self._lines: deque[str] = deque(maxlen=_KEPT_LINES)
+        self._needs_dns = asyncio.Event()
+        self._resolver_inodes: dict[str, int] = {}
+        """The resolver's files that the current process may read."""
 
     @property
     def peer_id(self) -> PeerId:
@@ -134,7 +139,7 @@ class Daemon:
         """The running daemon's control socket; raises Unavailable while it is down."""
         if not self._is_running or self._folder is None:
             raise daemon_gone()
-        return ControlSocket(self._folder / _CONTROL_SOCKET)
+        return ControlSocket(self._folder / _CONTROL_SOCKET, self._needs_dns.set)
 
     @property
     def folder(self) -> Path:
@@ -186,13 +191,13 @@ class Daemon:
         key = self.folder / _KEY_FILE
         _write_private(key, encode_key(self.config.identity))
         _write_private(self.folder / _CONFIG_FILE, _WITHOUT_RELAY)
+        self._resolver_inodes = _find_resolver_inodes()
         try:
             self._process = await asyncio.create_subprocess_exec(
                 *_command(self.config, self.listen, self.addresses(), self.folder),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.STDOUT,
-                env={**os.environ, "GOLOG_LOG_LEVEL": "error"},
                 start_new_session=True,  # Ctrl-C in a terminal must reach only this process
             )
             ready = asyncio.Event()
@@ -253,7 +258,10 @@ class Daemon:
     async def _await_death(self) -> None:
         assert self._process is not None
         assert self._output is not None
-        watches = (self._kill_if_hung(self._process.pid), _kill_if_bloated(self._process.pid))
+        pid = self._process.pid
+        watches = [self._kill_if_hung(pid), _kill_if_bloated(pid)]
+        if find_landlock_abi() is not None:
+            watches.append(self._kill_if_dns_is_lost(pid))
         watching = [asyncio.create_task(watch, name="p2pd-watch") for watch in watches]
         for task in watching:
             task.add_done_callback(report_bug)
@@ -277,6 +285,18 @@ class Daemon:
             except Unavailable:
                 unanswered += 1
         _log.warning("the libp2p daemon no longer answers")
+        _kill(pid, signal.SIGKILL)
+
+    async def _kill_if_dns_is_lost(self, pid: int) -> None:
+        """Restart a daemon that dials DNS names once a file of the resolver has been replaced.
+
+        Landlock allows an inode, and a DHCP client renames a new resolv.conf over the old one.
+        Allowing all of /etc instead would show root's daemon the machine's keys.
+        """
+        await self._needs_dns.wait()
+        while _find_resolver_inodes() == self._resolver_inodes:  # noqa: ASYNC110 - no event for it
+            await asyncio.sleep(_RESOLVER_CHECK_S)
+        _log.info("the DNS settings have changed, so the libp2p daemon restarts")
         _kill(pid, signal.SIGKILL)
 
     async def _set_running(self, *, is_running: bool) -> None:
@@ -342,6 +362,14 @@ async def _kill_if_bloated(pid: int) -> None:
                 _kill(pid, signal.SIGKILL)
 
 
+def _find_resolver_inodes() -> dict[str, int]:
+    inodes = {}
+    for path in RESOLVER_FILES:
+        with suppress(OSError):
+            inodes[path] = Path(path).stat().st_ino
+    return inodes
+
+
 def _kill(pid: int, number: signal.Signals) -> None:
     """Signal by pid: `Process.send_signal` may reap the child before asyncio and lose its code."""
     with suppress(ProcessLookupError):
@@ -375,7 +403,7 @@ def _command(
         "relayDiscovery": "0",
     }
     flags = [f"-{name}={value}" for name, value in options.items()]
-    return with_parent_death_signal([str(_daemon_binary()), *flags])
+    return with_parent_death_signal([str(_daemon_binary()), *flags], confined_to=str(folder))
 
 
 def _daemon_binary() -> Path:

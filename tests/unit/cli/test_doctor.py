@@ -10,7 +10,7 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from psyche_p2p.api.doctor import Finding, describe_nat, examine_machine
+from psyche_p2p.api.doctor import Finding, describe_nat, describe_sandbox, examine_machine
 from psyche_p2p.cli.inspection.doctor import doctor
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 
@@ -27,10 +27,23 @@ def test_full_disk_and_bad_code_get_remedies(
     usage = shutil.disk_usage(tmp_path)._replace(free=10**8)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     found = examine("psyche:99:abc", "--home", str(tmp_path / "not" / "yet"))
-    assert list(found) == ["version", "device", "memory", "disk", "network"]
+    assert list(found) == ["version", "device", "memory", "disk", "sandbox", "network"]
     assert "--home" in found["disk"]["remedy"]
     assert "protocol version 99" in found["network"]["detail"]
     assert "update" in found["network"]["remedy"]
+
+
+@pytest.mark.parametrize(
+    ("abi", "expected"),
+    [
+        (None, "can read your files"),
+        (5, "but not from signaling processes, or from Unix sockets"),
+        (6, "but not from Unix sockets"),
+        (9, "and from other processes' Unix sockets"),
+    ],
+)
+def test_sandbox_names_what_the_kernel_leaves_open(abi: int | None, expected: str) -> None:
+    assert expected in describe_sandbox(abi).detail
 
 
 @pytest.mark.skipif(not shutil.which("gcc"), reason="needs gcc")
