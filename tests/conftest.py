@@ -57,6 +57,8 @@ os.environ["PYTHONPATH"] = os.pathsep.join(map(str, (ROOT, ROOT / "tools")))
 if _machine := os.environ.get("PSYCHE_TEST_MACHINE"):
     os.environ.update(pretend(_machine))
 os.environ["PSYCHE_UPNP"] = "false"  # no test may reconfigure a real router
+# A developer's proxy cannot reach the tests' servers.
+os.environ["no_proxy"] = f"127.0.0.1,{os.environ.get('no_proxy', os.environ.get('NO_PROXY', ''))}"
 
 gc.set_threshold(50_000)  # simulations make millions of objects, and hardly a cycle among them
 

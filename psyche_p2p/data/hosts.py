@@ -5,13 +5,14 @@ hosts of the URLs that it started from, which the operator was shown, and only t
 routable addresses. The operator lifts both limits for one host with `--allow-host`.
 
 Names are resolved here and the socket connects to the address that was checked, so neither DNS
-rebinding nor an unusual spelling of an address gets past the check. Proxies from the environment
-are ignored, because a proxy would resolve the name again.
+rebinding nor an unusual spelling of an address gets past the check. A proxy is asked for that
+address too. It resolves only names that a run cannot choose: the Hub's, and the allowed hosts.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import socket
 from collections.abc import Iterable
 from contextlib import suppress
@@ -20,11 +21,13 @@ from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address
 from urllib.parse import urlsplit
 
 from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.data.proxy import find_proxy
 
 HUB = "https://huggingface.co"
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _CDN_DOMAINS = ("huggingface.co", "hf.co")
 """The domains to whose changing subdomains the Hub and its mirrors redirect their downloads."""
+_PLAIN_NAME = re.compile(r"[a-z0-9.-]+")
 _GLOBAL_UNICAST = IPv6Network("2000::/3")
 _NAT64 = IPv6Network("64:ff9b::/96")
 
@@ -68,9 +71,10 @@ class HostPolicy:
         return host in self.public + self.allowed or (is_cdn and urlsplit(url).scheme == "https")
 
     def connect(self, url: str, timeout_s: float) -> socket.socket:
-        """Open a TCP connection to the URL's host.
+        """Open a TCP connection to the URL's host, through the operator's proxy if there is one.
 
         Raises:
+            ConfigError: HTTPS_PROXY is malformed.
             HostRefused: The host is not listed, or resolves to an address that is not global.
             OSError: The name does not resolve, or no address accepts the connection.
         """
@@ -80,7 +84,16 @@ class HostPolicy:
         if not self.permits(url):
             raise HostRefused(f"it redirects to a host that is not in the run file: {remedy}")
         port = parts.port or _DEFAULT_PORTS[parts.scheme]
-        resolved = socket.getaddrinfo(parts.hostname, port, type=socket.SOCK_STREAM)
+        proxy = find_proxy(url)
+        # Behind a proxy, a machine often has no DNS for the internet.
+        if proxy is not None and (host in self.allowed or _is_hub(host)):
+            return proxy.open_tunnel((parts.hostname or "", port), timeout_s)
+        try:
+            resolved = socket.getaddrinfo(parts.hostname, port, type=socket.SOCK_STREAM)
+        except socket.gaierror as error:
+            if proxy is None:
+                raise
+            raise OSError(f"only the proxy may know this name: {remedy}") from error
         addresses = [str(sockaddr[0]) for *_, sockaddr in resolved]
         for address in addresses:
             if host not in self.allowed and not is_global(address):
@@ -89,10 +102,18 @@ class HostPolicy:
         # two at each end include both IPv6 and IPv4.
         del addresses[2:-2]
         each_s = timeout_s / len(addresses)
+        dial = socket.create_connection if proxy is None else proxy.open_tunnel
         for address in addresses[:-1]:  # only the last address's error is raised
             with suppress(OSError):
-                return socket.create_connection((address, port), each_s)
-        return socket.create_connection((addresses[-1], port), each_s)
+                return dial((address, port), each_s)
+        return dial((addresses[-1], port), each_s)
+
+
+def _is_hub(host: str) -> bool:
+    """Return True for a name in the Hub's domains, at the default port."""
+    # A proxy might read `10.0.0.1\.hf.co` or `10.0.0.1%00.hf.co` as an address.
+    is_plain = _PLAIN_NAME.fullmatch(host) is not None
+    return is_plain and any(f".{host}".endswith(f".{domain}") for domain in _CDN_DOMAINS)
 
 
 def find_hub(allowed: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:

@@ -65,6 +65,7 @@ from psyche_p2p.data.prepare.splits import (
     find_other_splits,
     list_hub_files,
 )
+from psyche_p2p.data.proxy import find_proxy
 from psyche_p2p.model.nn.hub import hub_offline_if_unreachable
 
 LARGE_BYTES = 100_000_000
@@ -361,7 +362,9 @@ def _find_remote(place: str) -> _Place:
     # A silent web server would take five minutes. A large bucket's listing may need as long.
     limit = {"timeout": _WEB_TIMEOUT_S} if is_web else {}
     with _reading_from(place), hub_offline_if_unreachable() if protocol == "hf" else nullcontext():
-        files, path = fsspec.url_to_fs(place)
+        # aiohttp ignores HTTPS_PROXY by default.
+        options = {} if find_proxy(place) is None else {"client_kwargs": {"trust_env": True}}
+        files, path = fsspec.url_to_fs(place, **options)
         listing = files.find(path, detail=True, **limit)
         if not listing and protocol in _STORES:
             files.ls(path)  # `find` may hide a refusal

@@ -12,6 +12,7 @@ import lzma
 import math
 import secrets
 import shutil
+import ssl
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -67,7 +68,9 @@ def write_speeches(folder: Path, file_tokens: int, files: int = 9) -> None:
 class FineWebHub:
     """Serves the `.bin` files of a directory as the dataset, and its tokenizer.json as GPT-2's."""
 
-    def __init__(self, folder: Path, ip: str = "127.0.0.1") -> None:
+    def __init__(
+        self, folder: Path, ip: str = "127.0.0.1", tls: ssl.SSLContext | None = None
+    ) -> None:
         folder.mkdir()
         self.folder = folder
         self.dataset = DATASET
@@ -83,8 +86,10 @@ class FineWebHub:
         self._used = 0
         self._reset_s = -math.inf
         self._signed: set[str] = set()
-        self.site = WebServer(folder, self._route, ip=ip)
-        self.cdn = WebServer(folder, self._serve_signed, ip=ip)
+        self.site = WebServer(folder, self._route, tls, ip)
+        self.cdn = WebServer(folder, self._serve_signed, tls, ip)
+        self.cdn_address = self.cdn.address
+        """The address to which downloads are redirected."""
 
     def close(self) -> None:
         self.site.close()
@@ -106,7 +111,7 @@ class FineWebHub:
         elif directory == f"{self.dataset}/resolve/{COMMIT}":
             signed = f"{name}?Signature={secrets.token_hex()}"
             self._signed.add(signed)
-            request.answer(b"Found", 302, Location=self.cdn.address + signed)
+            request.answer(b"Found", 302, Location=self.cdn_address + signed)
         else:
             request.answer(b"{}", 401)  # the Hub does not tell a missing from a private repository
 

@@ -126,7 +126,7 @@ def test_addresses_of_both_families_share_the_timeout(monkeypatch: pytest.Monkey
     assert {":" in address for address in waited_s} == {True, False}
 
 
-def test_proxy_from_the_environment_is_ignored(
+def test_plain_http_ignores_a_proxy_from_the_environment(
     device: WebServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with closing(WebServer(tmp_path)) as proxy:

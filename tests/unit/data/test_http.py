@@ -2,60 +2,27 @@
 
 from __future__ import annotations
 
-import ipaddress
 import os
 import resource
 import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import NameOID
 
 from psyche_p2p import __version__
 from psyche_p2p.data import http as web
 from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.http import Mirror, MirrorFailed
-from tests.support.data.web_server import Request, WebServer
+from tests.support.data.web_server import Request, WebServer, write_certificate
 
 DATA = bytes(range(256)) * 8
 
 
 def open_mirror(address: str, timeout_s: float = web.RESPONSE_TIMEOUT_S) -> Mirror:
     return Mirror(address, HostPolicy.trusting(address), timeout_s)
-
-
-def write_certificate(path: Path) -> Path:
-    """Write a self-signed certificate for 127.0.0.1, with its key."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "mirror")])
-    now = datetime.now(timezone.utc)
-    certificate = (
-        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
-        .not_valid_before(now - timedelta(days=1))
-        .not_valid_after(now + timedelta(days=1))
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(
-            x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]),
-            critical=False,
-        )
-        .sign(key, hashes.SHA256())
-    )
-    path.write_bytes(
-        key.private_bytes(
-            serialization.Encoding.PEM,
-            serialization.PrivateFormat.PKCS8,
-            serialization.NoEncryption(),
-        )
-        + certificate.public_bytes(serialization.Encoding.PEM)
-    )
-    return path
 
 
 @pytest.fixture
