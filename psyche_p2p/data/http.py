@@ -203,15 +203,18 @@ class Mirrors:
         first: int = 0,
         *,
         is_patient: bool = False,
+        on_failure: Callable[[str], None] | None = None,
     ) -> None:
         """`first` rotates the addresses, so that peers do not all begin with the same one.
 
         With `is_patient`, retries go on for as long as a mirror is not ready, or throttles us.
+        `on_failure` receives the cause of each failed request that is worth a retry.
         """
         rotated = [addresses[(first + i) % len(addresses)] for i in range(len(addresses))]
         self._records = [_Record(Mirror(address, policy, timeout_s)) for address in rotated]
         self._pause = pause
         self._is_patient = is_patient
+        self._on_failure = on_failure
         self._lock = threading.Lock()
 
     def get_range(self, name: str, start: int, size: int, file_bytes: int, check: Check) -> bytes:
@@ -328,6 +331,8 @@ class Mirrors:
         # bad data deserves a warning; a transient failure is routine while other mirrors work
         log = _log.warning if failure.is_lasting else _log.debug
         log("mirror failed", mirror=record.mirror.address, file=what, reason=failure.reason)
+        if self._on_failure is not None and not failure.is_lasting:
+            self._on_failure(f"cannot download {what} ({record.mirror.address}: {failure.reason})")
 
     def _exhausted_error(
         self, name: str, what: str, failures: dict[str, MirrorFailed]

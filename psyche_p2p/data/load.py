@@ -6,7 +6,7 @@ import os
 import shutil
 import tempfile
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -76,13 +76,17 @@ class Downloads:
     """The URL of the Hub that the operator accepted; None for that of the environment."""
     waits_for_hub: bool = True
     """False if the caller waits out the Hub's rate limits itself."""
+    on_failure: Callable[[str], None] | None = None
+    """Receives the cause of each failed request for samples, also in a background thread."""
 
     def open_hub(self, directory: str = "") -> Mirrors:
         """Return a directory of the Hub."""
         endpoint, allowed_hosts = find_hub(self.allowed_hosts)
         urls = [f"{self.hub or endpoint}/{directory}"]
         policy = HostPolicy.for_urls(urls, allowed_hosts, has_hub=True)
-        return Mirrors(urls, policy, HUB_TIMEOUT_S, is_patient=self.waits_for_hub)
+        return Mirrors(
+            urls, policy, HUB_TIMEOUT_S, is_patient=self.waits_for_hub, on_failure=self.on_failure
+        )
 
 
 def load_samples(
@@ -323,7 +327,13 @@ class _Loader:
             folder = self._open_download_folder(cleanup)
             first = os.getpid()  # peers begin with different mirrors
             is_from_peers = urls == self.downloads.peers
-            mirrors = Mirrors(urls, policy, first=first, is_patient=is_from_peers)
+            mirrors = Mirrors(
+                urls,
+                policy,
+                first=first,
+                is_patient=is_from_peers,
+                on_failure=self.downloads.on_failure,
+            )
             cleanup.callback(mirrors.close)
             manifest, tokens = open_remote_tokens(folder, mirrors, place, self.vocab_size)
             # From here on the connections and a temporary directory live as long as the tokens.

@@ -7,6 +7,7 @@ fail, and say why.
 from __future__ import annotations
 
 import math
+import threading
 import time
 from collections.abc import Callable
 from typing import TypeVar
@@ -16,35 +17,64 @@ from psyche_p2p.data.http import MirrorsUnavailable
 from psyche_p2p.data.samples import Samples, SampleSource
 
 _T = TypeVar("_T")
+_PATIENCE_S = 5.0
+"""The age of a read from which a failed request counts as an outage, and not as routine failover.
+
+A silent server fails a request within 20 s, so the cause is named within 25 s.
+"""
 
 
 class OutageWaiter:
     """Repeats reads until a server answers. A file with the wrong content still fails at once."""
 
     def __init__(
-        self, report: Callable[[str | None], None], pause: Callable[[float], None] = time.sleep
+        self,
+        report: Callable[[str | None], None],
+        pause: Callable[[float], None] = time.sleep,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`report` receives the cause before each pause, and None when the wait has ended."""
+        """`report` receives each cause of a wait, and None when the wait has ended."""
         self._report = report
         self._pause = pause
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._reads_began_s: list[float] = []
+        self._has_reported = False
 
     def outlast(self, read: Callable[[], _T], limit_s: float = math.inf) -> _T:
         """Return the result of `read`, or raise its last error once `limit_s` have passed."""
-        give_up_s = time.monotonic() + limit_s
-        has_waited = False
+        began_s = self._clock()
+        with self._lock:
+            self._reads_began_s.append(began_s)
         try:
             while True:
                 try:
                     return read()
                 except MirrorsUnavailable as outage:  # noqa: PERF203 - beside a download
-                    if time.monotonic() >= give_up_s:
+                    if self._clock() >= began_s + limit_s:
                         raise
-                    has_waited = True
-                    self._report(outage.cause)
+                    with self._lock:
+                        self._has_reported = True
+                        self._report(outage.cause)
                     self._pause(outage.wait_s)
         finally:
-            if has_waited:
-                self._report(None)
+            with self._lock:
+                self._reads_began_s.remove(began_s)
+                if self._has_reported and not self._reads_began_s:
+                    self._has_reported = False
+                    self._report(None)
+
+    def on_failure(self, cause: str) -> None:
+        """Report any thread's failed request, if a read is overdue.
+
+        The read's own error can take minutes. It queues for the file's lock behind the prefetch
+        of every earlier round, and each of those, and then the read, uses up all its retries.
+        """
+        with self._lock:
+            now_s = self._clock()
+            if any(now_s - began_s >= _PATIENCE_S for began_s in self._reads_began_s):
+                self._has_reported = True
+                self._report(cause)
 
 
 class PatientSamples:

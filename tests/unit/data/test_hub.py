@@ -367,9 +367,73 @@ def load_patiently(
     hub: FineWebHub, pauses: list[float], reports: list[tuple[float, str | None]]
 ) -> SampleSource:
     """Load the samples as a peer's trainer does. `reports` gets each report with its time."""
-    downloads = Downloads(hub.folder.with_name("own"), (hub.cdn.host,), waits_for_hub=False)
-    waiter = OutageWaiter(lambda cause: reports.append((sum(pauses), cause)), pauses.append)
-    return PatientSamples(load_samples(pin(), downloads=downloads), waiter, math.inf)
+    waiter = make_waiter(pauses, reports)
+    return PatientSamples(load_watched(hub, waiter), waiter, math.inf)
+
+
+def make_waiter(pauses: list[float], reports: list[tuple[float, str | None]]) -> OutageWaiter:
+    return OutageWaiter(
+        lambda cause: reports.append((sum(pauses), cause)), pauses.append, lambda: sum(pauses)
+    )
+
+
+def load_watched(hub: FineWebHub, waiter: OutageWaiter) -> SampleSource:
+    folder = hub.folder.with_name("own")
+    downloads = Downloads(
+        folder, (hub.cdn.host,), waits_for_hub=False, on_failure=waiter.on_failure
+    )
+    return load_samples(pin(), downloads=downloads)
+
+
+@pytest.mark.parametrize("failure_s", [0, 20], ids=["refusing", "silent"])
+def test_outage_is_named_in_time_behind_the_prefetches_of_many_rounds(
+    hub: FineWebHub, pauses: list[float], failure_s: float
+) -> None:
+    reports: list[tuple[float, str | None]] = []
+    waiter = make_waiter(pauses, reports)
+    samples = load_watched(hub, waiter)
+    serve = hub.cdn.behaviour
+    is_reading = threading.Event()
+
+    def fail_until_named(request: Request) -> None:
+        is_reading.wait()  # meanwhile, a prefetch holds the file's lock
+        if reports:
+            serve(request)
+        else:
+            pauses.append(failure_s)
+            request.answer(b"", 503)
+
+    def begin_to_read() -> list[int]:
+        is_reading.set()
+        return read(samples)
+
+    hub.cdn.behaviour = fail_until_named
+    for _ in range(8):
+        samples.prefetch(BatchInterval(0, 1))
+    waiter.outlast(begin_to_read)
+    prefetch(samples, 0, 1)  # which waits for all of them
+    named_s, cause = reports[0]
+    assert named_s <= 25
+    assert "status 503" in str(cause)
+    assert reports[-1][1] is None
+
+
+def test_failures_that_delay_no_read_for_long_are_not_reported(
+    hub: FineWebHub, pauses: list[float]
+) -> None:
+    reports: list[tuple[float, str | None]] = []
+    samples = load_patiently(hub, pauses, reports)
+    serve = hub.cdn.behaviour
+    hub.cdn.behaviour = lambda request: request.answer(b"", 503)
+    prefetch(samples, 0, 1)
+
+    def fail_once(request: Request) -> None:
+        hub.cdn.behaviour = serve
+        request.answer(b"", 503)
+
+    hub.cdn.behaviour = fail_once
+    read(samples)
+    assert reports == []
 
 
 @pytest.mark.parametrize("status", [403, 429, 503, None])
@@ -391,7 +455,7 @@ def test_a_trainer_outlasts_five_minutes_of_errors(
     hub.cdn.behaviour = fail_at_first
     assert len(read(samples)) == ROWS
     named_s, cause = reports[0]
-    assert named_s <= 15, "a prefetch of the same file may fail first, and take as long"
+    assert named_s <= 10
     assert (f"status {status}" if status else "disconnected") in str(cause)
     resumed_s, cause = reports[-1]
     assert cause is None
