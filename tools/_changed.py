@@ -1,7 +1,8 @@
 """tools/test --changed: the files that differ from a commit, and the test files nearest to them.
 
-Imports are followed through the tests' helpers, but not through the package or the lab, where
-nearly everything reaches everything. So this is a quick check of a change, and CI remains the gate.
+Imports are followed through the tests' helpers. In the package nearly everything reaches
+everything, so they are followed there only from modules that are tested through others. This is a
+quick check of a change, and CI remains the gate.
 """
 
 from __future__ import annotations
@@ -87,6 +88,8 @@ class Selector:
         for path in (root / "tests").rglob("*.py"):
             name = path.relative_to(root).as_posix()
             self._sources[_name_module(name)] = self._read_source(name)
+        modules = (path.relative_to(root).as_posix() for path in root.glob("psyche_p2p/**/*.py"))
+        self._package = [self._read_source(path) for path in modules]
         self._tests = {
             source.path: self._add_helpers(source)
             for source in self._sources.values()
@@ -111,7 +114,7 @@ class Selector:
         )
 
     def _find_tests(self, path: str) -> set[str]:
-        found = {test for test, source in self._tests.items() if source.uses(path)}
+        found = self._list_users(path)
         top = PurePosixPath(path).parts[0]
         if top not in _CODE_DIRECTORIES:
             # A test that reads all of docs/ or configs/ names no file. Helpers do not count here,
@@ -126,10 +129,35 @@ class Selector:
             # Such as a data file, or a module that tests reach only through other modules.
             if not any(test.startswith(("tests/unit/", "tests/integration/")) for test in found):
                 found |= unit_tests
+        if top == "psyche_p2p":
+            found |= self._list_indirect_users(path)
         if path.endswith(".md"):
             found.add(_DOCUMENT_TESTS)
         if path.startswith(_SCENARIO_SUBJECTS):
             found |= self._list_below("tests/scenarios/")
+        return found
+
+    def _list_users(self, path: str) -> set[str]:
+        return {test for test, source in self._tests.items() if source.uses(path)}
+
+    def _list_indirect_users(self, path: str) -> set[str]:
+        """Return the tests of a module's importers, and so on, while a module is internal.
+
+        A module is internal if no test imports it, or if all its importers are in its directory.
+        A test may import the latter for one detail, while the rest shows only in its importers.
+        """
+        found: set[str] = set()
+        reached = {path}
+        pending = [path]
+        while pending:
+            module = pending.pop()
+            users = self._list_users(module)
+            found |= users
+            importers = {source.path for source in self._package if source.uses(module)}
+            directories = {PurePosixPath(each).parent for each in (module, *importers)}
+            if not users or len(directories) == 1:
+                pending += importers - reached
+                reached |= importers
         return found
 
     def _list_below(self, directory: str) -> set[str]:
@@ -195,7 +223,7 @@ class Selector:
 
 @dataclass(frozen=True)
 class _Source:
-    """A Python file below tests/."""
+    """A Python file of the tests or the package."""
 
     path: str
     modules: set[str]

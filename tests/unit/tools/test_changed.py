@@ -14,6 +14,11 @@ from tests.support.paths import ROOT
 TREE = {
     "psyche_p2p/optim/__init__.py": "from psyche_p2p.optim.muon import Muon",
     "psyche_p2p/optim/muon.py": "from psyche_p2p.optim.inner import step",
+    "psyche_p2p/optim/inner.py": "from psyche_p2p.blobs.bits import pack",
+    "psyche_p2p/blobs/bits.py": "import psyche_p2p.optim.inner",
+    "psyche_p2p/data/hub.py": "import psyche_p2p.data.hosts\nimport psyche_p2p.data.tokens",
+    "psyche_p2p/cli/prepare.py": "import psyche_p2p.data.tokens",
+    "tests/unit/cli/test_detail.py": "import psyche_p2p.data.hosts\nimport psyche_p2p.data.tokens",
     "tests/support/builders.py": "from tests.support.deeper import build",
     "tests/support/deeper.py": "import psyche_p2p.data.hub\nRUN = ROOT / 'configs/nano.toml'",
     "tests/unit/optim/test_direct.py": "def test():\n    from psyche_p2p.optim.adamw import AdamW",
@@ -51,7 +56,10 @@ def selector(tmp_path_factory: pytest.TempPathFactory) -> Selector:
         pytest.param("psyche_p2p/optim/muon.py", "export package", id="re-exported"),
         pytest.param("psyche_p2p/optim/__init__.py", "export package", id="a package"),
         pytest.param("psyche_p2p/optim/clipping.py", "large_clipping", id="in a test's name"),
-        pytest.param("psyche_p2p/optim/inner.py", "direct large_clipping", id="only its area"),
+        pytest.param("psyche_p2p/optim/unused.py", "direct large_clipping", id="only its area"),
+        pytest.param("psyche_p2p/blobs/bits.py", "export package", id="through two importers"),
+        pytest.param("psyche_p2p/data/hosts.py", "detail helper", id="internal to a directory"),
+        pytest.param("psyche_p2p/data/tokens.py", "detail", id="used by other directories"),
         pytest.param("psyche_p2p/data/hub.py", "helper", id="through two helpers"),
         pytest.param("psyche_p2p/member/rounds.py", "story", id="the protocol"),
         pytest.param("proto/psyche/v1/blob.proto", "codec story", id="the schema"),
@@ -92,6 +100,12 @@ def test_modules_select_the_tests_that_caught_bugs_planted_in_them() -> None:
         ("data/hub.py", "data/test_hub.py"),
     ):
         assert f"tests/unit/{test}" in selector.select([f"psyche_p2p/{module}"]).tests
+
+    modules = sorted(ROOT.glob("psyche_p2p/runs/verification/[a-z]*.py"))
+    assert modules
+    for path in modules:
+        selected = selector.select([path.relative_to(ROOT).as_posix()]).tests
+        assert "tests/scenarios/test_verify.py" in selected, path
 
 
 def git(root: Path, *words: str) -> None:
