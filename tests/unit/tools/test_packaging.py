@@ -5,6 +5,8 @@ from __future__ import annotations
 import configparser
 import os
 import re
+import subprocess
+from fnmatch import fnmatchcase
 from importlib.metadata import distributions
 from itertools import product
 from pathlib import Path
@@ -34,6 +36,52 @@ def test_every_data_file_of_the_package_is_shipped() -> None:
         if not name.endswith(".py") and not folder.endswith("__pycache__")
     }
     assert found == shipped
+
+
+def is_in_build_context(path: str) -> bool:
+    """Apply .dockerignore: the last line that matches a path, or a directory above it, decides."""
+    names = path.split("/")
+    is_included = True
+    for line in (ROOT / ".dockerignore").read_text().splitlines():
+        if not line or line.startswith("#"):
+            continue
+        pattern = line.removeprefix("!")
+        starts = range(len(names)) if pattern.startswith("**/") else [0]
+        parts = pattern.removeprefix("**/").split("/")
+        for start in starts:
+            candidates = names[start : start + len(parts)]
+            if len(candidates) == len(parts) and all(map(fnmatchcase, candidates, parts)):
+                is_included = line.startswith("!")
+    return is_included
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        *("my-data/chats.jsonl", "my-run/run.toml", "notes.txt", ".env", ".git/config"),
+        *("organizer/owner.key", "psyche_p2p/peer.key", "configs/my-run/tokens/0.bin"),
+    ],
+)
+def test_image_keeps_no_data_or_key_of_the_clone(path: str) -> None:
+    assert not is_in_build_context(path)
+
+
+def test_image_gets_every_file_that_the_build_reads() -> None:
+    needed = ["setup.cfg", "pyproject.toml", "README.md", "LICENSE"]
+    needed += ["constraints.txt", "requirements.txt", "psyche_p2p/config/shipped"]
+    for folder, _, names in os.walk(ROOT / "psyche_p2p", followlinks=True):
+        if not folder.endswith("__pycache__"):
+            # Docker copies a link as it is, so the presets must be at the link's target.
+            needed += [str(Path(folder, name).resolve().relative_to(ROOT)) for name in names]
+    assert "configs/nano.toml" in needed
+    assert [path for path in needed if not is_in_build_context(path)] == []
+
+
+def test_git_ignores_keys(tmp_path: Path) -> None:
+    (tmp_path / ".gitignore").write_text((ROOT / ".gitignore").read_text())
+    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
+    command = ["git", "check-ignore", "--quiet", "organizer/owner.key"]
+    assert subprocess.run(command, cwd=tmp_path, check=False).returncode == 0
 
 
 def test_classifiers_launchers_and_documents_name_the_pythons_that_are_admitted() -> None:
