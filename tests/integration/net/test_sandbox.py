@@ -86,6 +86,11 @@ async def test_real_daemon_has_no_environment_and_cannot_load_the_owner_key(
     assert "owner.key: permission denied" in result.stderr
 
 
+def test_daemon_runs_where_seccomp_denies_landlock() -> None:
+    result = run(sys.executable, "-m", "tests.support.net.without_landlock")
+    assert result.stdout == "Landlock: None; the daemon answers: True\n", result.stderr
+
+
 def test_dynamically_linked_daemon_is_explained(tmp_path: Path) -> None:
     result = run(*with_parent_death_signal([sys.executable, "-V"], confined_to=str(tmp_path)))
     assert "is not statically linked" in result.stderr
