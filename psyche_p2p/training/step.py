@@ -122,7 +122,9 @@ def find_start(
         stripe, part = pair
         return stripe, stripe.unpack(part.expand(), state.tier)
 
-    step = Step(learning_rate_from_bits(command.previous.learning_rate_bits))
+    # The round's accepted samples are not known yet, so a decay by tokens assumes the usual batch.
+    learning_rate = learning_rate_from_bits(command.previous.learning_rate_bits)
+    step = Step(learning_rate, batches=(state.config.rounds.global_batch_size,))
     threads = torch.get_num_threads()
     ahead = state.replica.look_ahead(map_in_threads(expand, own, threads), step, threads)
     return {name: torch.from_numpy(weight) for name, weight in ahead.items()}

@@ -151,7 +151,9 @@ class Simulation:
             self._models[tier, helper] = setting.make_model(tier)
             if helper is not None:
                 self._models[tier, helper].resize(tier, helper)
-        self._replica = Replica(config.optimizer, config.model, UNIVERSAL)
+        self._replica = Replica(
+            config.optimizer, config.model, UNIVERSAL, sequence_length=config.data.sequence_length
+        )
         for name, parameter in self._models[UNIVERSAL, None].named_parameters():
             self._replica.weights[name][...] = parameter.detach().numpy()
         self._stripes = list_stripes(config.model, setting.groups)

@@ -96,7 +96,8 @@ def _fill_section(
         # A round's stripes depend on its shards. What they add beyond the section is ignored.
         return any(name in section for name in stripe.rows)
 
-    replica = Replica(own.config.optimizer, own.config.model, header.tier)
+    length = own.config.data.sequence_length
+    replica = Replica(own.config.optimizer, own.config.model, header.tier, sequence_length=length)
     replica.load(read_dense(snapshot), snapshot.header.tier, snapshot.header.round, section)
     past = replace(own, tier=header.tier, replica=replica)
     rounds = header.param_round

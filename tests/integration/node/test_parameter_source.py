@@ -56,7 +56,9 @@ VALUES = {
 SEALED: SealedBlob = seal_dense(
     BlobKind.PARAMETERS,
     Origin(RUN, ANY_EPOCH, RoundIndex(0), Tier(0), schema_hash(model_schema(CONFIG.model))),
-    Replica(CONFIG.optimizer, CONFIG.model, Tier(0)).to_arrays(Tier(0), with_moments=False)
+    Replica(CONFIG.optimizer, CONFIG.model, Tier(0), sequence_length=1).to_arrays(
+        Tier(0), with_moments=False
+    )
     | VALUES,
 )
 CHUNKS = len(SEALED.manifest.chunks)

@@ -115,7 +115,7 @@ def average(config: ModelConfig, updates: Sequence[PeerUpdate]) -> Means:
 def train_together(seed: int, bits: float) -> float:
     task = Task(seed)
     config = task.config
-    replica = Replica(RUN.optimizer, config, UNIVERSAL)
+    replica = Replica(RUN.optimizer, config, UNIVERSAL, sequence_length=RUN.data.sequence_length)
     for name, parameter in task.parameters.items():
         replica.weights[name][...] = parameter.detach().numpy()
     stripes = list_stripes(config)

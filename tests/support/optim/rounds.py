@@ -30,6 +30,7 @@ MODEL = tiny_config(hidden_size=16, intermediate_size=40, num_layers=1, max_tier
 Arrays = Mapping[str, NDArray[np.float32]]
 _TRAINERS = ((0, 900, ()), (1, 31, ()), (0, 70, (range(12), range(25, 33))))
 """The tier, the tokens and, for a helper, the neurons of each."""
+SEQUENCE_LENGTH = 16
 _IDLE_FROM = 5
 """From this step on the LM head has no gradient, so its moments decay towards subnormals."""
 
@@ -79,7 +80,7 @@ def compute_mean(*updates: PeerUpdate, tier: int = 0) -> dict[str, NDArray[np.fl
 
 
 def make_replica(config: OptimizerConfig, tier: int = 0) -> Replica:
-    replica = Replica(config, MODEL, Tier(tier))
+    replica = Replica(config, MODEL, Tier(tier), sequence_length=SEQUENCE_LENGTH)
     for name, values in draw_values(0, tier).items():
         replica.weights[name][...] = values
     return replica

@@ -133,7 +133,7 @@ def test_every_accepted_update_can_be_applied(data: st.DataObject) -> None:
     mean = WeightedMean(MODEL, [PeerUpdate(Tier(0), map_stripes(view, whole))])
     means = [(stripe, mean.compute(stripe, Tier(0))) for stripe in whole.stripes]
     assert np.linalg.norm(means[0][1]) <= 1.0
-    replica = Replica(OptimizerConfig(name="adamw"), MODEL, Tier(0))
+    replica = Replica(OptimizerConfig(name="adamw"), MODEL, Tier(0), sequence_length=1)
     replica.step(means, Step(1.0))
     assert all(np.abs(weights).max() < 1.001 for weights in replica.weights.values())
 

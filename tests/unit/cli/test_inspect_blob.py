@@ -318,7 +318,7 @@ def test_a_snapshot_fits_the_checkpoint_of_its_model(
     tmp_path: Path, checkpoint: Path, model: ModelConfig
 ) -> None:
     origin = replace(SHARED, schema_hash=schema_hash(model_schema(model)))
-    arrays = Replica(OptimizerConfig(), model, Tier(0)).to_arrays(Tier(0))
+    arrays = Replica(OptimizerConfig(), model, Tier(0), sequence_length=1).to_arrays(Tier(0))
     path = save(tmp_path, "a", seal_dense(BlobKind.PARAMETERS, origin, arrays))
     assert inspect(path, "--against", checkpoint) == ExitCode.OK
 

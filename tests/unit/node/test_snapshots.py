@@ -65,7 +65,8 @@ TIER, ROUND = Tier(CONFIG.model.max_tier), RoundIndex(7)
 
 def make_replica() -> Replica:
     """Build the state after a step."""
-    replica, generator = Replica(CONFIG.optimizer, CONFIG.model, TIER), np.random.default_rng(0)
+    replica = Replica(CONFIG.optimizer, CONFIG.model, TIER, sequence_length=1)
+    generator = np.random.default_rng(0)
     stripes = list_stripes(CONFIG.model)
     replica.step(
         ((s, generator.random(s.layouts[TIER].size, np.float32)) for s in stripes), Step(1)

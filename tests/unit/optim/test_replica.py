@@ -18,7 +18,14 @@ from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.muloco import compute_outer_rate
 from psyche_p2p.optim.optimizer import Step, Vector, split_samples
 from psyche_p2p.optim.replica import STATE_PREFIX, Replica, compute_optimizer_roots
-from tests.support.optim.rounds import MODEL, Way, draw_values, make_replica, take_steps
+from tests.support.optim.rounds import (
+    MODEL,
+    SEQUENCE_LENGTH,
+    Way,
+    draw_values,
+    make_replica,
+    take_steps,
+)
 
 ADAMW = OptimizerConfig(name="adamw", weight_decay=0.1, adam_beta2=0.95)
 BOTH = pytest.mark.parametrize("name", ["adamw", "muloco"])
@@ -63,6 +70,21 @@ def test_muloco_takes_a_nesterov_step() -> None:
     ]
     sgd = torch.optim.SGD(groups, rate, 0.85, nesterov=True)
     follow_torch(make_replica(OptimizerConfig()), sgd, step, step.learning_rate)
+
+
+def measure_decay(config: OptimizerConfig, step: Step) -> float:
+    """Return the fraction by which a round without any update shrinks a matrix."""
+    replica = make_replica(config)
+    replica.weights["lm_head.weight"].fill(1)
+    replica.step(draw_means(1, scale=0), step)
+    return 1 - float(replica.weights["lm_head.weight"][0, 0])
+
+
+@BOTH
+@pytest.mark.parametrize("local_steps", [1, 32])
+def test_decay_by_tokens_follows_the_samples_and_not_the_steps(name: Any, local_steps: int) -> None:
+    config = OptimizerConfig(name=name, weight_decay=0.5, weight_decay_tokens=4 * SEQUENCE_LENGTH)
+    assert measure_decay(config, Step(1 / 64, local_steps, (7, 3))) == 0.5 / 64 * 10 / 4
 
 
 @pytest.mark.parametrize(

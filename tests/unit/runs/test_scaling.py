@@ -131,10 +131,10 @@ def test_model_without_a_predicted_speedup_keeps_the_default_limit() -> None:
 @pytest.mark.parametrize(
     ("tokens", "changes", "decay"),
     [
-        pytest.param(None, {}, 0.15, id="4,768 steps"),
-        pytest.param(10**8, {}, 0.15, id="few steps"),
-        pytest.param(None, {GROWTH_KEY: 4}, 0.019, id="38,147 steps"),
-        pytest.param(10**11, {GROWTH_KEY: 32}, 0.015, id="47,684 steps"),
+        pytest.param(None, {}, 0.15, id="the preset's budget"),
+        pytest.param(10**8, {}, 0.15, id="small budget"),
+        pytest.param(None, {GROWTH_KEY: 4}, 0.15, id="small steps"),
+        pytest.param(10**11, {}, 0.015, id="large budget"),
         pytest.param(None, {"schedule.learning_rate": 8e-3}, 0.078, id="given rate"),
         pytest.param(10**11, {"optimizer.weight_decay": 0.15}, 0.15, id="given decay"),
     ],
@@ -146,7 +146,7 @@ def test_preset_decay_is_lowered_until_rate_times_decay_times_steps_is_3(
     config = planner.plan_preset()
     assert config.optimizer.weight_decay == decay
     assert config.schedule.learning_rate == changes.get("schedule.learning_rate", 4e-3)
-    assert f"a weight decay of {decay} " in describe(planner)
+    assert f"a weight decay of {decay} per 2.1M tokens" in describe(planner)
 
 
 @pytest.mark.parametrize(

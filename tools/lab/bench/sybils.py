@@ -112,7 +112,8 @@ def train(log: Log, seed: int, sabotage: Sabotage) -> Outcome:
     """Train the accepted updates of a log with AdamW, without overlap."""
     torch.manual_seed(seed)
     model, stripes = initial_model(_MODEL, seed), list_stripes(_MODEL)
-    parameters, replica = dict(model.named_parameters()), Replica(_OPTIMIZER, _MODEL, UNIVERSAL)
+    parameters = dict(model.named_parameters())
+    replica = Replica(_OPTIMIZER, _MODEL, UNIVERSAL, sequence_length=_MODEL.max_seq_len)
     masters = {name: torch.from_numpy(array) for name, array in replica.weights.items()}
     working, bound = WorkingCopy(parameters, 0.0), replica.optimizer.compute_norm_bound(1)
     for name, parameter in parameters.items():

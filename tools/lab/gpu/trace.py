@@ -96,7 +96,16 @@ def open_traced(
         (states, "require_sound_device", lambda *_: None),
         (states, "require_host_memory", lambda *_, **__: None),
         (states, "_load_model", lambda *_: unfilled_model(config.model, UNIVERSAL)),
-        (states, "make_replica", lambda *_: Replica(config.optimizer, config.model, UNIVERSAL)),
+        (
+            states,
+            "make_replica",
+            lambda *_: Replica(
+                config.optimizer,
+                config.model,
+                UNIVERSAL,
+                sequence_length=config.data.sequence_length,
+            ),
+        ),
         (memory, "_available_host_memory", lambda: host_bytes),
         (lora_base, "_find_base", lambda *_: SimpleNamespace(stamps=(), folder=None)),
         (lora_base, "_require_declared_model", lambda *_: None),
