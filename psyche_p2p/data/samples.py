@@ -12,13 +12,13 @@ after every cycle, and a sample follows from its index alone.
 
 from __future__ import annotations
 
-import math
+import heapq
 from abc import ABC, abstractmethod
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import Protocol
 
 import numpy as np
@@ -181,29 +181,24 @@ class Part:
 
 
 class MixedSamples:
-    """A weighted mixture of corpora; held-out samples have the same proportions."""
+    """A weighted mixture of corpora. Its held-out set has all held-out samples of its parts."""
 
     def __init__(self, parts: Sequence[Part], shuffle_seed: int) -> None:
         self.parts = parts
         self._mixing = Mixing([part.weight for part in parts], shuffle_seed)
         self.manifest = _join([(part.name, part.samples.manifest) for part in parts])
-        held = [part for part in parts if part.heldout]
-        self._heldout_parts = held
-        # Shorten the cycle as far as possible: a part with few held-out samples cannot fill a long
-        # one.
-        unit = math.gcd(*(part.weight for part in held))
-        self._heldout_mixing = Mixing([part.weight // unit for part in held], shuffle_seed)
-        counts = [part.samples.heldout_count for part in held]
-        self.heldout_count = self._heldout_mixing.longest_prefix(counts)
+        self._heldout_counts = [part.samples.heldout_count if part.heldout else 0 for part in parts]
+        self.heldout_count = sum(self._heldout_counts)
 
     def train_samples(self, batch: BatchInterval) -> Samples:
         """Return the training samples of a batch."""
-        return self._gather(range(batch.start, batch.end), is_heldout=False)
+        places = [self._mixing.place(index) for index in range(batch.start, batch.end)]
+        return self._gather(places, is_heldout=False)
 
     def heldout_samples(self, start: int, count: int) -> Samples:
         """Return up to `count` held-out samples, which are never trained on."""
-        end = min(start + count, self.heldout_count)
-        return self._gather(range(start, max(start, end)), is_heldout=True)
+        places = list(islice(self._order_heldout(), start, start + count))
+        return self._gather(places, is_heldout=True)
 
     def prefetch(self, batch: BatchInterval) -> None:
         places = [self._mixing.place(index) for index in range(batch.start, batch.end)]
@@ -212,11 +207,24 @@ class MixedSamples:
             if wanted := [within for owner, within in places if owner == number]:
                 part.samples.prefetch(BatchInterval(min(wanted), max(wanted) + 1))
 
-    def _gather(self, indices: range, *, is_heldout: bool) -> Samples:
-        mixing = self._heldout_mixing if is_heldout else self._mixing
-        places = [mixing.place(index) for index in indices]
+    def _order_heldout(self) -> Iterator[tuple[int, int]]:
+        """Yield (part, index within the part) of every held-out sample, by rising index / weight.
+
+        An evaluation takes the first samples. It so gets one of every part, the heaviest first,
+        and then the mixture's proportions. Once a part has run out, the others go on.
+        """
+
+        def list_keys(number: int) -> Iterator[tuple[float, int, int, int]]:
+            weight = self.parts[number].weight
+            for within in range(self._heldout_counts[number]):
+                yield within / weight, -weight, number, within
+
+        for _, _, number, within in heapq.merge(*map(list_keys, range(len(self.parts)))):
+            yield number, within
+
+    def _gather(self, places: Sequence[tuple[int, int]], *, is_heldout: bool) -> Samples:
         rows: dict[int, np.ndarray] = {}
-        for number, part in enumerate(self._heldout_parts if is_heldout else self.parts):
+        for number, part in enumerate(self.parts):
             wanted = [
                 (row, within) for row, (owner, within) in enumerate(places) if owner == number
             ]
@@ -248,19 +256,6 @@ class Mixing:
         part = bisect_right(self._ends, drawn)
         offset = drawn - (self._ends[part] - self._weights[part])
         return part, cycle_number * self._weights[part] + offset
-
-    def longest_prefix(self, counts: Sequence[int]) -> int:
-        """Return how many samples the mixture yields before a part runs out.
-
-        `counts` holds the number of samples that each part has.
-        """
-        cycles = min(count // weight for count, weight in zip(counts, self._weights, strict=True))
-        index = cycles * self.cycle
-        while True:
-            part, within = self.place(index)
-            if within >= counts[part]:
-                return index
-            index += 1
 
     def _make_cycle_order(self, cycle_number: int) -> Permutation:
         return Permutation(self.cycle, self._shuffle_seed, f"mixture {cycle_number}")

@@ -15,7 +15,7 @@ from psyche_p2p.common.errors import DataError, ExitCode
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.data.load import load_samples
-from psyche_p2p.data.samples import Samples
+from psyche_p2p.data.samples import MixedSamples, Samples
 from psyche_p2p.data.tokens import read_dataset_info
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.runs.creation import create as run_create
@@ -102,6 +102,18 @@ def test_no_heldout_row_is_trained_on(data: str) -> None:
     trained = find_rows(samples.train_samples(BatchInterval(0, 1000)))  # several epochs
     assert heldout
     assert not heldout & trained
+
+
+def test_plan_and_eval_of_a_mixture_use_all_heldout_samples(capsys: Output) -> None:
+    assert create(mix(name_files("a"), name_files("b"))) == ExitCode.OK
+    assert [read_dataset_info(Path(name)).heldout_tail for name in "ab"] == [11, 6]
+    assert ", 17 held out" in capsys.readouterr().out
+    samples = load_samples(read_created(), Path())
+    assert isinstance(samples, MixedSamples)
+    each = [part.samples.heldout_samples(0, 99) for part in samples.parts]
+    predicted = sum(int((samples_bt[:, 1:] >= 0).sum()) for samples_bt in each)
+    assert shell.run("eval", "run", "--data-dir", ".") == ExitCode.OK
+    assert f"({predicted} tokens)" in capsys.readouterr().out
 
 
 def test_plan_of_a_mixture_shows_each_parts_epochs_and_loss_mask(capsys: Output) -> None:

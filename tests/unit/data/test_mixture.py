@@ -7,14 +7,15 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig, load_run_config
 from psyche_p2p.data.load import load_samples, pin_data, unpin_data
-from psyche_p2p.data.samples import Mixing
+from psyche_p2p.data.manifest import Manifest
+from psyche_p2p.data.samples import MixedSamples, Mixing, Part, TokenSamples
 from tests.support.paths import ROOT
 
 NANO = ROOT / "configs" / "nano.toml"
@@ -32,18 +33,6 @@ def test_every_cycle_has_exactly_the_weights(weights: list[int], seed: int) -> N
     for part, weight in enumerate(weights):
         within = sorted(index for owner, index in places if owner == part)
         assert within == list(range(3 * weight))
-
-
-@given(weights, st.data())
-def test_longest_prefix_ends_where_a_part_does(weights: list[int], data: st.DataObject) -> None:
-    counts = [data.draw(st.integers(0, 30)) for _ in weights]
-    mixing = Mixing(weights, 3)
-    length = mixing.longest_prefix(counts)
-    for index in range(length):
-        part, within = mixing.place(index)
-        assert within < counts[part]
-    part, within = mixing.place(length)
-    assert within >= counts[part]
 
 
 def test_far_indices_cost_no_more_than_near_ones() -> None:
@@ -94,13 +83,35 @@ def test_samples_come_in_the_stated_shares(folder: Path) -> None:
 @pytest.mark.slow
 def test_held_out_samples_come_in_the_same_shares(folder: Path) -> None:
     samples = load_samples(run_config(LOW, HIGH), folder)
-    assert 12 <= samples.heldout_count <= 16  # ten of each are held out: three cycles and a bit
+    assert samples.heldout_count == 20
     heldout = [int(row[0]) for row in samples.heldout_samples(0, 99)]
     assert sum(token < 128 for token in heldout[:12]) == 9
     trained = {int(row[0]) for row in samples.train_samples(BatchInterval(0, 360))}
     assert trained.isdisjoint(heldout)
     assert samples.heldout_samples(0, 0).shape == (0, 9)
     assert samples.heldout_samples(99, 5).shape == (0, 9)
+
+
+def make_part(number: int, weight: int, heldout_count: int) -> Part:
+    """Return a part whose held-out samples begin with 100 * `number` + their index."""
+    slots = np.arange(100 * number - 1, 100 * number + heldout_count + 1)
+    config = DataConfig(sequence_length=1, heldout_tail=heldout_count)
+    return Part(f"part{number}", weight, TokenSamples(Manifest("", ()), slots, config))
+
+
+@given(st.lists(st.tuples(st.integers(1, 1000), st.integers(1, 30)), min_size=1, max_size=5))
+@example([(1, 1), (1, 8), (1, 26)])
+def test_held_out_set_has_all_samples_and_begins_with_every_part(
+    sizes: list[tuple[int, int]],
+) -> None:
+    parts = [make_part(number, *size) for number, size in enumerate(sizes, 1)]
+    samples = MixedSamples(parts, shuffle_seed=0)
+    heldout = samples.heldout_samples(0, samples.heldout_count)[:, 0].tolist()
+    each = [part.samples.heldout_samples(0, 30)[:, 0].tolist() for part in parts]
+    assert sorted(heldout) == [token for tokens in each for token in tokens]
+    assert sorted(heldout[: len(parts)]) == [tokens[0] for tokens in each]
+    # Trainers share an evaluation, and so read it in pieces.
+    assert samples.heldout_samples(2, 3)[:, 0].tolist() == heldout[2:5]
 
 
 def test_a_heavy_part_that_is_held_out_alone_gives_all_its_samples(folder: Path) -> None:
