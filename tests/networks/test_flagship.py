@@ -6,6 +6,7 @@ The model is shrunk, unless PSYCHE_TEST_REAL_SIZE is set. The real size took 8 m
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -124,4 +125,7 @@ def test_two_rounds_give_a_model_that_verifies_and_loads_in_transformers(hub: Fi
     train(hub, organizer, make_machine(hub, "witness"))
     assert set(hub.downloads) == {name_file(1), VALIDATION}
     verify(organizer)
-    compare_logits(organizer.home / "run" / "model")
+    model = organizer.home / "run" / "model"
+    compare_logits(model)
+    assert json.loads((model / "config.json").read_text())["eos_token_id"] == 50256
+    assert json.loads((model / "generation_config.json").read_text())["eos_token_id"] == [50256]

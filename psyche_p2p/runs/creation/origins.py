@@ -38,6 +38,7 @@ from psyche_p2p.data.prepare.encoders import (
     find_answer_end,
     find_bos_token,
     load_encoder,
+    load_tokenizer,
     render_sample,
 )
 from psyche_p2p.data.prepare.preparation import Preparation
@@ -305,14 +306,22 @@ class _FromFile:
         )
         if config.data.hub.dataset and TOKENIZER not in files:
             tokenizer = find_files(GPT2, [TOKENIZER]) / TOKENIZER
-            return {**files, **make_tokenizer_files(tokenizer.read_bytes(), "<|endoftext|>")}
+            return _add_tokenizer(files, tokenizer, "<|endoftext|>")
         folder = self.file.data_dir
         if TOKENIZER in files or folder is None or config.data.provider != "tokens":
             return files
         if not (folder / TOKENIZER).exists():
             return files
-        separator = read_dataset_info(folder).separator
-        return {**files, **make_tokenizer_files((folder / TOKENIZER).read_bytes(), separator)}
+        return _add_tokenizer(files, folder / TOKENIZER, read_dataset_info(folder).separator)
+
+
+def _add_tokenizer(files: TokenizerFiles, tokenizer: Path, end_of_text: str) -> TokenizerFiles:
+    """Add the data's tokenizer to a model's files, so that generation stops where documents end."""
+    files = {**files, **make_tokenizer_files(tokenizer.read_bytes(), end_of_text)}
+    eos_token = load_tokenizer(tokenizer).token_to_id(end_of_text)
+    if eos_token is None:  # the data has no separator
+        return files
+    return with_chat_format(files, template=None, eos_tokens=[eos_token])
 
 
 @dataclass(frozen=True, slots=True)
