@@ -113,12 +113,58 @@ def test_stopped_peer_claims_no_phase_and_no_time_left() -> None:
 
 def test_throughput_is_compared_with_the_fastest_trainer_of_the_whole_model() -> None:
     history = after(40)
-    figure = Fact("speed", "1.54k", "tokens/s in total, 1.7 times the fastest machine's")
+    figure = Fact(
+        "speed", "1.54k", "tokens/s in total over 40 rounds, 1.7 times the fastest machine's"
+    )
     assert figure in summarize([history], 0, is_report=True).figures
     history_of(ALONE, history=history)
     assert history.run_history.speedup == ROUND_TOKENS / 900, "peers leave at the run's end"
     history_of(*round_events(40), time_ms=42 * ROUND_MS, history=history)
     assert history.run_history.speedup is None
+
+
+def report_speed(history: PeerHistory) -> str:
+    figures = summarize([history], 0, is_report=True).figures
+    (figure,) = (figure for figure in figures if figure.label == "speed")
+    return f"{figure.value} {figure.note}"
+
+
+def test_report_states_the_speedup_of_the_whole_run_and_the_panel_the_recent_one() -> None:
+    """One machine trains 30 rounds at 0.85 times its own speed, before two others join for 10."""
+    *_, together = resume()
+    history = history_of(*resume(), ALONE)
+    for number in range(30):
+        history_of(*round_events(number), time_ms=2000 * (number + 1), history=history)
+    history_of(together, time_ms=60_000, history=history)
+    for number in range(30, 40):
+        history_of(*round_events(number), time_ms=60_000 + 1000 * (number - 29), history=history)
+    expected = "878 tokens/s in total over 40 rounds, 1.0 times the fastest machine's"
+    assert report_speed(history) == expected
+    assert "1.7 times" in list(describe_figures(history.run_history))[-1].note
+    history_of(PhaseEntered("FINISHED", 1, 50), time_ms=70_000, history=history)
+    assert "1.0 times" in list(describe_figures(history.run_history))[-1].note
+
+
+@pytest.mark.parametrize(
+    ("interruption", "speedup"),
+    [
+        pytest.param(PhaseEntered("COOLDOWN", 1, 12), "0.9", id="an epoch's end counts"),
+        pytest.param(PhaseEntered("PAUSED", 1, 12), "1.7", id="a pause does not"),
+        pytest.param(Started(ME, 0, "trainer", ()), "1.7", id="nor does this peer's absence"),
+    ],
+)
+def test_whole_run_includes_the_time_between_rounds(interruption: Event, speedup: str) -> None:
+    history = history_of(interruption, time_ms=9000, history=after(9))
+    history_of(PhaseEntered("TRAIN", 2, 13), time_ms=19_000, history=history)
+    history_of(*round_events(9), time_ms=20_000, history=history)
+    assert f"over 10 rounds, {speedup} times" in report_speed(history)
+
+
+def test_undone_rounds_take_time_and_add_no_tokens() -> None:
+    history = history_of(Rewound(9, 4, 4 * ROUND_TOKENS), time_ms=9000, history=after(9))
+    closed = RoundClosed(10, 20, 3, 3, (ME, OTHER, THIRD), (), 5 * ROUND_TOKENS)
+    history_of(closed, time_ms=10_000, history=history)
+    assert history.run_history.whole_run.tokens_per_s == 5 * ROUND_TOKENS / 10
 
 
 def test_figures_compare_only_losses_on_the_same_samples() -> None:
