@@ -10,7 +10,8 @@ a round can be audited alone. With H local steps, and n trainers of equal speed:
 
 The mean of several trainers' steps is shorter than each of them, and less noisy. The cube root
 makes up for that, so that one machine's learning rate suits up to about eight. The momentum mu
-rises with n too, from 0.6 to 0.9. Each round records it (`compute_momentum_permille`).
+rises with n too, from 0.6 to 0.9. Each round records it (`compute_momentum_permille`). In a
+round that lost over half of its samples, lr is scaled by 2 * accepted / assigned samples.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class MuLoCo:
         outer_rate = np.float32(compute_outer_rate(step.batches))
         momentum = np.float32(step.momentum_permille / 1000)
         for weights, velocity, move in in_chunks(*state, mean_n):
-            move *= np.float32(step.learning_rate)
+            move *= np.float32(step.effective_rate)
             velocity *= momentum
             velocity += move
             flush_tiny_(velocity)

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
-from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE
+from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE, WHOLE_PERMILLE
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -66,11 +66,19 @@ class Step:
     """The inputs of a replicated step that the log names."""
 
     learning_rate: float
+    """The scheduled learning rate, with which the trainers worked."""
     local_steps: int = 1
     batches: Sequence[int] = (1,)
     """The number of samples in each trusted update of the round."""
     momentum_permille: int = MIN_MOMENTUM_PERMILLE
     """The momentum of MuLoCo's outer step."""
+    step_permille: int = WHOLE_PERMILLE
+    """The factor on MuLoCo's outer step, which is less in a round that lost most of its samples."""
+
+    @property
+    def effective_rate(self) -> float:
+        """The learning rate with which the round's mean update is applied."""
+        return self.learning_rate * (self.step_permille / WHOLE_PERMILLE)
 
 
 class Optimizer(Protocol):

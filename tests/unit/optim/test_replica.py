@@ -87,6 +87,22 @@ def test_decay_by_tokens_follows_the_samples_and_not_the_steps(name: Any, local_
     assert measure_decay(config, Step(1 / 64, local_steps, (7, 3))) == 0.5 / 64 * 10 / 4
 
 
+def test_scaled_step_scales_a_decay_by_steps_but_not_one_by_tokens() -> None:
+    step = Step(1 / 64, 8, (2,), step_permille=250)
+    by_steps = OptimizerConfig(weight_decay=0.5)
+    assert measure_decay(by_steps, step) == 0.5 / 64 * 8 / 4
+    by_tokens = OptimizerConfig(weight_decay=0.5, weight_decay_tokens=SEQUENCE_LENGTH)
+    assert measure_decay(by_tokens, step) == 0.5 / 64 * 2
+
+
+def test_scaled_step_is_a_step_at_a_lower_rate() -> None:
+    scaled = make_replica(OptimizerConfig())
+    scaled.step(draw_means(1), Step(0.04, step_permille=250))
+    slower = make_replica(OptimizerConfig())
+    slower.step(draw_means(1), Step(0.01))
+    assert scaled.compute_roots() == slower.compute_roots()
+
+
 @pytest.mark.parametrize(
     ("batches", "peers"), [((7,), 1), ((3, 3), 2), ((4, 1, 1, 1, 1), 3.2), ((1,) * 40, 8)]
 )
