@@ -87,6 +87,19 @@ def test_joiner_makes_the_update_of_a_trainer_that_trained_all_rounds(
 
 
 @pytest.mark.slow
+def test_round_of_weight_decay_tokens_decays_like_one_step(tmp_path: Path) -> None:
+    round_tokens = 4 * make_config("adamw").data.sequence_length
+    roots = []
+    for tokens in (0, round_tokens, 2 * round_tokens):
+        config = make_config("adamw", weight_decay=0.1, weight_decay_tokens=tokens)
+        trainer = open_trainer(tmp_path, config)
+        command = make_command(config, 0)
+        roots.append(trainer.apply(close_round(command, trainer.train(command))).roots)
+    by_steps, equal, half = roots
+    assert by_steps == equal != half
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tier", "helper", "shards"), [(0, None, 1), (1, None, 3), (0, Helper(50), 1)]
 )
