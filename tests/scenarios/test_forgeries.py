@@ -180,7 +180,7 @@ def test_momentum_that_is_planted_beside_the_true_base_weights(world: World) -> 
     base = world.folder / "base"
     write_checkpoint(base, _MODEL, _BASE)
     config = tiny_run(lasting(8), "schedule.learning_rate=0.0001", *_STEADY)
-    root = plant(Replica(config.optimizer, _MODEL, UNIVERSAL))[-1]
+    root = plant(Replica(config.optimizer, _MODEL, UNIVERSAL, sequence_length=32))[-1]
     with patch("lab.virtual.trainer.open_training_state", open_planted):
         founder = world.add(checkpoint=base)
         # A snapshot of round 0 has no room for a momentum.

@@ -40,7 +40,7 @@ def list_updates(logged: LoggedRound) -> list[Update]:
     """List a round's updates. Those of a round without a step have a step length of 0."""
     closed = logged.closed
     step = find_step(closed)
-    rate = 0.0 if step is None else step.learning_rate
+    rate = 0.0 if step is None else step.effective_rate
     round_samples = sum(blob.batch.size for blob in closed.accepted)
     updates = []
     for blob, slot in logged.list_updates():

@@ -22,7 +22,6 @@ from psyche_p2p.common.errors import (
 from psyche_p2p.common.ids import BlobHash, PeerId, short_id
 from psyche_p2p.common.text import show_duration
 from psyche_p2p.config import ModelConfig, canonical_bytes
-from psyche_p2p.coordinator import learning_rate_from_bits
 from psyche_p2p.coordinator.audits import find_tolerance
 from psyche_p2p.data.hosts import find_hub
 from psyche_p2p.model.checkpoint.reader import Checkpoint
@@ -342,11 +341,10 @@ class _Verifier:
                 in_round = sample.list_updates(logged)
                 # Also without a step: a trainer may have looked ahead by such an update.
                 updates += in_round
-                if find_step(logged.closed) is not None:
+                if (step := find_step(logged.closed)) is not None:
                     samples = sum(update.samples for update in in_round)
                     found.tokens += samples * run.config.data.sequence_length
-                    rate = learning_rate_from_bits(logged.closed.learning_rate_bits)
-                    found.peak_learning_rate = max(found.peak_learning_rate, rate)
+                    found.peak_learning_rate = max(found.peak_learning_rate, step.learning_rate)
         found.updates = len(updates)
         convicts = {peer for run in runs for peer in run.convicts}
         tainted = [update for update in updates if update.authors & convicts]
