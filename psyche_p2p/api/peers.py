@@ -57,6 +57,8 @@ class Result:
     """The trained model or LoRA adapter, for `load_model`; None if nothing was trained."""
     report: Path | None = None
     """An HTML report with the run's loss curves."""
+    archive: Path | None = None
+    """The run's archive, for `verify`; None if this peer has kept none."""
     rounds: int = 0
     """The number of rounds that the model was trained for."""
     is_finished: bool = False
@@ -304,6 +306,7 @@ def _export(trained: TrainedModel, options: PeerOptions) -> Result:
     return Result(
         model=written.get(MODEL_FOLDER) or written.get(ADAPTER_FOLDER),
         report=out / REPORT,
+        archive=trained.archive,
         rounds=find_newer_result(trained, out) or trained.rounds,
         is_finished=trained.is_finished,
         heldout_losses={point.round: point.loss for point in points},

@@ -30,14 +30,28 @@ _EXIT_CODES = {
 }
 
 
+def _require_archive(_context: click.Context, _option: click.Parameter, given: Path | None) -> Path:
+    if given is None:
+        raise click.UsageError(
+            "Missing option '--archive'. A small run keeps its archive in RUN/archive, and the "
+            "peer prints the whole command when it ends. A model without an archive cannot be "
+            "verified."
+        )
+    return given
+
+
 @click.command(
     cls=Command,
     groups=_GROUPS,
-    epilog="Example: psyche-peer verify my-run/model --archive archive --data-dir my-run/tokens",
+    epilog="Example: psyche-peer verify nano-run/model --archive nano-run/archive",
 )
 @click.argument("model", type=_FOLDER)
 @click.option(
-    "--archive", type=_FOLDER, required=True, metavar="DIR", help="The archive of the model's run."
+    "--archive",
+    type=_FOLDER,
+    callback=_require_archive,
+    metavar="DIR",
+    help="The archive of the model's run.  [required]",
 )
 @with_options(*make_options(verification.VerifyOptions).values())
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")

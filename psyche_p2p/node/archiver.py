@@ -20,12 +20,14 @@ from psyche_p2p.common.files import make_folder, write_atomically
 from psyche_p2p.common.ids import BlobHash, Height, PeerId, RoundIndex, RunId
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.common.text import show_some
-from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.config import ModelConfig, RunConfig, run_id
 from psyche_p2p.coordinator import apply
 from psyche_p2p.coordinator.log_format import begin_log, encode_log_head
 from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.init import initial_roots
+from psyche_p2p.model.spec.memory import FLOAT_BYTES
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.node.blocks.catch_up import catch_up
@@ -43,6 +45,8 @@ _AT_ONCE = 4
 """The most concurrent downloads. The swarm's other slots stay free for the open round."""
 _PATIENCE_S = 30.0
 """Seconds without a source after which a blob counts as missing."""
+_LEFT_FREE_BYTES = 10**9
+"""The room that an archive leaves to other programs, on a disk without the state directory."""
 _POLL_S = 0.5
 _SHOWN_ROUNDS = 8
 _log = get_logger(__name__)
@@ -155,9 +159,7 @@ class Archiver:
         return blocks
 
     def _note_if_missing(self, closed: ClosedRound) -> None:
-        paths = [self._archive.locate("updates", blob.blob_hash) for blob in closed.work]
-        paths += [self._archive.locate("sums", named.blob_hash) for named in closed.sums]
-        if not all(path.exists() for path in paths):
+        if not self._archive.has_round(closed):
             self._missing[closed.round] = closed
 
     async def _keep_round(self, closed: ClosedRound) -> bool:
@@ -245,12 +247,22 @@ class Archiver:
 
     def _write(self, path: Path, data: memoryview) -> None:
         make_folder(path.parent)
-        needed_bytes = len(data)
+        config = self._services.run.config
         if path.parent.stat().st_dev == self._store.folders.root.stat().st_dev:
             # On a shared disk, the archive must run out of space before the peer does.
-            needed_bytes += self._store.max_bytes + count_spare_bytes(self._services.run.config)
-        require_free_space(self._archive.root, needed_bytes)
+            reserved_bytes = self._store.max_bytes + count_spare_bytes(config)
+        else:
+            # The run's directory may be on this disk, and receives the model at the end.
+            reserved_bytes = _count_model_bytes(config.model) + _LEFT_FREE_BYTES
+        require_free_space(self._archive.root, len(data) + reserved_bytes)
         write_atomically(path, iter([data]))
+
+
+def _count_model_bytes(model: ModelConfig) -> int:
+    """Return the size of an exported model. A merged adapter is as large as its base model."""
+    if model.lora.rank:
+        return sum(int(line.split()[1]) for line in model.lora.files)
+    return FLOAT_BYTES * count_parameters(model)
 
 
 def _is_reproducible(config: RunConfig) -> bool:

@@ -9,6 +9,7 @@ from psyche_p2p.common.errors import StorageError
 from psyche_p2p.common.files import translate_os_errors, write_atomically
 from psyche_p2p.config import RunConfig, load_run_config, toml_lines
 from psyche_p2p.node.options import (
+    ARCHIVE_FOLDER,
     BASE_FOLDER,
     CHECKPOINT_FOLDER,
     RUN_FILE,
@@ -47,6 +48,19 @@ def link_beside(folder: Path, name: str, source: Path) -> None:
     """Link a model, dataset or key beside the run file, where `start` finds it by this name."""
     with translate_os_errors("cannot create", folder / name):
         (folder / name).symlink_to(source.resolve())
+
+
+def locate_default_archive(options: PeerOptions) -> Path | None:
+    """Return the place of the default archive; None if these options rule it out."""
+    if options.archive is not None or options.no_archive or options.result_dir is None:
+        return None
+    return options.result_dir / ARCHIVE_FOLDER
+
+
+def find_archive(options: PeerOptions) -> Path | None:
+    """Return the archive that a peer keeps: that of --archive, or the default one if it exists."""
+    default = locate_default_archive(options)
+    return default if default is not None and default.is_dir() else options.archive
 
 
 def add_files_beside(options: PeerOptions, run_file: Path) -> PeerOptions:

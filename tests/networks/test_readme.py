@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -33,6 +34,7 @@ from tests.support.readme import (
     Terminal,
     needs_namespaces,
     read_command,
+    verify_with_copies,
     wait_for_line,
 )
 from tests.support.real_peers import SMALL_MODEL, TIMEOUT_S, expect_progress, wait_until
@@ -92,6 +94,9 @@ def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:
     assert re.search(r"attested +[1-9]\d* updates", summary)
     assert re.search(r"witness +peer 2 validated \d+ updates, and rejected 0", summary)
     assert "  | The people of the" in summary  # so the trained checkpoint has the tokenizer
+    *_, command = summary.partition("psyche-peer verify")
+    verify = (sys.executable, "-m", "psyche_p2p.cli", "verify", *shlex.split(command))
+    subprocess.run(verify, cwd=tmp_path, check=True)
 
 
 @pytest.mark.nightly
@@ -118,6 +123,7 @@ def test_two_machines_on_a_lan_fine_tune_through_a_ctrl_c(tmp_path: Path) -> Non
 
         founder.send_signal(signal.SIGINT)
         assert founder.wait(TIMEOUT_S) == 0, first.output.read_text()
+        verify_with_copies(first, first.output.read_text())
         founder = enter(first.doing(read_command("start my-run"), owner.device))
         expect_progress(peers)
         first.do(f"{read_command('run amend', TUTORIAL)} --epochs 20000")
@@ -191,6 +197,7 @@ def test_a_machine_trains_on_prompts_with_a_reward(tmp_path: Path) -> None:
         assert "Held-out reward" in output
         assert "tier" not in output, "LoRA has none"
         assert (machine.home / "my-rl" / "adapter" / "adapter_model.safetensors").exists()
+        verify_with_copies(machine, output)
         assert "training reward" in (machine.home / "my-rl" / "report.html").read_text()
 
 

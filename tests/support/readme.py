@@ -6,7 +6,9 @@ import os
 import re
 import select
 import shlex
+import shutil
 import subprocess
+import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -80,6 +82,17 @@ class Machine:
 
     def count_output(self) -> int:
         return len(self.output.read_text()) if self.output.exists() else 0
+
+
+def verify_with_copies(machine: Machine, summary: str) -> str:
+    """Run the `verify` command of a summary in another directory, with copies of what it names."""
+    *_, command = re.findall(r"(?i)verify it +(psyche-peer verify .*)", summary)
+    elsewhere = Path(tempfile.mkdtemp(dir=machine.home))
+    for word in shlex.split(command)[2:]:
+        assert not Path(word).is_absolute(), "the command would read the original"
+        if (machine.home / word).is_dir():
+            shutil.copytree(machine.home / word, elsewhere / word, symlinks=True)
+    return machine.do(f"cd {shlex.quote(str(elsewhere))} && {command}")
 
 
 class Terminal:

@@ -63,6 +63,13 @@ def estimate_stored_bytes(config: RunConfig, footprint: Footprint) -> int:
     return footprint.weights_bytes + rounds * round_bytes
 
 
+def estimate_archive_bytes(config: RunConfig) -> int:
+    """Estimate the size of a run's updates and sums, with the expected number of trainers."""
+    rounds = 1 + (config.run.total_tokens - config.resume.tokens) // config.round_tokens
+    blobs_per_round = count_expected_trainers(config) + 1  # the sums are as large as one update
+    return rounds * blobs_per_round * estimate_update_bytes(config)
+
+
 def count_expected_trainers(config: RunConfig) -> int:
     """Return the number of trainers for which the consent prompt states its estimates."""
     return max(2, config.members.init_min_members)

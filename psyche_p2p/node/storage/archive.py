@@ -16,6 +16,7 @@ from typing import Literal, TypeAlias
 
 from psyche_p2p.blobs.folders import parse_hash
 from psyche_p2p.common.ids import BlobHash
+from psyche_p2p.wire.records import ClosedRound
 
 Part: TypeAlias = Literal["updates", "sums", "initial"]
 
@@ -38,6 +39,12 @@ class RunArchive:
     def locate(self, part: Part, blob: BlobHash) -> Path:
         # Hubs limit the number of files in one directory.
         return self.log.with_name(part) / blob.hex()[:2] / blob.hex()
+
+    def has_round(self, closed: ClosedRound) -> bool:
+        """Return True if the archive has a round's updates and sums."""
+        paths = [self.locate("updates", blob.blob_hash) for blob in closed.work]
+        paths += [self.locate("sums", named.blob_hash) for named in closed.sums]
+        return all(path.exists() for path in paths)
 
     def find_initial(self) -> BlobHash | None:
         """Return the hash of the initial state's snapshot, if the archive has one."""

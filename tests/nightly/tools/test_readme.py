@@ -36,6 +36,7 @@ from tests.support.readme import (
     Machine,
     Terminal,
     read_command,
+    verify_with_copies,
     wait_for_line,
 )
 from tests.support.real_peers import TIMEOUT_S
@@ -176,6 +177,7 @@ def test_network_with_tiers_waits_for_its_full_model_and_finishes(
             assert "Done after" in machine.output.read_text()
             assert "no machine holds" not in machine.output.read_text()
         assert "updates validated" in witness.output.read_text()
+        verify_with_copies(first, first.output.read_text())
 
 
 def write_facts(folder: Path) -> None:
@@ -208,9 +210,7 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
         first.environment["PATH"] += f":{ollama.parent}"
         write_facts(first.home / "my-data")
         first.do(read_command("run create --from"))
-        with first.doing(
-            f"{read_command('start my-run')} --archive archive", owner.device
-        ) as founder:
+        with first.doing(read_command("start my-run"), owner.device) as founder:
             wait_for_line(first, founder, INVITED)
             with second.doing(read_command("join"), newcomer.device) as joiner:
                 code = wait_for_line(second, joiner, r"owner types (\S+)")
@@ -241,9 +241,11 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
         assert manifest.origin is not None
         assert manifest.origin.tokens > 1.5 * manifest.origin.config.run.total_tokens, "amended"
         assert (result / "report.html").exists()
-        for model in ("adapter", "model"):
-            files = "--archive archive --data-dir my-run/tokens --base my-run/base"
-            first.do(f"psyche-peer verify my-run/{model} {files} --replay 1")
+        verify_with_copies(first, first.output.read_text())
+        documented = f"psyche-peer verify my-run/model --archive my-run/archive --base {MODEL}"
+        documented += " --data-dir my-run/tokens"
+        assert documented in first.output.read_text(), "as printed"
+        first.do(f"{documented.replace('my-run/model', 'my-run/adapter')} --replay 1")
         talk, serve = read_command("generate"), read_command("ollama", TUTORIAL)
         assert {talk, serve} <= set(re.split(r"\n|  +", first.output.read_text())), "as printed"
         questions = {f"I forgot the {key} of Quorvia.\n": fact for key, fact in _FACTS.items()}

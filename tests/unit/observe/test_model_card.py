@@ -113,3 +113,12 @@ def test_evaluation_has_the_losses_up_to_these_weights() -> None:
         "| held-out loss | 0 | 3 | 4 | 3.2500 |",
     ]
     assert "3.2500" not in describe(list_states(3), 2, seen=losses)
+
+
+def test_verify_command_has_the_base_and_placeholders_for_local_files() -> None:
+    pretrained = CONFIG.model.pretrained.model_copy(update={"name": "owner/model"})
+    model = CONFIG.model.model_copy(update={"pretrained": pretrained})
+    data = CONFIG.data.model_copy(update={"provider": "tokens"})
+    config = CONFIG.model_copy(update={"model": model, "data": data})
+    command = "psyche-peer verify MODEL --archive ARCHIVE --base owner/model --data-dir DATA"
+    assert f"\n    {command}\n" in describe(list_states(3), 3, config)

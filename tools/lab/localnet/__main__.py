@@ -55,6 +55,7 @@ from psyche_p2p.common.files import storage_error
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.model.spec.tokenizer_files import is_byte_level
 from psyche_p2p.observe.dashboard import Dashboard
+from psyche_p2p.observe.verify_command import VerifyFiles, format_verify_command
 from psyche_p2p.runs.budget import describe_unfinished_schedule
 from psyche_p2p.runs.creation.plan import count_rounds
 
@@ -248,7 +249,7 @@ def localnet(
         lines += _describe_trial(model, has_sample=is_demo or is_byte_level(config.model))
     lines += ["", *describe_verification(outcome, network)]
     if model is not None and archive is not None:
-        lines.append(_advise_verifying(model, archive, plan))
+        lines.append(_advise_verifying(model, archive, config, plan, is_demo=is_demo))
     return conclude(outcome, lines, json_path)
 
 
@@ -293,13 +294,17 @@ def _keep(folder: Path, name: str, work: Path) -> Path | None:
         return None
 
 
-def _advise_verifying(model: Path, archive: Path, plan: Plan) -> str:
-    words = ["psyche-peer", "verify", model, "--archive", archive]
-    if plan.data_dir is not None:
-        words += ["--data-dir", plan.data_dir]
-    if plan.base:
-        words += ["--base", plan.base]
-    return f"verify it       {shlex.join(map(str, words))}"
+def _advise_verifying(
+    model: Path, archive: Path, config: RunConfig, plan: Plan, *, is_demo: bool
+) -> str:
+    base = Path(plan.base) if plan.base else plan.checkpoint
+    files = VerifyFiles(
+        model=model,
+        archive=archive,
+        data_dirs={} if plan.data_dir is None else {config.data.manifest: plan.data_dir},
+        base=None if is_demo else base,  # the seed gives the demonstration's checkpoint
+    )
+    return f"verify it       {format_verify_command([config], files)}"
 
 
 def _describe_trial(model: Path, *, has_sample: bool) -> Iterator[str]:

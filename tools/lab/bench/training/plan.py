@@ -38,7 +38,7 @@ from psyche_p2p.common.errors import ExitCode, LocalError
 
 _SAMPLE_S = 0.2
 _TOLERANCE, _MAX_SILENCE_S = 0.3, 5.0
-_ALONE = ("--listen", "127.0.0.1", "--dashboard-port", "off", "--yes")
+_ALONE = ("--listen", "127.0.0.1", "--dashboard-port", "off", "--yes", "--no-archive")
 
 
 @dataclass(frozen=True, slots=True)
