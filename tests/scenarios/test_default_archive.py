@@ -44,7 +44,7 @@ def verify_as_printed(terminal: Terminal, summary: str) -> str:
 
 def count_rounds_in_a_gigabyte() -> int:
     """Return the rounds of the longest tiny run that keeps an archive by default."""
-    round_bytes = 3 * estimate_update_bytes(tiny_run())  # two trainers and the sums
+    round_bytes = 2 * estimate_update_bytes(tiny_run())  # a peer expects two trainers
     return 10**9 // round_bytes - 1
 
 
@@ -106,7 +106,7 @@ def test_deleted_archive_stays_deleted(world: World) -> None:
 
 def test_run_above_a_gigabyte_keeps_none_and_says_so(world: World) -> None:
     owner = found(world, lasting(count_rounds_in_a_gigabyte() + 1))
-    assert owner.machine.has_logged("archive:  none, since it would take about 1")
+    assert owner.machine.has_logged("archive:  none, since it could take 1")
     owner.machine.interrupt()
     with patch("psyche_p2p.cli.result.is_json", return_value=True):
         assert json.loads(owner.finish())["verify"] is None

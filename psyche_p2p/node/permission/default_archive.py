@@ -31,7 +31,7 @@ def choose_archive(config: RunConfig, options: PeerOptions) -> Path | None:
     if size_bytes < _MAX_BYTES:
         return default
     _log.info(
-        f"archive:  none, since it would take about {show_bytes(size_bytes)}; to make the model "
+        f"archive:  none, since it could take {show_bytes(size_bytes)}; to make the model "
         "verifiable, start again now with --archive DIR"
     )
     return None

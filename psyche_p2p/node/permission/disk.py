@@ -11,6 +11,8 @@ from psyche_p2p.common.errors import StorageError
 from psyche_p2p.common.text import round_off
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import rules_of
+from psyche_p2p.coordinator.state.groups import choose_group_size
+from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.footprint import Footprint
 from psyche_p2p.node.storage.capacity import (
@@ -64,9 +66,14 @@ def estimate_stored_bytes(config: RunConfig, footprint: Footprint) -> int:
 
 
 def estimate_archive_bytes(config: RunConfig) -> int:
-    """Estimate the size of a run's updates and sums, with the expected number of trainers."""
+    """Estimate the most that a run's updates and sums take, with the expected number of trainers.
+
+    The archive is smaller if the batch grows, since the run then has fewer rounds.
+    """
     rounds = 1 + (config.run.total_tokens - config.resume.tokens) // config.round_tokens
-    blobs_per_round = count_expected_trainers(config) + 1  # the sums are as large as one update
+    trainers = count_expected_trainers(config)
+    is_sharded = choose_group_size(rules_of(config), trainers, max_faulty(trainers)) is not None
+    blobs_per_round = trainers + 1 if is_sharded else trainers  # the sums are as large as an update
     return rounds * blobs_per_round * estimate_update_bytes(config)
 
 
