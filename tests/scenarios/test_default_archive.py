@@ -60,6 +60,19 @@ def test_founder_keeps_an_archive_and_its_friend_does_not(world: World) -> None:
         owner.enter("verify 'my run/model'")
 
 
+def test_owner_fetches_the_rounds_that_a_friend_has_finished_alone(world: World) -> None:
+    owner = found(world, lasting(30))
+    friend = invite(world, owner)
+    world.pass_rounds(2)
+    owner.stop()
+    assert "Done after" in friend.finish()
+    friend.machine.start(serves_result=True)
+    owner.enter(f"{START} {owner.home}")
+    summary = owner.finish()
+    assert "Done after" in summary
+    verify_as_printed(owner, summary)
+
+
 @pytest.mark.parametrize("option", ["", "--archive elsewhere"])
 def test_successors_extend_the_archive_and_name_the_data_of_each(world: World, option: str) -> None:
     for name in ("first", "second"):
