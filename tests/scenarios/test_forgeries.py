@@ -366,6 +366,10 @@ def test_adapter_that_sends_peft_to_a_strangers_base(world: World, capsys: Outpu
         code, text = print_findings(world, capsys, adapter, *given, "famous/model")
     assert code == ExitCode.INCOMPLETE
     assert "names stranger/model as its base model, and not famous/model" in text
+    uncached = [FileNotFoundError(), world.folder / "true", world.folder / "true"]
+    with patch("huggingface_hub.snapshot_download", side_effect=uncached):
+        code, _ = print_findings(world, capsys, adapter, *given, "stranger/model")
+    assert code == ExitCode.OK, "a verifier that names the model has it downloaded"
     _, text = print_findings(world, capsys, adapter, *given, world.folder / "true")
     assert "that stranger/model, which the run names as its base, is not --base" in text
 

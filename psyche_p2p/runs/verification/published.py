@@ -21,6 +21,7 @@ from psyche_p2p.model.checkpoint.base_model import (
 )
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
 from psyche_p2p.model.checkpoint.peft import is_adapter, read_base_name, write_adapter
+from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint, write_tier
 from psyche_p2p.model.nn.feed_forward import SuffixGate, compute_gate
@@ -67,13 +68,24 @@ def open_given_base(model: ModelConfig, source: str) -> Checkpoint | None:
         cause = f"the run names {name} as its base model, and not {source}"
         raise StorageError(cause, "give that name as --base only if you trust it")
     try:
-        folder = locate_base(source, model.pretrained.revision or None)
+        folder = _find_base(model, source)
         if not model.lora.rank:
             return open_checkpoint(folder)
         _read_tokenizer(folder, model)
         return open_base(model, folder)
     except ModelError as error:  # the verifier's mistake, which refutes nothing
         raise StorageError(f"--base: {error.cause}", error.remedy) from error
+
+
+def _find_base(model: ModelConfig, source: str) -> Path:
+    revision = model.pretrained.revision or None
+    try:
+        return locate_base(source, revision)
+    except ModelError:
+        if source != model.pretrained.name:  # such as a mistyped directory
+            raise
+    # The verifier has named this model, so the download is not the archive's choice.
+    return find_model(source, revision)
 
 
 def list_unchecked_files(folder: Path) -> list[str]:

@@ -125,7 +125,7 @@ class VerifyOptions:
     ] = ()
     """The local directory of the run's data. Repeatable, for successors with other data."""
     base: Annotated[str, Flag(metavar="MODEL")] = ""
-    """The run's base model: its directory, or its name in the local Hugging Face cache."""
+    """The run's base model: its directory, or its name on the Hugging Face Hub."""
     reward: Annotated[Path | None, Flag(metavar="FILE")] = None
     """The Python file that defines a GRPO run's `reward`. It is executed, so read it first."""
     allowed_hosts: Annotated[
