@@ -12,6 +12,7 @@ from lab.virtual.scenes import (
     lasting,
     read_commands,
     start_run,
+    start_with_attacker,
     tiny_run,
     until_rewound,
 )
@@ -20,6 +21,7 @@ from lab.virtual.world import World
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
+from psyche_p2p.observe.unchecked import describe_unchecked
 from psyche_p2p.wire.commands import RecordVerdict
 from tests.support.cli.terminal import Terminal
 from tests.support.node.withholding import withhold_updates
@@ -90,6 +92,24 @@ def test_two_false_accusers_eject_nobody_after_departures(world: World, leaving:
     logged = (each for each in read_commands(founder) if isinstance(each, RecordVerdict))
     assert {each.auditor for each in logged if each.verdict.is_failed} == {first.id, second.id}
     assert not founder.seen(events.MemberChanged, what="ejected")
+
+
+def test_honest_peers_finish_and_name_a_cheater_that_they_cannot_convict_without_the_founder(
+    world: World,
+) -> None:
+    """The count of earlier invitees stands for 34 machines that have joined and left."""
+    changes = _OFTEN, lasting(8), "resume.invitees=40"
+    founder, *honest, cheater = start_with_attacker(world, (0,) * 6, *changes)
+    founder.interrupt()
+    world.until(lambda: honest[0].seen(events.MemberChanged, peer=founder.id, what="withdrew"))
+    cheater.attack(Attack.NEGATED)
+    world.until(lambda: any(machine.seen(events.Finished) for machine in honest), within_s=1000)
+    for machine in honest:
+        result = world.until_exit(machine)
+        assert (result.is_finished, result.failure) == (True, None)
+        (caveat,) = (each for each in describe_unchecked(result.history) if each.is_failure)
+        assert caveat.text.startswith(f"{cheater} (")
+        assert f"run ban {cheater.id}" in caveat.remedy
 
 
 def test_forgery_is_not_logged_while_the_only_honest_holder_is_cut_off(world: World) -> None:
