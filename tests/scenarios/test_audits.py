@@ -363,3 +363,31 @@ def test_coarse_updates_hide_no_cheater(world: World, attack: Attack) -> None:
     cheater.attack(attack)
     expect_ejection(world, cheater)
     assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}
+
+
+def start_experts_with_attacker(world: World, rounds: int) -> list[Machine]:
+    """Start a mixture of experts with local steps, whose tolerance admits an update of zeros."""
+    experts = "model.num_experts=8", "model.max_tier=0", "optimizer.local_steps=4"
+    return start_with_attacker(world, (0, 0, 0), OFTEN, *experts, lasting(rounds))
+
+
+def test_a_free_rider_in_a_mixture_of_experts_is_ejected(world: World) -> None:
+    founder, second, rider = start_experts_with_attacker(world, rounds=12)
+    world.until_round(2)
+    rider.attack(Attack.ZEROS)
+    expect_ejection(world, rider)
+    assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}
+    until_rewound(world, founder, second)
+
+
+def test_half_an_update_with_noise_stays_invisible_in_a_mixture_of_experts(world: World) -> None:
+    """This is a limit of the threat model. The saboteur is honest in its last rounds."""
+    founder, _, saboteur = start_experts_with_attacker(world, rounds=16)
+    world.until_round(2)
+    saboteur.attack(Attack.SCRAMBLED)
+    world.until_round(9)
+    saboteur.attack(Attack.NONE)
+    result = world.until_exit(founder)
+    audits = (audit for m in world.machines for audit in m.seen(events.Audited, peer=saboteur.id))
+    assert {audit.verdict for audit in audits if 4 <= audit.round <= 9} == {"abstain"}
+    assert result.history.review == events.WorkReviewed("complete")

@@ -9,13 +9,18 @@ values that the quantizer rounds to one grid. `round` uses the published grid of
 that is much coarser than the grid that the auditor would choose: a huge grid would explain any
 error. w_b = 1 / (|x_b|^2 + a floor), since the optimizers move small and large blocks alike.
 
+Where rounding errors are amplified, honest work can be as far from its replay as an update of
+zeros. The projection tells them apart, since it is about 1 for the former, and 0 for the latter:
+
+    projection = sum_b w_b * <p_b, x_b> / sum_b w_b * |x_b|^2
+
 Shape suffixes: b block, k value within a block.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import numpy as np
 import torch
@@ -30,7 +35,7 @@ from psyche_p2p.training.quantizing import pack_stripe
 
 FAR = 10.0
 """The largest distance reported. Work that is plainly false, such as an update whose header
-contradicts the log, gets this distance without a replay.
+contradicts the log or that contains almost nothing of its replay, gets this distance.
 """
 _BLOCK_FLOOR = 0.1
 """The floor in w_b, as a fraction of the blocks' mean squared norm."""
@@ -44,18 +49,51 @@ def measure_distance(
     published: Iterable[tuple[Stripe, Quantized]], replayed: Tensors, tier: Tier
 ) -> float:
     """Return how far a published update is from a replay in host memory, beyond its rounding."""
-    arrays = {name: tensor.numpy() for name, tensor in replayed.items()}
-
-    def compare(pair: tuple[Stripe, Quantized]) -> NDArray[np.float64]:
-        stripe, part = pair
-        return _compare_blocks(part, pack_stripe(arrays, stripe, tier), stripe.count_values(tier))
-
-    columns = list(map_in_threads(compare, published, torch.get_num_threads()))
-    excess_b, squares_b = np.concatenate(columns, axis=1)
+    excess_b, squares_b = _map_stripes(_compare_blocks, published, replayed, tier)
     if not squares_b.any():  # a replay of zeros explains only zeros
         return FAR if excess_b.any() else 0.0
+    return min(FAR, math.sqrt(_divide_weighted(excess_b, squares_b)))
+
+
+def measure_projection(
+    published: Iterable[tuple[Stripe, Quantized]], replayed: Tensors, tier: Tier
+) -> float:
+    """Return the multiple of a replay in host memory that a published update contains."""
+    products_b, squares_b = _map_stripes(_project_blocks, published, replayed, tier)
+    if not squares_b.any():  # every update contains a replay of zeros
+        return 1.0
+    return _divide_weighted(products_b, squares_b)
+
+
+def _map_stripes(
+    measure: Callable[[Quantized, NDArray[np.float32], NDArray[np.float32]], NDArray[np.float64]],
+    published: Iterable[tuple[Stripe, Quantized]],
+    replayed: Tensors,
+    tier: Tier,
+) -> NDArray[np.float64]:
+    """Measure the blocks of a few stripes at a time, so that no whole update is ever decoded."""
+    arrays = {name: tensor.numpy() for name, tensor in replayed.items()}
+
+    def measure_stripe(pair: tuple[Stripe, Quantized]) -> NDArray[np.float64]:
+        stripe, part = pair
+        return measure(part, pack_stripe(arrays, stripe, tier), stripe.count_values(tier))
+
+    columns = list(map_in_threads(measure_stripe, published, torch.get_num_threads()))
+    return np.concatenate(columns, axis=1)
+
+
+def _divide_weighted(sums_b: NDArray[np.float64], squares_b: NDArray[np.float64]) -> float:
     weights_b = 1 / (squares_b + _BLOCK_FLOOR * squares_b.mean())
-    return min(FAR, math.sqrt((excess_b @ weights_b) / (squares_b @ weights_b)))
+    return float((sums_b @ weights_b) / (squares_b @ weights_b))
+
+
+def _project_blocks(
+    theirs: Quantized, values_bk: NDArray[np.float32], _counts_b: NDArray[np.float32]
+) -> NDArray[np.float64]:
+    """Return each block's dot product with the replay, and the replay's squared norm."""
+    products_bk = np.multiply(theirs.expand(), values_bk, dtype=np.float64)
+    squares_bk = np.square(values_bk, dtype=np.float64)
+    return np.stack((products_bk.sum(1), squares_bk.sum(1)))
 
 
 def _compare_blocks(

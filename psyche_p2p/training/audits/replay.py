@@ -6,6 +6,8 @@ own precision. If the result is further than `MIN_LIMIT` from the published one,
     distance = published against the fp32 replay
     limit    = max(MIN_LIMIT, 4 * the bf16 replay against the fp32 one)
 
+If that limit is too wide for a verdict, local steps fail if they contain little of the replay.
+
 A replay runs a few micro-batches at a time, between the peer's own rounds. It uses the peer's own
 model, resized to the producer's shapes, and waits on the host during those rounds (`spill.py`).
 Only a trainer with several ranks needs a second model.
@@ -36,7 +38,7 @@ from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.training.audits.coroutine import Coroutine
-from psyche_p2p.training.audits.distance import FAR, measure_distance
+from psyche_p2p.training.audits.distance import FAR, measure_distance, measure_projection
 from psyche_p2p.training.audits.past import HeldWeights, PastWeights, read_header, recall_command
 from psyche_p2p.training.audits.spill import copy_to_host
 from psyche_p2p.training.batches import RoundBatch, read_batch
@@ -80,6 +82,18 @@ _MARGIN = 4
 """The limit, as a multiple of the distance between the auditor's own bf16 and fp32 replays."""
 _LOCAL_STEPS_MARGIN = 8
 """What replaces `_MARGIN` in a round of several local steps, which amplify an error unevenly."""
+_LEAST_PROJECTION = 0.25
+"""The projection (`distance.py`) below which local steps fail although they are within the limit.
+
+The limit for a mixture of experts would otherwise admit an update of zeros. Of about 600 honest
+updates of tiny models within `_MAX_STABLE_ROUNDING`, none was below 0.76.
+"""
+_MAX_STABLE_ROUNDING = 0.5
+"""The distance between the auditor's own replays up to which a projection counts.
+
+Chaotic local steps take honest updates below `_LEAST_PROJECTION`, but have done so only where the
+auditor's own replays were more than 0.95 apart.
+"""
 _SEVERITY: tuple[AuditOutcome, ...] = ("pass", "abstain", "differ", "fail")
 """The outcomes from the mildest to the worst; `Reexecuted.outcome` defines them."""
 ResultT = TypeVar("ResultT")
@@ -317,7 +331,13 @@ class Replay:
                 parts = zip(stripes, rounded, strict=True)
             return measure_distance(parts, ours, state.tier)
 
-        return self._judge(compute, measure, precision, has_local_steps=command.local_steps > 1)
+        def project(ours: Tensors) -> float:
+            parts = read_update(state.config, state.store, work.update.blob_hash)
+            return measure_projection(parts, ours, state.tier)
+
+        if command.local_steps == 1:
+            return self._judge(compute, measure, precision)
+        return self._judge(compute, measure, precision, project_local_steps=project)
 
     def _check_targets(self, header: BlobHeader, precision: Precision) -> Reexecuted:
         """Score the student's samples as its teacher, and compare with the published targets."""
@@ -358,12 +378,13 @@ class Replay:
         measure: Callable[[ResultT | None, ResultT], float],
         precision: Precision,
         *,
-        has_local_steps: bool = False,
+        project_local_steps: Callable[[ResultT], float] | None = None,
     ) -> Reexecuted:
         """Replay in one precision, and in both if that is too far; return distance and limit.
 
         `measure(theirs, ours)` is the distance between two results, where `theirs` is None for the
-        published work.
+        published work. `project_local_steps(ours)` is that work's projection on a result, and is
+        given only for an update of several local steps.
         """
         results = {precision: compute(precision)}
         if (distance := measure(None, results[precision])) <= MIN_LIMIT:
@@ -375,12 +396,18 @@ class Replay:
                 results[other] = compute(other)
         exact = results[Precision.FLOAT32]
         rounding = measure(results[Precision.BFLOAT16], exact)
+        has_local_steps = project_local_steps is not None
         margin = _LOCAL_STEPS_MARGIN if has_local_steps else _MARGIN
         routed_limit = _ROUTED_LOCAL_STEPS_LIMIT if has_local_steps else _ROUTED_LIMIT
         limit = max(routed_limit if self._has_experts else MIN_LIMIT, margin * rounding)
-        return Reexecuted(
+        result = Reexecuted(
             self._work.round, measure(None, exact), min(limit, FAR), tolerance=self._work.tolerance
         )
+        if project_local_steps is None or result.outcome != "abstain":
+            return result
+        if rounding <= _MAX_STABLE_ROUNDING and project_local_steps(exact) < _LEAST_PROJECTION:
+            return replace(result, distance=FAR)
+        return result
 
     def _read_weights(self) -> Tensors:
         return self._past.read(self._pause)

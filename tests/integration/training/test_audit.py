@@ -9,6 +9,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from lab.attacks import forgery
 from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config
 
 from psyche_p2p.common.ids import Helper
@@ -22,7 +23,7 @@ from psyche_p2p.runs.creation.lora_defaults import with_quantization
 from psyche_p2p.training.audits import replay
 from tests.support.model.pretrained_models import make_pretrained_run
 from tests.unit.optim.test_helper import check_gradients
-from tests.unit.training.test_audit import check_interleaving
+from tests.unit.training.test_audit import check_interleaving, judge_forgery, read_parts
 
 FP32, BF16 = Participant(), Participant(Precision.BFLOAT16)
 MOE = {"num_experts": 16, "experts_per_token": 2, "intermediate_size": 64}
@@ -127,6 +128,31 @@ def test_moe_work_as_far_as_honest_local_steps_have_been_does_not_fail(tmp_path:
         run.play()
         results += [run.audit(0, run.train_on_other_samples(0, count)) for count in (3, 4)]
     assert {result.outcome for result in results if 0.75 < result.distance < 1} == {"abstain"}
+
+
+def audit_zeros(run: AuditedRun) -> str:
+    """Audit an update of zeros in the place of the first trainer's last one."""
+    zeros = forgery.push(read_parts(run), kept=0.0, norm=0.0)
+    return judge_forgery(run, zeros)
+
+
+@pytest.mark.parametrize("bits", [COARSE_BITS, 4])
+def test_zeros_fail_in_a_mixture_of_experts_with_local_steps(tmp_path: Path, bits: float) -> None:
+    run = AuditedRun(tmp_path, make_config("muloco", model=MOE), (BF16,), bits=bits)
+    for _ in range(3):
+        run.play()
+        assert run.audit().outcome != "fail"
+        assert audit_zeros(run) == "fail"
+
+
+def test_chaotic_local_steps_convict_no_honest_trainer(tmp_path: Path) -> None:
+    """At this learning rate an honest update has almost nothing in common with its replay."""
+    config = make_config("muloco", 32, model=MOE, schedule={"learning_rate": 3.0})
+    run = AuditedRun(tmp_path, config, (Participant(Precision.BFLOAT16, noise=2e-4),), samples=32)
+    run.play()
+    result = run.audit()
+    assert result.distance > 1.25, "at equal norms, this is a projection below a quarter"
+    assert result.outcome == "abstain"
 
 
 @pytest.mark.ci_cases("adamw-nf4")

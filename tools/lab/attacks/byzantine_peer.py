@@ -33,7 +33,7 @@ from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.manifest import compute_manifest
 from psyche_p2p.blobs.shards import measure_stripes, read_index
 from psyche_p2p.cli.main import main
-from psyche_p2p.codec import TopLogits
+from psyche_p2p.codec import Quantized, TopLogits
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import BatchInterval, BlobHash, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.consensus import IdentitySigner
@@ -267,6 +267,20 @@ class ByzantineDriver(Driver):
             parts = forgery.push(parts, 1.0, _SLIGHT_PUSH * norm)
         else:
             parts = forgery.push(parts, 0.0, compute_norm_bound(config, opened.local_steps))
+        return self._with_parts(honest, opened, parts)
+
+    def with_zeros(self, honest: Commitment) -> Commitment:
+        opened = self._find_round(honest)
+        if opened is None:
+            return honest
+        stripes = read_update(self._services.run.config, self.store, honest.blob_hash)
+        zeros = forgery.push([part for _, part in stripes], kept=0.0, norm=0.0)
+        return self._with_parts(honest, opened, zeros)
+
+    def _with_parts(
+        self, honest: Commitment, opened: OpenRound, parts: Sequence[Quantized]
+    ) -> Commitment:
+        config = self._services.run.config
         header = read_layout(self.store.read(honest.blob_hash)).header
         update, pieces = seal_update(header, list_shards(config.model, opened.shard_count), parts)
         for piece in pieces:
@@ -415,6 +429,7 @@ _STRIPES: dict[Attack, forgery.Forgery] = {
     Attack.BOMB: forgery.plant_bomb,
     Attack.FALSE_NORM: forgery.lengthen(2),
     Attack.NEGATED: forgery.negate,
+    Attack.SCRAMBLED: forgery.scramble,
 }
 _WORK: dict[Attack, Callable[[ByzantineDriver, Commitment], Commitment | None]] = {
     Attack.LATE_FREE_RIDER: ByzantineDriver.with_copy,
@@ -425,6 +440,7 @@ _WORK: dict[Attack, Callable[[ByzantineDriver, Commitment], Commitment | None]] 
     Attack.ANOTHERS_BLOB: ByzantineDriver.with_anothers_blob,
     Attack.CONSTANT_PUSH: partial(ByzantineDriver.with_push, is_slight=False),
     Attack.SLIGHT_PUSH: partial(ByzantineDriver.with_push, is_slight=True),
+    Attack.ZEROS: ByzantineDriver.with_zeros,
     Attack.BEYOND_BOUND: ByzantineDriver.with_excess_norm,
     Attack.FALSE_TOKENS: ByzantineDriver.with_false_tokens,
     Attack.FALSE_PREVIOUS: ByzantineDriver.with_false_previous,

@@ -36,6 +36,13 @@ def negate(part: Quantized) -> bytes:
     return replace(part, integers_bk=-part.integers_bk).encode()
 
 
+def scramble(part: Quantized) -> bytes:
+    """Negate a quarter of the values, which leaves half of the update, and noise of its size."""
+    is_negated_bk = np.random.default_rng(0).random(part.integers_bk.shape) < 1 / 4
+    integers_bk = np.where(is_negated_bk, -part.integers_bk, part.integers_bk)
+    return replace(part, integers_bk=integers_bk).encode()
+
+
 def lengthen(factor: float) -> Forgery:
     """Multiply all scales by at least `factor`, as far as their codes reach."""
     codes = math.ceil(4 * math.log2(factor))

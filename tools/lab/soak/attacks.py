@@ -24,6 +24,8 @@ _LEFT_OUT = {
     Attack.WRONG_BITS,
     Attack.WRONG_LENGTH,
     Attack.GRADIENT_ASCENT,  # to the protocol, this is like CONSTANT_PUSH
+    Attack.ZEROS,  # and these are like NEGATED
+    Attack.SCRAMBLED,
     Attack.LONG_SUM,  # one reducer gains no more by it than by FALSE_SUM
 }
 ROTATION = tuple(attack for attack in ON_REAL_PEERS if attack not in _LEFT_OUT)

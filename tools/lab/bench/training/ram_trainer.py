@@ -51,6 +51,7 @@ def main() -> None:
     wrap(quantizing, "_quantize_on_gpu", quantize_noise)
     wrap(precision, "measure_distance", partial(_report_distance, 0.0))
     wrap(replay, "measure_distance", partial(_report_distance, _CONFIRMED_DISTANCE))
+    wrap(replay, "measure_projection", partial(_report_distance, 1.0))
     wrap(state, "make_replica", _make_replica_of_ones)
     wrap(state, "require_sound_device", lambda *_: None)
     wrap(state, "choose_momentum_offload", lambda *_, **__: True)
