@@ -12,7 +12,7 @@ from typing import NamedTuple
 from psyche_p2p.common.events import AuditCoverage, Finding, WorkReviewed
 from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.audits import find_clean_round
+from psyche_p2p.coordinator.audits import can_clear, find_clean_round
 from psyche_p2p.observe.notices import advise_ban, advise_rollback
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.wire import Phase
@@ -71,6 +71,9 @@ def review_work(
         # A trainer stays proven for ever, so only its last audit shows that it is still honest.
         elif coverage == "complete" and account.peer in (without_last_pass or ()):
             findings.append("no last pass")
+        # Without the last audits, only the log shows who has passed it.
+        elif coverage != "complete" and _may_be_shielded(state, account):
+            findings.append("no pass")
         else:
             continue
         named.append(account)
@@ -82,6 +85,15 @@ def review_work(
         findings=tuple(findings),
         remedies=tuple(_advise(state, seen, account) for account in named),
     )
+
+
+def _may_be_shielded(state: State, account: Account) -> bool:
+    """Return True for a member whose logged passes may all come from its colluders."""
+    member = state.find_member(account.peer)
+    if member is None:
+        return False
+    auditors = (passed.auditor for passed in account.passes)
+    return not any(can_clear(state, auditor, member.peer, member.join) for auditor in auditors)
 
 
 def _find_coverage(state: State, trainers: list[Account], *, has_seen_end: bool) -> AuditCoverage:

@@ -18,6 +18,7 @@ from lab.virtual.world import World
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import Helper, PeerId
 from psyche_p2p.member.effects import Effect, Train
+from psyche_p2p.member.inputs import AuditEnded, Input
 from psyche_p2p.node.storage.home import OWNER_KEY
 from tests.scenarios.test_audits import OFTEN
 from tests.support.cli.terminal import Terminal, find_command
@@ -119,6 +120,59 @@ def test_the_only_full_peer_among_helpers_is_named(world: World) -> None:
     for output in read_outputs(Terminal(world, founder)):
         named = name_with_share(world, cheater)
         assert f"include the work of {named}, but it has not passed an audit" in output
+
+
+def start_with_full_colluders(world: World) -> list[Machine]:
+    """Start a run of seven whose only two full trainers forge their work, and pass each other."""
+    for _ in range(5):
+        world.add(helper=Helper(50))
+    colluders = [world.add(), world.add()]
+
+    class Colluder(ByzantineDriver):
+        def _dispatch(self, message: Input | events.Event) -> None:
+            if isinstance(message, AuditEnded) and message.verdict is not None:
+                message = replace(message, verdict=replace(message.verdict, is_failed=False))
+            super()._dispatch(message)
+
+    for colluder in colluders:
+        colluder.turn_byzantine()
+        colluder.driver_type = Colluder
+        colluder.attack(Attack.BACKDOOR)
+    world.start_run(tiny_run(OFTEN, "rounds.global_batch_size=14", lasting(6)))
+    return colluders
+
+
+def test_two_colluders_that_alone_train_the_full_model_do_not_clear_each_other(
+    world: World,
+) -> None:
+    colluders = start_with_full_colluders(world)
+    founder = world.machines[0]
+    for output in read_outputs(Terminal(world, founder)):
+        assert all(re.search(rf"{colluder} \(.+? of the samples", output) for colluder in colluders)
+    review = founder.seen(events.WorkReviewed)[-1]
+    assert set(review.peers) == {colluder.id for colluder in colluders}
+    assert set(review.findings) == {"no last pass"}, "the log has their passes of each other"
+
+
+def test_an_owner_that_missed_the_end_names_the_colluders_too(world: World) -> None:
+    colluders = start_with_full_colluders(world)
+    founder = world.machines[0]
+    world.until_round(1)
+    Terminal(world, founder).stop()
+    for machine in world.machines[1:]:
+        world.until_exit(machine)
+        machine.start(serves_result=True)
+    founder.start()
+    review = world.until_exit(founder).history.review
+    assert review.coverage == "missed"
+    assert {each.id for each in colluders} <= set(review.peers)
+
+
+@pytest.mark.ci_cases("0,0,1,1")
+@pytest.mark.parametrize("tiers", ["0,0,1,1", "0,0,0,1,1,1,1", "1,0,0,0", "0,0,0,0,0,0,0"])
+def test_the_owners_peer_or_more_than_f_judges_clear_each_trainer(world: World, tiers: str) -> None:
+    for machine in start_run(world, map(int, tiers.split(",")), lasting(4)):
+        assert world.until_exit(machine).history.review == events.WorkReviewed("complete")
 
 
 @pytest.mark.ci_cases("3")
