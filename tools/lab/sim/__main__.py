@@ -24,6 +24,7 @@ from lab.sim.schedule import (
     Schedule,
     collusion_schedule,
     conviction_schedule,
+    departure_schedule,
     large_schedule,
     random_schedule,
     return_schedule,
@@ -44,11 +45,14 @@ _LONG_LIMIT_MS = 4 * 3_600_000
 PROGRESS_S = 2.0
 _COLLUDING_DIGITS = (2, 5, 8)
 """The last digits of the seeds that are collusions, unless an option chooses the kind or size."""
+_DEPARTING_DIGIT = 7
+"""Likewise, the last digit of the seeds whose founder leaves a collusion."""
 _LARGE_ENDINGS = (31, 81)
 """Likewise, the last two digits of the seeds that have 16 or 32 peers."""
 _KINDS = {
     "convictions": conviction_schedule,
     "collusions": collusion_schedule,
+    "departures": departure_schedule,
     "shards": sharded_schedule,
     "returns": return_schedule,
     "large": large_schedule,
@@ -118,6 +122,12 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
     help="With --random: runs of 4 to 10 peers in which holders and judges of tier 0 collude.",
 )
 @click.option(
+    "--departures",
+    "kind",
+    flag_value="departures",
+    help="With --random: collusions of 7 or 10 peers, whose founder and other honest voters leave.",
+)
+@click.option(
     "--shards",
     "kind",
     flag_value="shards",
@@ -161,9 +171,9 @@ def simulate(
     The simulation uses a virtual clock, and is deterministic for a given seed. Runs are
     invitation-only. With --random, some are open or centralized, and seeds that end in 9 have
     rounds of five minutes if their run has at most 8 peers. Seeds that end in 2, 5 or 8 are those
-    of --collusions, and seeds that end in 31 or 81 those of --large, unless you choose another kind
-    or a size. The exit code is 11 if an invariant is violated or one of several --schedules is
-    stuck, and 0 otherwise.
+    of --collusions, seeds that end in 7 those of --departures, and seeds that end in 31 or 81 those
+    of --large, unless you choose another kind or a size. The exit code is 11 if an invariant is
+    violated or one of several --schedules is stuck, and 0 otherwise.
     """
     exits = click.get_current_context().exit
 
@@ -172,6 +182,8 @@ def simulate(
             return kind or ""
         if seed % 100 in _LARGE_ENDINGS:
             return "large"
+        if seed % 10 == _DEPARTING_DIGIT:
+            return "departures"
         return "collusions" if seed % 10 in _COLLUDING_DIGITS else ""
 
     def draw(seed: int) -> Schedule:

@@ -244,6 +244,8 @@ _RETURN_ROUNDS = 28
 _DISPUTE_ROUNDS = 68
 """Enough for a dispute to outlast two rewind points, and to end its epoch."""
 _COMEBACK_ROUNDS = 10
+_UNTIL_THE_END_MS = 60_000
+"""An absence that outlasts a short run, unless the run waits for the absent peer."""
 _LARGE_ROUNDS = 2
 """The most rounds of a `large_schedule`, whose cost grows with the square of its peers."""
 _LONG_BATCH_MS = 300_000
@@ -391,6 +393,40 @@ def collusion_schedule(seed: int, rounds: int = 4) -> Schedule:
         has_real_signatures=False,
         abstainers=(),
         audit_fraction=0.5,
+    )
+
+
+def departure_schedule(seed: int, rounds: int = 4) -> Schedule:
+    """Draw a collusion that tests the fault bound: the founder and other honest voters leave.
+
+    They stay away, so the f attackers become a third of the voters or more, and up to half. The
+    attackers sign one false root of the full model, or accuse its only honest holder.
+    """
+    rng = random.Random(f"departures for good {seed}")
+    count = rng.choice((7, 7, 7, 10))
+    others = rng.sample(range(1, count), count - 1)
+    faulty = max_faulty(count)
+    attackers = others[:faulty]
+    honest = others[faulty:]
+    attack = rng.choice((Attack.FALSE_FULL_MODEL, Attack.FALSE_ACCUSER))
+    staying = rng.choice((faulty, faulty, faulty + 1, 2 * faulty))
+    holders = [0, *attackers]
+    # Without an honest holder, a false root is logged, and must be marked as unconfirmed.
+    if attack is Attack.FALSE_ACCUSER or rng.random() < _FALSE_SHARE:
+        holders.append(honest[0])
+    faults = [
+        Fault(FaultKind.WITHDRAW, rng.randint(500, 2000), _UNTIL_THE_END_MS, (peer,))
+        for peer in (0, *honest[staying:])
+    ]
+    return Schedule(
+        seed=seed,
+        peers=count,
+        rounds=max(rounds, _COMEBACK_ROUNDS),
+        byzantine=tuple((index, (attack,)) for index in sorted(attackers)),
+        faults=tuple(faults),
+        tiers=tuple(0 if index in holders else rng.choice((1, 2)) for index in range(count)),
+        audit_fraction=0.5,
+        optimizer=rng.choice(("adamw", "muloco")),
     )
 
 
