@@ -171,7 +171,6 @@ _TERMS = {
     "owner": "The holder of the key that administers the run, usually its creator.",
     "peer": "A machine in the network. The peers that a run has admitted are its members.",
     "points": "A member's credit for its work. Points can be forfeited until they vest.",
-    "probation": "The time until an uninvited peer is verified and its updates are applied.",
     "quorum": "The number of votes that a consensus decision needs.",
     "root": "A Merkle hash, by which peers compare their parameters or other state.",
     "round": "One exchange of updates.",

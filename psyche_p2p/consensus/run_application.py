@@ -95,7 +95,7 @@ class RunApplication:
         return self._proposers[view % len(self._proposers)]
 
     def is_member(self, peer: PeerId) -> bool:
-        """Return True for voters, members and entrants; mere applicants may be Sybils."""
+        """Return True for voters, members and entrants, but not for mere applicants."""
         if not self._members:
             members = {member.peer for member in self._state.members}
             entrants = {entrant.peer for entrant in self._state.entrants}

@@ -1,12 +1,11 @@
-"""Absent voters: an invited voter loses its vote once a quorum has found it gone for a minute.
+"""Absent voters: a voter loses its vote once a quorum has found it gone for a minute.
 
 Rounds may take an hour, and machines that fall asleep one after another during a round would add up
 to a halt. So this rule needs no round. Each voter signs what its failure detector has found, and
 the log counts the signatures. Only a quorum can shrink the voters, so at most one side of a
 partition does.
 
-An absent member keeps its slot, and has its vote back with its next join (`membership.py`). Other
-voters lose theirs only after silent rounds, because an uninvited peer earns a vote slowly.
+An absent member keeps its slot, and has its vote back with its next join (`membership.py`).
 """
 
 from __future__ import annotations
@@ -63,8 +62,8 @@ def find_absence_fault(state: State, absence: Absence) -> str | None:
     if state.phase is Phase.FINISHED or find_decider(state) is not None:
         return "this run waits for no quorum"
     account = state.find_account(peer)
-    if account is None or not state.is_voter(peer) or not state.is_invited(peer):
-        return f"{short_id(peer)} is not an invited voter"
+    if account is None or not state.is_voter(peer):
+        return f"{short_id(peer)} is not a voter"
     if is_indispensable(state, peer):
         return f"{short_id(peer)} is the last voter that has not been dropped"
     if not state.time_ms - ABSENCE_LIFE_MS <= absence.time_ms <= state.time_ms + JOIN_AHEAD_MS:

@@ -1,9 +1,8 @@
 """A run with tiers waits for its full model (docs/reference/protocol.md, "The full model").
 
 Narrower peers cannot rebuild the full model. If they trained on without it, they would evict the
-updates that it needs to catch up. So the state names the *holders of the full model*: the invited
-peers that train tier 0 and have had such work accepted. An uninvited peer's tier is only a claim,
-and such a peer must not be able to stop the run by leaving.
+updates that it needs to catch up. So the state names the *holders of the full model*: the peers
+that train tier 0 and have had such work accepted. Until then a peer's tier is only a claim.
 
 Once no holder is an active member, the epoch ends, and its cooldown lasts until one enters again.
 The wait also ends if the owner drops the full model, or if its last holder is ejected. The

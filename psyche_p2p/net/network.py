@@ -75,12 +75,11 @@ class Network(Protocol):
     def locate(self) -> Location:
         """Return this peer's current addresses."""
 
-    def prefer(self, members: frozenset[PeerId], admitted: frozenset[PeerId] | None) -> None:
+    def prefer(self, participants: frozenset[PeerId]) -> None:
         """Tell the network who belongs to the run.
 
-        Each of `members` gets connection limits of its own. This peer acts as a hub only for pairs
-        that include one of `admitted`. That is None in an open run, where a record in the DHT
-        suffices.
+        Each participant gets connection limits of its own, and this peer acts as a hub only for
+        pairs that include one.
         """
 
     def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:
@@ -118,9 +117,9 @@ class Libp2pNetwork:
             in_vpn=tuple(address for address in addresses if address.ip in vpn_ips),
         )
 
-    def prefer(self, members: frozenset[PeerId], admitted: frozenset[PeerId] | None) -> None:
-        self._paths.host.members = members
-        self._paths.admitted = admitted
+    def prefer(self, participants: frozenset[PeerId]) -> None:
+        self._paths.host.members = participants
+        self._paths.admitted = participants
 
     def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:
         self._paths.on_new_path.append(on_new_path)

@@ -102,4 +102,4 @@ class Inbox:
             return self._member.is_member(peer)
         rules = self._rules
         # A peer's own invitation shows only in the log, so with an owner anyone could be a member.
-        return rules.is_open or rules.owner is not None or rules.names(peer)
+        return rules.owner is not None or rules.names(peer)

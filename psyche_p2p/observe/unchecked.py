@@ -66,9 +66,9 @@ def review_work(
             findings.append("accused")
         elif coverage in ("off", "alone"):
             continue
-        elif not account.is_proven:
+        elif not account.has_passed_audits:
             findings.append("no pass")
-        # A trainer stays proven for ever, so only its last audit shows that it is still honest.
+        # Passes never expire, so only its last audit shows that a trainer is still honest.
         elif coverage == "complete" and account.peer in (without_last_pass or ()):
             findings.append("no last pass")
         else:

@@ -69,7 +69,7 @@ class Step:
     """The scheduled learning rate, with which the trainers worked."""
     local_steps: int = 1
     batches: Sequence[int] = (1,)
-    """The number of samples in each trusted update of the round."""
+    """The number of samples in each update of the round."""
     momentum_permille: int = MIN_MOMENTUM_PERMILLE
     """The momentum of MuLoCo's outer step."""
     step_permille: int = WHOLE_PERMILLE

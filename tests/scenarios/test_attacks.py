@@ -74,15 +74,13 @@ def test_smaller_tiers_settle_a_dispute_over_the_full_model(world: World) -> Non
 
 
 @pytest.mark.nightly
-def test_dropped_member_gets_back_in_through_a_crowd_of_sybils(world: World) -> None:
-    founder, _, victim, attacker = start_with_attacker(
-        world, (0, 0, 1, 0), *ADAMW, "members.open=true"
-    )
+def test_dropped_member_gets_back_in_through_a_flood_of_uninvited_joins(world: World) -> None:
+    founder, _, victim, attacker = start_with_attacker(world, (0, 0, 1, 0), *ADAMW)
     attacker.attack(Attack.JOIN_FLOOD)
     victim.kill()
     world.until(lambda: victim in list_dropped(world))
     world.until_round(12)  # the flood grows with every round
-    assert sum(isinstance(command, Admit) for command in read_commands(founder)) >= 100
+    assert sum(isinstance(command, Admit) for command in read_commands(founder)) < 10
     victim.start()
     world.until_training(victim)
 

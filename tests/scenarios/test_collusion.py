@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 import pytest
@@ -11,6 +10,7 @@ from lab.virtual.collusions import CLOSE_POINTS, PLOTS, forge_weights, play_coll
 from lab.virtual.machine import Machine
 from lab.virtual.promises import require_final_model
 from lab.virtual.scenes import (
+    SHORT_EPOCHS,
     lasting,
     order,
     start_run,
@@ -68,36 +68,6 @@ def test_one_colluder_among_three_judges_cannot_veto_a_conviction(world: World) 
     world.start_run(tiny_run(_OFTEN, lasting(4)))
     with pytest.raises(Rejected, match="ejected"):
         world.until_exit(cheater)
-
-
-def test_holder_that_cannot_convict_an_uninvited_cheater_stays_and_tells_the_owner(
-    world: World,
-) -> None:
-    founder, holder, _ = start_run(world, (0, 0, 1), _OFTEN, "members.open=true")
-    world.until_round(0)
-    cheater = world.add()
-    cheater.turn_byzantine()
-    cheater.start(bootstrap=(holder.address,))
-    world.until_training(cheater)
-    owner = Terminal(world, founder)
-    owner.stop()
-    cheater.attack(Attack.NEGATED)
-    world.until(lambda: holder.seen(events.Accused, peer=cheater.id))
-    world.until_training(holder)
-
-    holder.interrupt()
-    warning = rf"{cheater} \(.*\) failed an audit"
-    assert re.search(warning, Terminal(world, holder).finish())
-    (card,) = holder.options.home.glob("runs/*/model/README.md")
-    assert re.search(warning, card.read_text().replace("\\", ""))
-
-    holder.start()
-    founder.start()
-    ban = owner.read("run ban")
-    assert founder.has_logged("is accused of cheating")
-    cheater.kill()
-    owner.enter(f"{ban} {owner.home} --key {world.folder / OWNER_KEY}")
-    until_rewound(world, founder, holder)
 
 
 def forge_while_away(world: World, *changes: str) -> tuple[Machine, Machine]:
@@ -226,11 +196,9 @@ def test_peer_keeps_weights_that_it_has_reproduced_against_a_confirmed_root(worl
 
 
 def test_own_recount_repairs_a_flipped_bit_that_only_one_holder_contradicts(world: World) -> None:
-    """The second holder is uninvited, and so has no vote on the root."""
-    founder, *_ = start_run(world, (0, 1, 1), "members.open=true")
+    start_run(world, (0, 1, 1), *SHORT_EPOCHS)
     world.until_round(0)
-    second = world.add()
-    second.start(bootstrap=(founder.address,))
+    second = world.join(world.add())
     world.until(lambda: second.seen(events.Trained))
     forge_full_model(world, second)
     world.until(lambda: second.seen(events.Diverged))

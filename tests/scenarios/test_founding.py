@@ -61,8 +61,8 @@ def test_friend_loads_its_model_while_the_founder_does(world: World) -> None:
     assert set(world.rounds[0].trainers) == {founder.id, friend.id}
 
 
-def test_open_run_invites_anew_when_an_awaited_trainer_vanishes(world: World) -> None:
-    changes = ("members.init_min_members=3", "members.open=true", "rounds.warmup_s=10")
+def test_run_invites_anew_when_an_awaited_trainer_vanishes(world: World) -> None:
+    changes = ("members.init_min_members=3", "rounds.warmup_s=10")
     founder = start_on_template(world, "run.toml", *changes)
     code = world.until(lambda: find_printed_code(founder))
     gone = world.join(world.add(), code)

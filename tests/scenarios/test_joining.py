@@ -1,4 +1,4 @@
-"""Machines join a run that has begun: late, as strangers, or after its log was pruned."""
+"""Machines join a run that has begun: late, or after its log was pruned."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.node.storage.block_log import copied_log
 from tests.support.cli.shell import run
 
-_PRUNING = (*SHORT_EPOCHS, "members.open=true", "committee.audit_fraction=0")
+_PRUNING = (*SHORT_EPOCHS, "committee.audit_fraction=0")
 """With audits, a peer keeps the blocks of more than a hundred rounds."""
 
 
@@ -87,18 +87,6 @@ def test_late_joiner_goes_on_after_the_founders_ctrl_c(world: World) -> None:
     world.until_training(friend)
 
 
-def test_stranger_in_an_open_run_counts_only_after_its_probation(world: World) -> None:
-    (founder,) = start_run(world, [0], "members.open=true", "committee.audit_fraction=0.25")
-    world.until_round(0)
-    stranger = world.add()
-    stranger.start(bootstrap=(founder.address,))
-    world.until(lambda: founder.seen(events.MemberChanged, peer=stranger.id, what="on probation"))
-    world.until(lambda: founder.seen(events.Audited, peer=stranger.id, verdict="pass"))
-    assert not any(stranger.id in closed.trainers for closed in world.rounds.values())
-    world.until_training(stranger)
-    world.expect_one_root()
-
-
 def test_peers_restart_and_join_from_a_pruned_log(world: World) -> None:
     founder = world.add(kept_blocks=1)
     world.start_run(tiny_run(*_PRUNING))
@@ -118,7 +106,7 @@ def test_peers_restart_and_join_from_a_pruned_log(world: World) -> None:
 def test_sleeper_skips_ahead_when_its_next_block_was_pruned(world: World) -> None:
     founder = world.add(kept_blocks=1)
     world.start_run(tiny_run(*_PRUNING))
-    sleeper = world.join(world.add(), world.code)  # a stranger, whose vote is not needed
+    sleeper = world.join(world.add())  # of two voters, the founder decides alone
     world.until(lambda: sleeper.seen(events.Applied))
     sleeper.close_lid()
     world.partition(sleeper)

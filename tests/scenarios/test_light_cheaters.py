@@ -51,27 +51,28 @@ def test_a_result_names_a_light_cheater_and_how_to_continue_without_it(world: Wo
     assert world.until_exit(founder).is_finished
 
 
-def test_a_returning_stranger_undoes_nothing(world: World) -> None:
+def test_a_returning_visitor_undoes_nothing(world: World) -> None:
     """It works once, and returns much later with one false update."""
-    (founder,) = start_run(world, (0,), "members.open=true", OFTEN)
+    (founder,) = start_run(world, (0,), OFTEN)
     world.until_round(0)
-    stranger = world.add()
-    stranger.turn_byzantine()
+    visitor = world.add()
+    visitor.turn_byzantine()
+    code = world.invite()
 
     def visit() -> None:
-        stranger.start(bootstrap=(founder.address,))
-        world.until(lambda: stranger.id in world.rounds[world.last_round].trainers)
-        stranger.interrupt()
-        world.until_exit(stranger)
+        world.join(visitor, code)
+        world.until(lambda: visitor.id in world.rounds[world.last_round].trainers)
+        visitor.interrupt()
+        world.until_exit(visitor)
 
     visit()
     world.pass_rounds(40)
-    stranger.attack(Attack.OTHER_TEXT)
+    visitor.attack(Attack.OTHER_TEXT)
     visit()
-    world.until(lambda: founder.seen(events.LogSummarized, convicted=(stranger.id,)))
+    world.until(lambda: founder.seen(events.LogSummarized, convicted=(visitor.id,)))
     world.pass_rounds(3)
     assert not founder.seen(events.Rewound)
-    assert founder.seen(events.WorkKept, peer=stranger.id)
+    assert founder.seen(events.WorkKept, peer=visitor.id)
 
 
 def test_a_convicts_loss_spike_stops_no_honest_peer(

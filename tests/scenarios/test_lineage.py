@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import continue_on, lasting, start_run, tiny_run
+from lab.virtual.scenes import continue_on, lasting, order, start_run, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
@@ -22,6 +22,7 @@ from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.founding import found_run, is_successor
 from psyche_p2p.node.joining.invite_code import parse_invite_code
 from psyche_p2p.node.storage.home import OWNER_KEY
+from psyche_p2p.wire.messages import OwnerAction
 
 _OWN_SUCCESSOR = "is continuing in its own successor run"
 
@@ -181,12 +182,13 @@ def test_members_own_successor_is_told_once_with_a_command_that_joins_it(world: 
 
 
 @pytest.mark.quick
-def test_strangers_successor_is_not_advertised(world: World) -> None:
-    (founder,) = start_run(world, [0], "members.open=true")
-    stranger = world.join(world.add(), world.code)
-    world.until(lambda: stranger.seen(events.Trained))
-    stranger.kill()
-    continue_on(world, stranger)
+def test_banned_peers_successor_is_not_advertised(world: World) -> None:
+    founder, banned = start_run(world, (0, 0))
+    world.until_training(banned)
+    banned.kill()
+    banned.is_honest = False
+    order(world, OwnerAction.BAN, peer=banned.id)
+    continue_on(world, banned)
     world.wait(20)
     assert not founder.has_logged(_OWN_SUCCESSOR)
 

@@ -98,15 +98,15 @@ def test_owner_that_has_only_the_log_names_the_holder(world: World) -> None:
 
 
 def test_machine_that_never_took_part_gets_no_result_and_does_not_wait(world: World) -> None:
-    owner, friend = start_run(world, (0, 0), lasting(4), "members.open=true")
+    owner, friend = start_run(world, (0, 0), lasting(4))
     world.until_exit(friend)
     assert not friend.has_logged(_HOLDS)
     world.until_exit(owner)
     owner.start(serves_result=True)
     world.until(lambda: owner.has_logged(_SERVING))
-    stranger = world.join(world.add(), world.code)
-    assert world.until_exit(stranger) is None
-    assert stranger.has_logged("the run has finished without this machine")
+    latecomer = world.join(world.add())
+    assert world.until_exit(latecomer) is None
+    assert latecomer.has_logged("the run has finished without this machine")
 
 
 def test_disk_that_fills_at_the_very_end_does_not_cost_the_final_model(world: World) -> None:

@@ -45,7 +45,7 @@ def name_with_share(world: World, machine: Machine) -> str:
     return f"{machine} ({samples[machine.id] / samples.total():.1%} of the samples)"
 
 
-def boast_once_proven(liar: Machine) -> None:
+def boast_once_audited(liar: Machine) -> None:
     """Let a trainer pass its audits, then overstate its speed and forge, which takes no time."""
     true_speed = liar.device.tokens_per_s
 
@@ -53,7 +53,7 @@ def boast_once_proven(liar: Machine) -> None:
         def _perform(self, effect: Effect) -> None:
             account = self.state.find_account(liar.id)
             me = self.state.find_member(liar.id)
-            if isinstance(effect, Train) and me and account and account.is_proven:
+            if isinstance(effect, Train) and me and account and account.has_passed_audits:
                 if me.tokens_per_s > 10 * true_speed:
                     liar.device.tokens_per_s = _BOAST * true_speed
                     liar.attack(Attack.NEGATED)
@@ -72,7 +72,7 @@ def test_a_liar_that_passed_early_is_named_for_its_unfinished_last_audit(world: 
     for machine in world.machines:
         machine.device.tokens_per_s = 40
         machine.device.evaluation_share = 0.01
-    boast_once_proven(liar)
+    boast_once_audited(liar)
     sizes = ("rounds.global_batch_size=28", "rounds.max_round_train_s=6", lasting(40))
     world.start_run(
         tiny_run(*sizes, "distillation.targets_wait_s=3", "committee.audit_fraction=0.3")

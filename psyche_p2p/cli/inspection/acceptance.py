@@ -33,7 +33,6 @@ class UpdateStatus(Enum):
 
     ACCEPTED = "accepted"
     ROLLED_BACK = "rolled back"
-    PROBATION = "probation"
     DUPLICATE = "duplicate"
     NOT_ACCEPTED = "not accepted"
     PENDING = "pending"
@@ -88,8 +87,6 @@ class UpdateHistory:
             return UpdateStatus.UNKNOWN, f"the blocks of round {index} are pruned from this log"
         if any(blob.blob_hash == update for blob in closed.accepted):
             return self._explain_accepted(closed)
-        if any(blob.blob_hash == update for blob in closed.probation):
-            return UpdateStatus.PROBATION, "its author was on probation, so it was not aggregated"
         if any(blob.blob_hash == update for blob in closed.copies):
             return UpdateStatus.DUPLICATE, "an update with the same payload was accepted instead"
         return UpdateStatus.NOT_ACCEPTED, f"round {index} closed without it"

@@ -35,7 +35,7 @@ class Intervals:
 
     @property
     def short_rounds(self) -> int:
-        """The rounds between two snapshots or logged passes, and in an untrusted key's turn: 16."""
+        """The rounds between two snapshots or logged passes: 16."""
         return ceil_div(self.point_rounds, 2)
 
     @property

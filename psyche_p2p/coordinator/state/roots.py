@@ -58,15 +58,14 @@ def find_agreed(
 
 
 def is_settling(state: State, signers: frozenset[PeerId], holders: frozenset[PeerId]) -> bool:
-    """Return True if the signers are a quorum of holders, with more than f or all invited ones.
+    """Return True if the signers are a quorum of holders, and more than f or all of them.
 
     A proposer can leave out a holder that disagrees, so silence must count as disagreement.
     """
     signers &= holders
     if len(signers) < compute_quorum(len(holders)) or lacks_decider(state, signers, holders):
         return False
-    invited = {peer for peer in holders if state.is_invited(peer)}
-    return _outnumber_faulty(state, signers) or signers >= (invited or holders)
+    return _outnumber_faulty(state, signers) or signers >= holders
 
 
 def is_restoring(

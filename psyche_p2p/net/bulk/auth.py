@@ -65,11 +65,6 @@ class MemberTrust:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._snapshot = _Snapshot({}, b"")
-        self.strangers: frozenset[PeerId] = frozenset()
-        """The trusted peers that have neither voting rights nor accepted work.
-
-        Any new identity can get this far, so together they get only half of the slots for calls.
-        """
 
     def replace(self, members: Iterable[PinnedCertificate]) -> None:
         """Replace the trusted certificates, effective from the next handshake and call."""
@@ -134,7 +129,6 @@ class Caller:
     key: str
     peer: PeerId | None
     fingerprint: bytes
-    is_stranger: bool = False
 
 
 class Gate(Protocol):
@@ -162,7 +156,7 @@ class MemberGate:
         peer = self._trust.find_member(fingerprint)
         if peer is None:
             raise NotTrusted("this certificate is not a member's")
-        return Caller(peer, peer, fingerprint, is_stranger=peer in self._trust.strangers)
+        return Caller(peer, peer, fingerprint)
 
     def reauthorize(self, caller: Caller) -> None:
         if self._trust.find_member(caller.fingerprint) is None:

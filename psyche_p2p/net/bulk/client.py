@@ -68,10 +68,7 @@ from psyche_p2p.wire.requests import (
 
 ItemT = TypeVar("ItemT")
 MakePass: TypeAlias = Callable[[PeerId], JoinerPass]
-"""Signs a *pass* for the called peer: a joiner's proof that it may download the run's files.
-
-Only open runs serve a joiner without a pass.
-"""
+"""Signs a *pass* for the called peer: a joiner's proof that it may download the run's files."""
 
 
 @dataclass(frozen=True, slots=True)

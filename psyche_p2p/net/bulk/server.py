@@ -206,9 +206,7 @@ class CallWrapper:
         """Authorize a call, hold one of the limiter's slots for it, and watch it for stalls."""
         caller = self.gate.admit(context)
         with (
-            self.limiter.enter(
-                caller.key, self.clock.monotonic_s(), is_stranger=caller.is_stranger
-            ),
+            self.limiter.enter(caller.key, self.clock.monotonic_s()),
             Watchdog(self.limiter.limits.stall_s) as watchdog,
         ):
             yield Call(self, caller, context, watchdog)

@@ -166,8 +166,7 @@ class Paths:
         self.admitted: frozenset[PeerId] | None = None
         """The peers for which this one acts as a hub; None to serve every listed peer.
 
-        A run by invitation sets its participants here, since any stranger can list itself in the
-        DHT.
+        A run sets its participants here, since any stranger can list itself in the DHT.
         """
         self.own = OwnAddress(self.host, self._is_known, is_seed=not self._seeds)
         self.on_new_path: list[Callable[[PeerId], None]] = []
@@ -286,7 +285,7 @@ class Paths:
         return sorted(addresses, key=lambda address: address.peer not in self.host.connections)
 
     def is_trusted(self, peer: PeerId) -> bool:
-        """Return True for an established member of the run, and for a bootstrap peer."""
+        """Return True for a participant of the run, and for a bootstrap peer."""
         return peer in self.host.members or peer in self._seeds
 
     def _is_served_as_hub(self, peer: PeerId) -> bool:

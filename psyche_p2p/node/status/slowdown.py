@@ -87,7 +87,7 @@ def _plan_sample_ms(state: State) -> float:
     """Return a round's planned time per sample, since the deadline may cut a round short."""
     samples = state.rules.batch_size * state.sizing.growth
     plan = SharePlan(state, list_sharing(state), samples, state.rules.count_local_steps(samples))
-    return max(1, plan.planned_ms) / max(1, plan.base_samples)
+    return max(1, plan.planned_ms) / max(1, plan.assigned_samples)
 
 
 def _show(milliseconds: int) -> str:

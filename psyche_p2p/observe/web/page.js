@@ -52,7 +52,7 @@ function terms(facts) {
     element("dd", { className: tone }, value, note ? element("small", { textContent: note }) : "")));
 }
 
-function showRun({ name, phase, progress, done, seen_ms, facts, figures, verified, checks, invitation }) {
+function showRun({ name, phase, progress, done, seen_ms, facts, figures, verified, checks }) {
   byId("name").textContent = name;
   document.title = `${progress}, ${name}`;
   byId("phase").textContent = `${phase || `as of ${new Date(seen_ms).toLocaleString()}`}, ${progress}`;
@@ -62,8 +62,6 @@ function showRun({ name, phase, progress, done, seen_ms, facts, figures, verifie
   byId("verified").parentElement.hidden = !verified.length;
   byId("verified").replaceChildren(...terms(verified));
   byId("checks").replaceChildren(...terms(checks));
-  byId("invitation").hidden = !invitation;
-  byId("invitation").querySelector("code").textContent = `psyche-peer join ${invitation}`;
 }
 
 // Unchanged samples are not redrawn, so that their text can be selected.
@@ -226,10 +224,6 @@ byId("axis").addEventListener("click", ({ target }) => {
   axis = target.value;
   for (const button of byId("axis").children) button.setAttribute("aria-pressed", button === target);
   if (summary) showCurves();
-});
-byId("invitation").querySelector("button").addEventListener("click", async ({ target }) => {
-  await navigator.clipboard.writeText(byId("invitation").querySelector("code").textContent);
-  target.textContent = "copied";
 });
 byId("sample").querySelector("button").addEventListener("click", async () => {
   const response = await fetch("/sample", { method: "POST", headers: { "X-Psyche-Request": "1" } });

@@ -27,7 +27,7 @@ from psyche_p2p.common.errors import ConfigError, DataError, ModelError, Resourc
 from psyche_p2p.common.files import write_atomically
 from psyche_p2p.common.ids import BatchInterval, ParamRoot
 from psyche_p2p.common.text import round_off
-from psyche_p2p.config import LoRAConfig, MembersConfig, ModelConfig, RunConfig
+from psyche_p2p.config import LoRAConfig, ModelConfig, RunConfig
 from psyche_p2p.config.load import apply_changes, check_run_config
 from psyche_p2p.data.load import pin_data
 from psyche_p2p.data.manifest import encode_manifest
@@ -281,10 +281,6 @@ def _settle(
         values["model"]["max_tier"] = 0
         values.setdefault("optimizer", {})["name"] = LORA_OPTIMIZER
     members = values.setdefault("members", {})
-    # An open run begins with the fewest members allowed, since only invitees are awaited.
-    if request.is_open:
-        members["open"] = True
-        members["init_min_members"] = members.get("min_members", MembersConfig().min_members)
     if request.trainers is not None:
         members["init_min_members"] = request.trainers
     config = check_run_config(apply_changes(values, request.choices.changes), origin.label)

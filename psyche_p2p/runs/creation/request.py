@@ -128,8 +128,6 @@ class Request:
     """Train all weights."""
     trainers: int | None = None
     """The number of trainers that the first round waits for."""
-    is_open: bool = False
-    """Admit peers without an invitation."""
     with_checkpoint: bool = True
     """Write the initial weights even if every peer can compute them."""
     choices: Choices = field(default_factory=Choices)

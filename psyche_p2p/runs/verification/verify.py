@@ -448,7 +448,7 @@ class _Verifier:
         for blob, slot in logged.list_updates():
             if blob.blob_hash in self._drawn:
                 work = Work(logged.before.epoch, logged.closed, blob, None, earlier)
-                work = replace(work, tolerance=find_tolerance(run.last, blob.trainer))
+                work = replace(work, tolerance=find_tolerance(run.last))
                 works.append(work)
                 has_targets = read_header(state, work).targets_commitment is not None
                 if has_targets and slot.teacher not in run.config.distillation.teachers:

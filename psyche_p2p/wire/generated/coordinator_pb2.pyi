@@ -38,13 +38,6 @@ class MemberStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     MEMBER_STATUS_DROPPED: _ClassVar[MemberStatus]
     MEMBER_STATUS_EJECTED: _ClassVar[MemberStatus]
 
-class Trust(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    TRUST_UNSPECIFIED: _ClassVar[Trust]
-    TRUST_TRUSTED: _ClassVar[Trust]
-    TRUST_PROVEN: _ClassVar[Trust]
-    TRUST_PROBATION: _ClassVar[Trust]
-
 class SizeReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     SIZE_REASON_UNSPECIFIED: _ClassVar[SizeReason]
@@ -77,10 +70,6 @@ MEMBER_STATUS_ACTIVE: MemberStatus
 MEMBER_STATUS_WITHDRAWN: MemberStatus
 MEMBER_STATUS_DROPPED: MemberStatus
 MEMBER_STATUS_EJECTED: MemberStatus
-TRUST_UNSPECIFIED: Trust
-TRUST_TRUSTED: Trust
-TRUST_PROVEN: Trust
-TRUST_PROBATION: Trust
 SIZE_REASON_UNSPECIFIED: SizeReason
 SIZE_REASON_CONFIGURED: SizeReason
 SIZE_REASON_SLOW_LINK: SizeReason
@@ -222,7 +211,7 @@ class Contribution(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., payload_hash: _Optional[bytes] = ..., tokens_per_s: _Optional[int] = ..., signature: _Optional[bytes] = ..., needs_previous: _Optional[bool] = ...) -> None: ...
 
 class Witnessing(_message.Message):
-    __slots__ = ("witness", "held", "param_round", "param_roots", "pace_ms", "turnaround_ms", "signature", "overdue_slot", "transfer_ms", "is_deserted", "is_interrupted")
+    __slots__ = ("witness", "held", "param_round", "param_roots", "pace_ms", "turnaround_ms", "signature", "transfer_ms", "is_deserted", "is_interrupted")
     WITNESS_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -230,7 +219,6 @@ class Witnessing(_message.Message):
     PACE_MS_FIELD_NUMBER: _ClassVar[int]
     TURNAROUND_MS_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
-    OVERDUE_SLOT_FIELD_NUMBER: _ClassVar[int]
     TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
     IS_DESERTED_FIELD_NUMBER: _ClassVar[int]
     IS_INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
@@ -241,11 +229,10 @@ class Witnessing(_message.Message):
     pace_ms: int
     turnaround_ms: int
     signature: bytes
-    overdue_slot: int
     transfer_ms: int
     is_deserted: bool
     is_interrupted: bool
-    def __init__(self, witness: _Optional[int] = ..., held: _Optional[bytes] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., signature: _Optional[bytes] = ..., overdue_slot: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., is_deserted: _Optional[bool] = ..., is_interrupted: _Optional[bool] = ...) -> None: ...
+    def __init__(self, witness: _Optional[int] = ..., held: _Optional[bytes] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., signature: _Optional[bytes] = ..., transfer_ms: _Optional[int] = ..., is_deserted: _Optional[bool] = ..., is_interrupted: _Optional[bool] = ...) -> None: ...
 
 class CloseRound(_message.Message):
     __slots__ = ("epoch", "round", "contributions", "witnessings")
@@ -354,7 +341,7 @@ class Applicant(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "is_late", "tokens_per_s", "has_voting_rights", "turn_end_round", "max_permille", "strikes", "allowance")
+    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "is_late", "tokens_per_s", "has_voting_rights", "strikes", "allowance")
     PEER_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
@@ -363,8 +350,6 @@ class Member(_message.Message):
     IS_LATE_FIELD_NUMBER: _ClassVar[int]
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     HAS_VOTING_RIGHTS_FIELD_NUMBER: _ClassVar[int]
-    TURN_END_ROUND_FIELD_NUMBER: _ClassVar[int]
-    MAX_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     STRIKES_FIELD_NUMBER: _ClassVar[int]
     ALLOWANCE_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
@@ -375,11 +360,9 @@ class Member(_message.Message):
     is_late: bool
     tokens_per_s: int
     has_voting_rights: bool
-    turn_end_round: int
-    max_permille: int
     strikes: int
     allowance: Allowance
-    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., turn_end_round: _Optional[int] = ..., max_permille: _Optional[int] = ..., strikes: _Optional[int] = ..., allowance: _Optional[_Union[Allowance, _Mapping]] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., strikes: _Optional[int] = ..., allowance: _Optional[_Union[Allowance, _Mapping]] = ...) -> None: ...
 
 class Allowance(_message.Message):
     __slots__ = ("round", "grace_ms", "renewal_ms")
@@ -400,7 +383,7 @@ class PassedAudit(_message.Message):
     def __init__(self, round: _Optional[int] = ..., auditor: _Optional[bytes] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "is_invited", "pardon_height", "pardon_round", "is_proven", "passes", "passed_rounds", "first_round", "lowest_tier", "samples_since", "suspect_round", "widest_percent", "vesting", "name", "ended_epochs", "next_vote_round", "helped_rounds", "has_voted")
+    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "pardon_height", "pardon_round", "has_passed_audits", "passes", "passed_rounds", "first_round", "lowest_tier", "samples_since", "suspect_round", "widest_percent", "vesting", "name", "ended_epochs", "next_vote_round", "helped_rounds", "has_voted")
     PEER_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     POINTS_FIELD_NUMBER: _ClassVar[int]
@@ -408,10 +391,9 @@ class Account(_message.Message):
     IS_BANNED_FIELD_NUMBER: _ClassVar[int]
     FAILED_ROUND_FIELD_NUMBER: _ClassVar[int]
     NEXT_ACCUSATION_ROUND_FIELD_NUMBER: _ClassVar[int]
-    IS_INVITED_FIELD_NUMBER: _ClassVar[int]
     PARDON_HEIGHT_FIELD_NUMBER: _ClassVar[int]
     PARDON_ROUND_FIELD_NUMBER: _ClassVar[int]
-    IS_PROVEN_FIELD_NUMBER: _ClassVar[int]
+    HAS_PASSED_AUDITS_FIELD_NUMBER: _ClassVar[int]
     PASSES_FIELD_NUMBER: _ClassVar[int]
     PASSED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -432,10 +414,9 @@ class Account(_message.Message):
     is_banned: bool
     failed_round: int
     next_accusation_round: int
-    is_invited: bool
     pardon_height: int
     pardon_round: int
-    is_proven: bool
+    has_passed_audits: bool
     passes: _containers.RepeatedCompositeFieldContainer[PassedAudit]
     passed_rounds: _containers.RepeatedScalarFieldContainer[int]
     first_round: int
@@ -449,7 +430,7 @@ class Account(_message.Message):
     next_vote_round: int
     helped_rounds: int
     has_voted: bool
-    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., is_proven: _Optional[bool] = ..., passes: _Optional[_Iterable[_Union[PassedAudit, _Mapping]]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., samples_since: _Optional[_Iterable[int]] = ..., suspect_round: _Optional[int] = ..., widest_percent: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ..., ended_epochs: _Optional[int] = ..., next_vote_round: _Optional[int] = ..., helped_rounds: _Optional[int] = ..., has_voted: _Optional[bool] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., has_passed_audits: _Optional[bool] = ..., passes: _Optional[_Iterable[_Union[PassedAudit, _Mapping]]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., samples_since: _Optional[_Iterable[int]] = ..., suspect_round: _Optional[int] = ..., widest_percent: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ..., ended_epochs: _Optional[int] = ..., next_vote_round: _Optional[int] = ..., helped_rounds: _Optional[int] = ..., has_voted: _Optional[bool] = ...) -> None: ...
 
 class InvitationRecord(_message.Message):
     __slots__ = ("id", "expires_ms", "admitted", "is_revoked")
@@ -464,22 +445,20 @@ class InvitationRecord(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., admitted: _Optional[_Iterable[bytes]] = ..., is_revoked: _Optional[bool] = ...) -> None: ...
 
 class Slot(_message.Message):
-    __slots__ = ("batch", "trainer", "tier", "teacher", "trust", "is_spare", "helper")
+    __slots__ = ("batch", "trainer", "tier", "teacher", "is_spare", "helper")
     BATCH_FIELD_NUMBER: _ClassVar[int]
     TRAINER_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     TEACHER_FIELD_NUMBER: _ClassVar[int]
-    TRUST_FIELD_NUMBER: _ClassVar[int]
     IS_SPARE_FIELD_NUMBER: _ClassVar[int]
     HELPER_FIELD_NUMBER: _ClassVar[int]
     batch: _common_pb2.BatchInterval
     trainer: bytes
     tier: int
     teacher: bytes
-    trust: Trust
     is_spare: bool
     helper: _common_pb2.Helper
-    def __init__(self, batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., trainer: _Optional[bytes] = ..., tier: _Optional[int] = ..., teacher: _Optional[bytes] = ..., trust: _Optional[_Union[Trust, str]] = ..., is_spare: _Optional[bool] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ...) -> None: ...
+    def __init__(self, batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., trainer: _Optional[bytes] = ..., tier: _Optional[int] = ..., teacher: _Optional[bytes] = ..., is_spare: _Optional[bool] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ...) -> None: ...
 
 class Group(_message.Message):
     __slots__ = ("seats",)
@@ -516,34 +495,28 @@ class OpenRound(_message.Message):
     def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ..., planned_ms: _Optional[int] = ..., samples: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., has_distillation_ended: _Optional[bool] = ...) -> None: ...
 
 class ClosedRound(_message.Message):
-    __slots__ = ("round", "learning_rate_bits", "local_steps", "bits", "accepted", "copies", "untrusted", "probation", "groups", "sums", "momentum_permille", "step_permille", "uninvited")
+    __slots__ = ("round", "learning_rate_bits", "local_steps", "bits", "accepted", "copies", "groups", "sums", "momentum_permille", "step_permille")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     BITS_FIELD_NUMBER: _ClassVar[int]
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
-    UNTRUSTED_FIELD_NUMBER: _ClassVar[int]
-    PROBATION_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     SUMS_FIELD_NUMBER: _ClassVar[int]
     MOMENTUM_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     STEP_PERMILLE_FIELD_NUMBER: _ClassVar[int]
-    UNINVITED_FIELD_NUMBER: _ClassVar[int]
     round: int
     learning_rate_bits: int
     local_steps: int
     bits: float
     accepted: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
     copies: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
-    untrusted: _containers.RepeatedScalarFieldContainer[bytes]
-    probation: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
     groups: _containers.RepeatedCompositeFieldContainer[Group]
     sums: _containers.RepeatedCompositeFieldContainer[_round_pb2.ShardSum]
     momentum_permille: int
     step_permille: int
-    uninvited: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., untrusted: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ..., momentum_permille: _Optional[int] = ..., step_permille: _Optional[int] = ..., uninvited: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ..., momentum_permille: _Optional[int] = ..., step_permille: _Optional[int] = ...) -> None: ...
 
 class RoundTiming(_message.Message):
     __slots__ = ("round_ms", "planned_ms", "transfer_ms", "alone_ms", "reported_ms")

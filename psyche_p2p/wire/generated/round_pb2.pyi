@@ -48,7 +48,7 @@ class AttestedBlob(_message.Message):
     def __init__(self, batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., trainer: _Optional[bytes] = ..., blob_hash: _Optional[bytes] = ..., payload_hash: _Optional[bytes] = ...) -> None: ...
 
 class Attestation(_message.Message):
-    __slots__ = ("epoch", "round", "blobs", "param_round", "param_roots", "pace_ms", "turnaround_ms", "overdue_slot", "transfer_ms", "is_deserted", "is_interrupted")
+    __slots__ = ("epoch", "round", "blobs", "param_round", "param_roots", "pace_ms", "turnaround_ms", "transfer_ms", "is_deserted", "is_interrupted")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BLOBS_FIELD_NUMBER: _ClassVar[int]
@@ -56,7 +56,6 @@ class Attestation(_message.Message):
     PARAM_ROOTS_FIELD_NUMBER: _ClassVar[int]
     PACE_MS_FIELD_NUMBER: _ClassVar[int]
     TURNAROUND_MS_FIELD_NUMBER: _ClassVar[int]
-    OVERDUE_SLOT_FIELD_NUMBER: _ClassVar[int]
     TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
     IS_DESERTED_FIELD_NUMBER: _ClassVar[int]
     IS_INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
@@ -67,11 +66,10 @@ class Attestation(_message.Message):
     param_roots: _containers.RepeatedScalarFieldContainer[bytes]
     pace_ms: int
     turnaround_ms: int
-    overdue_slot: int
     transfer_ms: int
     is_deserted: bool
     is_interrupted: bool
-    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., blobs: _Optional[_Iterable[_Union[AttestedBlob, _Mapping]]] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., overdue_slot: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., is_deserted: _Optional[bool] = ..., is_interrupted: _Optional[bool] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., blobs: _Optional[_Iterable[_Union[AttestedBlob, _Mapping]]] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., is_deserted: _Optional[bool] = ..., is_interrupted: _Optional[bool] = ...) -> None: ...
 
 class ShardSum(_message.Message):
     __slots__ = ("shard", "blob_hash", "size_bytes")

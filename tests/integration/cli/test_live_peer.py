@@ -51,8 +51,8 @@ class Founder:
 
 @contextmanager
 def founding(folder: Path, trainers: int, listen: str = "127.0.0.1") -> Iterator[Founder]:
-    """Start a slow founder of a run by invitation. Its peer key becomes the owner's."""
-    members = {"open": False, "init_min_members": trainers, "vesting_epochs": 0}
+    """Start a slow founder. Its peer key becomes the owner's."""
+    members = {"init_min_members": trainers, "vesting_epochs": 0}
     config = make_config(run={"total_rounds": 100_000}, members=members, model=SMALL_MODEL)
     write_run_file(config, folder / "run.toml")
     words = ("--listen", listen, "--threads", "1", *TrainerOptions(sample_s=0.04).peer_arguments())
@@ -243,7 +243,7 @@ def test_ctrl_c_while_the_trainer_loads(moment: str, tmp_path: Path) -> None:
 def test_owner_invites_and_orders_while_the_trainer_loads(
     tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config = make_config(members={"open": False, "init_min_members": 3}, model=SMALL_MODEL)
+    config = make_config(members={"init_min_members": 3}, model=SMALL_MODEL)
     write_run_file(config.as_template(), tmp_path / "run.toml")
     home = tmp_path / "home"
     gate = tmp_path / "gate"

@@ -152,14 +152,6 @@ def test_invitations(world: World) -> None:
     friend.enter(f"{pause} --key {shlex.quote(str(owner.machine.open_home().owner_path))}")
 
 
-def test_stranger_whom_no_voter_can_audit(world: World) -> None:
-    owner = found(world, "members.open=true", "committee.audit_fraction=0")
-    stranger = add(world)
-    stranger.enter(f"{owner.read('join')} {stranger.home}")
-    owner.enter(f"{stranger.read('run invite')} {owner.home}")
-    until_trained(world, stranger)
-
-
 @pytest.mark.parametrize(
     ("change", "options", "pattern"),
     [
@@ -331,7 +323,7 @@ def test_witness_cannot_found(world: World) -> None:
 
 
 def test_machine_on_the_lan_whose_knock_no_owner_hears(world: World) -> None:
-    owner = found(world, "members.open=true")
+    owner = found(world)
     friend = invite(world, owner)
     world.pass_rounds(4)  # the friend gets its vote, so that the run goes on without the owner
     joiner = add(world)
@@ -392,7 +384,7 @@ def test_tier_that_fits_the_memory(world: World) -> None:
 
 
 def test_network_with_two_runs(world: World) -> None:
-    owner = found(world, "members.open=true")
+    owner = found(world)
     create('run.name="second"', name="second")
     second = add(world)
     second.enter(f"start second {second.home}")
@@ -400,6 +392,7 @@ def test_network_with_two_runs(world: World) -> None:
     friend = add(world)
     line = f"start --bootstrap {owner.machine.address} {friend.home}"
     (wanted,) = re.findall(r"nano \((\w+),.*with --run ID", refuse(friend, line))
+    owner.enter(f"run invite {friend.machine.id} {owner.home}")
     friend.enter(f"{line} --run {wanted}")
     until_trained(world, friend)
 

@@ -20,7 +20,7 @@ SMALL_MODEL = {"num_layers": 1, "hidden_size": 64, "intermediate_size": 256}
 def make_config(**sections: dict[str, Any]) -> RunConfig:
     """Return the nano config with short waits; keyword arguments override keys by section."""
     values = load_run_config(NANO).model_dump()
-    values["members"] |= {"waiting_for_members_extra_s": 0.5, "open": True}
+    values["members"] |= {"waiting_for_members_extra_s": 0.5}
     values["rounds"] |= {"cooldown_s": 0.5, "max_round_train_s": 120.0, "epoch_s": 3600.0}
     for name, section in sections.items():
         values[name] |= section

@@ -11,19 +11,18 @@ from psyche_p2p.cli.inspection.acceptance import UpdateHistory, UpdateStatus, re
 from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.coordinator import Statements, compute_block_hash
 from psyche_p2p.coordinator.proposal import make_close_round
-from psyche_p2p.wire import DecidedBlock, Phase
+from psyche_p2p.wire import DecidedBlock
 from tests.support.coordinator.closing import commitments_of, head, holding, in_training
 from tests.support.coordinator.epochs import Epochs, make_short_epochs
 from tests.support.coordinator.recorded import Recorded, certify
-from tests.support.coordinator.world import World, make_config, make_open_config
-from tests.unit.coordinator.test_probation import join
+from tests.support.coordinator.world import World, make_config
 
 FIRST = RoundIndex(0)
 
 
 def read_world(world: World, folder: Path) -> UpdateHistory:
-    """Store and read the log of a world with the default configuration, open or not."""
-    config = make_config(members={"open": world.state.rules.is_open})
+    """Store and read the log of a world with the default configuration."""
+    config = make_config()
     decided = [
         DecidedBlock(block, certify(world, block.height, block.view, compute_block_hash(block), []))
         for block in world.blocks
@@ -60,15 +59,6 @@ def test_each_update_of_a_block_has_its_own_status_and_attesters(tmp_path: Path)
         commitment = history.find_commitment(FIRST, signed.message.blob_hash)
         assert commitment is not None
         assert (commitment.trainer, commitment.attesters) == (signed.sender, attesters)
-
-
-def test_update_on_probation_is_not_called_accepted(tmp_path: Path) -> None:
-    world = World.start(make_open_config())
-    join(world, [100])
-    world.run_until(Phase.TRAIN, rounds=1)
-    (update,) = world.state.closed_rounds[0].probation
-    status, _ = read_world(world, tmp_path).find_status(FIRST, update.blob_hash)
-    assert status is UpdateStatus.PROBATION
 
 
 @pytest.mark.slow

@@ -33,10 +33,10 @@ from tests.support.coordinator.world import (
     admit,
     identity,
     make_join,
-    make_open_config,
+    make_listed_config,
 )
 
-CONFIG = make_open_config(run={"total_rounds": 3})
+CONFIG = make_listed_config(run={"total_rounds": 3})
 RECORDED = Recorded(CONFIG)
 
 

@@ -163,17 +163,17 @@ def test_report_shows_audits_accusations_and_rewinds() -> None:
     config = make_config()
     world = World.start(config, 3)
     world.run_until(Phase.TRAIN, rounds=3)
-    proven, convict, accused = (replace(a, is_proven=False) for a in world.state.accounts)
-    marked = replace(proven, is_proven=True), replace(convict, failed_round=RoundIndex(1))
+    passed, convict, accused = (replace(a, has_passed_audits=False) for a in world.state.accounts)
+    marked = replace(passed, has_passed_audits=True), replace(convict, failed_round=RoundIndex(1))
     state = replace(
         with_accounts(world.state, (*marked, accused)),
-        accusations=(Accusation(Verdict(accused.peer, RoundIndex(2), Tier(0)), (proven.peer,)),),
+        accusations=(Accusation(Verdict(accused.peer, RoundIndex(2), Tier(0)), (passed.peer,)),),
         rewinds=(RewindRound(RoundIndex(1), RoundIndex(0)),),
         rewind_target=RoundIndex(0),
     )
     report = json.loads(json.dumps(report_run(config, state, {})))
     audits = {row["peer"]: row["audit"] for row in report["members"]}
-    assert audits == {proven.peer: "pass", convict.peer: "fail", accused.peer: "accused"}
+    assert audits == {passed.peer: "pass", convict.peer: "fail", accused.peer: "accused"}
     assert set(run_sheets(report, is_verbose=True)[0].rows) >= {
         ("accused", f"{short_id(accused.peer)}, of round 2, by 1 so far"),
         ("rolled back", "from round 1 to round 0"),

@@ -80,15 +80,13 @@ def test_pretrained_model_requires_a_checkpoint(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_deciding_owner_is_told_the_price_and_needs_a_closed_run(tmp_path: Path) -> None:
+def test_deciding_owner_is_told_the_price(tmp_path: Path) -> None:
     options = ("--no-checkpoint", *SMALL, "--owner-decides")
     assert (
         "they wait while that machine is offline"
         in create("--out", str(tmp_path / "run"), *options).output
     )
     assert load_run_config(tmp_path / "run" / "run.toml").committee.owner_decides
-    words = ["create", NANO, "--out", str(tmp_path / "open"), "--open", *options]
-    assert "is for invitation-only runs" in str(CliRunner().invoke(run, words).exception)
 
 
 def test_model_too_large_to_transfer_is_refused(tmp_path: Path) -> None:
@@ -104,18 +102,15 @@ def test_model_too_large_to_transfer_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("options", "is_open", "trainers"),
-    [((), False, 1), (("--open",), True, 1), (("--open", "--machines", "3"), True, 3)],
-)
-def test_run_has_an_owner_and_is_by_invitation_unless_it_asks_to_be_open(
-    tmp_path: Path, options: tuple[str, ...], is_open: bool, trainers: int
+@pytest.mark.parametrize(("options", "trainers"), [((), 1), (("--machines", "3"), 3)])
+def test_run_has_an_owner_and_waits_for_its_machines(
+    tmp_path: Path, options: tuple[str, ...], trainers: int
 ) -> None:
     assert (
         create("--out", str(tmp_path / "run"), "--no-checkpoint", *SMALL, *options).exit_code == 0
     )
     config = load_run_config(tmp_path / "run" / "run.toml")
-    assert (config.members.open, config.members.init_min_members) == (is_open, trainers)
+    assert config.members.init_min_members == trainers
     founded = found_run(config, None, Home(tmp_path), Random(0), 0)
     assert load_key(tmp_path / "owner.key").peer_id == founded.run.owner
     assert not list((tmp_path / "run").glob("*.key")), "the directory can be copied"

@@ -36,7 +36,7 @@ from tests.support.coordinator.world import (
     identity,
     make_config,
     make_join,
-    make_open_config,
+    make_listed_config,
 )
 from tests.support.net.builders import FixedDescription, member_client, serve_members
 from tests.unit.node.test_invite_code import HOME, RUN, invited
@@ -187,7 +187,7 @@ def test_checkpoint_of_another_version_keeps_its_weights(tmp_path: Path) -> None
     ("version", "who_updates"), [(PROTOCOL_VERSION - 1, "that peer"), (NEXT, "the run's owner")]
 )
 def test_log_admits_no_join_of_another_version(version: int, who_updates: str) -> None:
-    world = World.start(make_open_config(), {1: make_join()})
+    world = World.start(make_listed_config(), {1: make_join()})
     join = make_join(nonce=world.clock_ms)
     with pytest.raises(
         Rejected, match=f"protocol version {version}, .*; {who_updates} must update"

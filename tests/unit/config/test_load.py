@@ -60,6 +60,12 @@ def test_one_mistake_is_one_line(old: str, new: str, expected: str) -> None:
     assert problems_of(changed(old, new))[0] == expected
 
 
+def test_open_run_is_refused_with_the_option_that_replaces_it() -> None:
+    (problem,) = problems_of(changed("[members]", "[members]\nopen = true"))
+    assert problem.startswith("members.open: is not supported")
+    assert "`psyche-peer start --open`" in problem
+
+
 def test_unknown_key_is_reported_before_the_missing_key() -> None:
     assert problems_of(changed("hidden_size", "hiden_size")) == [
         "model.hiden_size: is not a known key; did you mean model.hidden_size?",

@@ -119,16 +119,6 @@ def test_third_voter_hands_over_to_a_decider_which_takes_no_vote() -> None:
         world.decide(make_record(world, SECOND, [FOUNDER, SECOND]))
 
 
-def test_uninvited_voter_keeps_its_vote() -> None:
-    world = start(3, members={"open": True})
-    world.decide(make_admit(world, identity(4), None))
-    close_rounds(world, 4)
-    begin_next_epoch(world)
-    assert world.state.is_voter(SLEEPER)
-    with pytest.raises(Rejected, match="not an invited voter"):
-        world.decide(make_record(world, SLEEPER, PEERS[:3]))
-
-
 def test_absent_witness_is_dropped_and_ends_no_epoch() -> None:
     joins = {index: make_join() for index in (1, 2, 3)} | {4: make_join([Role.WITNESS])}
     world = start(joins)

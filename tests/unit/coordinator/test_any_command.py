@@ -45,12 +45,12 @@ from tests.support.coordinator.world import (
     admit,
     identity,
     make_join,
-    make_open_config,
+    make_listed_config,
     total_points,
 )
 
 OWNER = identity(9)
-CONFIG = make_open_config(
+CONFIG = make_listed_config(
     run={"total_rounds": 9, "owner": OWNER.peer_id},
     members={"min_members": 2, "init_min_members": 2, "max_members": 7},
     rounds={"epoch_s": 300.0, "equal_batches": False},

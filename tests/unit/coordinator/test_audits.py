@@ -38,12 +38,12 @@ from tests.support.coordinator.invited import (
     withdraw,
 )
 from tests.support.coordinator.world import (
+    LISTED,
     World,
     admit,
     identity,
     make_config,
     make_join,
-    make_open_config,
     sign,
 )
 from tests.unit.coordinator.test_owner import order
@@ -198,14 +198,10 @@ def test_in_report_mode_a_conviction_is_named_and_changes_nothing_else() -> None
     assert (after.rewind_target, len(after.active_members)) == (None, 4)
 
 
-@pytest.mark.parametrize(("action", "invited"), [("eject", 0.5), ("report", 0.5), ("strict", 0.0)])
-def test_only_the_founder_and_invitees_have_a_tolerance(action: str, invited: float) -> None:
-    world = World.start(make_open_config(run=OWNED, committee={"audit_action": action}), 1)
-    friend, stranger = identity(2), identity(3)
-    world.decide(*(admit(key, make_join(), world.run_id) for key in (friend, stranger)))
-    order(world, OwnerAction.INVITE, friend.peer_id)
-    peers = FOUNDER, friend.peer_id, stranger.peer_id
-    assert [find_tolerance(world.state, peer) for peer in peers] == [invited, invited, 0.0]
+@pytest.mark.parametrize(("action", "most"), [("eject", 0.5), ("report", 0.5), ("strict", 0.0)])
+def test_only_strict_audits_allow_no_small_differences(action: str, most: float) -> None:
+    world = World.start(make_config(committee={"audit_action": action}), 1)
+    assert find_tolerance(world.state) == most
 
 
 # Bad verdicts
@@ -254,7 +250,7 @@ def test_an_accuser_that_was_right_is_heard_again_at_once() -> None:
 
 
 def test_repeated_old_and_forged_verdicts_are_rejected_with_their_reason() -> None:
-    world, stranger = start((0, 0, 0, 0, 0, 1), members={"open": True}), identity(30)
+    world, stranger = start((0, 0, 0, 0, 0, 1), members=LISTED), identity(30)
     world.decide(admit(stranger, make_join(), world.run_id))
     skip_rounds(world, LONGEST.auditable_rounds)
     accusation, passed = failure(index=3), make_verdict(CHEAT, 3)
@@ -327,7 +323,7 @@ def test_a_pass_waits_for_the_next_block_except_at_the_runs_end() -> None:
 @pytest.mark.parametrize(
     ("tiers", "needed"), [((0,) * 3, 1), ((0,) * 4, 2), ((0,) * 7, 3), ((0, 0, 1, 1), 1)]
 )
-def test_a_trainer_is_proven_by_more_than_f_members_or_all_its_judges(
+def test_a_trainer_has_passed_audits_by_more_than_f_members_or_all_its_judges(
     tiers: list[int], needed: int
 ) -> None:
     world = start(tiers)

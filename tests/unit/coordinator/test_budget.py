@@ -22,7 +22,7 @@ from psyche_p2p.coordinator.state.budget import (
     settle_samples,
 )
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.records import ClosedRound, Slot, Trust
+from psyche_p2p.wire.records import ClosedRound, Slot
 from tests.support.coordinator.world import World, identity, make_config
 
 BATCH = 24
@@ -59,38 +59,32 @@ class Dealer:
         self.state: State = replace(self._STATE, rules=rules, open_rounds=(), data_index=0)
         self.accepted: list[BatchInterval] = []
 
-    def open(self, plan: Sequence[tuple[int, Trust]]) -> tuple[Slot, ...]:
+    def open(self, sizes: Sequence[int]) -> tuple[Slot, ...]:
         planned = [
-            Slot(BatchInterval(0, size), identity(1).peer_id, Tier(0), None, trust)
-            for size, trust in plan
+            Slot(BatchInterval(0, size), identity(1).peer_id, Tier(0), None) for size in sizes
         ]
         state, slots = deal_samples(self.state, planned)
         opened = replace(self._STATE.open_rounds[0], slots=slots)
         self.state = replace(state, open_rounds=(*state.open_rounds, opened))
         return slots
 
-    def close(self, delivered: Iterable[int]) -> None:
+    def close(self, accepted: Sequence[int]) -> None:
         head, *rest = self.state.open_rounds
-        accepted = [i for i in delivered if head.slots[i].trust is not Trust.PROBATION]
         self.accepted += [head.slots[i].batch for i in accepted if not head.slots[i].is_spare]
         self.state = replace(settle_samples(self.state, head, accepted), open_rounds=tuple(rest))
 
 
-def trusted(*sizes: int) -> list[tuple[int, Trust]]:
-    return [(size, Trust.TRUSTED) for size in sizes]
-
-
-def play_randomly(total: int, depth: int, seed: int, joiners: Sequence[Trust]) -> Dealer:
+def play_randomly(total: int, depth: int, seed: int) -> Dealer:
     """Spend a budget with slots of changing number and size, of which a third go missing."""
     rng, dealer = random.Random(seed), Dealer(total)
     while not is_spent(dealer.state):
         while len(dealer.state.open_rounds) <= depth and count_unassigned(dealer.state):
-            plan = trusted(*(rng.choice((1, 2, 7, 8, 30)) for _ in range(rng.randint(1, 5))))
-            slots = dealer.open([*plan, *((rng.randint(1, 8), trust) for trust in joiners)])
-            assert all(s.batch.size <= size for (size, _), s in zip(plan, slots, strict=False))
+            plan = [rng.choice((1, 2, 7, 8, 30)) for _ in range(rng.randint(1, 5))]
+            slots = dealer.open(plan)
+            assert all(s.batch.size <= size for size, s in zip(plan, slots, strict=True))
             assert max(Counter(list_samples(slot.batch for slot in slots)).values()) == 1
         slots = dealer.state.open_rounds[0].slots
-        dealer.close(index for index in range(len(slots)) if rng.random() > 1 / 3)
+        dealer.close([index for index in range(len(slots)) if rng.random() > 1 / 3])
         assert len(dealer.state.returned_batches) <= 20
     assert not dealer.state.open_rounds
     return dealer
@@ -100,74 +94,36 @@ def play_randomly(total: int, depth: int, seed: int, joiners: Sequence[Trust]) -
 def test_every_sample_of_the_budget_is_accepted_exactly_once(
     total: int, depth: int, seed: int
 ) -> None:
-    dealer = play_randomly(total, depth, seed, [Trust.PROBATION])
+    dealer = play_randomly(total, depth, seed)
     assert list_samples(dealer.accepted) == list(range(total))
-
-
-@pytest.mark.slow
-@given(st.integers(1, 1500), st.integers(0, 1), st.integers(0, 1 << 32))
-def test_misses_of_untrusted_trainers_cost_no_tokens_and_repeat_none(
-    total: int, depth: int, seed: int
-) -> None:
-    samples = list_samples(play_randomly(total, depth, seed, [Trust.PROVEN] * 2).accepted)
-    assert len(samples) == len(set(samples)) == total
 
 
 def test_missing_batch_is_dealt_before_fresh_samples() -> None:
     dealer = Dealer(1000)
-    dealer.open(trusted(8, 8, 8))
+    dealer.open([8, 8, 8])
     dealer.close([0, 2])
-    assert [slot.batch.start for slot in dealer.open(trusted(8, 8, 8))] == [8, 24, 32]
+    assert [slot.batch.start for slot in dealer.open([8, 8, 8])] == [8, 24, 32]
 
 
 def test_short_interval_goes_to_a_small_slot() -> None:
     dealer = Dealer(1000)
-    dealer.open(trusted(30, 1, 30))
+    dealer.open([30, 1, 30])
     dealer.close([0, 2])
-    batches = [slot.batch for slot in dealer.open(trusted(30, 30, 1))]
+    batches = [slot.batch for slot in dealer.open([30, 30, 1])]
     assert batches == [BatchInterval(61, 91), BatchInterval(91, 121), BatchInterval(30, 31)]
-
-
-def test_idle_keys_neither_shrink_trusted_batches_nor_grow_the_state() -> None:
-    """Growing claims of speed keep their own slots from taking the fragments back."""
-    dealer = Dealer(10**6)
-    for size in (1, 2, 3, 5, 7, 10, 14, 19, 26, 35) * 3:
-        slots = dealer.open([*trusted(64, 64, 64), (size, Trust.PROVEN)])
-        assert [slot.batch.size for slot in slots[:3]] == [64] * 3
-        dealer.close(range(3))
-        assert len(dealer.state.returned_batches) <= 3
-    assert dealer.state.trained_samples == 30 * 3 * 64
 
 
 def test_long_queue_is_drained_even_by_large_slots() -> None:
     dealer = Dealer(1000)
-    dealer.open(trusted(*[1] * 9))
+    dealer.open([*[1] * 9])
     dealer.close([1, 3, 5, 7])
-    assert [slot.batch.size for slot in dealer.open(trusted(30, 30, 30))] == [1, 1, 30]
+    assert [slot.batch.size for slot in dealer.open([30, 30, 30])] == [1, 1, 30]
     assert len(dealer.state.returned_batches) == 3
 
 
-def test_untrusted_slot_shrinks_with_the_trusted_ones() -> None:
-    dealer = Dealer(1000)
-    dealer.open(trusted(16, 1, 16))
-    dealer.close([1])
-    slots = dealer.open([*trusted(20, 20), (19, Trust.PROVEN)])
-    assert [slot.batch.size for slot in slots] == [16, 16, 15]
-    assert len(Dealer(2).open([*trusted(20, 20), (19, Trust.PROVEN)])) == 2
-
-
-def test_work_on_probation_uses_up_no_samples() -> None:
-    dealer = Dealer(1000)
-    *_, joiner = dealer.open([*trusted(8, 8), (8, Trust.PROBATION)])
-    dealer.close(range(3))
-    assert joiner.batch == BatchInterval(16, 24)
-    state = dealer.state
-    assert (state.trained_samples, state.data_index, state.returned_batches) == (16, 16, ())
-
-
 def test_last_round_is_scaled_down_and_keeps_every_trainer() -> None:
-    assert [slot.batch.size for slot in Dealer(20).open(trusted(30, 10))] == [15, 5]
-    slots = Dealer(1).open(trusted(8, 8, 8))
+    assert [slot.batch.size for slot in Dealer(20).open([30, 10])] == [15, 5]
+    slots = Dealer(1).open([8, 8, 8])
     assert [(s.batch.size, s.is_spare) for s in slots] == [(1, False), (1, True), (1, True)]
 
 

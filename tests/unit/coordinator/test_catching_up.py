@@ -1,4 +1,4 @@
-"""Rounds are sized for an invitee that catches up, but not for long, and for no stranger."""
+"""Rounds are sized for an invitee that catches up, but not for long."""
 
 from __future__ import annotations
 
@@ -9,27 +9,24 @@ import pytest
 
 from psyche_p2p.coordinator.planner import MAX_HELPED_ROUNDS
 from tests.support.coordinator.audits import account_of
-from tests.support.coordinator.invited import MEMBER, close_rounds, make_admit
-from tests.support.coordinator.world import identity
+from tests.support.coordinator.invited import close_rounds, make_admit
+from tests.support.coordinator.world import LISTED, identity
 from tests.unit.coordinator.test_round_size import Run, start
 
 FRIEND = identity(5)
-OTHER = identity(6)
 
 
 def start_run(peers: int = 1, batches: int = 2000, **rounds: Any) -> Run:
-    members = {"open": True, "allowlist": [MEMBER.peer_id, FRIEND.peer_id]}
-    run = start(peers=peers, members=members, rounds=rounds, run={"total_rounds": batches})
-    run.world.dead = {FRIEND.peer_id, OTHER.peer_id}  # they never get ready
+    run = start(peers=peers, members=LISTED, rounds=rounds, run={"total_rounds": batches})
+    run.world.dead = {FRIEND.peer_id}  # it never gets ready
     return run
 
 
-def keep_joining(run: Run, rounds: int, joiner: str = "invitee") -> list[tuple[float, int]]:
+def keep_joining(run: Run, rounds: int) -> list[tuple[float, int]]:
     """Renew a join every fourth round, and return the bits and the growth of each round."""
-    key = FRIEND if joiner == "invitee" else OTHER
     sizes = []
     for _ in range(rounds // 4):
-        run.world.decide(make_admit(run.world, key, None))
+        run.world.decide(make_admit(run.world, FRIEND, None))
         sizes += run.play(4)
     return sizes
 
@@ -64,11 +61,6 @@ def test_run_with_equal_batches_lends_its_bits_too() -> None:
     run.world.dead.clear()
     run.play(1)
     assert run.world.state.sizing.bits == 4
-
-
-@pytest.mark.slow
-def test_stranger_changes_nothing() -> None:
-    assert set(keep_joining(start_run(), 12, "stranger")) == {(4, 1)}
 
 
 @pytest.mark.ci_cases("64-32")

@@ -1,4 +1,4 @@
-"""An epoch ends early if that gives an invitee its vote, and for no other joiner."""
+"""An epoch ends early if that gives an invitee its vote."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from psyche_p2p.wire import Phase, Role
 from tests.support.coordinator.invited import (
     close_rounds,
     join_with,
-    make_admit,
     make_code,
     start_invited,
 )
@@ -37,15 +36,6 @@ def test_invitee_votes_after_its_first_round(roles: tuple[Role, ...]) -> None:
     assert has_vote(world)
     close_rounds(world, 2 * VOTE_WAIT_ROUNDS)
     assert world.state.epoch == 1
-
-
-@pytest.mark.slow
-def test_no_epoch_ends_for_an_uninvited_peer() -> None:
-    world = start_invited(members={"open": True})
-    world.decide(make_admit(world, NEWCOMER, None))
-    close_rounds(world, 6)
-    assert is_active(world)
-    assert world.state.epoch == 0
 
 
 @pytest.mark.parametrize("has_entered", [False, True])

@@ -33,13 +33,14 @@ from psyche_p2p.wire.commands import (
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 from psyche_p2p.wire.records import MemberStatus
 from tests.support.coordinator.world import (
+    LISTED,
     START_MS,
     World,
     admit,
     identity,
     make_config,
     make_join,
-    make_open_config,
+    make_listed_config,
     param_roots,
     sign,
 )
@@ -71,17 +72,12 @@ def test_the_pipeline_keeps_its_depth(depth: int) -> None:
         assert len({opened.seed for opened in world.state.open_rounds}) == depth + 1
 
 
-WAITS_FOR_THREE = {
-    "init_min_members": 3,
-    "open": True,
-    "allowlist": [identity(number).peer_id for number in (2, 3, 4)],
-}
+WAITS_FOR_THREE = LISTED | {"init_min_members": 3}
 
 
-def test_only_invited_trainers_end_the_wait_for_round_0_and_no_stranger_votes() -> None:
+def test_only_trainers_end_the_wait_for_round_0() -> None:
     world = World.start(make_config(members=WAITS_FOR_THREE), 1)
-    for number in (2, 10, 11, 12):
-        world.decide(admit(identity(number), make_join(), world.run_id))
+    world.decide(admit(identity(2), make_join(), world.run_id))
     world.decide(admit(identity(4), make_join([Role.WITNESS]), world.run_id))
     world.wait(100)
     assert not world.step()
@@ -94,7 +90,7 @@ def test_only_invited_trainers_end_the_wait_for_round_0_and_no_stranger_votes() 
 
 def test_round_0_does_not_begin_without_an_awaited_trainer_that_fails_to_warm_up() -> None:
     world = World.start(make_config(members=WAITS_FOR_THREE), 1)
-    for number in (2, 3, 10):
+    for number in (2, 3):
         world.decide(admit(identity(number), make_join(), world.run_id))
     world.run_until(Phase.WARMUP)
     world.dead.add(identity(3).peer_id)
@@ -104,7 +100,7 @@ def test_round_0_does_not_begin_without_an_awaited_trainer_that_fails_to_warm_up
 
 
 def test_an_epoch_waits_for_enough_members_and_a_little_longer() -> None:
-    config = make_open_config(members=WAITS_FOR_THREE | {"waiting_for_members_extra_s": 2.0})
+    config = make_listed_config(members=WAITS_FOR_THREE | {"waiting_for_members_extra_s": 2.0})
     world = World.start(config, 2)
     world.wait(100)
     assert not world.step()
@@ -142,7 +138,7 @@ def test_witnesses_alone_open_no_epoch() -> None:
 
 
 def test_entrants_not_warm_in_time_get_no_work_but_voters_keep_voting() -> None:
-    world = World.start(make_open_config(), 4)
+    world = World.start(make_listed_config(), 4)
     sleeper, newcomer = identity(4).peer_id, identity(5)
     world.decide(admit(newcomer, make_join(), world.run_id))
     world.dead.update((sleeper, newcomer.peer_id))
@@ -173,40 +169,6 @@ def test_censoring_one_warm_voter_gives_byzantine_voters_no_veto(peers: int) -> 
     world.run_until(Phase.TRAIN, rounds=12)
     assert set(committee_at(world.state)).isdisjoint(byzantine)
     assert victim in committee_at(world.state)
-
-
-@pytest.mark.slow
-def test_mid_epoch_joiner_trains_at_once_and_votes_from_the_next_epoch() -> None:
-    world = World.start(make_open_config(), 4)
-    world.run_until(Phase.TRAIN, rounds=2)
-    late = identity(5)
-    world.decide(admit(late, make_join(), world.run_id))
-    world.run_until(Phase.TRAIN, rounds=9)
-    assert world.state.epoch == 0
-    last = world.state.closed_rounds[-1]
-    assert late.peer_id in {blob.trainer for blob in last.accepted}
-    assert late.peer_id not in committee_at(world.state)
-    world.wait(1000)
-    world.run_until(Phase.TRAIN, rounds=12)
-    assert world.state.epoch == 1
-    assert late.peer_id in committee_at(world.state)
-
-
-@pytest.mark.slow
-def test_mid_epoch_sybils_delay_no_round() -> None:
-    """No round waits for them, and few enter before they have delivered an update."""
-    world = World.start(make_open_config(), 4)
-    world.run_until(Phase.TRAIN, rounds=3)
-    sleepers = [identity(index) for index in range(10, 30)]
-    for sleeper in sleepers:
-        world.decide(admit(sleeper, make_join(), world.run_id))
-    silent = {sleeper.peer_id for sleeper in sleepers}
-    world.busy, before_ms = silent, world.clock_ms
-    for _ in range(8):
-        assert world.step(), "a round waits"
-        active = {member.peer for member in world.state.active_members}
-        assert len(active & silent) <= 2
-    assert world.clock_ms == before_ms
 
 
 @pytest.mark.slow
@@ -242,8 +204,8 @@ def test_returning_trainer_is_awaited_until_it_has_failed(
 
 
 def test_joins_get_one_block_of_their_own_per_long_round() -> None:
-    """So joining peers have the weights when it ends, and Sybil keys cannot fill the disks."""
-    world = World.start(make_open_config(rounds={"epoch_s": 1000.0}), 4)
+    """So joining peers have the weights when it ends, and joins cannot fill the disks."""
+    world = World.start(make_listed_config(rounds={"epoch_s": 1000.0}), 4)
     world.run_until(Phase.TRAIN, rounds=3)
     world.busy = {member.peer for member in world.state.members}
 
@@ -267,7 +229,7 @@ def test_joins_get_one_block_of_their_own_per_long_round() -> None:
 
 
 def test_next_round_to_open_has_a_slot_for_a_mid_epoch_joiner() -> None:
-    world = World.start(make_open_config(), 4)
+    world = World.start(make_listed_config(), 4)
     world.run_until(Phase.TRAIN, rounds=3)
     late = identity(10)
     world.decide(admit(late, make_join(nonce=world.clock_ms), world.run_id))
@@ -278,22 +240,6 @@ def test_next_round_to_open_has_a_slot_for_a_mid_epoch_joiner() -> None:
 
 
 @pytest.mark.slow
-def test_keys_that_enter_and_leave_again_are_forgotten() -> None:
-    """Otherwise thousands would keep a member's privileges until the epoch ends."""
-    world = World.start(make_open_config(), 4)
-    world.run_until(Phase.TRAIN, rounds=3)
-    for index in range(10, 20):
-        key, now_ms = identity(index), world.clock_ms
-        world.decide(admit(key, make_join(nonce=now_ms), world.run_id))
-        assert world.step()
-        assert world.state.find_member(key.peer_id) is not None
-        gone = world.sign(key.peer_id, Withdraw(world.state.epoch, "", now_ms + 1))
-        world.decide(Release(key.peer_id, gone.message, gone.signature))
-        world.dead.add(key.peer_id)  # it has work, and does none of it
-    assert len(world.state.members) <= 4 + 3, "only keys with a slot in an open round stay"
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
@@ -301,15 +247,13 @@ def test_keys_that_enter_and_leave_again_are_forgotten() -> None:
         ({"epoch": 1}, "epoch"),
         ({"ready": (PeerSignature(identity(1).peer_id, Signature(bytes(64))),)}, "not a waiting"),
         ({"ready": (PeerSignature(identity(5).peer_id, Signature(bytes(64))),)}, "did not sign"),
-        ({"ready": (PeerSignature(identity(6).peer_id, Signature(bytes(64))),)}, "not a waiting"),
     ],
-    ids=["empty", "another epoch", "a member", "not signed", "a witness"],
+    ids=["empty", "another epoch", "a member", "not signed"],
 )
 def test_invalid_enter_command_is_rejected(change: dict[str, Any], reason: str) -> None:
-    world = World.start(make_open_config(), 4)
+    world = World.start(make_listed_config(), 4)
     world.run_until(Phase.TRAIN, rounds=1)
     world.decide(admit(identity(5), make_join(), world.run_id))
-    world.decide(admit(identity(6), make_join((Role.WITNESS,)), world.run_id))
     signed = world.sign(identity(5).peer_id, ready_statement(world.state, make_join()))
     good = Enter(world.state.epoch, (PeerSignature(signed.sender, signed.signature),))
     with pytest.raises(Rejected, match=reason):
@@ -470,7 +414,7 @@ def test_only_the_owner_orders_and_each_order_counts_once() -> None:
 
 
 def test_a_run_without_an_owner_is_not_paused() -> None:
-    world = World.start(make_open_config(), 1)
+    world = World.start(make_listed_config(), 1)
     with pytest.raises(Rejected, match="no owner"):
         order_pause(world, 1)
 

@@ -87,12 +87,13 @@ def test_only_a_new_key_that_joins_raises_the_bound() -> None:
     assert count_faulty(world.state) == 2
 
 
-def test_stranger_counts_once_the_owner_invites_it() -> None:
-    world = start(0, members={"open": True})
-    stranger = identity(2)
-    world.decide(make_admit(world, stranger, None))
+def test_invitee_counts_once_it_has_joined() -> None:
+    world = start(0)
+    friend = identity(2)
+    world.state = invite(world.state, friend.peer_id)
     assert set(world.state.invitees) == peers(FOUNDER)
-    assert set(invite(world.state, stranger.peer_id).invitees) == peers(FOUNDER, 2)
+    world.decide(make_admit(world, friend, None))
+    assert set(world.state.invitees) == peers(FOUNDER, 2)
 
 
 def test_successor_keeps_the_bound_of_its_predecessor() -> None:

@@ -31,12 +31,12 @@ NEWCOMER = identity(9)
 
 
 def start(*tiers: int, helper: Helper | None = None) -> World:
-    """Train two rounds of an open run, whose first members are invited and have these tiers."""
+    """Train two rounds of a run whose first members have these tiers."""
     joins = {index: make_join(tier=tier) for index, tier in enumerate(tiers, start=1)}
     joins[1] = replace(joins[1], helper=helper)
     config = make_config(
         run={"owner": OWNER.peer_id, "total_rounds": 4000},
-        members={"open": True, "allowlist": [identity(index).peer_id for index in joins]},
+        members={"allowlist": [identity(index).peer_id for index in joins]},
     )
     world = World.start(config, joins)
     world.run_until(Phase.TRAIN, rounds=2)
@@ -52,14 +52,6 @@ def leave(world: World, key: Identity) -> None:
 def drop_full_model(world: World, key: Identity = OWNER) -> None:
     signed = world.sign(key.peer_id, OwnerOrder(OwnerAction.DROP_FULL_MODEL, world.clock_ms))
     world.decide(OwnerCommand(signed.message, signed.signature))
-
-
-def add_voting_stranger(world: World) -> None:
-    world.decide(make_admit(world, NEWCOMER, None))
-    close_rounds(world, 6)
-    begin_next_epoch(world)
-    close_rounds(world, 2)
-    assert world.state.is_trusted(NEWCOMER.peer_id)
 
 
 def add_voteless_invitee(world: World, key: Identity) -> None:
@@ -92,39 +84,16 @@ def test_no_block_can_close_the_epoch_until_the_holder_returns(helper: Helper | 
     assert world.state.param_roots == param_roots(world.state.closed_count)
 
 
-def test_stranger_neither_replaces_the_holder_nor_settles_a_root_without_it() -> None:
-    world = start(0, 1, 1)
-    add_voting_stranger(world)
-    leave(world, FOUNDER)
-    agreed_round = world.state.param_round
-    expect_pause(world)
-    assert world.state.param_round == agreed_round
-    with pytest.raises(Rejected, match="sign"):
-        drop_full_model(world, NEWCOMER)
-
-
-@pytest.mark.parametrize("is_invited", [False, True])
-def test_claim_of_tier_0_does_not_end_the_wait(is_invited: bool) -> None:
+def test_claim_of_tier_0_does_not_end_the_wait() -> None:
     world = start(0, 1, 1)
     leave(world, FOUNDER)
     expect_pause(world)
-    ticket = make_code(world.run_id).ticket(NEWCOMER) if is_invited else None
+    ticket = make_code(world.run_id).ticket(NEWCOMER)
     admit = make_admit(world, NEWCOMER, ticket)
     world.decide(admit)
     ready = world.sign(admit.peer, ready_statement(world.state, admit.join))
     with pytest.raises(Rejected, match="not a waiting trainer"):
         world.decide(Enter(world.state.epoch, (PeerSignature(admit.peer, ready.signature),)))
-
-
-def test_run_does_not_wait_for_a_stranger() -> None:
-    world = start(0, 1, 1)
-    add_voting_stranger(world)
-    leave(world, FOUNDER)
-    drop_full_model(world)
-    close_rounds(world, 3)
-    leave(world, NEWCOMER)
-    close_rounds(world, 4)
-    assert world.state.param_root == UNHELD
 
 
 def test_invitee_without_a_vote_is_a_holder() -> None:
@@ -181,25 +150,6 @@ def test_invitee_that_takes_over_keeps_the_roots() -> None:
     assert world.state.param_roots == param_roots(world.state.closed_count)
 
 
-def test_stranger_settles_no_root_without_a_holder_that_has_no_vote() -> None:
-    world = start(0, 1, 1)
-    add_voting_stranger(world)
-    invitee = identity(10)
-    add_voteless_invitee(world, invitee)
-    leave(world, FOUNDER)
-    agreed_round = world.state.param_round
-    close_rounds(world, 2)
-    assert world.state.param_round == agreed_round
-
-    world.run_until(Phase.COOLDOWN)
-    finals = world.statements().attestations
-    others = [signed for signed in finals if signed.sender != invitee.peer_id]
-    assert make_close_epoch(world.state, others, ()) is None
-    world.is_recounting = True
-    world.run_until(Phase.TRAIN)
-    assert world.state.param_roots == param_roots(world.state.closed_count)
-
-
 def test_full_model_cannot_be_dropped_while_it_trains() -> None:
     with pytest.raises(Rejected, match="not waiting"):
         drop_full_model(start(0, 1, 1))
@@ -217,17 +167,4 @@ def test_next_tier_gets_the_same_pause_and_the_same_order(phase: Phase) -> None:
     assert world.state.awaits_full_model
     drop_full_model(world)
     assert (world.state.full_tier, world.state.full_holders) == (2, ())
-    world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 3)
-
-
-@pytest.mark.parametrize("tier", [1, 2])
-def test_uninvited_holder_of_a_dropped_tier_halts_nothing_between_epochs(tier: int) -> None:
-    world = start(0, tier, tier)
-    add_voting_stranger(world)
-    leave(world, FOUNDER)
-    drop_full_model(world)
-    world.wait(10_000)
-    world.run_until(Phase.WAITING_FOR_MEMBERS)
-    assert world.state.largest_known_tier == 0
-    leave(world, NEWCOMER)
     world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 3)

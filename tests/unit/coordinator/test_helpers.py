@@ -21,7 +21,7 @@ from tests.support.coordinator.world import (
     admit,
     identity,
     make_join,
-    make_open_config,
+    make_listed_config,
 )
 
 HELPER = Helper(50)
@@ -29,7 +29,7 @@ HELPER = Helper(50)
 
 def start_with_helper() -> World:
     joins = {n: replace(make_join(), helper=HELPER if n == 1 else None) for n in range(1, 5)}
-    world = World.start(make_open_config(run={"total_rounds": 100}), joins)
+    world = World.start(make_listed_config(run={"total_rounds": 100}), joins)
     world.run_until(Phase.TRAIN, rounds=1)
     return world
 
@@ -65,7 +65,7 @@ def test_helper_returns_to_an_open_slot_only_in_the_same_mode(helper: Helper | N
 
 @pytest.mark.parametrize(("tier", "has_gate"), [(1, False), (0, True)])
 def test_helper_whose_work_no_peer_could_replay_is_refused(tier: int, has_gate: bool) -> None:
-    config = make_open_config(distillation={"suffix_gate": {"enabled": has_gate}})
+    config = make_listed_config(distillation={"suffix_gate": {"enabled": has_gate}})
     world = World.start(config, {number: make_join() for number in range(1, 5)})
     join = replace(make_join(tier=tier, nonce=world.clock_ms), helper=HELPER)
     with pytest.raises(Rejected, match="a helper holds tier 0"):
@@ -81,7 +81,7 @@ def test_judges_are_the_voters_that_can_replay_the_work() -> None:
         tier_1: make_join(tier=1),
         tier_2: make_join(tier=2),
     }
-    world = World.start(make_open_config(), joins)
+    world = World.start(make_listed_config(), joins)
     world.run_until(Phase.TRAIN)
     expected = {
         full: (),
@@ -98,13 +98,13 @@ def test_judges_are_the_voters_that_can_replay_the_work() -> None:
 @pytest.mark.parametrize("named", [None, Helper(51)])
 def test_a_colluder_cannot_become_the_only_judge_by_naming_wider_work(named: Helper | None) -> None:
     joins = {n: replace(make_join(), helper=None if n == 1 else HELPER) for n in range(1, 5)}
-    world = World.start(make_open_config(committee={"audit_fraction": 0.05}), joins)
+    world = World.start(make_listed_config(committee={"audit_fraction": 0.05}), joins)
     world.run_until(Phase.TRAIN, rounds=1)
     colluder, cheater = identity(1).peer_id, identity(2).peer_id
     with pytest.raises(Rejected, match="never trained that much"):
         record(world, [colluder], replace(make_verdict(cheater, 0), helper=named))
     record(world, [colluder], replace(make_verdict(cheater, 0), helper=HELPER))
-    assert not account_of(world, cheater).is_proven
+    assert not account_of(world, cheater).has_passed_audits
 
 
 def test_member_that_could_withdraw_cannot_end_the_epoch_by_asking_for_other_work() -> None:

@@ -118,7 +118,7 @@ def test_admitted_peer_returns_after_its_invitation_has_expired() -> None:
     leave = world.sign(JOINER.peer_id, Withdraw(world.state.epoch, "", world.clock_ms))
     world.decide(Release(JOINER.peer_id, leave.message, leave.signature))
     world.wait(2 * HOUR_MS / 1000)
-    begin_next_epoch(world)  # which forgets idle strangers
+    begin_next_epoch(world)
     assert JOINER.peer_id in {peer.peer for peer in join_with(world, JOINER, code).applicants}
 
 
@@ -195,13 +195,6 @@ def test_invitation_does_not_override_the_denylist() -> None:
     world = start_invited(members={"denylist": [JOINER.peer_id]})
     with pytest.raises(Rejected, match="is blocked"):
         join_with(world, JOINER, make_code(world.run_id))
-
-
-def test_invitation_makes_a_key_of_an_open_run_trusted() -> None:
-    world = start_invited(members={"open": True})
-    assert not world.decide(make_admit(world, JOINER, None)).is_trusted(JOINER.peer_id)
-    world.wait(1)
-    assert join_with(world, JOINER, make_code(world.run_id)).is_trusted(JOINER.peer_id)
 
 
 @pytest.mark.parametrize(

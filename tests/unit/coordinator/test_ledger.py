@@ -1,4 +1,4 @@
-"""The account ledger: which peers have an account, when it is pruned, and its cost per block."""
+"""The account ledger: which peers have an account, and its cost per block."""
 
 from __future__ import annotations
 
@@ -10,9 +10,6 @@ import pytest
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import PeerId, PublicKey, Signature, peer_id_from_public_key
 from psyche_p2p.coordinator import State, apply, due_commands, membership
-from psyche_p2p.coordinator.membership import prune_accounts
-from psyche_p2p.coordinator.state.invitations import new_account
-from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS
 from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.coordinator.transition import apply_command
 from psyche_p2p.crypto.hashing import hash_bytes
@@ -26,7 +23,7 @@ from tests.support.coordinator.world import (
     admit,
     identity,
     make_join,
-    make_open_config,
+    make_listed_config,
 )
 
 UNSIGNED = Signature(bytes(64))
@@ -40,7 +37,7 @@ def make_peers(count: int) -> list[PeerId]:
 
 
 def in_training() -> World:
-    world = World.start(make_open_config(rounds={"epoch_s": EPOCH_S}))
+    world = World.start(make_listed_config(rounds={"epoch_s": EPOCH_S}))
     world.run_until(Phase.TRAIN, rounds=2)
     return world
 
@@ -63,25 +60,13 @@ def peers_with_accounts(state: State) -> set[PeerId]:
 # Retention
 
 
-@pytest.mark.slow
-def test_a_thousand_keys_that_come_and_go_leave_nothing() -> None:
-    world = in_training()
-    members = peers_with_accounts(world.state)
-    for peer in make_peers(1000):
-        world.state = come_and_go(world.state, peer)
-    assert len(world.state.accounts) == len(members) + 1000, "or their joins could come back"
-    end_epoch(world)
-    assert peers_with_accounts(world.state) == members
-
-
-def test_join_of_a_pruned_account_cannot_be_replayed() -> None:
+def test_join_of_a_peer_that_has_left_cannot_be_replayed() -> None:
     world, newcomer = in_training(), identity(30)
     join = admit(newcomer, make_join(nonce=world.state.time_ms), world.run_id)
     world.state = come_and_go(world.state, newcomer.peer_id)
     with pytest.raises(Rejected, match="not newer than its last"):
         world.decide(join)
     end_epoch(world)
-    assert world.state.find_account(newcomer.peer_id) is None
     with pytest.raises(Rejected, match="this join was made"):
         world.decide(join)
     world.decide(admit(newcomer, make_join(nonce=world.clock_ms), world.run_id))
@@ -97,39 +82,15 @@ def test_unused_old_join_cannot_revive_a_dead_member() -> None:
         world.decide(kept)
 
 
-def test_workers_banned_peers_and_members_keep_their_accounts() -> None:
-    state = in_training().state
-    worker, banned, member, gone = make_peers(4)
-    accounts = [
-        Account(worker, 1, 5, 0, False),
-        Account(banned, 1, 0, 0, True),
-        Account(member, 1, 0, 0, False),
-        Account(gone, 1, 0, 0, False),
-    ]
-    here = replace(state.members[0], peer=member)
-    state = replace(
-        state,
-        accounts=state.accounts.updated({account.peer: account for account in accounts}),
-        members=(*state.members, here),
-    )
-    lost = peers_with_accounts(state) - peers_with_accounts(prune_accounts(state))
-    assert lost == {gone}
-
-
-def test_a_full_ledger_has_room_again_before_the_epoch_ends(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_full_ledger_admits_only_peers_that_it_knows(monkeypatch: pytest.MonkeyPatch) -> None:
     world = in_training()
-    monkeypatch.setattr(membership, "MAX_ACCOUNTS", len(world.state.accounts) + 2)
-    first, second, third = make_peers(3)
-    state = come_and_go(come_and_go(world.state, first), second)
+    monkeypatch.setattr(membership, "MAX_ACCOUNTS", len(world.state.accounts) + 1)
+    first, second = identity(10).peer_id, identity(11).peer_id
+    state = come_and_go(world.state, first)
     with pytest.raises(Rejected, match="ledger is full"):
-        come_and_go(state, third)
-    later = replace(state, time_ms=state.time_ms + JOIN_LIFE_MS + 2)
-    assert peers_with_accounts(come_and_go(later, third)) == {
-        *peers_with_accounts(world.state),
-        third,
-    }
+        come_and_go(state, second)
+    later = replace(state, time_ms=state.time_ms + 2)
+    assert peers_with_accounts(come_and_go(later, first)) == peers_with_accounts(state)
 
 
 def test_points_that_overflow_an_account_are_rejected() -> None:
@@ -170,12 +131,3 @@ def test_block_cost_is_nearly_independent_of_ledger_size() -> None:
         times.append(time_a_block(world))
     few, many = times
     assert many < 20 * few
-
-
-def test_an_accuser_without_points_is_not_heard_sooner_by_leaving() -> None:
-    state, peer = World.start(make_open_config(), 1).state, identity(9).peer_id
-    state = replace(state, time_ms=state.time_ms + 2 * JOIN_LIFE_MS)
-    for heard_round in (0, 256):
-        account = replace(new_account(peer), next_accusation_round=heard_round)
-        pruned = prune_accounts(replace(state, accounts=state.accounts.updated({peer: account})))
-        assert pruned.find_account(peer) == (account if heard_round else None)

@@ -10,7 +10,6 @@ import pytest
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import EpochIndex, PeerId, RunId, SchemaHash, Tier
 from psyche_p2p.coordinator import (
-    AnyCommand,
     Statements,
     committee_at,
     due_commands,
@@ -18,10 +17,9 @@ from psyche_p2p.coordinator import (
     membership,
 )
 from psyche_p2p.coordinator.membership import eject
-from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Capabilities, Phase, Role, Withdraw
 from psyche_p2p.wire.commands import Release
-from psyche_p2p.wire.records import Account, MemberStatus
+from psyche_p2p.wire.records import MemberStatus
 from tests.support.coordinator.world import (
     SCHEMA,
     START_MS,
@@ -31,7 +29,7 @@ from tests.support.coordinator.world import (
     make_config,
     make_genesis,
     make_join,
-    make_open_config,
+    make_listed_config,
     require_welcome,
 )
 
@@ -47,7 +45,7 @@ def withdrawal(
 
 
 def test_another_schema_is_refused_with_both_hashes() -> None:
-    world = World.start(make_open_config())
+    world = World.start(make_listed_config())
     other = SchemaHash(bytes(range(32)))
     join = replace(make_join(), schema_hash=other)
     with pytest.raises(Rejected) as caught:
@@ -72,7 +70,7 @@ def test_another_schema_is_refused_with_both_hashes() -> None:
     ],
 )
 def test_malformed_join_is_rejected(changes: dict[str, Any], reason: str) -> None:
-    world = World.start(make_open_config())
+    world = World.start(make_listed_config())
     with pytest.raises(Rejected, match=reason):
         world.decide(admit(NEWCOMER, replace(make_join(), **changes), world.run_id))
 
@@ -88,7 +86,7 @@ def test_allowlist_and_denylist_refuse_joins() -> None:
 
 
 def test_a_join_is_the_peers_own_and_of_this_run() -> None:
-    world = World.start(make_open_config())
+    world = World.start(make_listed_config())
     foreign = admit(NEWCOMER, make_join(), RunId(bytes(32)))
     with pytest.raises(Rejected, match="did not sign this Join"):
         world.decide(foreign)
@@ -98,7 +96,7 @@ def test_a_join_is_the_peers_own_and_of_this_run() -> None:
 
 
 def test_the_newest_join_wins_and_old_ones_are_not_replayed() -> None:
-    world = World.start(make_open_config())
+    world = World.start(make_listed_config())
     at = START_MS
     world.decide(admit(NEWCOMER, make_join(nonce=at, tier=1), world.run_id))
     for nonce in (at - 1, at):
@@ -117,7 +115,7 @@ def test_the_newest_join_wins_and_old_ones_are_not_replayed() -> None:
 
 @pytest.mark.slow
 def test_a_joiner_in_the_middle_that_is_not_ready_waits_for_the_next_epoch() -> None:
-    world = World.start(make_open_config())
+    world = World.start(make_listed_config())
     world.run_until(Phase.TRAIN, rounds=2)
     world.dead.add(NEWCOMER.peer_id)
     world.decide(admit(NEWCOMER, make_join(), world.run_id))
@@ -185,8 +183,8 @@ def test_the_last_voter_stays() -> None:
         world.decide(withdrawal(world, last))
 
 
-def test_excess_applicants_are_sampled_and_unknown_keys_must_rejoin() -> None:
-    config = make_open_config(members={"max_members": 6})
+def test_excess_applicants_are_sampled_and_the_others_stay_in_line() -> None:
+    config = make_listed_config(members={"max_members": 6})
     world = World.start(config, 4)
     for index in range(20, 30):
         world.decide(admit(identity(index), make_join(), world.run_id))
@@ -194,35 +192,14 @@ def test_excess_applicants_are_sampled_and_unknown_keys_must_rejoin() -> None:
     entrants = {entrant.peer for entrant in world.state.entrants}
     assert len(entrants) == 6
     assert entrants > {member.peer for member in world.state.members}
-    assert not world.state.applicants
+    assert len(world.state.applicants) == 8
 
 
-def test_full_queue_evicts_the_oldest_unknown_key(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    world = World.start(make_open_config(), 2)
-    monkeypatch.setattr(membership, "MAX_APPLICANTS", 4)
-    first, second, third, worker = (identity(number) for number in range(20, 24))
-    for key, nonce in ((second, 2), (first, 1)):
-        world.decide(admit(key, make_join(nonce=START_MS + nonce), world.run_id))
-    with pytest.raises(Rejected, match="4 peers are waiting already"):
-        world.decide(admit(third, make_join(nonce=START_MS + 1), world.run_id))
-    world.decide(admit(third, make_join(nonce=START_MS + 3), world.run_id))
-    founders = {member.peer for member in world.state.members}
-    assert waiting(world) == {second.peer_id, third.peer_id, *founders}
-    account = Account(worker.peer_id, 1, 7, 0, False)
-    world.state = replace(
-        world.state, accounts=world.state.accounts.updated({worker.peer_id: account})
-    )
-    world.decide(admit(worker, make_join(), world.run_id))
-    assert waiting(world) == {worker.peer_id, third.peer_id, *founders}
-
-
-def test_unknown_keys_cannot_force_endless_blocks_while_waiting(
+def test_applicants_cannot_force_endless_blocks_while_waiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Every block stays on every member's disk."""
-    world = World.start(make_open_config(members={"init_min_members": 4}), 2)
+    world = World.start(make_listed_config(members={"init_min_members": 4}), 2)
     monkeypatch.setattr(membership, "MAX_APPLICANTS", 3)
     first, second = identity(20).peer_id, identity(21).peer_id
 
@@ -235,60 +212,17 @@ def test_unknown_keys_cannot_force_endless_blocks_while_waiting(
 
     assert blocks_due(first, 1)
     assert not blocks_due(first, 2), "it is waiting already"
-    assert not blocks_due(second, 3), "it would only take the other unknown key's place"
+    assert not blocks_due(second, 3), "the queue is full"
     monkeypatch.setattr(membership, "MAX_APPLICANTS", 4)
     assert blocks_due(second, 4)
 
 
-def test_unknown_keys_do_not_evict_founders(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The founders have no accepted work yet."""
-    world = World.start(make_open_config(), 4)
+def test_full_queue_takes_only_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World.start(make_listed_config(), 4)
     monkeypatch.setattr(membership, "MAX_APPLICANTS", 4)
     with pytest.raises(Rejected, match="4 peers are waiting already"):
         world.decide(admit(NEWCOMER, make_join(nonce=START_MS + 1), world.run_id))
-
-
-def crowded(monkeypatch: pytest.MonkeyPatch, *waiting: Identity) -> World:
-    """Room for two, and only the first is a trainer. It has passed probation, but has no points."""
-    world = World.start(make_open_config(members={"init_min_members": 2, "min_members": 2}), 1)
-    passed = Account(waiting[0].peer_id, 0, 0, 0, False, is_proven=True)
-    world.state = membership.with_accounts(world.state, [passed])
-    # In a later epoch, for which the only voter has not applied.
-    world.state = replace(world.state, epoch=EpochIndex(1), applicants=())
-    monkeypatch.setattr(membership, "MAX_APPLICANTS", 2)
-    for nonce, key in enumerate(waiting):
-        role = Role.WITNESS if nonce else Role.TRAINER
-        world.decide(admit(key, make_join([role], nonce=START_MS + nonce), world.run_id))
-    return world
-
-
-def due_with(world: World, key: Identity, role: Role) -> tuple[AnyCommand, ...]:
-    """Return the commands that are due when this peer joins in this role."""
-    join = make_join([role], nonce=START_MS + 9)
-    statements = Statements(joins=(world.sign(key.peer_id, join),))
-    return due_commands(world.state, statements, world.clock_ms)
-
-
-def test_epoch_opens_before_unknown_keys_evict_its_trainers(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    trainer, second, third = (identity(number) for number in range(20, 23))
-    world = crowded(monkeypatch, trainer, second)
-    world.wait(2)
-    world.decide(*due_with(world, third, Role.WITNESS))
-    assert {entrant.peer for entrant in world.state.entrants} == {trainer.peer_id, second.peer_id}
-
-
-def test_trainer_rejoins_a_queue_full_of_unknown_keys(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The applicants lack a trainer, so its join gets a block at once."""
-    trainer, second, third = (identity(number) for number in range(20, 23))
-    world = crowded(monkeypatch, trainer, second, third)
-    assert waiting(world) == {second.peer_id, third.peer_id}
-    assert not due_with(world, trainer, Role.WITNESS)
-    world.decide(*due_with(world, trainer, Role.TRAINER))
-    assert waiting(world) == {trainer.peer_id, third.peer_id}
+    world.decide(admit(identity(1), make_join(nonce=START_MS + 1), world.run_id))
 
 
 def waiting(world: World) -> set[PeerId]:
@@ -317,10 +251,10 @@ def test_a_dropped_member_may_ask_again() -> None:
 
 
 def test_a_genesis_of_another_run_or_out_of_order_is_refused() -> None:
-    config = make_open_config()
+    config = make_listed_config()
     genesis = make_genesis(config, {1: make_join(), 2: make_join()})
     with pytest.raises(Rejected, match="another run"):
-        genesis_state(make_open_config(run={"name": "other", "total_rounds": 3}), genesis)
+        genesis_state(make_listed_config(run={"name": "other", "total_rounds": 3}), genesis)
     with pytest.raises(Rejected, match="sorted by public key"):
         genesis_state(config, replace(genesis, members=genesis.members[::-1]))
     with pytest.raises(Rejected, match="at least one member"):
@@ -335,10 +269,11 @@ def test_inadmissible_peer_gets_the_reason() -> None:
     require_welcome(invited.state, identity(1).peer_id)
     with pytest.raises(Rejected, match=r"not invited to this run; only a run"):
         require_welcome(invited.state, NEWCOMER.peer_id)
-    blocking = World.start(make_open_config(members={"denylist": [NEWCOMER.peer_id]}), 2)
+    lists = {"allowlist": [identity(1).peer_id], "denylist": [NEWCOMER.peer_id]}
+    blocking = World.start(make_config(members=lists), 1)
     with pytest.raises(Rejected, match=r"blocked \(members.denylist\); only a run"):
         require_welcome(blocking.state, NEWCOMER.peer_id)
-    state = World.start(make_open_config(), 2).state
+    state = World.start(make_listed_config(), 2).state
     require_welcome(state, NEWCOMER.peer_id)
     ejected = eject(state, identity(1).peer_id)
     require_welcome(ejected, identity(2).peer_id)

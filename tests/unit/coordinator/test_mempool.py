@@ -46,7 +46,9 @@ from psyche_p2p.wire.commands import Admit
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 from psyche_p2p.wire.records import MemberStatus
 from tests.support.coordinator.closing import commitments_of, head, holding, in_training
+from tests.support.coordinator.invited import OWNER, make_code
 from tests.support.coordinator.world import (
+    LISTED,
     START_MS,
     World,
     admit,
@@ -88,7 +90,7 @@ def test_withdrawal_is_pruned_once_the_log_has_a_newer_nonce() -> None:
 
 def test_applicants_withdrawal_makes_no_block_due() -> None:
     """It could leave and rejoin forever, adding a block to every disk each time."""
-    world, stranger = in_training(members={"open": True}), identity(30)
+    world, stranger = in_training(members=LISTED), identity(30)
     world.decide(admit(stranger, make_join(nonce=world.clock_ms), world.run_id))
     pool = Mempool(world.state)
     gone = Withdraw(world.state.epoch, "", world.clock_ms + 1)
@@ -166,7 +168,7 @@ def test_joins_that_no_block_could_admit_take_no_room() -> None:
 
 
 def test_date_of_a_clock_that_was_ahead_does_not_block_later_statements() -> None:
-    world = in_training(members={"open": True})
+    world = in_training(members=LISTED)
     pool = Mempool(world.state)
     member = world.state.members[0].peer
     tomorrow_ms = world.clock_ms + 86_400_000
@@ -179,7 +181,7 @@ def test_date_of_a_clock_that_was_ahead_does_not_block_later_statements() -> Non
 
 def test_the_newest_join_displaces_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mempool, "_MAX_SENDERS", 3)
-    world = in_training(members={"open": True})
+    world = in_training(members=LISTED)
     pool = Mempool(world.state)
     first, *others = (identity(number).peer_id for number in range(10, 14))
     for number, peer in enumerate((first, *others[:2], first, others[2])):
@@ -189,7 +191,7 @@ def test_the_newest_join_displaces_the_oldest(monkeypatch: pytest.MonkeyPatch) -
 
 def test_unknown_keys_do_not_evict_a_returning_member(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mempool, "_MAX_SENDERS", 3)
-    world = in_training(members={"open": True})
+    world = in_training(members=LISTED)
     pool, member = Mempool(world.state), world.state.members[0].peer
     strangers = [identity(number).peer_id for number in range(10, 15)]
     for peer in (member, *strangers):
@@ -199,8 +201,8 @@ def test_unknown_keys_do_not_evict_a_returning_member(monkeypatch: pytest.Monkey
     assert member in {applicant.peer for applicant in world.state.applicants}
 
 
-def test_members_joins_are_proposed_before_older_unknown_ones() -> None:
-    world = in_training(members={"open": True})
+def test_a_block_takes_the_oldest_joins_that_fit() -> None:
+    world = in_training(members=LISTED)
     pool, member = Mempool(world.state), world.state.members[0].peer
     for number in range(10, 60):
         join_request = make_join(nonce=world.clock_ms - number)
@@ -208,7 +210,7 @@ def test_members_joins_are_proposed_before_older_unknown_ones() -> None:
     assert pool.take(envelope(world, member, make_join(nonce=world.clock_ms)))
     commands = due_commands(world.state, with_joins(world, pool), world.clock_ms)
     joining = [command for command in commands if isinstance(command, Admit)]
-    assert joining[0].peer == member
+    assert joining[0].peer == identity(59).peer_id
     assert sum(len(encode_command(command)) for command in joining) <= 4096
 
 
@@ -217,7 +219,7 @@ def with_joins(world: World, pool: Mempool) -> Statements:
 
 
 def test_a_join_is_forgotten_once_it_is_too_old_for_any_block() -> None:
-    world = in_training(members={"open": True})
+    world = in_training(members=LISTED)
     pool = Mempool(world.state)
     assert pool.take(envelope(world, identity(30).peer_id, make_join(nonce=world.clock_ms)))
     pool.time_ms = world.clock_ms + JOIN_LIFE_MS
@@ -245,7 +247,7 @@ def test_warmup_statement_is_kept_only_from_possible_entrants() -> None:
 def test_replayed_statement_does_not_replace_a_newer_one() -> None:
     """Replays could otherwise keep a paused run from resuming, or a joiner from entering."""
     owner, latecomer = identity(40).peer_id, identity(30).peer_id
-    world = in_training(run={"owner": owner}, members={"open": True})
+    world = in_training(run={"owner": owner}, members=LISTED)
     join = make_join(nonce=world.clock_ms)
     world.decide(admit(identity(30), join, world.run_id))
     ready = ready_statement(world.state, join)
@@ -453,19 +455,21 @@ def test_one_members_statements_take_two_megabytes_at_most() -> None:
 
 
 @pytest.mark.slow
-def test_joins_of_unknown_keys_take_three_megabytes_at_most() -> None:
+def test_joins_with_one_invitation_take_three_megabytes_at_most() -> None:
     world, addresses = (
-        in_training(members={"open": True}),
+        in_training(run={"owner": OWNER.peer_id}),
         tuple(f"{number}" * 256 for number in range(8)),
     )
     capabilities = replace(make_join().capabilities, device="d" * 128)
     plain = make_join(nonce=world.clock_ms)
     join = replace(plain, addresses=addresses, capabilities=capabilities)
     pool = Mempool(world.state)
+    code = make_code(world.run_id)
     tracemalloc.start()
     for number in range(600):
-        stranger = Identity.from_seed(b"%32d" % number)
-        assert pool.take(open_envelope(seal(join, world.run_id, stranger), world.run_id))
+        key = Identity.from_seed(b"%32d" % number)
+        with_ticket = replace(join, ticket=code.ticket(key))
+        assert pool.take(open_envelope(seal(with_ticket, world.run_id, key), world.run_id))
     held_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert pool.count(Join) == 512

@@ -26,7 +26,7 @@ from tests.support.coordinator.world import (
     make_config,
     make_genesis,
     make_join,
-    make_open_config,
+    make_listed_config,
     total_points,
 )
 
@@ -114,14 +114,11 @@ def test_votes_that_prove_nothing() -> None:
         world.decide(double_vote(world, stranger, vote(ONE), vote(OTHER)))
 
 
-def test_unknown_key_is_not_banned() -> None:
-    """Its statements count for nothing, keys are free, and a ban is stored forever."""
-    world = World.start(make_open_config(), 5)
+def test_key_without_an_account_is_not_accused() -> None:
+    """Its statements count for nothing, and a ban is stored forever."""
+    world = World.start(make_listed_config(), 5)
     world.run_until(Phase.TRAIN, rounds=2)
     stranger = identity(40)
-    world.decide(admit(stranger, make_join(nonce=world.clock_ms), world.run_id))
-    with pytest.raises(Rejected, match="has never been a member"):
-        world.decide(double_vote(world, stranger.peer_id, vote(ONE), vote(OTHER)))
     mempool = Mempool(world.state)
     soon = replace(commitment(world, world.state.members[0].peer), round=world.state.next_round)
     for size_bytes in (1, 2):

@@ -35,7 +35,7 @@ from tests.support.coordinator.world import (
     identity,
     make_config,
     make_join,
-    make_open_config,
+    make_listed_config,
 )
 
 HUGE = 2**63 - 1
@@ -73,7 +73,7 @@ def test_the_largest_close_fits_into_a_block_beside_everything_else() -> None:
 
 
 def test_the_largest_admissible_join_finds_room() -> None:
-    world = World.start(make_open_config(), 2)
+    world = World.start(make_listed_config(), 2)
     big = replace(
         make_join(),
         addresses=("x" * MAX_ADDRESS_CHARACTERS,) * MAX_ADDRESSES,
@@ -89,7 +89,7 @@ def test_the_largest_admissible_join_finds_room() -> None:
 
 
 def test_joins_make_a_block_due_only_while_the_run_waits() -> None:
-    world = World.start(make_open_config(), 4)
+    world = World.start(make_listed_config(), 4)
     join = Statements(joins=(world.sign(identity(9).peer_id, make_join()),))
     assert [type(command) for command in due_commands(world.state, join, world.clock_ms)] == [Admit]
     world.wait(2)
@@ -116,7 +116,7 @@ def test_a_withdrawal_is_due_at_once() -> None:
 
 def test_invalid_commands_are_skipped_and_block_nothing() -> None:
     """Covers an oversized join, a stale join and a non-member's withdrawal."""
-    world = World.start(make_open_config(), 2)
+    world = World.start(make_listed_config(), 2)
     big = replace(make_join(), addresses=("x" * 256,) * 16)
     pool = Statements(
         joins=(
@@ -133,7 +133,7 @@ def test_invalid_commands_are_skipped_and_block_nothing() -> None:
 
 @pytest.mark.slow
 def test_more_joins_than_fit_come_in_later_blocks() -> None:
-    world = World.start(make_open_config(), 2)
+    world = World.start(make_listed_config(), 2)
     joins = tuple(world.sign(identity(index).peer_id, make_join()) for index in range(3, 60))
     pool, blocks = Statements(joins=joins), 0
     while commands := due_commands(world.state, pool, world.clock_ms):

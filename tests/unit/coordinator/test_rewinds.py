@@ -23,7 +23,6 @@ from psyche_p2p.wire.records import RewindRound
 from tests.support.coordinator.audits import account_of, convict, make_verdict, record, sign_order
 from tests.support.coordinator.invited import OWNER, close_rounds
 from tests.support.coordinator.world import World, identity, make_config, param_roots
-from tests.unit.coordinator import test_probation as probation
 from tests.unit.coordinator.test_audits import CHEAT, FOUNDER, OWNED, PEERS, start
 from tests.unit.coordinator.test_misconduct import double_vote, vote
 from tests.unit.coordinator.test_owner import order
@@ -89,7 +88,7 @@ def with_history(world: World, peer: PeerId, first: int | None, *passes: int) ->
         (0, (100, 200, 216), 100),
         (0, (), 0),
         (170, (), 170),
-        (170, (150,), 170),  # a pass on probation
+        (170, (150,), 170),  # a pass of work that was a copy
         (None, (150,), None),
     ],
 )
@@ -100,11 +99,10 @@ def test_a_rewind_precedes_the_last_earlier_pass_and_64_rounds_but_not_the_first
     assert find_clean_round(state, CHEAT, RoundIndex(200)) == expected
 
 
-def test_a_conviction_on_probation_rewinds_nothing() -> None:
-    world = probation.start()
-    world.cheats = {probation.NEWCOMER}
-    close_rounds(world, 2)
-    assert convict(world, probation.NEWCOMER).rewind_target is None
+def test_conviction_of_a_trainer_without_work_in_the_weights_rewinds_nothing() -> None:
+    world = start()
+    world.state = with_history(world, CHEAT, None)
+    assert convict(world, CHEAT).rewind_target is None
 
 
 def test_equivocation_and_a_plain_ban_rewind_nothing() -> None:

@@ -33,6 +33,7 @@ from psyche_p2p.wire.commands import CloseEpoch, OpenEpoch, PeerSignature, Relea
 from psyche_p2p.wire.records import MemberStatus
 from tests.support.coordinator.closing import close, head
 from tests.support.coordinator.world import (
+    LISTED,
     START_MS,
     World,
     admit,
@@ -460,7 +461,7 @@ def test_a_forgotten_tier_is_known_again_once_its_holders_agree() -> None:
 
 
 def test_an_epoch_opens_only_with_all_of_the_model_that_is_known() -> None:
-    world = mixed(1, 1, 2, members={"open": True})
+    world = mixed(1, 1, 2, members=LISTED)
     world.wait(100)
     assert not world.step()
     with pytest.raises(Rejected, match="needed, including a trainer of tier 0"):
@@ -482,7 +483,7 @@ def test_an_epoch_begins_only_if_the_full_models_holder_is_warm() -> None:
 
 def test_a_full_run_has_room_for_the_only_holder_of_the_full_model() -> None:
     """It enters in addition to the voters, which keep their places."""
-    members = {"max_members": 3, "init_min_members": 3, "min_members": 2, "open": True}
+    members = LISTED | {"max_members": 3, "init_min_members": 3, "min_members": 2}
     world = mixed(1, 1, 1, members=members)
     world.decide(admit(identity(9), join_of(0), world.run_id))
     world.run_until(Phase.TRAIN)

@@ -38,14 +38,9 @@ def make_settlement(
     return make_settle_round(world.state, attest_sums(world, witnesses, sums, faulty))
 
 
-@pytest.mark.parametrize(
-    ("voters", "is_open", "sizes"),
-    [(5, False, []), (7, False, [3, 3]), (11, False, [4, 4]), (15, True, []), (16, True, [8, 8])],
-)
-def test_groups_have_up_to_four_seats_or_eight_in_an_open_run(
-    voters: int, is_open: bool, sizes: list[int]
-) -> None:
-    config = make_config(members={"open": is_open}, committee={"group_size": 0})
+@pytest.mark.parametrize(("voters", "sizes"), [(5, []), (7, [3, 3]), (11, [4, 4])])
+def test_groups_have_up_to_four_seats(voters: int, sizes: list[int]) -> None:
+    config = make_config(committee={"group_size": 0})
     world = World.start(config, voters)
     world.run_until(Phase.TRAIN)
     groups = world.state.open_rounds[0].groups

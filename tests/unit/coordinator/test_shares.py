@@ -14,21 +14,14 @@ from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.coordinator.shares import Cost, compute_speed_cap, divide
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.messages import OwnerAction
 from psyche_p2p.wire.records import Member, MemberStatus
-from tests.support.coordinator.audits import make_verdict, record, skip_rounds
 from tests.support.coordinator.invited import (
-    MEMBER,
-    begin_next_epoch,
     close_rounds,
     make_admit,
-    start_invited,
     withdraw,
 )
 from tests.support.coordinator.world import World, identity, make_config, make_join
-from tests.unit.coordinator.test_owner import order
 
-UNINVITED, OTHER = identity(10), identity(11)
 FAST = 100_000
 costs = st.builds(Cost, st.integers(1, 500), st.integers(0, 500), st.integers(1, 8))
 
@@ -228,74 +221,8 @@ def test_slow_trainer_has_time_when_the_fast_one_leaves() -> None:
     assert grace_ms(world.state) == 2 * 62 * 128
 
 
-def with_uninvited(*keys: Identity, speed: int = FAST) -> World:
-    """Four invited peers share 24 samples. These keys join, pass their first audit, and vote."""
-    world = start_invited(rounds=by_speed(24, max_speed_ratio=0), members={"open": True})
-    for key in keys:
-        world.decide(make_admit(world, key, None, tokens_per_s=speed))
-        world.speeds[key.peer_id] = speed
-        close_rounds(world, 6)
-        begin_next_epoch(world)
-    return world
-
-
-@pytest.mark.slow
-def test_uninvited_trainers_together_get_below_a_third_beyond_their_passes() -> None:
-    world = with_uninvited(UNINVITED, OTHER)
-    for _ in range(4):
-        close_rounds(world, 1)
-        assert samples_of(world, UNINVITED) + samples_of(world, OTHER) == 6 + 6 + 11
-        assert samples_of(world, MEMBER) == 3
-
-
-@pytest.mark.slow
-def test_each_pass_of_a_proven_trainer_adds_a_quarter_to_its_share() -> None:
-    """On top of it come extra samples, as long as they fit."""
-    world, seen = with_uninvited(UNINVITED), []
-    for _ in range(3):
-        skip_rounds(world, 16)
-        close_rounds(world, 1)
-        seen.append(samples_of(world, UNINVITED))
-        verdict = make_verdict(UNINVITED.peer_id, world.state.closed_count - 1)
-        record(world, [MEMBER.peer_id], verdict)
-    close_rounds(world, 1)
-    assert [*seen, samples_of(world, UNINVITED)] == [6 + 11, 12 + 11, 18 + 11, 24]
-
-
-@pytest.mark.slow
-def test_invitation_lifts_the_cap_on_a_share() -> None:
-    world = with_uninvited(UNINVITED)
-    order(world, OwnerAction.INVITE, UNINVITED.peer_id)
-    close_rounds(world, 1)
-    assert samples_of(world, UNINVITED) == 24
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("accusers", "expected"), [(1, 17), (4, 5)])
-def test_overdue_trainer_is_cut_back_for_the_epoch_if_most_witnesses_say_so(
-    accusers: int, expected: int
-) -> None:
-    """The round was planned for 640 ms and takes 2 s."""
-    world = with_uninvited(UNINVITED)
-    world.overdue = {identity(index + 1).peer_id: UNINVITED.peer_id for index in range(accusers)}
-    world.wait(1)
-    close_rounds(world, 1)
-    world.overdue = {}
-    close_rounds(world, 8)
-    assert samples_of(world, UNINVITED) == expected
-
-
-@pytest.mark.slow
-def test_one_disturbed_round_costs_an_honest_uninvited_trainer_nothing() -> None:
-    world = with_uninvited(UNINVITED, speed=1000)
-    world.overdue = {member.peer: UNINVITED.peer_id for member in world.state.members}
-    close_rounds(world, 3)
-    assert samples_of(world, UNINVITED) == 5
-
-
-def test_witnesses_cannot_cut_an_invited_trainers_share() -> None:
+def test_share_follows_the_reported_speed() -> None:
     world = start([1000] * 4, 24)
-    world.overdue = dict.fromkeys(world.speeds, identity(1).peer_id)
     world.speeds[identity(1).peer_id] = FAST
     close_rounds(world, 3)
     assert samples_of(world, identity(1)) > 12

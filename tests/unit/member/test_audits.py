@@ -230,7 +230,9 @@ def test_an_open_accusation_holds_up_its_signers_and_the_others_recounts() -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_left", [True, False], ids=["has left", "idles"])
-def test_a_proven_trainer_that_stops_early_has_its_own_last_rounds_audited(has_left: bool) -> None:
+def test_an_audited_trainer_that_stops_early_has_its_own_last_rounds_audited(
+    has_left: bool,
+) -> None:
     config = make_config(run={"total_rounds": 100})
     world = World.start(config, 3)
     world.run_until(Phase.TRAIN, rounds=20)

@@ -24,12 +24,12 @@ from tests.support.coordinator.world import (
     identity,
     make_config,
     make_join,
-    make_open_config,
+    make_listed_config,
     param_roots,
 )
 from tests.support.member.follower import Follower, in_training, of_kind, published, repeated
 
-CONFIG = make_open_config(committee={"audit_fraction": 0.0})  # audits would hold up the end
+CONFIG = make_listed_config(committee={"audit_fraction": 0.0})  # audits would hold up the end
 TIERS = {1: 0, 2: 0, 3: 0, 4: 0}
 ME, NEWCOMER = identity(1).peer_id, identity(30)
 
@@ -141,7 +141,7 @@ def test_mid_epoch_joiner_repeats_a_lost_ready_statement() -> None:
 
 
 def training_by_speed() -> Follower:
-    config = make_open_config(rounds={"equal_batches": False})
+    config = make_listed_config(rounds={"equal_batches": False})
     return Follower(in_training(config, TIERS), config, ME)
 
 
@@ -177,7 +177,7 @@ def test_step_that_costs_as_much_as_a_gpus_sample_is_restated() -> None:
 @pytest.mark.slow
 def test_idle_trainer_that_has_recovered_gets_samples_again() -> None:
     """Its benchmark may give exactly the speed of its first join."""
-    config = make_open_config(run={"total_rounds": 100}, rounds={"equal_batches": False})
+    config = make_listed_config(run={"total_rounds": 100}, rounds={"equal_batches": False})
     world = in_training(config, TIERS)
     world.speeds[ME] = 1
     member = Follower(world, config, ME)

@@ -18,11 +18,11 @@ from tests.support.coordinator.world import (
     World,
     identity,
     make_join,
-    make_open_config,
+    make_listed_config,
 )
 from tests.support.member.follower import Follower, in_training, of_kind, published
 
-CONFIG = make_open_config()
+CONFIG = make_listed_config()
 TIERS = {1: 0, 2: 0, 3: 0, 4: 0}
 A, B = BlockHash(b"a" * 32), BlockHash(b"b" * 32)
 

@@ -47,7 +47,7 @@ from tests.support.net.builders import (
 )
 from tests.support.net.tcp import TcpClient, TcpContact, TcpTransport
 
-CONFIG = make_config(run={"owner": OWNER.peer_id}, members={"open": False})
+CONFIG = make_config(run={"owner": OWNER.peer_id})
 RUN, RULES, CLOCK = run_id(CONFIG), rules_of(CONFIG), SystemClock()
 HOST, NEWCOMER, STRANGER = make_person("host"), identity(10), identity(11)
 TICKET = make_code(RUN, life_ms=2**50).ticket(NEWCOMER)

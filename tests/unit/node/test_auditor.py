@@ -35,7 +35,7 @@ from psyche_p2p.training.ipc.messages import (
 from psyche_p2p.wire import AttestedBlob, Phase, Verdict
 from psyche_p2p.wire.records import ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
-from tests.support.coordinator.world import World, identity, make_join, make_open_config
+from tests.support.coordinator.world import World, identity, make_join, make_listed_config
 
 pytestmark = pytest.mark.virtual_time
 ME, SECOND, THIRD, FOURTH = (identity(index).peer_id for index in range(1, 5))
@@ -52,7 +52,7 @@ class Harness:
         share: float = 0.05,
         **sections: Any,
     ) -> None:
-        self.config = make_open_config(
+        self.config = make_listed_config(
             run={"total_rounds": 1000},
             rounds={"equal_batches": False, "epoch_s": 10_000.0},
             committee={"audit_fraction": share},

@@ -253,7 +253,7 @@ LARGER = {"model.num_layers": 8}
 
 
 def make_owned(**sections: Any) -> RunConfig:
-    config = make_config(run={"owner": OWNER.peer_id}, members={"open": False}, **sections)
+    config = make_config(run={"owner": OWNER.peer_id}, **sections)
     return sign_run(config, OWNER)
 
 
@@ -288,7 +288,6 @@ async def test_consent_carries_over_to_successors_that_take_no_more(options: Pee
         (TOKENS, {"data.files": ["secret/*.bin"]}, "read 'secret/*.bin'"),
         (TOKENS, {"data.manifest": "cd" * 32}, "read '**/*.bin' with hash cdcd"),
         (TOKENS, {"data.serve_to_peers": True}, "serve the data"),
-        (TOKENS, {"members.open": True}, "admit anyone"),
     ],
 )
 async def test_successor_that_takes_more_asks_despite_yes(

@@ -20,7 +20,7 @@ from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire.codec import decode
 from psyche_p2p.wire.generated import round_pb2
 from psyche_p2p.wire.messages import HeldoutLoss
-from psyche_p2p.wire.records import RewindRound, Slot, Trust
+from psyche_p2p.wire.records import RewindRound, Slot
 from tests.support.coordinator.world import make_config
 
 CONFIG = make_config()
@@ -28,11 +28,11 @@ ME, OTHER, STRANGER = map(PeerId, "abc")
 SAMPLES, THEIRS = 8, BatchInterval(2, 8)
 
 
-def slot(peer: PeerId, samples: int, tier: int = 0, trust: Trust = Trust.TRUSTED) -> Slot:
-    return Slot(BatchInterval(0, samples), peer, Tier(tier), None, trust)
+def slot(peer: PeerId, samples: int, tier: int = 0) -> Slot:
+    return Slot(BatchInterval(0, samples), peer, Tier(tier), None)
 
 
-SLOTS = (slot(OTHER, 3), slot(ME, 1), slot(STRANGER, 1, trust=Trust.PROVEN))
+SLOTS = (slot(OTHER, 3), slot(ME, 1))
 
 
 class Harness(RoundHistory):

@@ -96,7 +96,6 @@ def test_only_a_run_directory_records_its_founding(home: Home, tmp_path: Path, n
     [
         ({}, "the home's"),
         ({"run.owner": OTHER}, OTHER),
-        ({"members.open": True}, "the home's"),
         ({"members.allowlist": [ME, OTHER], "members.init_min_members": 2}, ""),
         ({"members.allowlist": [ME, OTHER], "members.init_min_members": 3}, "the home's"),
     ],
@@ -133,9 +132,8 @@ def test_peer_that_cannot_found_is_told_why(
         require_can_found(make_config(**sections), options_of(tmp_path, **options))
 
 
-@pytest.mark.parametrize("is_open", [False, True])
-def test_founder_of_an_owned_run_needs_the_owners_key(is_open: bool) -> None:
-    rules = rules_of(make_config(run={"owner": OTHER}, members={"open": is_open}))
+def test_founder_of_an_owned_run_needs_the_owners_key() -> None:
+    rules = rules_of(make_config(run={"owner": OTHER}))
     with pytest.raises(Rejected, match=r"copy the run's owner\.key into the state directory"):
         require_may_found(rules, ME, None, 0)
 

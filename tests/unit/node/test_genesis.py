@@ -26,13 +26,13 @@ from psyche_p2p.node.endpoints.bulk_endpoint import ServedRun
 from psyche_p2p.node.jobs.local_model import require_checkpoint
 from psyche_p2p.training.ipc.messages import Ready
 from tests.support.coordinator.recorded import Recorded
-from tests.support.coordinator.world import identity, make_join, make_open_config, param_roots
+from tests.support.coordinator.world import identity, make_join, make_listed_config, param_roots
 from tests.support.net.builders import joiner_client, make_person, serve_joiners, serve_members
 from tests.support.node.fixed_directory import FixedDirectory, served_run
 
 FIRST = param_roots(7)
-NEW = make_open_config()
-RESUMED = make_open_config(resume={"param_root": FIRST[-1].hex(), "round": 7})
+NEW = make_listed_config()
+RESUMED = make_listed_config(resume={"param_root": FIRST[-1].hex(), "round": 7})
 OURS = model_schema(NEW.model)
 OUR_HASH = schema_hash(OURS)
 

@@ -57,7 +57,6 @@ def test_working_trainer_and_witness_are_told_nothing(me: PeerId) -> None:
     ("changes", "reason"),
     [
         ({"tokens_per_s": 8}, "too slow"),
-        ({"peer": identity(30).peer_id, "has_voting_rights": False}, "waiting for its turn"),
         ({}, "too few samples"),
     ],
 )

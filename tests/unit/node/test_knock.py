@@ -26,7 +26,7 @@ from psyche_p2p.wire.requests import AdmissionReply, Knock
 from tests.support.coordinator.invited import OWNER
 from tests.support.coordinator.world import identity, make_config
 
-RULES = rules_of(make_config(run={"owner": OWNER.peer_id}, members={"open": False}))
+RULES = rules_of(make_config(run={"owner": OWNER.peer_id}))
 FRIEND, THIEF, CLOCK = identity(10), identity(11), SystemClock()
 
 

@@ -47,11 +47,11 @@ def flood(inbox: Any, count: int) -> None:
         asyncio.run(inbox.listen(Flood(count), SimpleNamespace(add=lambda _: False)))
 
 
-def test_only_listed_peers_count_as_members_before_genesis_of_closed_run() -> None:
+def test_only_listed_peers_count_as_members_before_genesis() -> None:
     """All other peers share one rate limit, and may only ask to join."""
     invited, outsider = (identity(number).peer_id for number in (1, 2))
-    assert Inbox(make_config(), make_dispatcher()).is_member(outsider)
-    members = {"allowlist": [invited], "open": False}
+    assert Inbox(make_config(run={"owner": invited}), make_dispatcher()).is_member(outsider)
+    members = {"allowlist": [invited]}
     config = make_config(members=members)
     inbox = Inbox(config, make_dispatcher())
     assert [inbox.is_member(peer) for peer in (invited, outsider)] == [True, False]

@@ -1,4 +1,4 @@
-"""The peer directory: strangers, limits on non-members, and notifications of moved peers."""
+"""The peer directory: participants, limits on non-members, and notifications of moved peers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.coordinator.world import (
     identity,
     make_config,
     make_join,
-    make_open_config,
+    make_listed_config,
 )
 from tests.support.net.builders import make_person
 
@@ -39,31 +39,14 @@ def directory_of(world: World, me: PeerId) -> tuple[PeerDirectory, list[PeerId]]
     return directory, moved
 
 
-def test_uninvited_peer_is_a_stranger_until_it_has_passed_probation() -> None:
-    """Keys are free: 16 Sybils would use up all of a member's concurrent calls."""
-    world = World.start(make_open_config(), 4)
-    directory, _ = directory_of(world, identity(1).peer_id)
-    directory.follow(world.state)
-    assert directory._trust.strangers == frozenset(), "founders have votes"
-    world.decide(admit(NEWCOMER, make_join(), world.run_id))
-    directory.follow(world.state)
-    assert directory._trust.strangers == {NEWCOMER.peer_id}
-    world.run_until(Phase.TRAIN, rounds=1)
-    directory.follow(world.state)
-    assert directory._trust.strangers == {NEWCOMER.peer_id}, "unaudited work earns nothing"
-    world.run_until(Phase.TRAIN, rounds=8)
-    directory.follow(world.state)
-    assert directory._trust.strangers == frozenset()
-
-
 def test_ejected_member_is_no_longer_served() -> None:
     world, ejected = World.start(make_config(), 4), identity(2).peer_id
     world.run_until(Phase.TRAIN)
     directory, _ = directory_of(world, identity(1).peer_id)
     directory.follow(world.state)
-    assert ejected in directory.established()
+    assert ejected in directory.participants()
     directory.follow(eject(world.state, ejected))
-    assert ejected not in directory.established()
+    assert ejected not in directory.participants()
 
 
 class Crowd:
@@ -141,7 +124,7 @@ def test_non_members_that_left_the_dht_are_evicted(
 
 def test_own_admission_clears_all_peers_backoff() -> None:
     """Members refuse the connections of everyone else."""
-    world = World.start(make_open_config(), 4)
+    world = World.start(make_listed_config(), 4)
     directory, moved = directory_of(world, NEWCOMER.peer_id)
     stranger = world.state
     directory.follow(stranger)

@@ -212,11 +212,10 @@ def test_sum_is_the_rounded_mean_and_a_void_shard_has_none(published: Round, tie
 
 @pytest.mark.slow
 def test_log_names_what_clipping_needs(published: Round) -> None:
-    first, *others = published.closed.accepted
-    closed = replace(published.closed, local_steps=1000, uninvited=(first.trainer,))
+    first = published.closed.accepted[0]
+    closed = replace(published.closed, local_steps=1000)
     muloco = CONFIG.model_copy(update={"optimizer": OptimizerConfig(name="muloco")})
     updates = open_contributions(muloco, published.store, closed)
-    assert [update.is_invited for update in updates] == [False] + [True] * len(others)
     assert updates[0].local_steps == first.batch.size
     assert open_contributions(CONFIG, published.store, closed)[0].local_steps is None
 

@@ -26,7 +26,7 @@ from tests.support.coordinator.world import (
     make_config,
     make_head,
     make_join,
-    make_open_config,
+    make_listed_config,
 )
 from tests.support.node.builders import write_run_file
 
@@ -48,7 +48,7 @@ def refusal(home: Path, config: RunConfig, who: Identity) -> Rejected:
     ("members", "reason"),
     [
         (
-            {"open": True, "denylist": [ME.peer_id]},
+            {"allowlist": [ANOTHER.peer_id], "denylist": [ME.peer_id]},
             r"is blocked \(members.denylist\); only a run with another",
         ),
         ({"allowlist": [ANOTHER.peer_id]}, r"is not invited to this run; only a run with"),
@@ -66,7 +66,7 @@ def test_peer_excluded_by_the_config_is_refused(
 
 
 def test_ejected_peer_is_refused_on_restart(tmp_path: Path) -> None:
-    config = make_open_config()
+    config = make_listed_config()
     write_log_that_ejects(tmp_path / "home", config, ME)
     refused = refusal(tmp_path / "home", config, ME)
     assert "has been ejected from this run" in str(refused)

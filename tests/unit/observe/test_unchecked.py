@@ -22,13 +22,13 @@ NAMES = {ANNA: "anna", BEN: "ben"}
 
 
 def make_account(peer: PeerId, samples: int) -> Account:
-    account = Account(peer, 0, 0, 0, is_banned=False, is_proven=True, name=NAMES[peer])
+    account = Account(peer, 0, 0, 0, is_banned=False, has_passed_audits=True, name=NAMES[peer])
     return replace(account, first_round=RoundIndex(0), samples_since=(samples,))
 
 
 @pytest.fixture(scope="module")
 def state() -> State:
-    """A run of two proven trainers."""
+    """A run of two audited trainers."""
     running = in_training().state
     accounts = Ledger.of([make_account(ANNA, 75), make_account(BEN, 25)])
     rules = replace(running.rules, audit_permille=50)

@@ -1,4 +1,4 @@
-"""The weighted mean: tokens, holders, helpers, the cap on strangers, and a shard's sums."""
+"""The weighted mean: tokens, holders, helpers, and a shard's sums."""
 
 from __future__ import annotations
 
@@ -60,39 +60,6 @@ def test_smaller_tier_computes_the_same_bits(tier: int) -> None:
         np.testing.assert_array_equal(values, take_corner(full[name], values.shape))
 
 
-@pytest.mark.parametrize(
-    ("trusted", "untrusted", "included"),
-    [
-        ((), (1,), []),
-        ((5, 5), (1,), []),
-        ((5, 5, 5), (1, 1), [0]),
-        ((5, 5, 5), (8, 7), [1]),
-        ((5,) * 5, (1, 1, 1), [0, 1]),
-    ],
-)
-def test_untrusted_updates_stay_below_a_third_of_members_and_weight(
-    trusted: tuple[int, ...], untrusted: tuple[int, ...], included: list[int]
-) -> None:
-    updates = [constant(1, weight=weight, is_trusted=False) for weight in untrusted]
-    updates += [constant(0, weight=weight) for weight in trusted]
-    counted = sum(untrusted[index] for index in included)
-    expected = counted / max(1, counted + sum(trusted))
-    assert compute_mean(*updates)[HEAD] == pytest.approx(expected)
-
-
-def test_untrusted_helpers_with_disjoint_blocks_stay_below_a_third_of_shared_parameters() -> None:
-    trusted = [constant(0)] * 3
-    blocks = [(range(start, start + 10),) for start in range(0, 40, 10)]
-    helpers = [constant(1, neurons=block, is_trusted=False) for block in blocks]
-    assert (compute_mean(*trusted, *helpers)[HEAD] == 1 / 4).all()
-
-
-def test_untrusted_update_is_left_out_where_few_trusted_peers_hold_its_neurons() -> None:
-    trusted = [constant(0), *(constant(0, tier=2) for _ in range(5))]
-    assert not compute_mean(*trusted, constant(1, is_trusted=False))[HEAD].any()
-    assert compute_mean(*trusted, constant(1, tier=2, is_trusted=False))[HEAD].all()
-
-
 @pytest.mark.parametrize(("bits", "error"), [(1, 0.55), (4, 0.09)])
 def test_sum_of_a_stripe_needs_only_that_stripe_and_is_near_its_mean(
     bits: int, error: float
@@ -111,8 +78,6 @@ _ROUNDS: dict[str, list[dict[str, Any]]] = {
     "lone holder": [{"weight": 1}, {"tier": 2, "weight": 999}],
     "tiers": [{"weight": 1}, {"tier": 1, "weight": 30}, {"tier": 2, "weight": 900}],
     "helper": [{"neurons": (range(10), range(30, 35))}, {"tier": 2, "weight": 999}],
-    "untrusted, included": [{}, {}, {}, {"is_trusted": False}],
-    "untrusted, left out": [{"tier": 2, "weight": 999, "is_trusted": False}, {}],
     "no tokens": [{"weight": 0}],
 }
 
@@ -138,6 +103,5 @@ def test_honest_sum_is_within_the_bound_of_its_pieces_norms(
 
 
 def test_bound_of_a_sum_is_twice_the_weighted_mean_with_the_tiers_factors() -> None:
-    stranger = constant(1, weight=9, is_trusted=False)
-    mean = WeightedMean(MODEL, [stranger, constant(1), constant(1, tier=1, weight=3)])
-    assert mean.bound_reduced_norm([100, 5, 7]) == 2 * (0.25 * 2 * 5 + 0.75 * 7)
+    mean = WeightedMean(MODEL, [constant(1), constant(1, tier=1, weight=3)])
+    assert mean.bound_reduced_norm([5, 7]) == 2 * (0.25 * 2 * 5 + 0.75 * 7)

@@ -75,19 +75,13 @@ def test_two_colluders_of_seven_do_not_move_the_median(size: float, factor: floa
     assert find_factors(*[sized(1)] * 5, *[sized(size, weight=99)] * 2) == [1] * 5 + [factor] * 2
 
 
-@pytest.mark.parametrize(("size", "factor"), [(2**-20, 1), (16, 1.25 / 16)])
-def test_uninvited_majority_does_not_move_the_median(size: float, factor: float) -> None:
-    assert find_factors(sized(1), *[sized(size, is_invited=False)] * 3) == [1] + [factor] * 3
-
-
 def test_more_steps_may_go_further() -> None:
     assert find_factors(sized(1), sized(1), sized(16, local_steps=32)) == [1, 1, 1]
 
 
 @pytest.mark.parametrize(("name", "step_size"), [(UP, 0.2), (HEAD, 0.6), (NORM, 0.8)])
-@pytest.mark.parametrize("is_invited", [True, False])
-def test_cap_holds_where_the_median_does_not(name: str, step_size: float, is_invited: bool) -> None:
-    updates = [sized(size, is_invited=is_invited) for size in (1, 1024)]
+def test_cap_holds_where_the_median_does_not(name: str, step_size: float) -> None:
+    updates = [sized(size) for size in (1, 1024)]
     assert find_factors(*updates, name=name) == [1, 1.75 * 2 * step_size / (1024 * UNIT)]
 
 

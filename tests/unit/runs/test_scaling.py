@@ -242,7 +242,7 @@ def test_plan_expects_coarse_updates_of_many_peers_unless_the_bits_are_given(
     assert f"({bits}-bit updates)" in describe(given(make_planner(JOBS["124M"], peers), changes))
 
 
-def test_plan_offers_groups_of_two_only_where_they_help_invited_members() -> None:
+def test_plan_offers_groups_of_two_only_where_they_help() -> None:
     planner = make_planner(JOBS["124M"], 32)
     ((key, size, percent),) = re.findall(
         r"--set (\S+)=(2) makes the run about (\d+)% faster", describe(planner)
@@ -251,7 +251,6 @@ def test_plan_offers_groups_of_two_only_where_they_help_invited_members() -> Non
     gain = predict_speedup(advised) / predict_speedup(planner)
     assert gain == pytest.approx(1 + int(percent) / 100, rel=0.07)
     assert key not in describe(advised)
-    assert key not in describe(given(planner, {"members.open": True}))
     assert key not in describe(make_planner(JOBS["124M"], 3))
 
 

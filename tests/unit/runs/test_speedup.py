@@ -168,13 +168,6 @@ def test_summary_has_the_time_on_the_chosen_machines() -> None:
     assert "for the same tokens" not in advise(**run)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_open", [False, True])
-def test_summary_warns_of_an_open_run(is_open: bool) -> None:
-    summary = advise(changes={"members.open": is_open})
-    assert ("warning: open runs are experimental" in summary) == is_open
-
-
 def test_summary_states_the_writes_of_a_day_only_above_100_gb() -> None:
     def describe_disk(sample_s: float, rounds: int) -> str:
         planner = make_planner(changes=RUN_OF_48, link_mbit=1e6, tokens=rounds * 48 * 1024)

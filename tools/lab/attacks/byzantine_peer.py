@@ -140,7 +140,7 @@ class ByzantineDriver(Driver):
         super()._perform(effect)
         if message is not None and attack is Attack.JOIN_FLOOD:
             for _ in range(_JOINS_EACH):
-                self._join_as_sybil()
+                self._join_uninvited()
         if isinstance(message, Commitment) and attack is Attack.EQUIVOCATING_TRAINER:
             self._send_as(self._services.local.identity, self.with_header(message, loss=0.0))
 
@@ -159,7 +159,7 @@ class ByzantineDriver(Driver):
             self._send_as(self._services.local.identity, heartbeat)
             asyncio.get_running_loop().call_later(HEARTBEAT_MS / 1000, self._beat)
 
-    def _join_as_sybil(self) -> None:
+    def _join_uninvited(self) -> None:
         own = self._services.make_join(self._synced.ready)
         join = replace(own, nonce=self._clock.time_ms(), ticket=None)
         self._send_as(Identity.generate(self._services.local.host.entropy), join)

@@ -80,9 +80,9 @@ class Attack(Enum):
     IDLE_REDUCER = "idle-reducer"
     """Gives no receipts, and abstains or signs nothing."""
 
-    # Sybil keys, invalid blobs and work that was not done
+    # Uninvited keys, invalid blobs and work that was not done
     JOIN_FLOOD = "join-flood"
-    """Floods the run with join requests from Sybil identities."""
+    """Floods the run with join requests from keys without an invitation."""
     FLIPPED_BITS = "flipped-bits"
     """Publishes a blob whose payload does not match the hash in its header."""
     BEYOND_BOUND = "beyond-bound"

@@ -22,7 +22,6 @@ BENCHMARKS = {
     "home": "Fault tolerance: suspended machines, crashes, full disks and message floods.",
     "large": "Memory and time of every stage with an 8B model in NF4, on two real peers.",
     "links": "The start and exchanges of eight real peers behind NAT, some badly connected.",
-    "sybils": "Held-out loss increase from 100 Sybil identities in an open run.",
     "nat": "Connections, training and recovery across real NAT routers.",
     "pace": "Speedup over a single machine beside DDP, with simulated GPU compute.",
     "plan": "The time and memory that run create predicts, against a real peer's.",

@@ -163,7 +163,6 @@ def _make_config(size: float, folder: Path, seed: int) -> RunConfig:
     )
     changes = {
         "run.owner": Home(founder_home).owner_key(random.SystemRandom()).peer_id,
-        "members.open": False,
         # An exchange does not depend on the batch, so the rounds stay short.
         "rounds.max_batch_growth": 1,
         "committee.audit_fraction": 0.0,  # noise cannot be replayed

@@ -158,8 +158,8 @@ def simulate(
 ) -> None:
     """Simulate consensus and training rounds, and check every invariant after every event.
 
-    The simulation uses a virtual clock, and is deterministic for a given seed. Runs are
-    invitation-only. With --random, some are open or centralized, and seeds that end in 9 have
+    The simulation uses a virtual clock, and is deterministic for a given seed.
+    With --random, some runs are centralized, and seeds that end in 9 have
     rounds of five minutes if their run has at most 8 peers. Seeds that end in 2, 5 or 8 are those
     of --collusions, and seeds that end in 31 or 81 those of --large, unless you choose another kind
     or a size. The exit code is 11 if an invariant is violated or one of several --schedules is
@@ -272,7 +272,6 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
     )
     features = {
         "finished": result.is_finished,
-        "invitation-only": not world.schedule.is_open,
         "with an owner that decides": world.schedule.owner_decides,
         "with a peer that joined and got a vote": voters - first_voters,
         "with 16 or more peers": world.peer_count >= 16,

@@ -110,8 +110,6 @@ class Schedule:
     """What each peer trains as a helper, if it has tier 0 and the run does not distill; or 0."""
     newcomers: int = 0
     """Number of trailing peers that join after genesis."""
-    is_open: bool = False
-    """True if the run admits anyone, and the newcomers have no invitation."""
     owner_decides: bool = False
     """True for the centralized mode, in which the first peer signs every block."""
     epoch_s: float = 100_000.0
@@ -231,7 +229,6 @@ _DEPARTING_SHARE = 0.7
 _BRAGGING_SHARE = 0.3
 _FALSE_SPEED = 1000 * TOKENS_PER_S
 _DAMAGED_SHARE = 0.5
-_OPEN_SHARE = 0.15
 _CENTRALIZED_SHARE = 0.15
 _JOINED_SHARE = 0.5
 _SHARDED_SHARE = 0.5
@@ -505,9 +502,7 @@ def with_long_rounds(schedule: Schedule) -> Schedule:
 
 
 def _with_mode(schedule: Schedule, rng: random.Random) -> Schedule:
-    """Make some runs open and some centralized. Most keep the defaults of `run create`."""
-    if rng.random() < _OPEN_SHARE:
-        return replace(schedule, is_open=True)
+    """Make some runs centralized. Most keep the defaults of `run create`."""
     # The centralized mode depends on the owner's peer: it must be honest, and keep its votes.
     is_reliable = 0 not in schedule.byzantine_indices and not _has_lost_votes(schedule)
     return replace(schedule, owner_decides=is_reliable and rng.random() < _CENTRALIZED_SHARE)

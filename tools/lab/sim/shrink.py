@@ -19,8 +19,6 @@ def describe(schedule: Schedule) -> str:
     """Format a schedule for reading."""
     lines = [f"{schedule.peers} peers, {schedule.rounds} rounds, seed {schedule.seed}"]
     lines.append(str(schedule.links))
-    if schedule.is_open:
-        lines.append("the run is open")
     if schedule.owner_decides:
         lines.append("the owner decides")
     if schedule.newcomers:

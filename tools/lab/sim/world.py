@@ -184,10 +184,8 @@ class World:
         ]
         self.network.send(source, targets, envelope, len(envelope.raw))
 
-    def make_ticket(self, index: int) -> Ticket | None:
-        """Return the owner's invitation for a peer; None for a newcomer to an open run."""
-        if self.schedule.is_open and index >= self.schedule.founders:
-            return None
+    def make_ticket(self, index: int) -> Ticket:
+        """Return the owner's invitation for a peer."""
         owner = make_identity(OWNER_INDEX)
         invitee = make_identity(index)
         invitation = Invitation(self.run_id, owner.peer_id, invitee.peer_id, 2 * START_MS, uses=1)
@@ -390,7 +388,6 @@ def make_config(schedule: Schedule) -> RunConfig:
         },
         "members": {
             "waiting_for_members_extra_s": 0.1,
-            "open": schedule.is_open,
             "vesting_epochs": schedule.vesting_epochs,
         },
         "rounds": {

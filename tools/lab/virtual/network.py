@@ -58,7 +58,7 @@ class VirtualNetwork:
     def locate(self) -> Location:
         return Location(self.rpc.peer, (ADDRESS,), ADDRESS.port, is_hub=True)
 
-    def prefer(self, members: frozenset[PeerId], admitted: frozenset[PeerId] | None) -> None:
+    def prefer(self, participants: frozenset[PeerId]) -> None:
         """Do nothing: connections are not limited."""
 
     def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:

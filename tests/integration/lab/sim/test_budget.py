@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import pytest
 from lab.sim.network import LinkModel
 from lab.sim.schedule import Fault, FaultKind, Schedule
 from lab.sim.world import World
@@ -34,15 +33,11 @@ def play(schedule: Schedule) -> tuple[int, list[ClosedRound]]:
     return states[-1].time_ms - states[0].time_ms, list(closed.values())
 
 
-@pytest.mark.parametrize("is_open", [False, True], ids=["invited", "uninvited"])
-def test_machine_that_joins_ends_the_run_sooner(is_open: bool) -> None:
+def test_machine_that_joins_ends_the_run_sooner() -> None:
     alone_ms, _ = play(PAIR)
-    helped_ms, closed = play(
-        replace(PAIR, peers=3, newcomers=1, is_open=is_open, speeds=(SPEED,) * 3)
-    )
+    helped_ms, closed = play(replace(PAIR, peers=3, newcomers=1, speeds=(SPEED,) * 3))
     assert helped_ms < 0.85 * alone_ms
-    # An invited machine shortens the rounds. An uninvited one adds samples to them.
-    assert (len(closed) < ROUNDS) == is_open
+    assert len(closed) >= ROUNDS, "it shortens the rounds, and does not add samples to them"
 
 
 def test_restarts_cost_no_tokens() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import pairwise
 from statistics import median
 
@@ -17,14 +16,9 @@ LINKS = LinkModel(latency_ms=20, jitter_ms=5)
 FAST = 3000
 
 
-def play(speeds: tuple[int, ...], samples: int, *, claim: int = 0) -> World:
-    """Run 28 rounds. With a claim, the last peer joins uninvited and states that as its speed."""
+def play(speeds: tuple[int, ...], samples: int) -> World:
+    """Run 28 rounds."""
     schedule = Schedule(1, len(speeds), 28, LINKS, speeds=speeds, samples=samples)
-    if claim:
-        claims = (*speeds[:-1], claim)
-        schedule = replace(
-            schedule, newcomers=1, is_open=True, claimed_speeds=claims, audit_fraction=0.5
-        )
     world = World(schedule)
     result = world.run(600_000)
     assert (result.violations, result.is_finished) == ((), True)
@@ -55,16 +49,3 @@ def test_rounds_take_the_ideal_time_and_no_peer_is_dropped(
     assert median(list_round_ms(world)) <= 1.15 * ideal_ms
     statuses = {member.status for state in world.peers[0].disk.states for member in state.members}
     assert statuses == {MemberStatus.ACTIVE}
-
-
-@pytest.mark.ci_cases("3-3000", "1-750")
-@pytest.mark.parametrize(("founders", "true_speed"), [(1, FAST // 4), (3, FAST), (4, FAST // 2)])
-def test_uninvited_peer_that_claims_100_times_its_speed_slows_at_most_two_rounds(
-    founders: int, true_speed: int
-) -> None:
-    honest = (FAST,) * founders
-    usual_ms = median(list_round_ms(play(honest, 24 * founders)))
-    world = play((*honest, true_speed), 24 * founders, claim=100 * true_speed)
-    assert world.peers[0].state.has_worked(world.peer_id(founders))
-    slowed = [took_ms for took_ms in list_round_ms(world) if took_ms > 1.15 * usual_ms]
-    assert len(slowed) <= 2, list_round_ms(world)

@@ -68,7 +68,7 @@ def test_cheater_is_an_invited_trainer_that_the_first_round_awaits(network: Loca
     assert attacks == [Attack.NONE, Attack.NONE, Attack.NEGATED]
     members = network.config.members
     assert CHEATER in members.allowlist
-    assert (members.init_min_members, members.open) == (3, False)
+    assert members.init_min_members == 3
 
 
 def test_first_peer_is_the_owners(network: LocalNetwork) -> None:

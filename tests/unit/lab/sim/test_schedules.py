@@ -117,25 +117,23 @@ def test_drawn_withdrawals_leave_the_attackers_within_their_bound() -> None:
 
 def test_most_drawn_runs_have_the_default_mode_and_every_mode_has_joiners() -> None:
     schedules = [random_schedule(seed) for seed in range(200)]
-    assert sum(not each.is_open and not each.owner_decides for each in schedules) > 120
-    joined = {(each.is_open, each.owner_decides) for each in schedules if each.newcomers}
-    assert joined == {(False, False), (True, False), (False, True)}
+    assert sum(not each.owner_decides for each in schedules) > 120
+    joined = {each.owner_decides for each in schedules if each.newcomers}
+    assert joined == {False, True}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("is_open", "owner_decides", "voters", "signers"),
-    [(False, False, 3, 3), (True, False, 1, 1), (False, True, 3, 1)],
-    ids=["invitation-only", "open", "centralized"],
+    ("owner_decides", "signers"), [(False, 3), (True, 1)], ids=["quorum", "centralized"]
 )
-def test_mode_decides_whether_joiners_vote_and_sign(
-    is_open: bool, owner_decides: bool, voters: int, signers: int
+def test_joiners_vote_and_the_mode_decides_whether_they_sign(
+    owner_decides: bool, signers: int
 ) -> None:
-    world = World(Schedule(0, 3, 10, newcomers=2, is_open=is_open, owner_decides=owner_decides))
+    world = World(Schedule(0, 3, 10, newcomers=2, owner_decides=owner_decides))
     result = world.run(LIMIT_MS)
     assert (result.violations, result.is_finished) == ((), True)
     state = world.peers[0].state
-    assert (len(state.voters), len(committee_at(state))) == (voters, signers)
+    assert (len(state.voters), len(committee_at(state))) == (3, signers)
 
 
 def test_replay_command_names_only_a_size_that_was_given() -> None:

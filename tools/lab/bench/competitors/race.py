@@ -116,7 +116,7 @@ def _run(job: Job) -> Outcome:
 
 def _start_ours(job: Job, star: Star, stack: ExitStack) -> list[Peer]:
     plan = Plan(tiers=(0,) * PEERS, data_dir=job.cache)
-    config = make_run_config(job.config, plan, rounds=None, changes=["members.open=false"])
+    config = make_run_config(job.config, plan, rounds=None, changes=())
     trainer = (*module_command("lab.bench.competitors.our_trainer"), job.encode())
     arguments = {
         number: ("--trainer-command", shlex.join((*trainer, str(number))), "--no-lan", "--no-upnp")

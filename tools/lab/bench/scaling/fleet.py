@@ -55,7 +55,6 @@ _PATIENCE_S = 300
 _STALL_S = 3 * _PATIENCE_S
 """Between two rounds, an epoch can end and the next one wait for a peer that was killed."""
 _CHANGES = (
-    "members.open=false",  # as a user's run is; a local network is open
     f"rounds.warmup_s={_PATIENCE_S}",
     f"rounds.max_round_train_s={_PATIENCE_S}",
     "rounds.epoch_s=3600",  # the default; nano's ten minutes would be a dozen of these rounds

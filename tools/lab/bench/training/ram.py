@@ -42,7 +42,6 @@ _ROUNDS = 4
 _STALL_S = 900.0
 _CHANGES = (
     *("data.provider=builtin", "data.files=[]", "data.sequence_length=8"),
-    "members.open=false",
     *("rounds.global_batch_size=4", "rounds.equal_batches=true", "rounds.max_batch_growth=1"),
     *("optimizer.local_steps=2", "committee.audit_fraction=0.5"),
     *("checkpoint.every_rounds=3", "checkpoint.eval_samples=2"),
