@@ -24,7 +24,7 @@ from psyche_p2p.coordinator.epochs import (
     apply_close_epoch,
     apply_enter,
     apply_open_epoch,
-    seat_returning_voters,
+    seat_new_voters,
 )
 from psyche_p2p.coordinator.full_model import note_full_holders
 from psyche_p2p.coordinator.membership import apply_admit, apply_release, apply_revoke, with_members
@@ -104,13 +104,19 @@ def run_block(state: State, block: Block, commands: Iterable[AnyCommand], verify
     """Apply these commands at the block's height, time and seed."""
     working = replace(state, height=block.height, time_ms=block.time_ms, seed=block.seed)
     phase_count = 0
+    enter_count = 0
     for command in commands:
         working = apply_command(working, command, verify)
         if isinstance(command, _PHASE_COMMANDS):
             phase_count += 1
+        elif isinstance(command, wire.Enter):
+            enter_count += 1
     if phase_count > 1:
         raise Rejected(f"{phase_count} phase commands, a block may have at most one")
-    return _note_passed_over(seat_returning_voters(working), proposer_order(state), block)
+    # Each Enter makes room for a larger one, so several could outnumber the voters at once.
+    if enter_count > 1:
+        raise Rejected(f"{enter_count} Enter commands, a block may have at most one")
+    return _note_passed_over(seat_new_voters(working), proposer_order(state), block)
 
 
 def _require_root(state: State) -> StateRoot:

@@ -19,6 +19,7 @@ from psyche_p2p.common.errors import (
 )
 from psyche_p2p.common.ids import Height
 from psyche_p2p.coordinator.state.intervals import LONGEST
+from psyche_p2p.node.blocks.light_client import require_begun
 from psyche_p2p.node.storage.block_log import copied_log
 from tests.support.cli.shell import run
 
@@ -101,6 +102,38 @@ def test_peers_restart_and_join_from_a_pruned_log(world: World) -> None:
     for machine in (founder, joiner):
         assert _is_pruned(machine, 1)
         assert run("inspect", "log", "--verify", find_log(machine)) == ExitCode.OK
+
+
+def test_joiner_that_vanishes_as_it_enters_does_not_halt_a_run_of_three(world: World) -> None:
+    founder, *others = start_run(world, (0, 0, 0))
+    world.until_round(1)
+    joiner = world.join(world.add())
+    world.until(lambda: founder.seen(events.MemberChanged, peer=joiner.id, what="admitted"))
+    joiner.kill()
+    state = world.visit(require_begun)
+    assert (len(state.voters), state.epoch) == (4, 0)
+    assert not any(joiner.id in closed.trainers for closed in world.rounds.values())
+    world.pass_rounds(6)
+    world.until_training(founder, *others)
+    assert not world.visit(require_begun).is_voter(joiner.id)
+    world.expect_one_root()
+
+
+def test_joiners_enter_together_and_end_no_epoch(world: World) -> None:
+    """One block admits only one of them, but they need not wait for a round each."""
+    founder, *joiners = (world.add() for _ in range(5))
+    config = world.create_run(tiny_run(), founder)
+    for machine in world.machines:
+        machine.device.tokens_per_s = config.round_tokens / 20
+    founder.start()
+    world.until_round(0)
+    for joiner in joiners:
+        world.join(joiner)
+    world.until_training(founder, *joiners)
+    assert {len(closed.trainers) for closed in world.rounds.values()} == {1, 5}
+    state = world.visit(require_begun)
+    assert (len(state.voters), state.epoch) == (5, 0)
+    world.expect_one_root()
 
 
 def test_sleeper_skips_ahead_when_its_next_block_was_pruned(world: World) -> None:

@@ -147,7 +147,6 @@ def test_three_voters_become_two_and_three_again(world: World, first: int) -> No
     other.open_lid()
     gone.start()
     world.until_training(*machines)
-    world.pass_rounds(12)  # a newcomer votes from the next epoch on
     machines[0].kill()  # which only three voters survive
     world.pass_rounds(3)
     world.expect_one_root()

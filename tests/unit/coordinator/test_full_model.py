@@ -10,12 +10,10 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import Helper
 from psyche_p2p.coordinator import UNHELD, ready_statement
 from psyche_p2p.coordinator.final_roots import make_close_epoch
-from psyche_p2p.coordinator.membership import with_accounts
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Phase, Withdraw
 from psyche_p2p.wire.commands import Enter, OwnerCommand, PeerSignature, Release
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Role
-from tests.support.coordinator.audits import account_of
 from tests.support.coordinator.invited import (
     OWNER,
     begin_next_epoch,
@@ -54,14 +52,6 @@ def drop_full_model(world: World, key: Identity = OWNER) -> None:
     world.decide(OwnerCommand(signed.message, signed.signature))
 
 
-def add_voteless_invitee(world: World, key: Identity) -> None:
-    """Add a trainer for whose vote no epoch ends soon, as if it had missed several warm-ups."""
-    join_with(world, key, make_code(world.run_id))
-    account = replace(account_of(world, key.peer_id), next_vote_round=1000)
-    world.state = with_accounts(world.state, [account])
-    close_rounds(world, 4)
-
-
 def expect_pause(world: World) -> None:
     world.run_until(Phase.COOLDOWN)
     world.wait(1000)
@@ -96,9 +86,10 @@ def test_claim_of_tier_0_does_not_end_the_wait() -> None:
         world.decide(Enter(world.state.epoch, (PeerSignature(admit.peer, ready.signature),)))
 
 
-def test_invitee_without_a_vote_is_a_holder() -> None:
+def test_joiner_is_a_holder_within_its_first_epoch() -> None:
     world = start(0, 1, 1)
-    add_voteless_invitee(world, NEWCOMER)
+    join_with(world, NEWCOMER, make_code(world.run_id))
+    close_rounds(world, 4)
     leave(world, FOUNDER)
     world.is_recounting = True
     begin_next_epoch(world)

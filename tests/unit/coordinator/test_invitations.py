@@ -35,12 +35,11 @@ from tests.unit.coordinator.test_owner import order
 JOINER, SECOND, STRANGER = identity(10), identity(11), identity(12)
 
 
-def test_invited_peer_votes_from_the_next_epoch() -> None:
+def test_invited_peer_trains_and_votes_in_this_epoch() -> None:
     world = start_invited()
     join_with(world, JOINER, make_code(world.run_id))
     close_rounds(world, 4)
     assert JOINER.peer_id in {blob.trainer for blob in world.state.closed_rounds[-1].accepted}
-    begin_next_epoch(world)
     assert JOINER.peer_id in committee_at(world.state)
 
 

@@ -21,6 +21,8 @@ from psyche_p2p.wire import Capabilities, Commitment, Join, Role
 from psyche_p2p.wire.messages import Ticket
 from psyche_p2p.wire.records import RewindRound, Slot
 
+LOAD_MS = 200
+"""The time that a peer needs to load its model."""
 BLOB_BYTES = 50_000
 TOKENS_PER_S = 1000
 SCHEMA = SchemaHash(hash_bytes(b"simulated schema"))

@@ -9,7 +9,7 @@ from enum import Enum
 from itertools import accumulate
 
 from lab.attacks.catalogue import SIMULATED, Attack
-from lab.sim.duties import BLOB_BYTES, TOKENS_PER_S, make_join
+from lab.sim.duties import BLOB_BYTES, LOAD_MS, TOKENS_PER_S, make_join
 from lab.sim.network import LinkModel
 from psyche_p2p.common.ids import Helper
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
@@ -280,6 +280,8 @@ def random_schedule(
     absent = _with_absences(unequal, random.Random(f"absences {seed}"))
     damaged = _with_disk_faults(absent, random.Random(f"disks {seed}"))
     joined = _with_newcomer(damaged, random.Random(f"newcomer {seed}"))
+    if peers is None:  # a caller that sets the number of peers also decides which of them join
+        joined = _with_crashing_joiners(joined, random.Random(f"loading {seed}"))
     governed = _with_mode(joined, random.Random(f"mode {seed}"))
     is_local = random.Random(f"optimizer {seed}").random() < _MULOCO_SHARE
     return replace(governed, optimizer="muloco" if is_local else "adamw")
@@ -509,20 +511,44 @@ def _with_mode(schedule: Schedule, rng: random.Random) -> Schedule:
 
 
 def _with_newcomer(schedule: Schedule, rng: random.Random) -> Schedule:
-    """In half of the runs, let the last peer join through the log, if the others can begin alone.
+    """In half of the runs, let the last peer join through the log, if the others can begin."""
+    if _can_begin_without(schedule, 1) and rng.random() < _JOINED_SHARE:
+        return replace(schedule, newcomers=1)
+    return schedule
 
-    For that they need an honest holder of the full model, and at most f attackers.
+
+def _with_crashing_joiners(schedule: Schedule, rng: random.Random) -> Schedule:
+    """In some runs, let two to four honest peers join together, and crash as they load the model.
+
+    The log has their joins by then. They return together, or each in its own time.
     """
-    if _has_lost_votes(schedule):  # that loss was drawn for a quorum of all peers
+    count = rng.randint(2, 4)
+    joiners = range(max(1, schedule.peers - count), schedule.peers)
+    is_possible = len(joiners) > 1 and schedule.byzantine_indices.isdisjoint(joiners)
+    if not is_possible or not _can_begin_without(schedule, len(joiners)):
         return schedule
-    first = set(range(schedule.peers - 1))
+    if rng.random() >= _JOINED_SHARE:
+        return schedule
+    groups = rng.choice(([tuple(joiners)], [(joiner,) for joiner in joiners]))
+    at_ms = rng.randrange(LOAD_MS)
+    crashes = [Fault(FaultKind.CRASH, at_ms, rng.randint(300, 4000), group) for group in groups]
+    return replace(
+        schedule,
+        rounds=max(schedule.rounds, _COMEBACK_ROUNDS),
+        newcomers=len(joiners),
+        faults=(*schedule.faults, *crashes),
+    )
+
+
+def _can_begin_without(schedule: Schedule, newcomers: int) -> bool:
+    """Return True if the other peers have an honest full trainer, and at most f attackers."""
+    if _has_lost_votes(schedule):  # that loss was drawn for a quorum of all peers
+        return False
+    first = set(range(schedule.peers - newcomers))
     attackers = first & schedule.byzantine_indices
     leaving = {fault.peers[0] for fault in schedule.faults if fault.kind is FaultKind.WITHDRAW}
     has_holder = any(schedule.tier_of(index) == 0 for index in first - attackers)
-    is_bound_kept = 3 * len(attackers) < len(first - leaving)
-    if has_holder and is_bound_kept and rng.random() < _JOINED_SHARE:
-        return replace(schedule, newcomers=1)
-    return schedule
+    return has_holder and 3 * len(attackers) < len(first - leaving)
 
 
 def _has_lost_votes(schedule: Schedule) -> bool:

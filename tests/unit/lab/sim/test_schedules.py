@@ -6,6 +6,7 @@ import os
 from dataclasses import replace
 
 import pytest
+from lab.sim.duties import LOAD_MS
 from lab.sim.schedule import (
     Fault,
     FaultKind,
@@ -113,6 +114,15 @@ def test_drawn_withdrawals_leave_the_attackers_within_their_bound() -> None:
     for schedule in map(random_schedule, range(700)):
         gone = {fault.peers for fault in schedule.faults if fault.kind is FaultKind.WITHDRAW}
         assert not schedule.byzantine or 3 * len(schedule.byzantine) < schedule.peers - len(gone)
+
+
+def test_several_joiners_crash_while_they_load_in_some_drawn_runs() -> None:
+    crowded = [each for each in map(random_schedule, range(200)) if each.newcomers > 1]
+    assert len(crowded) >= 20
+    for schedule in crowded:
+        crashes = (fault for fault in schedule.faults if fault.kind is FaultKind.CRASH)
+        struck = {peer for fault in crashes if fault.at_ms < LOAD_MS for peer in fault.peers}
+        assert struck >= set(range(schedule.founders, schedule.peers))
 
 
 def test_most_drawn_runs_have_the_default_mode_and_every_mode_has_joiners() -> None:
