@@ -35,7 +35,7 @@ def count_faulty_seats(state: State) -> int:
 
 
 def count_votes(state: State, signers: Container[PeerId]) -> int:
-    """Count the voters among some signers. Nothing bounds the Byzantine members without a vote."""
+    """Count the voters among some signers."""
     return sum(voter.peer in signers for voter in state.voters)
 
 

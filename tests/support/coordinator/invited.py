@@ -1,4 +1,4 @@
-"""A run by invitation in memory, and the tickets with which keys join it."""
+"""A run with an owner in memory, and the tickets with which keys join it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A quorum takes the vote of an invited voter that is gone, and the voter's return restores it."""
+"""A quorum takes the vote of a voter that is gone, and the voter's return restores it."""
 
 from __future__ import annotations
 

@@ -96,7 +96,7 @@ _PROMPT = "The people of the"
     "--cheater",
     type=click.Choice([attack.value for attack in ATTACKS]),
     metavar="ATTACK",
-    help=f"Add a dishonest, invited trainer of tier {CHEATER_TIER}. It must fail an audit, be "
+    help=f"Add a dishonest trainer of tier {CHEATER_TIER}. It must fail an audit, be "
     "ejected, and have its updates rolled back unless its share is small. The attacks are: "
     + ", ".join(f"{attack.value} ({what})" for attack, what in ATTACKS.items())
     + ".",

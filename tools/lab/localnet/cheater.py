@@ -56,7 +56,7 @@ def _list_obstacles(plan: Plan, config: RunConfig) -> Iterator[tuple[str, str]]:
             f"use --set optimizer.local_steps={MAX_AUDITED_STEPS}",
         )
     if plan.cheater is Attack.OTHER_TEXT and not rules.has_local_steps:
-        # Their distance is about 0.4, for which an invited trainer is only reported.
+        # Their distance is about 0.4, for which a trainer is only reported.
         yield "an untrained model's gradients differ little between texts", "use --cheater negated"
     fractions = plan.helper_fractions or (0.0,) * len(plan.tiers)
     can_judge = [

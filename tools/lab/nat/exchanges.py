@@ -150,7 +150,7 @@ def open_home_run(troubles: Troubles, size: float, folder: Path, seed: int) -> I
 
 
 def _make_config(size: float, folder: Path, seed: int) -> RunConfig:
-    """Return the preset as a run by invitation, which the founder owns."""
+    """Return the preset as a run that the founder owns."""
     preset = load_run_config(Path("fineweb-124m"))
     founder_home = folder / "peer0"
     founder_home.mkdir()
