@@ -403,13 +403,12 @@ async def test_waiting_last_audit_delays_no_accusation(monkeypatch: pytest.Monke
     assert [verdict.round for verdict in harness.verdicts if verdict] == [1, 5, 0]
 
 
-async def test_failed_work_that_is_not_in_the_weights_is_not_accused() -> None:
-    """An accuser is heard rarely, so free keys could otherwise silence all auditors."""
+async def test_failed_work_that_is_not_in_the_weights_is_accused_too() -> None:
+    """A trainer that only copies others may never have had an update accepted."""
     harness = Harness()
     harness.result = 1.3, 0.2
     harness.change_account(THIRD, first_round=None)
-    assert await harness.judge(work_of(THIRD)) == [None]
-    assert [audit.verdict for audit in harness.audits] == ["fail"]
+    assert replace(work_of(THIRD), is_failed=True) in await harness.judge(work_of(THIRD))
 
 
 async def test_failure_that_too_few_can_confirm_ends_the_auditor() -> None:
