@@ -22,7 +22,6 @@ from psyche_p2p.coordinator import Sign, State, Statements, compute_quorum, due_
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.misconduct import make_ejection
 from psyche_p2p.coordinator.proposal import (
-    is_join_block_allowed,
     list_skipped_entrants,
     make_early_enter,
 )
@@ -237,16 +236,13 @@ class Voting:
             return True
         is_late = self._run.next_due_ms(now_ms) is None  # no timeout of this state lies ahead
         state = self._run.state
-        has_joins = self._mempool.count(Join) > 0
         if state.phase in (Phase.WAITING_FOR_MEMBERS, Phase.PAUSED):
-            return is_late or has_joins
+            return is_late or self._mempool.count(Join) > 0
         if state.phase is Phase.WARMUP:
             has_waited = self._run.wall_ms(now_ms) >= due_times_ms(state)[0]
             settled = self._mempool.count(WarmupDone) + len(self._mempool.gone)
             return has_waited or settled >= len(state.entrants)
         if state.phase is Phase.TRAIN and state.head_round is not None:
-            if has_joins and is_join_block_allowed(state, self._run.wall_ms(now_ms)):
-                return True
             if self._is_crowd_ready():
                 return True
             return is_late or self._is_witnessed(state.head_round, now_ms)

@@ -17,7 +17,6 @@ from psyche_p2p.coordinator import (
     max_faulty,
     ready_statement,
 )
-from psyche_p2p.coordinator.proposal import JOIN_BLOCK_AFTER_MS
 from psyche_p2p.coordinator.transition import apply_command
 from psyche_p2p.crypto.identity import verify
 from psyche_p2p.wire import Phase, Role, Withdraw
@@ -203,29 +202,27 @@ def test_returning_trainer_is_awaited_until_it_has_failed(
     assert not is_waited_for_when_back(), "it did nothing since"
 
 
-def test_joins_get_one_block_of_their_own_per_long_round() -> None:
-    """So joining peers have the weights when it ends, and joins cannot fill the disks."""
+def test_first_join_gets_a_block_at_once_and_its_renewal_waits_for_the_rounds_end() -> None:
+    """So joining peers have the weights when the round ends, and cannot fill the disks."""
     world = World.start(make_listed_config(rounds={"epoch_s": 1000.0}), 4)
     world.run_until(Phase.TRAIN, rounds=3)
     world.busy = {member.peer for member in world.state.members}
+    world.dead = {identity(10).peer_id, identity(11).peer_id}  # they are still loading
 
     def ask(index: int) -> None:
+        world.wait(0.001)
         join = make_join(nonce=world.clock_ms)
-        world.pool = replace(
-            world.pool, joins=(sign(identity(index), join, world.run_id), *world.pool.joins)
-        )
+        world.pool = replace(world.pool, joins=(sign(identity(index), join, world.run_id),))
 
-    ask(10)
-    assert not world.step(), "the round may end soon"
-    world.wait(JOIN_BLOCK_AFTER_MS / 1000)
-    assert world.step()
-    assert [applicant.peer for applicant in world.state.applicants] == [identity(10).peer_id]
+    for index in (10, 11):
+        ask(index)
+        assert world.step()
+    assert {applicant.peer for applicant in world.state.applicants} == world.dead
     ask(11)
-    world.wait(JOIN_BLOCK_AFTER_MS / 1000)
-    assert not world.step(), "the next waits for the end of the round"
+    assert not world.step()
     world.busy = set()
     assert world.step()
-    assert identity(11).peer_id in {applicant.peer for applicant in world.state.applicants}
+    assert world.clock_ms in {applicant.join.nonce for applicant in world.state.applicants}
 
 
 def test_next_round_to_open_has_a_slot_for_a_mid_epoch_joiner() -> None:

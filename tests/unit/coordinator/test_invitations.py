@@ -109,6 +109,18 @@ def test_invitation_admits_as_many_keys_as_it_has_uses_also_within_one_block() -
     assert sum(world.state.is_invited(joiner.peer_id) for joiner in joiners) == 2
 
 
+def test_mempool_forgets_the_joins_that_a_used_up_invitation_cannot_admit() -> None:
+    world = start_invited()
+    offer_joins(world, [JOINER, SECOND], make_code(world.run_id, uses=1))
+    mempool = Mempool(world.state)
+    for signed in world.pool.joins:
+        assert mempool.take(world.envelope(signed.sender, signed.message))
+    world.decide(*due_commands(world.state, mempool.statements(), world.clock_ms))
+    mempool.forget_before(world.state)
+    assert len(world.state.applicants) == 1
+    assert not mempool.has_urgent
+
+
 def test_admitted_peer_returns_after_its_invitation_has_expired() -> None:
     world = start_invited()
     code = make_code(world.run_id)

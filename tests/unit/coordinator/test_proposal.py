@@ -88,7 +88,7 @@ def test_the_largest_admissible_join_finds_room() -> None:
     assert len(due_commands(world.state, pool, world.clock_ms)) == 1
 
 
-def test_joins_make_a_block_due_only_while_the_run_waits() -> None:
+def test_join_makes_a_block_due_and_precedes_its_phase_command() -> None:
     world = World.start(make_listed_config(), 4)
     join = Statements(joins=(world.sign(identity(9).peer_id, make_join()),))
     assert [type(command) for command in due_commands(world.state, join, world.clock_ms)] == [Admit]
@@ -96,7 +96,7 @@ def test_joins_make_a_block_due_only_while_the_run_waits() -> None:
     due = due_commands(world.state, join, world.clock_ms)
     assert [type(command) for command in due] == [Admit, OpenEpoch]
     world.run_until(Phase.TRAIN)
-    assert due_commands(world.state, join, world.clock_ms) == ()
+    assert [type(command) for command in due_commands(world.state, join, world.clock_ms)] == [Admit]
     statements = replace(world.statements(), joins=join.joins)
     due = due_commands(world.state, statements, world.clock_ms)
     assert [type(command) for command in due] == [Admit, CloseRound]

@@ -8,7 +8,6 @@ from psyche_p2p.common import events
 from psyche_p2p.common.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.consensus import Persist
 from psyche_p2p.coordinator import decode_command, proposer_at
-from psyche_p2p.coordinator.proposal import JOIN_BLOCK_AFTER_MS
 from psyche_p2p.member.effects import AskForBlocks, Effect, Report, Send
 from psyche_p2p.member.member import PersistedState
 from psyche_p2p.member.voting import FOLLOWER_POLL_MS, PROPOSER_POLL_MS
@@ -133,13 +132,12 @@ def test_silent_witness_gets_extra_time_again_before_it_is_dropped() -> None:
     assert commands_of(member.wait(slack_ms)) == [CloseRound]
 
 
-def test_join_gets_a_block_during_a_long_round(world: World) -> None:
+def test_join_gets_a_block_during_a_round(world: World) -> None:
     member = Follower(world, CONFIG, proposer_of(world))
     member.start()
     join = make_join(nonce=world.clock_ms)
-    member.receive(world.sign(identity(9).peer_id, join))
-    assert commands_of(member.wait(JOIN_BLOCK_AFTER_MS // 2)) == []
-    assert commands_of(member.wait(JOIN_BLOCK_AFTER_MS)) == [Admit]
+    effects = member.receive(world.sign(identity(9).peer_id, join))
+    assert commands_of([*effects, *member.wait(500)]) == [Admit]
 
 
 def test_others_prevote_nil_when_the_proposer_is_silent(world: World) -> None:
