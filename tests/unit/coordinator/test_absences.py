@@ -1,4 +1,4 @@
-"""A quorum takes the vote of an invited voter that is gone, and the voter's return restores it."""
+"""A quorum takes the vote of a voter that is gone, and the voter's return restores it."""
 
 from __future__ import annotations
 
@@ -117,16 +117,6 @@ def test_third_voter_hands_over_to_a_decider_which_takes_no_vote() -> None:
     assert committee_at(world.state) == (FOUNDER,)
     with pytest.raises(Rejected, match="waits for no quorum"):
         world.decide(make_record(world, SECOND, [FOUNDER, SECOND]))
-
-
-def test_uninvited_voter_keeps_its_vote() -> None:
-    world = start(3, members={"open": True})
-    world.decide(make_admit(world, identity(4), None))
-    close_rounds(world, 4)
-    begin_next_epoch(world)
-    assert world.state.is_voter(SLEEPER)
-    with pytest.raises(Rejected, match="not an invited voter"):
-        world.decide(make_record(world, SLEEPER, PEERS[:3]))
 
 
 def test_absent_witness_is_dropped_and_ends_no_epoch() -> None:

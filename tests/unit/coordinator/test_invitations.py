@@ -35,12 +35,11 @@ from tests.unit.coordinator.test_owner import order
 JOINER, SECOND, STRANGER = identity(10), identity(11), identity(12)
 
 
-def test_invited_peer_votes_from_the_next_epoch() -> None:
+def test_invited_peer_trains_and_votes_in_this_epoch() -> None:
     world = start_invited()
     join_with(world, JOINER, make_code(world.run_id))
     close_rounds(world, 4)
     assert JOINER.peer_id in {blob.trainer for blob in world.state.closed_rounds[-1].accepted}
-    begin_next_epoch(world)
     assert JOINER.peer_id in committee_at(world.state)
 
 
@@ -110,6 +109,18 @@ def test_invitation_admits_as_many_keys_as_it_has_uses_also_within_one_block() -
     assert sum(world.state.is_invited(joiner.peer_id) for joiner in joiners) == 2
 
 
+def test_mempool_forgets_the_joins_that_a_used_up_invitation_cannot_admit() -> None:
+    world = start_invited()
+    offer_joins(world, [JOINER, SECOND], make_code(world.run_id, uses=1))
+    mempool = Mempool(world.state)
+    for signed in world.pool.joins:
+        assert mempool.take(world.envelope(signed.sender, signed.message))
+    world.decide(*due_commands(world.state, mempool.statements(), world.clock_ms))
+    mempool.forget_before(world.state)
+    assert len(world.state.applicants) == 1
+    assert not mempool.has_urgent
+
+
 def test_admitted_peer_returns_after_its_invitation_has_expired() -> None:
     world = start_invited()
     code = make_code(world.run_id)
@@ -118,7 +129,7 @@ def test_admitted_peer_returns_after_its_invitation_has_expired() -> None:
     leave = world.sign(JOINER.peer_id, Withdraw(world.state.epoch, "", world.clock_ms))
     world.decide(Release(JOINER.peer_id, leave.message, leave.signature))
     world.wait(2 * HOUR_MS / 1000)
-    begin_next_epoch(world)  # which forgets idle strangers
+    begin_next_epoch(world)
     assert JOINER.peer_id in {peer.peer for peer in join_with(world, JOINER, code).applicants}
 
 
@@ -195,13 +206,6 @@ def test_invitation_does_not_override_the_denylist() -> None:
     world = start_invited(members={"denylist": [JOINER.peer_id]})
     with pytest.raises(Rejected, match="is blocked"):
         join_with(world, JOINER, make_code(world.run_id))
-
-
-def test_invitation_makes_a_key_of_an_open_run_trusted() -> None:
-    world = start_invited(members={"open": True})
-    assert not world.decide(make_admit(world, JOINER, None)).is_trusted(JOINER.peer_id)
-    world.wait(1)
-    assert join_with(world, JOINER, make_code(world.run_id)).is_trusted(JOINER.peer_id)
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ from psyche_p2p.training.ipc.messages import (
 from psyche_p2p.wire import AttestedBlob, Phase, Verdict
 from psyche_p2p.wire.records import ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
-from tests.support.coordinator.world import World, identity, make_join, make_open_config
+from tests.support.coordinator.world import World, identity, make_join, make_listed_config
 
 pytestmark = pytest.mark.virtual_time
 ME, SECOND, THIRD, FOURTH = (identity(index).peer_id for index in range(1, 5))
@@ -52,7 +52,7 @@ class Harness:
         share: float = 0.05,
         **sections: Any,
     ) -> None:
-        self.config = make_open_config(
+        self.config = make_listed_config(
             run={"total_rounds": 1000},
             rounds={"equal_batches": False, "epoch_s": 10_000.0},
             committee={"audit_fraction": share},
@@ -403,13 +403,12 @@ async def test_waiting_last_audit_delays_no_accusation(monkeypatch: pytest.Monke
     assert [verdict.round for verdict in harness.verdicts if verdict] == [1, 5, 0]
 
 
-async def test_failed_work_that_is_not_in_the_weights_is_not_accused() -> None:
-    """An accuser is heard rarely, so free keys could otherwise silence all auditors."""
+async def test_failed_work_that_is_not_in_the_weights_is_accused_too() -> None:
+    """A trainer that only copies others may never have had an update accepted."""
     harness = Harness()
     harness.result = 1.3, 0.2
     harness.change_account(THIRD, first_round=None)
-    assert await harness.judge(work_of(THIRD)) == [None]
-    assert [audit.verdict for audit in harness.audits] == ["fail"]
+    assert replace(work_of(THIRD), is_failed=True) in await harness.judge(work_of(THIRD))
 
 
 async def test_failure_that_too_few_can_confirm_ends_the_auditor() -> None:

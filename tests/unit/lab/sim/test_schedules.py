@@ -6,6 +6,7 @@ import os
 from dataclasses import replace
 
 import pytest
+from lab.sim.duties import LOAD_MS
 from lab.sim.schedule import (
     Fault,
     FaultKind,
@@ -115,27 +116,34 @@ def test_drawn_withdrawals_leave_the_attackers_within_their_bound() -> None:
         assert not schedule.byzantine or 3 * len(schedule.byzantine) < schedule.peers - len(gone)
 
 
+def test_several_joiners_crash_while_they_load_in_some_drawn_runs() -> None:
+    crowded = [each for each in map(random_schedule, range(200)) if each.newcomers > 1]
+    assert len(crowded) >= 20
+    for schedule in crowded:
+        crashes = (fault for fault in schedule.faults if fault.kind is FaultKind.CRASH)
+        struck = {peer for fault in crashes if fault.at_ms < LOAD_MS for peer in fault.peers}
+        assert struck >= set(range(schedule.founders, schedule.peers))
+
+
 def test_most_drawn_runs_have_the_default_mode_and_every_mode_has_joiners() -> None:
     schedules = [random_schedule(seed) for seed in range(200)]
-    assert sum(not each.is_open and not each.owner_decides for each in schedules) > 120
-    joined = {(each.is_open, each.owner_decides) for each in schedules if each.newcomers}
-    assert joined == {(False, False), (True, False), (False, True)}
+    assert sum(not each.owner_decides for each in schedules) > 120
+    joined = {each.owner_decides for each in schedules if each.newcomers}
+    assert joined == {False, True}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("is_open", "owner_decides", "voters", "signers"),
-    [(False, False, 3, 3), (True, False, 1, 1), (False, True, 3, 1)],
-    ids=["invitation-only", "open", "centralized"],
+    ("owner_decides", "signers"), [(False, 3), (True, 1)], ids=["quorum", "centralized"]
 )
-def test_mode_decides_whether_joiners_vote_and_sign(
-    is_open: bool, owner_decides: bool, voters: int, signers: int
+def test_joiners_vote_and_the_mode_decides_whether_they_sign(
+    owner_decides: bool, signers: int
 ) -> None:
-    world = World(Schedule(0, 3, 10, newcomers=2, is_open=is_open, owner_decides=owner_decides))
+    world = World(Schedule(0, 3, 10, newcomers=2, owner_decides=owner_decides))
     result = world.run(LIMIT_MS)
     assert (result.violations, result.is_finished) == ((), True)
     state = world.peers[0].state
-    assert (len(state.voters), len(committee_at(state))) == (voters, signers)
+    assert (len(state.voters), len(committee_at(state))) == (3, signers)
 
 
 def test_replay_command_names_only_a_size_that_was_given() -> None:
