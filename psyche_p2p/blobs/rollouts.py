@@ -44,7 +44,7 @@ class Rollouts(NamedTuple):
 def bound_rollouts_bytes(config: RunConfig, samples: int) -> int:
     """Return the most bytes of a batch's rollouts; 0 if the run's updates have no rollouts."""
     objective = config.objective
-    if objective.name != "grpo":
+    if not objective.traits.has_rollouts:
         return 0
     words_each = 2 + objective.max_completion_length  # 2: the reward and the length
     return _SALT_BYTES + _WORD_BYTES * samples * objective.num_generations * words_each

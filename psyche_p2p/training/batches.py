@@ -72,9 +72,9 @@ def open_batch_maker(
     state: TrainingState, gradients: GradientAccumulator, emit: Emit
 ) -> BatchMaker:
     """Return the batch maker that suits the run's objective."""
-    if state.scorer is None:
-        return BatchMaker(state, gradients)
-    return RolloutBatchMaker(state, gradients, emit)
+    if state.config.objective.traits.has_rollouts:
+        return RolloutBatchMaker(state, gradients, emit)
+    return BatchMaker(state, gradients)
 
 
 def read_batch(state: TrainingState, command: ComputeUpdate) -> Batch:

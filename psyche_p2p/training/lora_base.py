@@ -52,7 +52,7 @@ def open_frozen_base(config: RunConfig, setup: Setup, device: torch.device) -> F
         ModelError: The model is unavailable, or is not the declared one.
     """
     form, micro_batch = choose_placement(config, device)
-    if config.objective.rewards and form.count_offloaded_layers(config.model):
+    if config.objective.traits.has_rollouts and form.count_offloaded_layers(config.model):
         _warn_of_slow_sampling(config, device)  # before the download, which may then be spared
     base = _find_base(config.model, setup)
     _require_declared_model(config.model, base)

@@ -111,5 +111,5 @@ class Scorer:
 
 
 def open_scorer(config: RunConfig, source: bytes) -> Scorer | None:
-    """Return the scorer of a GRPO run; raise ConfigError unless `source` is the run's reward."""
-    return Scorer(config, source) if config.objective.name == "grpo" else None
+    """Return the scorer of a run with rollouts; raise ConfigError unless `source` is its reward."""
+    return Scorer(config, source) if config.objective.traits.has_rollouts else None

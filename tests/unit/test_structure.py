@@ -1,4 +1,7 @@
-"""Structural rules that the linters miss: no import cycle, and constructors assign everything."""
+"""Structural rules that the linters miss.
+
+There is no import cycle, constructors assign everything, and no decision reads an objective's name.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,17 @@ from pathlib import Path
 
 import pytest
 
+from psyche_p2p.config.objectives import TRAITS
 from tests.support.paths import ROOT
 
 Modules = Mapping[str, ast.Module]
 _CONSTRUCTORS = ("__init__", "__post_init__")
 _MODULE_IN_STRING = re.compile(r"([\w.]+):\w+")
+_MAY_NAME_OBJECTIVES = ("psyche_p2p.config.", "psyche_p2p.objectives.")
+_OBJECTIVE_NAME = re.compile(r"(.*\.)?objective(\.name|_name)?|.*[(\[]OBJECTIVE_KEY[)\]]")
+"""The expressions that hold a name: a configuration's, an event's, a plan's or a request's."""
+_OBJECTIVE_PREDICATE = re.compile(rf"_?(is|has|uses)_({'|'.join(TRAITS)})(_\w+)?")
+_OBJECTIVE_CLASSES = {name.replace("_", "") for name in TRAITS}
 
 
 def parse_package(folder: Path) -> dict[str, ast.Module]:
@@ -112,6 +121,51 @@ def find_late_attributes(modules: Modules) -> Iterator[str]:
         yield from (f"{module}.{owner.name}.{name}" for name in sorted(late))
 
 
+def list_tested(node: ast.AST) -> list[ast.expr]:
+    """Return the expressions that a node compares, matches, or looks up in a table."""
+    match node:
+        case ast.Compare(ops=[ast.Is() | ast.IsNot()]):
+            return []
+        case ast.Compare(left=left, comparators=others):
+            return [left, *others]
+        case ast.Match(subject=tested) | ast.Subscript(slice=tested):
+            return [tested]
+        case ast.Call(func=ast.Attribute(attr="get"), args=[key, *_]):
+            return [key]
+        case ast.Call(func=ast.Attribute(attr="startswith" | "endswith", value=text)):
+            return [text]
+    return []
+
+
+def tells_objectives_apart(node: ast.AST) -> bool:
+    """Return whether a node spells an objective's name, or tests a value that holds one."""
+    match node:
+        # Any literal counts, since a constant or a tuple could carry it to a comparison elsewhere.
+        case ast.Constant(value=str(text)):
+            return text in TRAITS
+        case ast.Name(id=name) | ast.Attribute(attr=name):
+            return bool(_OBJECTIVE_PREDICATE.fullmatch(name))
+        case ast.Call(func=ast.Name(id="isinstance"), args=[_, classes]):
+            return bool(_OBJECTIVE_CLASSES & set(re.findall(r"\w+", ast.unparse(classes).lower())))
+    return any(_OBJECTIVE_NAME.fullmatch(ast.unparse(tested)) for tested in list_tested(node))
+
+
+def find_decisions_by_objective(tree: ast.Module) -> list[str]:
+    """Return the code that asks which objective a run has, and not what the objective does."""
+    nodes = list(ast.walk(tree))
+    # A name as a dictionary's value selects an objective, as `run create` does for a data format.
+    selected = {
+        value
+        for node in nodes
+        if isinstance(node, ast.Dict)
+        for value in node.values
+        if isinstance(value, ast.Constant)
+    }
+    return [
+        ast.unparse(node) for node in nodes if node not in selected and tells_objectives_apart(node)
+    ]
+
+
 @pytest.mark.slow
 def test_there_is_no_import_cycle(modules: Modules) -> None:
     assert find_cycle(modules) == []
@@ -120,6 +174,40 @@ def test_there_is_no_import_cycle(modules: Modules) -> None:
 @pytest.mark.slow
 def test_no_attribute_is_first_set_outside_of_its_constructor(modules: Modules) -> None:
     assert list(find_late_attributes(modules)) == []
+
+
+@pytest.mark.slow
+def test_the_package_asks_for_an_objectives_traits_and_not_its_name(modules: Modules) -> None:
+    found = [
+        f"{module}: {code}"
+        for module, tree in modules.items()
+        if module.startswith("psyche_p2p.") and not module.startswith(_MAY_NAME_OBJECTIVES)
+        for code in find_decisions_by_objective(tree)
+    ]
+    assert found == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "name == 'grpo'",
+        "PAIRED = ('dpo',)",
+        "DIVISORS = {'cross_entropy': 1}",
+        "match name:\n    case 'grpo': pass",
+        "match config.objective.name:\n    case Names.RL: pass",
+        "objective not in (None, plan.objective)",
+        "run.objective == DEFAULTS[Content.PROMPT]",
+        "request.choices.changes.get(OBJECTIVE_KEY) in SAMPLING",
+        "DIVISORS[config.objective.name]",
+        "DIVISORS.get(config.objective.name, 10)",
+        "objective.name.startswith('gr')",
+        "config.objective.is_grpo",
+        "is_dpo(config)",
+        "isinstance(state.objective, CrossEntropy | Distillation)",
+    ],
+)
+def test_decision_by_an_objectives_name_is_found(source: str) -> None:
+    assert find_decisions_by_objective(ast.parse(source))
 
 
 @pytest.mark.parametrize(

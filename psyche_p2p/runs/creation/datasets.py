@@ -13,6 +13,7 @@ from pathlib import Path
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.text import round_off
 from psyche_p2p.config import RunConfig
+from psyche_p2p.config.objectives import find_traits
 from psyche_p2p.data.prepare.documents import LARGE_BYTES
 from psyche_p2p.data.prepare.encoders import Encoder
 from psyche_p2p.data.prepare.preparation import Preparation, plan_preparation, plan_prompts, prepare
@@ -34,13 +35,16 @@ def plan_dataset(
     """Plan a dataset's tokenization. With an `objective` of None, its columns decide the objective.
 
     Raises:
+        ConfigError: There is no such objective.
         DataError: The data is unreadable, or such a run cannot train on it.
     """
-    if objective == "grpo":  # the columns cannot tell: questions and answers are also chats
+    traits = None if objective is None else find_traits(objective)
+    # The columns cannot tell prompts from chats, since questions and answers are both.
+    if traits is not None and traits.has_rollouts:
         return plan_prompts([dataset.place], encoder, dataset.selection)
     plan = plan_preparation([dataset.place], encoder, dataset.field, dataset.selection)
     has_pairs = plan.content is Content.PAIR
-    if objective not in (None, plan.objective):
+    if traits is not None and traits.has_pairs != has_pairs:
         found = "preference pairs" if has_pairs else "no columns `chosen` and `rejected`"
         or_column = ", or a column with --field" if has_pairs else ""
         cause = f"the objective is {objective}, and the data has {found}"

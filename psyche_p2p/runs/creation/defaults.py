@@ -18,9 +18,6 @@ _NARROWEST_FULL = 400
 """The hidden size whose learning rate all narrower pretrained models get: 1e-4 with AdamW."""
 _SCRATCH_RATE_TIMES_WIDTH = {"adamw": 0.4, "muloco": 1.3}
 """Learning rate times hidden size when training from random weights."""
-_RATE_DIVISORS = {"cross_entropy": 1, "dpo": 5}
-_OTHER_RATE_DIVISOR = 10
-"""The factors by which objectives fine-tune at a lower learning rate than cross-entropy."""
 _CHECKPOINT_BYTES = 20e9
 """The disk space, in bytes, within which all planned checkpoints are kept. Keeping all is preferred
 because the last one may not be the best.
@@ -41,7 +38,7 @@ def with_default_rate(config: RunConfig, choices: Choices, *, is_pretrained: boo
 def choose_rate(config: RunConfig, *, is_pretrained: bool) -> float:
     """Choose the learning rate that suits model, objective and optimizer."""
     model, name = config.model, config.optimizer.name
-    divisor = _RATE_DIVISORS.get(config.objective.name, _OTHER_RATE_DIVISOR)
+    divisor = config.objective.traits.rate_divisor
     if model.lora.rank:
         rate = _LORA_RATE[name] / divisor
     elif is_pretrained:

@@ -66,7 +66,7 @@ def _is_suitable(config: RunConfig, choices: Choices) -> bool:
     # The creator has chosen these values for AdamW, and for rounds of one step.
     if choices.is_given(RATE_KEY) or choices.touches("optimizer") or choices.touches("rounds"):
         return False
-    if config.objective.name != "cross_entropy" or not config.model.lora.rank:
+    if not config.objective.traits.suits_local_steps or not config.model.lora.rank:
         return False
     # Local steps amplify a router's near ties, so that most audits would abstain.
     if any(map(is_experts, parameter_shapes(without_adapter(config.model)))):

@@ -194,7 +194,7 @@ def measure_model(
     if _is_compiled(config.model, device, placement):
         sample_s = measured.sample_s / _COMPILED_SPEEDUP
         measured = replace(measured, device=f"{device}, with torch.compile", sample_s=sample_s)
-    if scorer is None:
+    if not config.objective.traits.has_rollouts:
         return measured
     return replace(measured, sample_s=measured.sample_s + sampling_s, evaluate_s=sampling_s)
 
@@ -259,7 +259,8 @@ def _measure(state: TrainingState, whole: ModelConfig, load_s: float, scratch: P
     """Time the model of `state`, and extrapolate to the `whole` one of which it may be a part."""
     part = state.config.model
     trainer = Trainer(state, lambda _: None)
-    time_parts = _time_rounds if state.scorer is None else _time_without_sampling
+    has_rollouts = state.config.objective.traits.has_rollouts
+    time_parts = _time_without_sampling if has_rollouts else _time_rounds
     best = time_parts(trainer, state)
     has_local_steps = state.config.optimizer.traits.has_local_steps
     step_s = _time_local_step(state) if has_local_steps or part.lora.rank else 0.0
@@ -423,7 +424,8 @@ def _open_state(
         micro_batch = largest_micro_batch(config, UNIVERSAL, device, batch)
     else:
         micro_batch = placement.micro_batch
-    if device.type == "cpu" and scorer is None and not _has_cost_per_pass(config.model, placement):
+    has_rollouts = config.objective.traits.has_rollouts
+    if device.type == "cpu" and not (has_rollouts or _has_cost_per_pass(config.model, placement)):
         micro_batch = min(micro_batch, _count_saturating_samples(config))
     return TrainingState(
         config=config,

@@ -261,7 +261,7 @@ class _FromFile:
         if isinstance(samples, HubSamples):
             progress.on_step("downloading two of the token files")
             samples.require_first_files()
-        if not config.objective.rewards:  # prompts are shown with their first rollouts
+        if not config.objective.traits.has_rollouts:  # prompts are shown with their first rollouts
             self._show_loss_masks(config, samples, progress)
         return config, samples
 

@@ -39,7 +39,7 @@ _DECAY_SHARE = 0.2
 
 def uses_recipe(config: RunConfig) -> bool:
     """Return whether the recipe applies to a run on a dataset: not to GRPO or distillation."""
-    return config.objective.name != "grpo" and not config.distillation.enabled
+    return not config.objective.traits.has_rollouts and not config.distillation.enabled
 
 
 def plan_recipe(planner: Planner, sample_rows: float) -> RunConfig:

@@ -245,7 +245,7 @@ class Replay:
             return self._check_targets(header, precision)
         state = self._state
         command = recall_command(state, self._work, header)
-        if state.scorer is not None:
+        if state.config.objective.traits.has_rollouts:
             return self._check_rollouts(header, command, precision)
         return self._check_update(header, command, read_batch(state, command), precision)
 

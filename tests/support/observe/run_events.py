@@ -80,7 +80,7 @@ def grpo_events(rounds: int) -> Iterator[Recorded]:
     """A GRPO run of 12 prompts a round, whose reward rises from 0.1 by 0.02 a round."""
     found, *rest = resume()
     assert isinstance(found, RunFound)
-    found = replace(found, objective="grpo", unit="prompts", unit_tokens=LENGTH)
+    found = replace(found, objective="grpo", measure="reward", unit="prompts", unit_tokens=LENGTH)
     yield from (Recorded(0, event) for event in (found, *rest, Evaluated(0, 0, 0.875, samples=8)))
     own = {"reward/kind=mean": 0.062, "reward/kind=accuracy": 0.062, "completion_tokens": 2.0}
     for number in range(rounds):

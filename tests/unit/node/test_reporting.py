@@ -83,6 +83,8 @@ def test_budget_of_a_grpo_run_is_in_prompts() -> None:
     assert find_units(run_event(plain)).show_work(tokens) == f"{tokens:,} tokens"
     assert find_units(run_event(grpo)).show_work(tokens) == "5 prompts"
     assert "tokens" not in run_event(grpo).data
+    assert find_units(run_event(plain)).convert_loss(0.75) == 0.75
+    assert find_units(run_event(grpo)).convert_loss(0.75) == 0.25
 
 
 def test_progress_counts_the_epochs_that_a_budget_asked_for() -> None:
