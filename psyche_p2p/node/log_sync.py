@@ -113,8 +113,8 @@ async def sync_log(services: RunServices) -> SyncedLog:
         contacts = list(directory.join_endpoints().values())
     state = await follow_one_log(state, log, client, contacts, trusted, replay.on_state)
     log.back_up(state)
-    services.follow(state)
     services.endpoint.gatekeeper.is_synced = True
+    services.follow(state)
     _require_welcome(services, state)
     # If in doubt, a peer counts as returning: one that is taken for new votes without a WAL.
     is_founder = config.run.founder == services.local.peer_id
@@ -141,6 +141,8 @@ def _invite_before_founding(services: RunServices) -> None:
     """Publish the invite code now, so that friends load their models while this peer loads its."""
     # The log has no block yet, so there is no revocation or ban to catch up with.
     services.endpoint.gatekeeper.is_synced = True
+    if (inviter := services.admission.inviter) is not None:
+        inviter.shared.follow(services.endpoint.gatekeeper.roster)
     awaited = services.run.config.members.init_min_members - 1
     services.advertiser.publish_invite_code(None, awaited)
 

@@ -50,7 +50,7 @@ from psyche_p2p.net.download.swarm import Swarm, SwarmLimits
 from psyche_p2p.net.gossip.statement_pool import Frontier, StatementPool
 from psyche_p2p.net.limits import BlobRateLimiter, CallLimiter, CallLimits
 from psyche_p2p.node.joining.admission import Gatekeeper, make_pass
-from psyche_p2p.node.joining.knock import Doorman
+from psyche_p2p.node.joining.inviter import Inviter
 from psyche_p2p.node.status.reporting import report_losses
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.wire import DecidedBlock, encode
@@ -158,7 +158,7 @@ class BulkEndpoint:
         served: ServedRun,
         clock: Clock,
         parameters_bytes_per_s: float = math.inf,
-        doorman: Doorman | None = None,
+        inviter: Inviter | None = None,
     ) -> None:
         identity = credentials.identity
         own = credentials.certificate
@@ -169,7 +169,7 @@ class BulkEndpoint:
         self.offers = offers
         pace = BlobRateLimiter(parameters_bytes_per_s, offers.is_snapshot)
         cache = ChunkCache()  # shared: members may fetch all that joining peers may
-        self.gatekeeper = Gatekeeper(rules_of(served.config), identity.peer_id, clock, doorman)
+        self.gatekeeper = Gatekeeper(rules_of(served.config), identity.peer_id, clock, inviter)
 
         member_calls = CallWrapper(MemberGate(trust), CallLimiter(CallLimits()), clock)
         members = member_service(

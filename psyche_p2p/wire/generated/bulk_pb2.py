@@ -22,62 +22,63 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from psyche_p2p.wire.generated import discovery_pb2 as psyche_dot_v1_dot_discovery__pb2
 from psyche_p2p.wire.generated import membership_pb2 as psyche_dot_v1_dot_membership__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14psyche/v1/bulk.proto\x12\tpsyche.v1\x1a\x1apsyche/v1/membership.proto\" \n\x0b\x42lobRequest\x12\x11\n\tblob_hash\x18\x01 \x01(\x0c\"2\n\x0e\x45xcerptRequest\x12\x11\n\tblob_hash\x18\x01 \x01(\x0c\x12\r\n\x05place\x18\x02 \x01(\r\"\"\n\x0bHaveRequest\x12\x13\n\x0b\x62lob_hashes\x18\x01 \x03(\x0c\".\n\x07Holding\x12\x13\n\x0b\x63hunk_count\x18\x01 \x01(\r\x12\x0e\n\x06\x63hunks\x18\x02 \x01(\x0c\"1\n\tHaveReply\x12$\n\x08holdings\x18\x01 \x03(\x0b\x32\x12.psyche.v1.Holding\"*\n\nChunkRange\x12\r\n\x05\x66irst\x18\x01 \x01(\r\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"H\n\x0c\x43hunkRequest\x12\x11\n\tblob_hash\x18\x01 \x01(\x0c\x12%\n\x06ranges\x18\x02 \x03(\x0b\x32\x15.psyche.v1.ChunkRange\"1\n\nLogRequest\x12\x14\n\x0c\x66irst_height\x18\x01 \x01(\x04\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"Z\n\x0cStatementSet\x12\x1f\n\x05topic\x18\x01 \x01(\x0e\x32\x10.psyche.v1.Topic\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0b\n\x03ids\x18\x04 \x03(\x0c\"4\n\x0bPullRequest\x12%\n\x04sets\x18\x01 \x03(\x0b\x32\x17.psyche.v1.StatementSet\"\x1c\n\tTimeReply\x12\x0f\n\x07time_ms\x18\x01 \x01(\x04\".\n\tPushReply\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\r\x12\x0f\n\x07ignored\x18\x02 \x01(\r\"=\n\x0f\x44\x65scribeRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\x0c\x12\x11\n\x04tier\x18\x02 \x01(\rH\x00\x88\x01\x01\x42\x07\n\x05_tier\"`\n\nJoinerPass\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12&\n\x06ticket\x18\x02 \x01(\x0b\x32\x11.psyche.v1.TicketH\x00\x88\x01\x01\x12\x11\n\tsignature\x18\x03 \x01(\x0c\x42\t\n\x07_ticket\"x\n\x10\x41\x64missionRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\x0c\x12$\n\x05shown\x18\x02 \x01(\x0b\x32\x15.psyche.v1.JoinerPass\x12$\n\x05knock\x18\x03 \x01(\x0b\x32\x10.psyche.v1.KnockH\x00\x88\x01\x01\x42\x08\n\x06_knock\"G\n\x05Knock\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04pake\x18\x02 \x01(\x0c\x12\r\n\x05proof\x18\x03 \x01(\x0c\x12\x13\n\x0bneeds_proof\x18\x05 \x01(\x08\"=\n\x0bKnockAnswer\x12\x0c\n\x04pake\x18\x01 \x01(\x0c\x12\r\n\x05proof\x18\x02 \x01(\x0c\x12\x11\n\tsignature\x18\x03 \x01(\x0c\"\xce\x01\n\x0e\x41\x64missionReply\x12&\n\x06\x64\x65nial\x18\x01 \x01(\x0e\x32\x11.psyche.v1.DenialH\x00\x88\x01\x01\x12\x12\n\nis_pending\x18\x02 \x01(\x08\x12\x31\n\x07granted\x18\x03 \x01(\x0b\x32\x1b.psyche.v1.SignedInvitationH\x01\x88\x01\x01\x12+\n\x06\x61nswer\x18\x04 \x01(\x0b\x32\x16.psyche.v1.KnockAnswerH\x02\x88\x01\x01\x42\t\n\x07_denialB\n\n\x08_grantedB\t\n\x07_answer\":\n\x0b\x44\x61taRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\x0c\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\x04\"Z\n\x0eParameterOffer\x12\x0c\n\x04tier\x18\x01 \x01(\r\x12\x13\n\x0bparam_round\x18\x02 \x01(\x04\x12\x11\n\tblob_hash\x18\x03 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\"W\n\nLossReport\x12\x11\n\x04tier\x18\x01 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06rounds\x18\x02 \x01(\x04\x12\x0c\n\x04loss\x18\x03 \x01(\x01\x12\x0f\n\x07samples\x18\x04 \x01(\rB\x07\n\x05_tier\"\xca\x01\n\x0eRunDescription\x12\x0e\n\x06\x63onfig\x18\x01 \x01(\x0c\x12\x14\n\x07genesis\x18\x02 \x01(\x0cH\x00\x88\x01\x01\x12\x16\n\tsignature\x18\x03 \x01(\x0cH\x01\x88\x01\x01\x12\x0e\n\x06height\x18\x04 \x01(\x04\x12)\n\x06offers\x18\x05 \x03(\x0b\x32\x19.psyche.v1.ParameterOffer\x12%\n\x06losses\x18\x06 \x03(\x0b\x32\x15.psyche.v1.LossReportB\n\n\x08_genesisB\x0c\n\n_signature\"!\n\x0f\x44\x65scribedConfig\x12\x0e\n\x06\x63onfig\x18\x01 \x01(\x0c*^\n\x05Topic\x12\x15\n\x11TOPIC_UNSPECIFIED\x10\x00\x12\x15\n\x11TOPIC_COMMITMENTS\x10\x01\x12\x16\n\x12TOPIC_ATTESTATIONS\x10\x02\x12\x0f\n\x0bTOPIC_VOTES\x10\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14psyche/v1/bulk.proto\x12\tpsyche.v1\x1a\x19psyche/v1/discovery.proto\x1a\x1apsyche/v1/membership.proto\" \n\x0b\x42lobRequest\x12\x11\n\tblob_hash\x18\x01 \x01(\x0c\"2\n\x0e\x45xcerptRequest\x12\x11\n\tblob_hash\x18\x01 \x01(\x0c\x12\r\n\x05place\x18\x02 \x01(\r\"\"\n\x0bHaveRequest\x12\x13\n\x0b\x62lob_hashes\x18\x01 \x03(\x0c\".\n\x07Holding\x12\x13\n\x0b\x63hunk_count\x18\x01 \x01(\r\x12\x0e\n\x06\x63hunks\x18\x02 \x01(\x0c\"1\n\tHaveReply\x12$\n\x08holdings\x18\x01 \x03(\x0b\x32\x12.psyche.v1.Holding\"*\n\nChunkRange\x12\r\n\x05\x66irst\x18\x01 \x01(\r\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"H\n\x0c\x43hunkRequest\x12\x11\n\tblob_hash\x18\x01 \x01(\x0c\x12%\n\x06ranges\x18\x02 \x03(\x0b\x32\x15.psyche.v1.ChunkRange\"1\n\nLogRequest\x12\x14\n\x0c\x66irst_height\x18\x01 \x01(\x04\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"Z\n\x0cStatementSet\x12\x1f\n\x05topic\x18\x01 \x01(\x0e\x32\x10.psyche.v1.Topic\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0b\n\x03ids\x18\x04 \x03(\x0c\"4\n\x0bPullRequest\x12%\n\x04sets\x18\x01 \x03(\x0b\x32\x17.psyche.v1.StatementSet\"\x1c\n\tTimeReply\x12\x0f\n\x07time_ms\x18\x01 \x01(\x04\".\n\tPushReply\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\r\x12\x0f\n\x07ignored\x18\x02 \x01(\r\"=\n\x0f\x44\x65scribeRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\x0c\x12\x11\n\x04tier\x18\x02 \x01(\rH\x00\x88\x01\x01\x42\x07\n\x05_tier\"`\n\nJoinerPass\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12&\n\x06ticket\x18\x02 \x01(\x0b\x32\x11.psyche.v1.TicketH\x00\x88\x01\x01\x12\x11\n\tsignature\x18\x03 \x01(\x0c\x42\t\n\x07_ticket\"x\n\x10\x41\x64missionRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\x0c\x12$\n\x05shown\x18\x02 \x01(\x0b\x32\x15.psyche.v1.JoinerPass\x12$\n\x05knock\x18\x03 \x01(\x0b\x32\x10.psyche.v1.KnockH\x00\x88\x01\x01\x42\x08\n\x06_knock\"G\n\x05Knock\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04pake\x18\x02 \x01(\x0c\x12\r\n\x05proof\x18\x03 \x01(\x0c\x12\x13\n\x0bneeds_proof\x18\x05 \x01(\x08\"=\n\x0bKnockAnswer\x12\x0c\n\x04pake\x18\x01 \x01(\x0c\x12\r\n\x05proof\x18\x02 \x01(\x0c\x12\x11\n\tsignature\x18\x03 \x01(\x0c\"\x84\x02\n\x0e\x41\x64missionReply\x12&\n\x06\x64\x65nial\x18\x01 \x01(\x0e\x32\x11.psyche.v1.DenialH\x00\x88\x01\x01\x12\x12\n\nis_pending\x18\x02 \x01(\x08\x12\x31\n\x07granted\x18\x03 \x01(\x0b\x32\x1b.psyche.v1.SignedInvitationH\x01\x88\x01\x01\x12+\n\x06\x61nswer\x18\x04 \x01(\x0b\x32\x16.psyche.v1.KnockAnswerH\x02\x88\x01\x01\x12(\n\x07voucher\x18\x05 \x01(\x0b\x32\x12.psyche.v1.VoucherH\x03\x88\x01\x01\x42\t\n\x07_denialB\n\n\x08_grantedB\t\n\x07_answerB\n\n\x08_voucher\":\n\x0b\x44\x61taRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\x0c\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\x04\"Z\n\x0eParameterOffer\x12\x0c\n\x04tier\x18\x01 \x01(\r\x12\x13\n\x0bparam_round\x18\x02 \x01(\x04\x12\x11\n\tblob_hash\x18\x03 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\"W\n\nLossReport\x12\x11\n\x04tier\x18\x01 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06rounds\x18\x02 \x01(\x04\x12\x0c\n\x04loss\x18\x03 \x01(\x01\x12\x0f\n\x07samples\x18\x04 \x01(\rB\x07\n\x05_tier\"\xca\x01\n\x0eRunDescription\x12\x0e\n\x06\x63onfig\x18\x01 \x01(\x0c\x12\x14\n\x07genesis\x18\x02 \x01(\x0cH\x00\x88\x01\x01\x12\x16\n\tsignature\x18\x03 \x01(\x0cH\x01\x88\x01\x01\x12\x0e\n\x06height\x18\x04 \x01(\x04\x12)\n\x06offers\x18\x05 \x03(\x0b\x32\x19.psyche.v1.ParameterOffer\x12%\n\x06losses\x18\x06 \x03(\x0b\x32\x15.psyche.v1.LossReportB\n\n\x08_genesisB\x0c\n\n_signature\"!\n\x0f\x44\x65scribedConfig\x12\x0e\n\x06\x63onfig\x18\x01 \x01(\x0c*^\n\x05Topic\x12\x15\n\x11TOPIC_UNSPECIFIED\x10\x00\x12\x15\n\x11TOPIC_COMMITMENTS\x10\x01\x12\x16\n\x12TOPIC_ATTESTATIONS\x10\x02\x12\x0f\n\x0bTOPIC_VOTES\x10\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'psyche.v1.bulk_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_TOPIC']._serialized_start=1786
-  _globals['_TOPIC']._serialized_end=1880
-  _globals['_BLOBREQUEST']._serialized_start=63
-  _globals['_BLOBREQUEST']._serialized_end=95
-  _globals['_EXCERPTREQUEST']._serialized_start=97
-  _globals['_EXCERPTREQUEST']._serialized_end=147
-  _globals['_HAVEREQUEST']._serialized_start=149
-  _globals['_HAVEREQUEST']._serialized_end=183
-  _globals['_HOLDING']._serialized_start=185
-  _globals['_HOLDING']._serialized_end=231
-  _globals['_HAVEREPLY']._serialized_start=233
-  _globals['_HAVEREPLY']._serialized_end=282
-  _globals['_CHUNKRANGE']._serialized_start=284
-  _globals['_CHUNKRANGE']._serialized_end=326
-  _globals['_CHUNKREQUEST']._serialized_start=328
-  _globals['_CHUNKREQUEST']._serialized_end=400
-  _globals['_LOGREQUEST']._serialized_start=402
-  _globals['_LOGREQUEST']._serialized_end=451
-  _globals['_STATEMENTSET']._serialized_start=453
-  _globals['_STATEMENTSET']._serialized_end=543
-  _globals['_PULLREQUEST']._serialized_start=545
-  _globals['_PULLREQUEST']._serialized_end=597
-  _globals['_TIMEREPLY']._serialized_start=599
-  _globals['_TIMEREPLY']._serialized_end=627
-  _globals['_PUSHREPLY']._serialized_start=629
-  _globals['_PUSHREPLY']._serialized_end=675
-  _globals['_DESCRIBEREQUEST']._serialized_start=677
-  _globals['_DESCRIBEREQUEST']._serialized_end=738
-  _globals['_JOINERPASS']._serialized_start=740
-  _globals['_JOINERPASS']._serialized_end=836
-  _globals['_ADMISSIONREQUEST']._serialized_start=838
-  _globals['_ADMISSIONREQUEST']._serialized_end=958
-  _globals['_KNOCK']._serialized_start=960
-  _globals['_KNOCK']._serialized_end=1031
-  _globals['_KNOCKANSWER']._serialized_start=1033
-  _globals['_KNOCKANSWER']._serialized_end=1094
-  _globals['_ADMISSIONREPLY']._serialized_start=1097
-  _globals['_ADMISSIONREPLY']._serialized_end=1303
-  _globals['_DATAREQUEST']._serialized_start=1305
-  _globals['_DATAREQUEST']._serialized_end=1363
-  _globals['_PARAMETEROFFER']._serialized_start=1365
-  _globals['_PARAMETEROFFER']._serialized_end=1455
-  _globals['_LOSSREPORT']._serialized_start=1457
-  _globals['_LOSSREPORT']._serialized_end=1544
-  _globals['_RUNDESCRIPTION']._serialized_start=1547
-  _globals['_RUNDESCRIPTION']._serialized_end=1749
-  _globals['_DESCRIBEDCONFIG']._serialized_start=1751
-  _globals['_DESCRIBEDCONFIG']._serialized_end=1784
+  _globals['_TOPIC']._serialized_start=1867
+  _globals['_TOPIC']._serialized_end=1961
+  _globals['_BLOBREQUEST']._serialized_start=90
+  _globals['_BLOBREQUEST']._serialized_end=122
+  _globals['_EXCERPTREQUEST']._serialized_start=124
+  _globals['_EXCERPTREQUEST']._serialized_end=174
+  _globals['_HAVEREQUEST']._serialized_start=176
+  _globals['_HAVEREQUEST']._serialized_end=210
+  _globals['_HOLDING']._serialized_start=212
+  _globals['_HOLDING']._serialized_end=258
+  _globals['_HAVEREPLY']._serialized_start=260
+  _globals['_HAVEREPLY']._serialized_end=309
+  _globals['_CHUNKRANGE']._serialized_start=311
+  _globals['_CHUNKRANGE']._serialized_end=353
+  _globals['_CHUNKREQUEST']._serialized_start=355
+  _globals['_CHUNKREQUEST']._serialized_end=427
+  _globals['_LOGREQUEST']._serialized_start=429
+  _globals['_LOGREQUEST']._serialized_end=478
+  _globals['_STATEMENTSET']._serialized_start=480
+  _globals['_STATEMENTSET']._serialized_end=570
+  _globals['_PULLREQUEST']._serialized_start=572
+  _globals['_PULLREQUEST']._serialized_end=624
+  _globals['_TIMEREPLY']._serialized_start=626
+  _globals['_TIMEREPLY']._serialized_end=654
+  _globals['_PUSHREPLY']._serialized_start=656
+  _globals['_PUSHREPLY']._serialized_end=702
+  _globals['_DESCRIBEREQUEST']._serialized_start=704
+  _globals['_DESCRIBEREQUEST']._serialized_end=765
+  _globals['_JOINERPASS']._serialized_start=767
+  _globals['_JOINERPASS']._serialized_end=863
+  _globals['_ADMISSIONREQUEST']._serialized_start=865
+  _globals['_ADMISSIONREQUEST']._serialized_end=985
+  _globals['_KNOCK']._serialized_start=987
+  _globals['_KNOCK']._serialized_end=1058
+  _globals['_KNOCKANSWER']._serialized_start=1060
+  _globals['_KNOCKANSWER']._serialized_end=1121
+  _globals['_ADMISSIONREPLY']._serialized_start=1124
+  _globals['_ADMISSIONREPLY']._serialized_end=1384
+  _globals['_DATAREQUEST']._serialized_start=1386
+  _globals['_DATAREQUEST']._serialized_end=1444
+  _globals['_PARAMETEROFFER']._serialized_start=1446
+  _globals['_PARAMETEROFFER']._serialized_end=1536
+  _globals['_LOSSREPORT']._serialized_start=1538
+  _globals['_LOSSREPORT']._serialized_end=1625
+  _globals['_RUNDESCRIPTION']._serialized_start=1628
+  _globals['_RUNDESCRIPTION']._serialized_end=1830
+  _globals['_DESCRIBEDCONFIG']._serialized_start=1832
+  _globals['_DESCRIBEDCONFIG']._serialized_end=1865
 # @@protoc_insertion_point(module_scope)

@@ -1,3 +1,4 @@
+from psyche_p2p.wire.generated import discovery_pb2 as _discovery_pb2
 from psyche_p2p.wire.generated import membership_pb2 as _membership_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
@@ -160,16 +161,18 @@ class KnockAnswer(_message.Message):
     def __init__(self, pake: _Optional[bytes] = ..., proof: _Optional[bytes] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class AdmissionReply(_message.Message):
-    __slots__ = ("denial", "is_pending", "granted", "answer")
+    __slots__ = ("denial", "is_pending", "granted", "answer", "voucher")
     DENIAL_FIELD_NUMBER: _ClassVar[int]
     IS_PENDING_FIELD_NUMBER: _ClassVar[int]
     GRANTED_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
+    VOUCHER_FIELD_NUMBER: _ClassVar[int]
     denial: _membership_pb2.Denial
     is_pending: bool
     granted: _membership_pb2.SignedInvitation
     answer: KnockAnswer
-    def __init__(self, denial: _Optional[_Union[_membership_pb2.Denial, str]] = ..., is_pending: _Optional[bool] = ..., granted: _Optional[_Union[_membership_pb2.SignedInvitation, _Mapping]] = ..., answer: _Optional[_Union[KnockAnswer, _Mapping]] = ...) -> None: ...
+    voucher: _discovery_pb2.Voucher
+    def __init__(self, denial: _Optional[_Union[_membership_pb2.Denial, str]] = ..., is_pending: _Optional[bool] = ..., granted: _Optional[_Union[_membership_pb2.SignedInvitation, _Mapping]] = ..., answer: _Optional[_Union[KnockAnswer, _Mapping]] = ..., voucher: _Optional[_Union[_discovery_pb2.Voucher, _Mapping]] = ...) -> None: ...
 
 class DataRequest(_message.Message):
     __slots__ = ("run_id", "name", "start")

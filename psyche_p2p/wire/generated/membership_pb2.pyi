@@ -25,6 +25,7 @@ class Denial(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     DENIAL_EXPIRED: _ClassVar[Denial]
     DENIAL_REVOKED: _ClassVar[Denial]
     DENIAL_USED_UP: _ClassVar[Denial]
+    DENIAL_CLOSED: _ClassVar[Denial]
 
 class OwnerAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -59,6 +60,7 @@ DENIAL_FORGED: Denial
 DENIAL_EXPIRED: Denial
 DENIAL_REVOKED: Denial
 DENIAL_USED_UP: Denial
+DENIAL_CLOSED: Denial
 OWNER_ACTION_UNSPECIFIED: OwnerAction
 OWNER_ACTION_PAUSE: OwnerAction
 OWNER_ACTION_RESUME: OwnerAction

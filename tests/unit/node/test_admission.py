@@ -63,10 +63,9 @@ async def hosting(
     served.store.add(PARAMETERS)
     served.offers.offer(ParameterOffer(Tier(0), RoundIndex(0), PARAMETERS.blob_hash, 1))
     credentials = Credentials(HOST.identity, HOST.tls, MemberTrust(CLOCK))
-    doorman = None if inviter is None else inviter.doorman
     async with (
         TcpTransport() as transport,
-        BulkEndpoint(StreamRpc(transport), credentials, served, CLOCK, doorman=doorman) as bulk,
+        BulkEndpoint(StreamRpc(transport), credentials, served, CLOCK, inviter=inviter) as bulk,
     ):
         bulk.gatekeeper.is_synced = is_synced
         yield TcpContact(HOST.pinned, f"127.0.0.1:{transport.ports[Service.JOINERS]}")
