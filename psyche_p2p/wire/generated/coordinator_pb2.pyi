@@ -461,7 +461,7 @@ class Group(_message.Message):
     def __init__(self, seats: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class OpenRound(_message.Message):
-    __slots__ = ("round", "seed", "learning_rate_bits", "local_steps", "bits", "slots", "committee", "fault_bound", "planned_ms", "samples", "groups", "has_distillation_ended")
+    __slots__ = ("round", "seed", "learning_rate_bits", "local_steps", "bits", "slots", "committee", "fault_bound", "planned_ms", "samples", "groups", "has_distillation_ended", "lookahead")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     SEED_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
@@ -474,6 +474,7 @@ class OpenRound(_message.Message):
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     HAS_DISTILLATION_ENDED_FIELD_NUMBER: _ClassVar[int]
+    LOOKAHEAD_FIELD_NUMBER: _ClassVar[int]
     round: int
     seed: bytes
     learning_rate_bits: int
@@ -486,10 +487,23 @@ class OpenRound(_message.Message):
     samples: int
     groups: _containers.RepeatedCompositeFieldContainer[Group]
     has_distillation_ended: bool
-    def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ..., planned_ms: _Optional[int] = ..., samples: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., has_distillation_ended: _Optional[bool] = ...) -> None: ...
+    lookahead: Lookahead
+    def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ..., planned_ms: _Optional[int] = ..., samples: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., has_distillation_ended: _Optional[bool] = ..., lookahead: _Optional[_Union[Lookahead, _Mapping]] = ...) -> None: ...
+
+class Lookahead(_message.Message):
+    __slots__ = ("early_steps", "momentum_permille", "trainers", "samples")
+    EARLY_STEPS_FIELD_NUMBER: _ClassVar[int]
+    MOMENTUM_PERMILLE_FIELD_NUMBER: _ClassVar[int]
+    TRAINERS_FIELD_NUMBER: _ClassVar[int]
+    SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    early_steps: int
+    momentum_permille: int
+    trainers: int
+    samples: int
+    def __init__(self, early_steps: _Optional[int] = ..., momentum_permille: _Optional[int] = ..., trainers: _Optional[int] = ..., samples: _Optional[int] = ...) -> None: ...
 
 class ClosedRound(_message.Message):
-    __slots__ = ("round", "learning_rate_bits", "local_steps", "bits", "accepted", "copies", "groups", "sums", "momentum_permille", "step_permille")
+    __slots__ = ("round", "learning_rate_bits", "local_steps", "bits", "accepted", "copies", "groups", "sums", "momentum_permille", "step_permille", "lookahead")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -500,6 +514,7 @@ class ClosedRound(_message.Message):
     SUMS_FIELD_NUMBER: _ClassVar[int]
     MOMENTUM_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     STEP_PERMILLE_FIELD_NUMBER: _ClassVar[int]
+    LOOKAHEAD_FIELD_NUMBER: _ClassVar[int]
     round: int
     learning_rate_bits: int
     local_steps: int
@@ -510,7 +525,8 @@ class ClosedRound(_message.Message):
     sums: _containers.RepeatedCompositeFieldContainer[_round_pb2.ShardSum]
     momentum_permille: int
     step_permille: int
-    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ..., momentum_permille: _Optional[int] = ..., step_permille: _Optional[int] = ...) -> None: ...
+    lookahead: Lookahead
+    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ..., momentum_permille: _Optional[int] = ..., step_permille: _Optional[int] = ..., lookahead: _Optional[_Union[Lookahead, _Mapping]] = ...) -> None: ...
 
 class RoundTiming(_message.Message):
     __slots__ = ("round_ms", "planned_ms", "transfer_ms", "alone_ms", "reported_ms")
