@@ -131,7 +131,8 @@ def mark_suspect(state: State, convict: Account, index: RoundIndex | None) -> Ac
 
 def list_overdue_points(state: State) -> list[RoundIndex]:
     """Return the rewind points that got no roots in their own round, as when a holder slept."""
-    attested_before = state.closed_count - state.rules.pipeline_depth
+    head = state.head_round
+    attested_before = state.closed_count if head is None else head.applied_rounds
     return [
         point.round
         for point in state.rewind_points

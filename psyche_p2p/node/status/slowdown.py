@@ -44,7 +44,8 @@ def _find_cause(state: State, timing: RoundTiming, alone_ms: int) -> tuple[str, 
     """Return the largest cause of the loss, and its remedy."""
     rules = state.rules
     larger = f"create a run with a larger batch (--batch-size; {BATCH_COST})"
-    turnaround_ms = timing.round_ms * (rules.pipeline_depth + 1)
+    spans_two_rounds = rules.may_overlap and not rules.has_local_steps
+    turnaround_ms = 2 * timing.round_ms if spans_two_rounds else timing.round_ms
     if 2 * timing.transfer_ms >= turnaround_ms - timing.planned_ms:
         cause = f"updates take {_show(timing.transfer_ms)} to arrive"
         return cause, f"use a faster connection, train fewer parameters, or {larger}"

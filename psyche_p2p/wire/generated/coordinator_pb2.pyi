@@ -211,7 +211,7 @@ class Contribution(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., payload_hash: _Optional[bytes] = ..., tokens_per_s: _Optional[int] = ..., signature: _Optional[bytes] = ..., needs_previous: _Optional[bool] = ...) -> None: ...
 
 class Witnessing(_message.Message):
-    __slots__ = ("witness", "held", "param_round", "param_roots", "pace_ms", "turnaround_ms", "signature", "transfer_ms", "is_deserted", "is_interrupted")
+    __slots__ = ("witness", "held", "param_round", "param_roots", "pace_ms", "turnaround_ms", "signature", "transfer_ms", "is_deserted", "is_interrupted", "wanted_size")
     WITNESS_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -222,6 +222,7 @@ class Witnessing(_message.Message):
     TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
     IS_DESERTED_FIELD_NUMBER: _ClassVar[int]
     IS_INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
+    WANTED_SIZE_FIELD_NUMBER: _ClassVar[int]
     witness: int
     held: bytes
     param_round: int
@@ -232,7 +233,8 @@ class Witnessing(_message.Message):
     transfer_ms: int
     is_deserted: bool
     is_interrupted: bool
-    def __init__(self, witness: _Optional[int] = ..., held: _Optional[bytes] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., signature: _Optional[bytes] = ..., transfer_ms: _Optional[int] = ..., is_deserted: _Optional[bool] = ..., is_interrupted: _Optional[bool] = ...) -> None: ...
+    wanted_size: _round_pb2.RoundSize
+    def __init__(self, witness: _Optional[int] = ..., held: _Optional[bytes] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., signature: _Optional[bytes] = ..., transfer_ms: _Optional[int] = ..., is_deserted: _Optional[bool] = ..., is_interrupted: _Optional[bool] = ..., wanted_size: _Optional[_Union[_round_pb2.RoundSize, _Mapping]] = ...) -> None: ...
 
 class CloseRound(_message.Message):
     __slots__ = ("epoch", "round", "contributions", "witnessings")
@@ -529,21 +531,21 @@ class ClosedRound(_message.Message):
     def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ..., momentum_permille: _Optional[int] = ..., step_permille: _Optional[int] = ..., lookahead: _Optional[_Union[Lookahead, _Mapping]] = ...) -> None: ...
 
 class RoundTiming(_message.Message):
-    __slots__ = ("round_ms", "planned_ms", "transfer_ms", "alone_ms", "reported_ms")
+    __slots__ = ("round_ms", "planned_ms", "transfer_ms", "alone_ms", "growth")
     ROUND_MS_FIELD_NUMBER: _ClassVar[int]
     PLANNED_MS_FIELD_NUMBER: _ClassVar[int]
     TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
     ALONE_MS_FIELD_NUMBER: _ClassVar[int]
-    REPORTED_MS_FIELD_NUMBER: _ClassVar[int]
+    GROWTH_FIELD_NUMBER: _ClassVar[int]
     round_ms: int
     planned_ms: int
     transfer_ms: int
     alone_ms: int
-    reported_ms: int
-    def __init__(self, round_ms: _Optional[int] = ..., planned_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., alone_ms: _Optional[int] = ..., reported_ms: _Optional[int] = ...) -> None: ...
+    growth: int
+    def __init__(self, round_ms: _Optional[int] = ..., planned_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., alone_ms: _Optional[int] = ..., growth: _Optional[int] = ...) -> None: ...
 
 class Sizing(_message.Message):
-    __slots__ = ("bits", "growth", "since_round", "reason", "timings", "before", "before_bits", "futile_permille", "probe_round", "catch_up_rounds")
+    __slots__ = ("bits", "growth", "since_round", "reason", "timings", "before", "before_bits", "futile_transfer_ms", "probe_round", "catch_up_rounds", "early_ms")
     BITS_FIELD_NUMBER: _ClassVar[int]
     GROWTH_FIELD_NUMBER: _ClassVar[int]
     SINCE_ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -551,9 +553,10 @@ class Sizing(_message.Message):
     TIMINGS_FIELD_NUMBER: _ClassVar[int]
     BEFORE_FIELD_NUMBER: _ClassVar[int]
     BEFORE_BITS_FIELD_NUMBER: _ClassVar[int]
-    FUTILE_PERMILLE_FIELD_NUMBER: _ClassVar[int]
+    FUTILE_TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
     PROBE_ROUND_FIELD_NUMBER: _ClassVar[int]
     CATCH_UP_ROUNDS_FIELD_NUMBER: _ClassVar[int]
+    EARLY_MS_FIELD_NUMBER: _ClassVar[int]
     bits: float
     growth: int
     since_round: int
@@ -561,30 +564,31 @@ class Sizing(_message.Message):
     timings: _containers.RepeatedCompositeFieldContainer[RoundTiming]
     before: RoundTiming
     before_bits: float
-    futile_permille: int
+    futile_transfer_ms: int
     probe_round: int
     catch_up_rounds: int
-    def __init__(self, bits: _Optional[float] = ..., growth: _Optional[int] = ..., since_round: _Optional[int] = ..., reason: _Optional[_Union[SizeReason, str]] = ..., timings: _Optional[_Iterable[_Union[RoundTiming, _Mapping]]] = ..., before: _Optional[_Union[RoundTiming, _Mapping]] = ..., before_bits: _Optional[float] = ..., futile_permille: _Optional[int] = ..., probe_round: _Optional[int] = ..., catch_up_rounds: _Optional[int] = ...) -> None: ...
+    early_ms: int
+    def __init__(self, bits: _Optional[float] = ..., growth: _Optional[int] = ..., since_round: _Optional[int] = ..., reason: _Optional[_Union[SizeReason, str]] = ..., timings: _Optional[_Iterable[_Union[RoundTiming, _Mapping]]] = ..., before: _Optional[_Union[RoundTiming, _Mapping]] = ..., before_bits: _Optional[float] = ..., futile_transfer_ms: _Optional[int] = ..., probe_round: _Optional[int] = ..., catch_up_rounds: _Optional[int] = ..., early_ms: _Optional[int] = ...) -> None: ...
 
 class SealedRound(_message.Message):
-    __slots__ = ("closed", "pace_ms", "turnaround_ms", "patience_ms", "deadline_ms", "transfer_ms", "reported_ms", "is_disturbed")
+    __slots__ = ("closed", "pace_ms", "turnaround_ms", "patience_ms", "deadline_ms", "transfer_ms", "is_disturbed", "wanted_size")
     CLOSED_FIELD_NUMBER: _ClassVar[int]
     PACE_MS_FIELD_NUMBER: _ClassVar[int]
     TURNAROUND_MS_FIELD_NUMBER: _ClassVar[int]
     PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
     TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
-    REPORTED_MS_FIELD_NUMBER: _ClassVar[int]
     IS_DISTURBED_FIELD_NUMBER: _ClassVar[int]
+    WANTED_SIZE_FIELD_NUMBER: _ClassVar[int]
     closed: ClosedRound
     pace_ms: int
     turnaround_ms: int
     patience_ms: int
     deadline_ms: int
     transfer_ms: int
-    reported_ms: int
     is_disturbed: bool
-    def __init__(self, closed: _Optional[_Union[ClosedRound, _Mapping]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., patience_ms: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., reported_ms: _Optional[int] = ..., is_disturbed: _Optional[bool] = ...) -> None: ...
+    wanted_size: _round_pb2.RoundSize
+    def __init__(self, closed: _Optional[_Union[ClosedRound, _Mapping]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., patience_ms: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., is_disturbed: _Optional[bool] = ..., wanted_size: _Optional[_Union[_round_pb2.RoundSize, _Mapping]] = ...) -> None: ...
 
 class Accusation(_message.Message):
     __slots__ = ("verdict", "signers")

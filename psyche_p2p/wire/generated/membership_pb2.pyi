@@ -79,14 +79,13 @@ PHASE_PAUSED: Phase
 PHASE_FINISHED: Phase
 
 class Capabilities(_message.Message):
-    __slots__ = ("tokens_per_s", "memory_bytes", "device", "step_ms", "uplink_mbps", "environment", "update_parameters", "is_relayed", "has_slow_downlink")
+    __slots__ = ("tokens_per_s", "memory_bytes", "device", "step_ms", "uplink_mbps", "environment", "is_relayed", "has_slow_downlink")
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     STEP_MS_FIELD_NUMBER: _ClassVar[int]
     UPLINK_MBPS_FIELD_NUMBER: _ClassVar[int]
     ENVIRONMENT_FIELD_NUMBER: _ClassVar[int]
-    UPDATE_PARAMETERS_FIELD_NUMBER: _ClassVar[int]
     IS_RELAYED_FIELD_NUMBER: _ClassVar[int]
     HAS_SLOW_DOWNLINK_FIELD_NUMBER: _ClassVar[int]
     tokens_per_s: int
@@ -95,10 +94,9 @@ class Capabilities(_message.Message):
     step_ms: int
     uplink_mbps: int
     environment: str
-    update_parameters: int
     is_relayed: bool
     has_slow_downlink: bool
-    def __init__(self, tokens_per_s: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., device: _Optional[str] = ..., step_ms: _Optional[int] = ..., uplink_mbps: _Optional[int] = ..., environment: _Optional[str] = ..., update_parameters: _Optional[int] = ..., is_relayed: _Optional[bool] = ..., has_slow_downlink: _Optional[bool] = ...) -> None: ...
+    def __init__(self, tokens_per_s: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., device: _Optional[str] = ..., step_ms: _Optional[int] = ..., uplink_mbps: _Optional[int] = ..., environment: _Optional[str] = ..., is_relayed: _Optional[bool] = ..., has_slow_downlink: _Optional[bool] = ...) -> None: ...
 
 class Invitation(_message.Message):
     __slots__ = ("run_id", "inviter", "key", "expires_ms", "uses")

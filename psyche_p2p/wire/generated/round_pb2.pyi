@@ -47,8 +47,16 @@ class AttestedBlob(_message.Message):
     payload_hash: bytes
     def __init__(self, batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., trainer: _Optional[bytes] = ..., blob_hash: _Optional[bytes] = ..., payload_hash: _Optional[bytes] = ...) -> None: ...
 
+class RoundSize(_message.Message):
+    __slots__ = ("growth", "early_ms")
+    GROWTH_FIELD_NUMBER: _ClassVar[int]
+    EARLY_MS_FIELD_NUMBER: _ClassVar[int]
+    growth: int
+    early_ms: int
+    def __init__(self, growth: _Optional[int] = ..., early_ms: _Optional[int] = ...) -> None: ...
+
 class Attestation(_message.Message):
-    __slots__ = ("epoch", "round", "blobs", "param_round", "param_roots", "pace_ms", "turnaround_ms", "transfer_ms", "is_deserted", "is_interrupted")
+    __slots__ = ("epoch", "round", "blobs", "param_round", "param_roots", "pace_ms", "turnaround_ms", "transfer_ms", "is_deserted", "is_interrupted", "wanted_size")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BLOBS_FIELD_NUMBER: _ClassVar[int]
@@ -59,6 +67,7 @@ class Attestation(_message.Message):
     TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
     IS_DESERTED_FIELD_NUMBER: _ClassVar[int]
     IS_INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
+    WANTED_SIZE_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     round: int
     blobs: _containers.RepeatedCompositeFieldContainer[AttestedBlob]
@@ -69,7 +78,8 @@ class Attestation(_message.Message):
     transfer_ms: int
     is_deserted: bool
     is_interrupted: bool
-    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., blobs: _Optional[_Iterable[_Union[AttestedBlob, _Mapping]]] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., is_deserted: _Optional[bool] = ..., is_interrupted: _Optional[bool] = ...) -> None: ...
+    wanted_size: RoundSize
+    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., blobs: _Optional[_Iterable[_Union[AttestedBlob, _Mapping]]] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., is_deserted: _Optional[bool] = ..., is_interrupted: _Optional[bool] = ..., wanted_size: _Optional[_Union[RoundSize, _Mapping]] = ...) -> None: ...
 
 class ShardSum(_message.Message):
     __slots__ = ("shard", "blob_hash", "size_bytes")

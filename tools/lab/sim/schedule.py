@@ -186,7 +186,6 @@ class Schedule:
             join.capabilities,
             uplink_mbps=uplink_mbps,
             step_ms=self.step_ms_of(peer),
-            update_parameters=self.parameters,
         )
         return replace(join, capabilities=stated, helper=self.helper_of(peer))
 
