@@ -368,7 +368,8 @@ def test_coarse_updates_hide_no_cheater(world: World, attack: Attack) -> None:
 def start_experts_with_attacker(world: World, rounds: int) -> list[Machine]:
     """Start a mixture of experts with local steps, whose tolerance admits an update of zeros."""
     experts = "model.num_experts=8", "model.max_tier=0", "optimizer.local_steps=4"
-    return start_with_attacker(world, (0, 0, 0), OFTEN, *experts, lasting(rounds))
+    audits = OFTEN, "rounds.max_round_train_s=400"  # a last audit draws one of four rounds
+    return start_with_attacker(world, (0, 0, 0), *audits, *experts, lasting(rounds))
 
 
 def test_a_free_rider_in_a_mixture_of_experts_is_ejected(world: World) -> None:
@@ -376,8 +377,8 @@ def test_a_free_rider_in_a_mixture_of_experts_is_ejected(world: World) -> None:
     world.until_round(2)
     rider.attack(Attack.ZEROS)
     expect_ejection(world, rider)
-    assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}
     until_rewound(world, founder, second)
+    assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}
 
 
 def test_half_an_update_with_noise_stays_invisible_in_a_mixture_of_experts(world: World) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from collections import Counter
@@ -16,10 +17,11 @@ from lab.virtual.scenes import lasting, start_run, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
-from psyche_p2p.common.ids import Helper, PeerId
+from psyche_p2p.common.ids import Helper, PeerId, RoundIndex, Tier
 from psyche_p2p.member.effects import Effect, Train
 from psyche_p2p.member.inputs import AuditEnded, Input
 from psyche_p2p.node.storage.home import OWNER_KEY
+from psyche_p2p.wire import Verdict
 from tests.scenarios.test_audits import OFTEN
 from tests.support.cli.terminal import Terminal, find_command
 
@@ -133,6 +135,13 @@ def start_with_full_colluders(world: World) -> list[Machine]:
             if isinstance(message, AuditEnded) and message.verdict is not None:
                 message = replace(message, verdict=replace(message.verdict, is_failed=False))
             super()._dispatch(message)
+
+        def _perform(self, effect: Effect) -> None:
+            if isinstance(effect, Train) and effect.opened.round == 2:
+                (other,) = (each.id for each in colluders if each.id != effect.slot.trainer)
+                passed = AuditEnded(Verdict(other, RoundIndex(0), Tier(0)))  # without a replay
+                asyncio.get_running_loop().call_soon(self._dispatch, passed)
+            super()._perform(effect)
 
     for colluder in colluders:
         colluder.turn_byzantine()

@@ -406,7 +406,7 @@ class Replay:
         if project_local_steps is None or result.outcome != "abstain":
             return result
         if rounding <= _MAX_STABLE_ROUNDING and project_local_steps(exact) < _LEAST_PROJECTION:
-            return replace(result, distance=FAR)
+            return Reexecuted(self._work.round, FAR, MIN_LIMIT)
         return result
 
     def _read_weights(self) -> Tensors:

@@ -147,12 +147,13 @@ def test_zeros_fail_in_a_mixture_of_experts_with_local_steps(tmp_path: Path, bit
 
 def test_chaotic_local_steps_convict_no_honest_trainer(tmp_path: Path) -> None:
     """At this learning rate an honest update has almost nothing in common with its replay."""
-    config = make_config("muloco", 32, model=MOE, schedule={"learning_rate": 3.0})
+    model = {**MOE, "num_layers": 3}
+    config = make_config("muloco", 32, model=model, schedule={"learning_rate": 1.0})
     run = AuditedRun(tmp_path, config, (Participant(Precision.BFLOAT16, noise=2e-4),), samples=32)
-    run.play()
-    result = run.audit()
-    assert result.distance > 1.25, "at equal norms, this is a projection below a quarter"
-    assert result.outcome == "abstain"
+    run.play()  # in the first round, all updates still learn the same byte frequencies
+    for _ in range(2):
+        run.play()
+        assert run.audit().outcome == "abstain"
 
 
 @pytest.mark.ci_cases("adamw-nf4")
