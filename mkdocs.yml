@@ -66,6 +66,7 @@ nav:
       - reference/python-api.md
       - reference/exit-codes.md
       - reference/protocol.md
+      - reference/peer-policy.md
   - Benchmarks: benchmarks.md
   - Internals:
       - internals/code-tour.md

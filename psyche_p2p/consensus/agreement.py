@@ -3,7 +3,8 @@
 The driver feeds in messages, timer events and the signal that a block is due, and performs the
 effects in order. The algorithm, and the line numbers cited here, are those of arXiv 1807.04938. The
 additions (blocks on demand, view skipping, memory bounds) are described in
-docs/reference/protocol.md. Messages are sent once: the driver's anti-entropy repairs any loss.
+docs/reference/protocol.md and docs/reference/peer-policy.md. Messages are sent once: the driver's
+anti-entropy repairs any loss.
 
 A *view* is the paper's round. The *valid block* is its validValue: the latest block for which this
 peer saw a quorum of prevotes. That block's *proof* is its proposal with those prevotes.

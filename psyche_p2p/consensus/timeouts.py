@@ -52,8 +52,8 @@ class TimerKind(Enum):
 class Timeouts:
     """Timeouts in milliseconds: a step of view v waits `min(base + v * growth, maximum)`.
 
-    For liveness a view must outlast a few message delays (docs/reference/protocol.md, "Bounds");
-    the growth reaches that length if the base is too low.
+    For liveness a view must outlast a few message delays; the growth reaches that length if the
+    base is too low (docs/reference/peer-policy.md, "Consensus timeouts").
     """
 
     propose_ms: int = 1000

@@ -97,6 +97,25 @@ def test_hand_written_pages_stay_within_their_word_budget() -> None:
     assert sum(len(text.split()) for text in hand_written) <= 62_000
 
 
+@pytest.mark.parametrize(("name", "budget"), [("protocol.md", 14_500), ("peer-policy.md", 2000)])
+def test_specification_stays_within_its_word_budget(name: str, budget: int) -> None:
+    assert len((DOCS / "reference" / name).read_text().split()) <= budget
+
+
+def test_glossary_stays_short() -> None:
+    lines = (DOCS / "concepts" / "glossary.md").read_text().splitlines()
+    _header, *terms = [line for line in lines if line.startswith("| ")]
+    assert 0 < len(terms) <= 85
+
+
+def test_modules_that_the_peer_policy_names_exist() -> None:
+    """The page leaves its constants to them."""
+    paths = re.findall(r"`([\w/]+\.py)`", (DOCS / "reference" / "peer-policy.md").read_text())
+    modules = [path for path in paths if "/test_" not in path]
+    assert len(modules) > 20
+    assert [path for path in modules if not (ROOT / "psyche_p2p" / path).is_file()] == []
+
+
 def test_sections_that_the_code_names_exist() -> None:
     missing = []
     for source in SOURCES:
@@ -233,6 +252,13 @@ def test_every_guarantee_of_the_threat_model_has_a_test_in_ci() -> None:
 
 def test_threat_model_stays_short() -> None:
     assert len((DOCS / "concepts" / "threat-model.md").read_text().split()) <= 2500
+
+
+def test_limits_of_the_threat_model_are_numbered_in_order() -> None:
+    _, limits = (DOCS / "concepts" / "threat-model.md").read_text().split("\n## Limits\n")
+    numbers = [int(number) for number in re.findall(r"^(\d+)\. ", limits, re.MULTILINE)]
+    assert len(numbers) > 20
+    assert numbers == list(range(1, len(numbers) + 1))
 
 
 def _has_test_in_ci(name: str) -> bool:

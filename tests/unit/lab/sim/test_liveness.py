@@ -25,7 +25,7 @@ NEVER_MS = 10_000_000
 
 
 def bound_ms(peers: int, view: int, delay_ms: int) -> int:
-    """docs/reference/protocol.md, "Bounds": the time from healing to the decision."""
+    """docs/reference/peer-policy.md, "Consensus timeouts": from healing to the decision."""
     timeouts = Timeouts()
     faulty = max_faulty(peers) + 1
     views = range(max(0, view - 1), view + faulty + 1)
