@@ -116,13 +116,13 @@ def test_a_smaller_budget_shortens_the_checkpoint_interval_of_a_file() -> None:
 @pytest.mark.parametrize(
     ("name", "link_mbit", "sample_s", "expected"),
     [
-        ("muloco", 20, 0.01, (0.15, 2)),
+        ("muloco", 20, 0.01, (0.05, 2)),
         ("muloco", 1000, 0.01, (0.05, 4)),
         ("muloco", 20, 100, (0.05, 4)),
         ("adamw", 20, 0.01, (0.05, 4)),
     ],
 )
-def test_trainers_audit_more_only_where_they_would_wait(
+def test_a_long_exchange_lowers_the_bits_and_leaves_the_audits(
     name: str, link_mbit: float, sample_s: float, expected: tuple[float, int]
 ) -> None:
     planner = make_planner(speeds=(1,) * 3, link_mbit=link_mbit, changes={"optimizer.name": name})
