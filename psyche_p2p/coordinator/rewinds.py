@@ -148,10 +148,10 @@ def _thin(state: State, points: list[RewindPoint]) -> tuple[RewindPoint, ...]:
         return Fraction(newer - older, points[-1].round - newer)
 
     if len(points) > MAX_POINTS:
-        # The initial state stays, and so do the points that audits start from.
+        # The initial state stays, and so does a point before each auditable round.
         # That takes one more than the newest four if the oldest of those was fixed late.
         end = len(points) - _NEWEST_POINTS
-        if points[end].round > find_first_auditable(state):
+        if points[end].round >= find_first_auditable(state):
             end -= 1
         candidates = range(1, end)
         del points[min(candidates, key=measure_gap)]

@@ -196,9 +196,10 @@ class RoundHistory:
         """
         intervals = self.intervals
         needed = min(first, self.closed_count - intervals.kept_rounds)
-        # A replay begins at a rewind point, which lies further back if the next one was fixed late.
+        # A replay begins at a rewind point before its round, since the trainer may have begun from
+        # predicted weights. That point lies further back if the next one was fixed late.
         auditable = self.closed_count - intervals.auditable_rounds
-        starts = [point.round for point in self.rewind_points if point.round <= auditable]
+        starts = [point.round for point in self.rewind_points if point.round < auditable]
         if starts and starts[-1] >= auditable - 2 * intervals.point_rounds:
             needed = min(needed, starts[-1])
         known = min(needed, self.closed_count - LONGEST.kept_rounds)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 from lab.attacks.catalogue import Attack
 from lab.bench.audits.attacks import (
@@ -26,6 +28,7 @@ from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import AuditFailed, Rejected
+from psyche_p2p.config import load_run_config
 from psyche_p2p.coordinator.planner import MIN_ROUNDS
 from psyche_p2p.node.jobs.auditor import Auditor
 from psyche_p2p.wire.commands import RecordVerdict
@@ -103,6 +106,32 @@ def test_two_of_three_convict_a_saboteur_whom_they_suspect(
     assert founder.has_logged("auditing an unusual update")
     until_rewound(world, founder, second)
     assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}
+    world.expect_one_root()
+
+
+@pytest.mark.ci_cases("muloco")
+def test_with_the_presets_short_retention_a_late_cheater_is_convicted_and_undone(
+    world: World, optimizer: tuple[str, ...]
+) -> None:
+    """By round 85, peers have deleted old updates, and the log has thinned its rewind points."""
+    preset = load_run_config(Path("fineweb-600m"))
+    changes = (
+        f"committee.audit_fraction={preset.committee.audit_fraction}",
+        f"rounds.max_round_train_s={preset.rounds.max_round_train_s}",
+        f"rounds.epoch_s={preset.rounds.epoch_s}",
+    )
+    founder, slow, cheater = machines = [world.add() for _ in range(3)]
+    slow.device.tokens_per_s /= 2
+    cheater.turn_byzantine()
+    world.start_run(tiny_run(*optimizer, *changes))
+    world.until_round(85)
+    first_false = world.last_round
+    cheater.attack(Attack.OTHER_TEXT)
+    expect_ejection(world, cheater)
+    rewound = until_rewound(world, founder, slow)
+    assert 0 < rewound.to_round <= first_false
+    assert not any(machine.has_logged("could not audit") for machine in machines)
+    world.until_training(founder, slow)
     world.expect_one_root()
 
 

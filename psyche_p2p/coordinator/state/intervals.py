@@ -1,8 +1,8 @@
 """The intervals of audits, rewinds and snapshots, in rounds (docs/concepts/audits.md, "Intervals").
 
-All are multiples of the *audit period*: the 1 / `committee.audit_fraction` rounds in which a peer
-replays one round of an equal machine. So a run that audits more undoes less work after a
-conviction, and keeps fewer updates on disk.
+All follow from the *audit period*: the 1 / `committee.audit_fraction` rounds in which a peer replays
+one round of an equal machine. A run that audits more than by default has a rewind point in every
+period. So it undoes less work after a conviction, and keeps fewer updates on disk.
 
 They follow from the configuration alone. Intervals that followed the size of the rounds could grow
 after peers had deleted what the longer ones need, and a trainer could change them by being late.
@@ -14,10 +14,9 @@ from dataclasses import dataclass
 
 from psyche_p2p.coordinator.state.integers import ceil_div
 
-_LONGEST_PERIOD_PERMILLE = 50
-"""Rarer audits do not make the intervals longer, since peers must store their updates."""
-_SHORTEST_PERIOD_PERMILLE = 200
-"""More audits do not make them shorter, since an accuser and its judges need some rounds too."""
+_DEFAULT_PERMILLE = 50
+_MIN_POINT_ROUNDS = 10
+"""More audits do not bring the points closer, since an accuser and its judges need some rounds."""
 _MIN_PERIOD_MS = 1_800_000
 """A period spans at least this time in round deadlines. With short rounds, shorter intervals would
 save little work, take snapshots all the time, and leave the judges only seconds.
@@ -31,7 +30,7 @@ class Intervals:
     period_rounds: int
     """The audit period, rounded up: 20."""
     point_rounds: int
-    """The rounds between two rewind points, which are 1.6 periods: 32."""
+    """The rounds between two rewind points, which are at least a period: 32."""
 
     @property
     def short_rounds(self) -> int:
@@ -50,13 +49,17 @@ class Intervals:
 
     @property
     def auditable_rounds(self) -> int:
-        """The greatest age of work on which the log takes a verdict: 96."""
-        return 3 * self.point_rounds
+        """The greatest age of work on which the log takes a verdict: 95.
+
+        Routine work waits up to a period for its draw, and its replay takes another. That leaves
+        a third to the judges. One round less, since a replay may begin a round before its work.
+        """
+        return 3 * self.point_rounds - 1
 
     @property
     def kept_rounds(self) -> int:
         """The rounds whose updates a peer keeps, to replay any auditable one from a point: 128."""
-        return self.auditable_rounds + self.point_rounds
+        return 4 * self.point_rounds
 
     @property
     def long_rounds(self) -> int:
@@ -64,13 +67,17 @@ class Intervals:
         return 8 * self.point_rounds
 
 
+LONGEST = Intervals(period_rounds=20, point_rounds=32)
+"""The intervals at the default share of audits. Rarer audits do not make them longer, since peers
+must store their updates.
+"""
+
+
 def choose_intervals(audit_permille: int, max_round_ms: int) -> Intervals:
     """Return the intervals of a run with this share of audits and this round deadline."""
     deadline_permille = 1000 * max_round_ms // _MIN_PERIOD_MS
-    permille = min(audit_permille, deadline_permille, _SHORTEST_PERIOD_PERMILLE)
-    permille = max(permille, _LONGEST_PERIOD_PERMILLE)
-    return Intervals(period_rounds=ceil_div(1000, permille), point_rounds=1600 // permille)
-
-
-LONGEST = choose_intervals(audit_permille=0, max_round_ms=0)
-"""The intervals at the default share of audits. No run has longer ones."""
+    permille = min(audit_permille, deadline_permille)
+    if permille <= _DEFAULT_PERMILLE:
+        return LONGEST
+    period_rounds = ceil_div(1000, permille)
+    return Intervals(period_rounds, point_rounds=max(period_rounds, _MIN_POINT_ROUNDS))

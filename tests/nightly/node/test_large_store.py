@@ -93,7 +93,7 @@ class Story:
         offers = read_offers(folder.snapshots)
         held = {offer.param_round for offer in offers if store.has(offer.blob_hash)}
         assert held >= {point.round for point in state.rewind_points if point.param_roots}
-        first = find_point(state, find_first_auditable(state)).round
+        first = find_point(state, find_first_auditable(state) - 1).round
         assert all(self.has_round(machine, index) for index in range(first, state.closed_count - 1))
 
 

@@ -22,23 +22,24 @@ _HOUR_MS = 3_600_000
 
 def start_long() -> World:
     rounds = {"max_round_train_s": 3600.0, "epoch_s": 14_400.0}
-    return start(committee={"audit_fraction": 0.15}, rounds=rounds)
+    return start(committee={"audit_fraction": 0.1}, rounds=rounds)
 
 
 def test_a_rewind_reaches_three_audit_periods_at_every_share_of_audits() -> None:
     for permille in range(50, 501):
         intervals = choose_intervals(permille, _HOUR_MS)
         assert intervals.rewound_rounds * permille >= 3000
-        assert intervals.auditable_rounds * permille >= 4000
+        # Work waits a period for its draw and a period for its replay, and then for the judges.
+        assert intervals.auditable_rounds - 2 * intervals.period_rounds >= 9
         assert intervals.kept_rounds <= LONGEST.kept_rounds
 
 
 def test_short_rounds_and_rare_audits_keep_the_longest_intervals() -> None:
     assert choose_intervals(500, 60_000) == choose_intervals(1, _HOUR_MS) == LONGEST
-    assert (LONGEST.point_rounds, LONGEST.rewound_rounds, LONGEST.auditable_rounds) == (32, 64, 96)
+    assert (LONGEST.point_rounds, LONGEST.rewound_rounds, LONGEST.auditable_rounds) == (32, 64, 95)
 
 
-@pytest.mark.parametrize(("passes", "expected"), [((40, 75), 59), ((40, 85), 40), ((), 0)])
+@pytest.mark.parametrize(("passes", "expected"), [((40, 75), 50), ((40, 85), 40), ((), 0)])
 def test_a_shorter_rewind_still_precedes_the_last_pass(
     passes: tuple[int, ...], expected: int
 ) -> None:
@@ -49,15 +50,15 @@ def test_a_shorter_rewind_still_precedes_the_last_pass(
 def test_the_log_takes_no_verdict_on_rounds_that_peers_have_released() -> None:
     world = start_long()
     skip_rounds(world, 50)
-    oldest = world.state.closed_count - 30
+    oldest = world.state.closed_count - 29
     with pytest.raises(Rejected, match="no peer keeps"):
         record(world, [FOUNDER], make_verdict(CHEAT, oldest - 1, is_failed=True))
     assert record(world, [FOUNDER], make_verdict(CHEAT, oldest, is_failed=True)).accusations
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("late_rounds", [0, 3])
-def test_every_auditable_round_has_a_point_and_the_updates_since(late_rounds: int) -> None:
+@pytest.mark.parametrize("late_rounds", [0, 1, 3])
+def test_every_auditable_round_has_an_earlier_point_and_the_updates_since(late_rounds: int) -> None:
     """Every other point is fixed `late_rounds` late, as when the log skips its roots."""
     state = replace(start_long().state, open_rounds=(), closed_rounds=())
     history = RoundHistory()
@@ -65,5 +66,6 @@ def test_every_auditable_round_has_a_point_and_the_updates_since(late_rounds: in
         if count % 20 >= late_rounds:
             state = note_points(replace(state, next_round=count, param_round=count))
             history.on_state(state)
-            point = find_point(state, find_first_auditable(state))
+            # Early steps begin from the state before the previous round.
+            point = find_point(state, find_first_auditable(state) - 1)
             assert count - 40 - late_rounds <= history.forget_before(count) <= point.round

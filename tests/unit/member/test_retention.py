@@ -31,7 +31,7 @@ def follow() -> RoundHistory:
 def test_rounds_for_audits_and_recounts_outlive_a_new_snapshot() -> None:
     history = follow()
     first = history.forget_before(RoundIndex(CLOSED))
-    assert first == history.first_round == CLOSED - LONGEST.auditable_rounds - LONGEST.point_rounds
+    assert first == history.first_round == CLOSED - LONGEST.kept_rounds
     assert CLOSED - first > LONGEST.kept_rounds // 2
 
 

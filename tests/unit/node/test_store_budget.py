@@ -81,7 +81,7 @@ def test_a_full_store_keeps_every_point_and_auditable_round(tmp_path: Path, peer
         rounds.append(download(store, updates * estimate_update_bytes(LLAMA_1B), count))
         store.pin(rounds[-1], count)
         assert points <= {own.param_round for own in snapshots.own if store.has(own.blob_hash)}
-        first = find_point(state, find_first_auditable(state)).round
+        first = find_point(state, find_first_auditable(state) - 1).round
         assert all(map(store.has, rounds[first:]))
     assert not store.has(rounds[0]), "the store has filled"
     assert store.measure_bytes() * _SCALE <= 225e9
