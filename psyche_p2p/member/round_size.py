@@ -26,8 +26,10 @@ from psyche_p2p.wire.messages import RoundSize
 _WAITING_EXCHANGES = 6
 """The exchanges for which a round trains if its trainers then wait: they are busy 86% of the time.
 """
+_MAX_WAITING_EXCHANGES = 19
+"""The same for 95% of the time. Beyond that, a little more would take much larger rounds."""
 _OVERLAPPING_EXCHANGES = 2
-"""The same with early steps. Three keep GPUs no busier, and their larger batch costs quality."""
+"""The exchanges with early steps. Three keep GPUs no busier, and their larger batch costs quality."""
 _LEAST_SHARE = 1 / 4
 """The share of the batch limit below which early steps do not shorten a round.
 
@@ -37,7 +39,7 @@ _EARLY_MARGIN = 1.2
 """Early steps last this many exchanges, since an exchange varies, and storing an update adds to it.
 """
 _NEGLIGIBLE_EXCHANGE = 1 / 8
-"""An exchange below this share of the training time is not worth the quality cost of early steps."""
+"""An exchange below this share of the training time is not worth the cost of early steps."""
 _MIN_SLOW_TRANSFER_MS = 100
 """With shorter downloads, the exchange is mostly work for the CPU, which training may need too."""
 _CLOSING_LEEWAY_MS = 1000
@@ -53,7 +55,13 @@ class Exchange:
     """The part of it in which updates are downloaded."""
 
 
-def choose_size(rules: Rules, growth: int, training_ms: float, exchange: Exchange) -> RoundSize:
+def choose_size(
+    rules: Rules,
+    growth: int,
+    training_ms: float,
+    exchange: Exchange,
+    waiting_exchanges: float = _WAITING_EXCHANGES,
+) -> RoundSize:
     """Return the size for later rounds, given that one of this growth trains for `training_ms`."""
     configured_ms = training_ms / growth
     limit = find_max_growth(rules)
@@ -62,16 +70,18 @@ def choose_size(rules: Rules, growth: int, training_ms: float, exchange: Exchang
         exchange.transfer_ms >= _MIN_SLOW_TRANSFER_MS
         and growth_per_exchange >= _NEGLIGIBLE_EXCHANGE
     )
-    needed = _WAITING_EXCHANGES * growth_per_exchange
+    needed = waiting_exchanges * growth_per_exchange
     early_ms = 0
     if rules.may_overlap and not rules.has_local_steps:
-        needed = growth_per_exchange  # the whole next round runs during the exchange
+        # Two rounds are in flight, so a round lasts (training + exchange) / 2. Trainers are then
+        # as busy with e / (e + 2) exchanges as waiting trainers are with e.
+        needed /= waiting_exchanges + 2
     elif rules.may_overlap and is_slow:
         least = min(needed, _LEAST_SHARE * limit)
         needed = max(least, _OVERLAPPING_EXCHANGES * growth_per_exchange)
         early_ms = min(round(_EARLY_MARGIN * exchange.total_ms), rules.max_round_ms)
     # A size that is about right stays, so that noise does not change it in every round.
-    if not 7 / 8 * needed <= growth <= 5 / 4 * needed + 1:
+    if not 15 / 16 * needed <= growth <= math.ceil(9 / 8 * needed):
         growth = math.ceil(needed)
     # A round without early steps must meet its deadline too, such as a period's first.
     fitting = int((rules.max_planned_ms - exchange.total_ms) / configured_ms)
@@ -119,7 +129,7 @@ class RoundSizer:
         self._measured_rounds += 1
 
     def choose(self, state: State, transfer_ms: int, closing_ms: int) -> RoundSize | None:
-        """Return the size to ask for after an open round with these times; None to keep the size."""
+        """Return the size to ask for in an open round with these times; None to keep the size."""
         plan = plan_round(state, list_sharing(state))
         if is_alone(state) or not plan.planned_ms:
             return RoundSize(growth=1)
@@ -128,7 +138,10 @@ class RoundSizer:
         # The plan is scaled, since the deadline may have cut it.
         training_ms = plan.planned_ms * plan.samples / plan.assigned_samples
         exchange = self._include(transfer_ms, closing_ms)
-        return choose_size(state.rules, state.sizing.growth, training_ms, exchange)
+        waiting_exchanges = _count_waiting_exchanges(state)
+        return choose_size(
+            state.rules, state.sizing.growth, training_ms, exchange, waiting_exchanges
+        )
 
     def _include(self, transfer_ms: int, closing_ms: int) -> Exchange:
         """Return the estimate after one more round.
@@ -145,7 +158,16 @@ class RoundSizer:
         return Exchange(_smooth(known.total_ms, total_ms), _smooth(known.transfer_ms, transfer_ms))
 
 
+def _count_waiting_exchanges(state: State) -> float:
+    """Return more exchanges than usual if the wait would cost what the slower machines add."""
+    timing = state.sizing.timings[-1] if state.sizing.timings else None
+    if timing is None or timing.alone_ms is None:
+        return _WAITING_EXCHANGES
+    saved_ms = max(1, timing.alone_ms - timing.planned_ms)
+    return min(max(timing.planned_ms / saved_ms, _WAITING_EXCHANGES), _MAX_WAITING_EXCHANGES)
+
+
 def _smooth(known_ms: float, measured_ms: int) -> float:
-    """Move halfway to a measurement, but rise by at most a quarter: one slow round proves little."""
+    """Move halfway to a measurement, but rise by at most a quarter: a round may be a fluke."""
     known_ms = max(1, known_ms)  # or an estimate of 0 could never rise
     return (known_ms + min(measured_ms, 1.5 * known_ms)) / 2

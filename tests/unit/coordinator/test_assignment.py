@@ -38,7 +38,7 @@ def assign_slots(rules: Rules, crowd: list[Member], seed: bytes, size: int) -> t
         allowlist=frozenset(member.peer for member in crowd),
         batch_size=size,
         total_samples=10 * size,
-        pipeline_depth=0,
+        may_overlap=False,
         max_round_ms=1 << 40,  # a round that would miss its deadline shrinks
     )
     state = replace(FOUNDED, rules=rules, members=tuple(crowd), seed=BlobHash(seed))

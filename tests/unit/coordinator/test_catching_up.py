@@ -36,7 +36,7 @@ def keep_joining(run: Run, rounds: int) -> list[tuple[float, int]]:
 def test_bits_fall_then_rounds_grow_and_both_return_once_the_joiner_is_gone(peers: int) -> None:
     run = start_run(peers, max_batch_growth=4)
     assert keep_joining(run, 28) == [(4, 1)] * 4 + [(1, 1)] * 11 + [(1, 2)] * 12 + [(1, 4)]
-    assert run.list_changes(28) == [(1, 4), (2, 4), (2, 2), (2, 1), (4, 1)]
+    assert run.list_changes(28) == [(1, 4), (2, 1), (4, 1)]
 
 
 @pytest.mark.slow
@@ -50,8 +50,8 @@ def test_slow_link_does_not_keep_the_one_bit_of_a_joiner() -> None:
 @pytest.mark.slow
 def test_joiner_does_not_keep_waiting_trainers_in_short_rounds() -> None:
     run = start_run(peers=2, max_batch_growth=16)
-    run.bit_ms = 10_000
-    assert keep_joining(run, 12)[-1] == (1, 6)
+    run.bit_ms = 6000
+    assert keep_joining(run, 16)[-1] == (1, 6)
 
 
 def test_run_with_equal_batches_lends_its_bits_too() -> None:

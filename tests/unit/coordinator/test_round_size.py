@@ -1,14 +1,15 @@
-"""The planner: a round's bits and growth follow its turnaround, and f members cannot bias them."""
+"""The planner: a round's bits and growth follow its exchange, and f members cannot bias them."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import Any
 
 import pytest
 
 from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.assignment import open_rounds
 from psyche_p2p.coordinator.mempool import Statements
@@ -16,8 +17,10 @@ from psyche_p2p.coordinator.planner import PROBE_INTERVAL_ROUNDS
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.coordinator.timing import JUDGED_ROUNDS, judge_slowdown
+from psyche_p2p.member.round_size import RoundSizer
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.records import RoundTiming
+from psyche_p2p.wire.messages import RoundSize
+from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE, RoundTiming
 from tests.support.coordinator.closing import close, commitments_of, head, holding
 from tests.support.coordinator.world import World, make_config
 
@@ -34,9 +37,11 @@ class Run:
     bit_ms: int
     fixed_ms: int
     false_ms: int | None = None
-    """The turnaround and the transfer that the first f members report, if they are Byzantine."""
+    """The times and the size that the first f members report, if they are Byzantine."""
     latency_ms: int = 0
     """The part of the fixed time that witnesses measure as transfer."""
+    sizer: RoundSizer = field(default_factory=RoundSizer)
+    """The policy of all honest witnesses."""
 
     def play(self, rounds: int) -> list[tuple[float, int]]:
         """Close rounds, and return the bits and the growth of each round that opens."""
@@ -45,20 +50,34 @@ class Run:
             opened, members = head(world), [member.peer for member in world.state.members]
             transfer_ms = round(opened.bits * self.bit_ms)
             exchange_ms = self.fixed_ms + transfer_ms
-            depth = world.state.rules.pipeline_depth
-            turnaround_ms = opened.planned_ms + exchange_ms
-            turnaround_ms = max(turnaround_ms, (depth + 1) * opened.planned_ms)
+            spanned = 1 if opened.needs_predecessor else 2
+            early_steps = opened.lookahead.early_steps if opened.lookahead else 0
+            early_ms = opened.planned_ms * early_steps // opened.local_steps
+            if opened.needs_predecessor:
+                turnaround_ms = opened.planned_ms + max(0, exchange_ms - early_ms)
+            else:
+                turnaround_ms = opened.planned_ms + max(exchange_ms, opened.planned_ms)
             world.turnarounds_ms = dict.fromkeys(members, turnaround_ms)
             world.transfers_ms = dict.fromkeys(members, self.latency_ms + transfer_ms)
+            world.wanted_sizes = dict.fromkeys(members, self._ask(self.latency_ms + transfer_ms))
             if self.false_ms is not None:
-                lies = dict.fromkeys(members[: opened.fault_bound], self.false_ms)
-                world.turnarounds_ms.update(lies)
-                world.transfers_ms.update(lies)
-            world.wait(turnaround_ms / (depth + 1) / 1000)
+                liars = members[: opened.fault_bound]
+                world.turnarounds_ms.update(dict.fromkeys(liars, self.false_ms))
+                world.transfers_ms.update(dict.fromkeys(liars, self.false_ms))
+                false_size = RoundSize(self.false_ms, self.false_ms)
+                world.wanted_sizes.update(dict.fromkeys(liars, false_size))
+            world.wait(turnaround_ms / spanned / 1000)
             assert world.step()
             newest = world.state.open_rounds[-1]
             sizes.append((newest.bits, newest.samples // (6 * len(members))))
         return sizes
+
+    def _ask(self, transfer_ms: int) -> RoundSize | None:
+        self.sizer.on_closed(0)
+        self.sizer.on_applied(self.fixed_ms - self.latency_ms)
+        wanted = self.sizer.choose(self.world.state, transfer_ms, closing_ms=0)
+        self.sizer.record(transfer_ms, closing_ms=0)
+        return wanted
 
     def list_changes(self, rounds: int) -> list[tuple[float, int]]:
         return [size for size, _ in groupby(self.play(rounds))]
@@ -80,36 +99,19 @@ def start(
 @pytest.mark.parametrize(
     ("bit_ms", "growth", "expected"),
     [
-        (150, 8, [(4, 1)]),
-        (300, 8, [(4, 1), (2, 1)]),
-        (700, 8, [(4, 1), (2, 1), (2, 2)]),
-        (1500, 8, [(4, 1), (2, 1), (2, 3)]),
-        (3000, 2, [(4, 1), (2, 1), (2, 2)]),
-        (3000, 1, [(4, 1), (2, 1)]),
+        (150, 8, (4, 1)),
+        (300, 8, (2, 1)),
+        (700, 8, (2, 2)),
+        (1300, 8, (2, 3)),
+        (3000, 2, (2, 2)),
+        (3000, 1, (2, 1)),
     ],
 )
-def test_adamw_lowers_its_bits_and_then_grows_as_far_as_it_may(
-    bit_ms: int, growth: int, expected: list[tuple[float, int]]
+def test_adamw_lowers_its_bits_and_grows_as_far_as_it_must_and_may(
+    bit_ms: int, growth: int, expected: tuple[float, int]
 ) -> None:
-    assert start(bit_ms=bit_ms, rounds={"max_batch_growth": growth}).list_changes(16) == expected
-
-
-@pytest.mark.parametrize(("share", "is_resized"), [(0.5, False), (0.05, True)])
-def test_the_time_of_frequent_audits_is_not_taken_for_waiting(
-    share: float, is_resized: bool
-) -> None:
-    run = start("muloco", fixed_ms=TRAIN_MS, committee={"audit_fraction": share})
-    assert (run.list_changes(12) != [(4, 1)]) == is_resized
-
-
-@pytest.mark.parametrize(("peers", "slowed", "factor"), [(2, 1, 2), (4, 1, 1), (4, 2, 2)])
-def test_reported_time_follows_the_speeds_of_more_than_f_trainers(
-    peers: int, slowed: int, factor: int
-) -> None:
-    run = start("muloco", peers=peers)
-    run.world.speeds = {member.peer: 500 for member in run.world.state.members[:slowed]}
-    run.play(1)
-    assert run.world.state.sizing.timings[-1].reported_ms == factor * TRAIN_MS
+    sizes = start(bit_ms=bit_ms, rounds={"max_batch_growth": growth}).play(16)
+    assert set(sizes[-6:]) == {expected}
 
 
 def test_rounds_keep_their_size_while_shares_follow_a_much_slower_trainer() -> None:
@@ -126,19 +128,99 @@ def test_rounds_keep_their_size_while_shares_follow_a_much_slower_trainer() -> N
 
 
 @pytest.mark.slow
-def test_audits_during_the_exchange_do_not_hide_the_wait_for_it() -> None:
-    rare, frequent = (
-        start("muloco", bit_ms=TRAIN_MS // 2, committee={"audit_fraction": share}).play(10)
-        for share in (0.05, 0.15)
-    )
-    assert frequent == rare
-
-
-@pytest.mark.slow
-def test_muloco_keeps_two_bits_and_trains_85_percent_of_the_time() -> None:
-    run = start("muloco", bit_ms=TRAIN_MS * 3 // 4)
-    assert run.play(8) == [(4, 1)] * 2 + [(2, 1)] * 3 + [(2, 9)] * 3
+def test_muloco_keeps_two_bits_and_trains_for_two_exchanges() -> None:
+    """An exchange takes six rounds of the configured size, and early steps take a fifth more."""
+    run = start("muloco", bit_ms=3 * TRAIN_MS, optimizer={"bits": 2})
+    assert run.play(6) == [(2, 1)] + [(2, 12)] * 5
+    assert list_early_steps(run) == [20, 20]
     assert head(run.world).local_steps == 32
+
+
+def list_early_steps(run: Run) -> list[int]:
+    opened = run.world.state.open_rounds
+    return [each.lookahead.early_steps if each.lookahead else 0 for each in opened]
+
+
+@pytest.mark.parametrize(
+    ("settings", "early_steps"),
+    [
+        ({"bit_ms": 10_000}, [6, 6]),
+        ({"bit_ms": 75}, [2, 2]),
+        ({"bit_ms": 10}, [0]),
+        ({"fixed_ms": 500}, [0]),
+        ({"bit_ms": 10_000, "peers": 1}, [0]),
+        ({"bit_ms": 10_000, "optimizer": {"bits": 2, "overlap": False}}, [0]),
+        ({"bit_ms": 10_000, "optimizer": {"bits": 2, "local_steps": 1}}, [0]),
+        ({"name": "adamw"}, [1, 1]),
+        ({"name": "adamw", "optimizer": {"overlap": False}}, [0]),
+    ],
+    ids=str,
+)
+def test_second_round_opens_only_with_early_steps_of_which_muloco_takes_at_most_three_quarters(
+    settings: dict[str, Any], early_steps: list[int]
+) -> None:
+    fixed = {"name": "muloco", "optimizer": {"bits": 2}, "rounds": {"max_batch_growth": 1}}
+    run = start(**fixed | settings)
+    run.play(4)
+    assert list_early_steps(run) == early_steps
+
+
+def test_lookahead_describes_the_step_that_the_previous_round_takes() -> None:
+    run = start("muloco", bit_ms=1000, peers=3, rounds={"max_batch_growth": 1})
+    run.play(10)
+    lookahead = run.world.state.open_rounds[1].lookahead
+    assert lookahead is not None
+    run.play(2)
+    previous, closed = run.world.state.closed_rounds[-2:]
+    assert closed.lookahead == lookahead
+    assert lookahead.momentum_permille == previous.momentum_permille > MIN_MOMENTUM_PERMILLE
+    assert (lookahead.trainers, lookahead.samples) == (3, 18)
+
+
+def test_muloco_round_with_teacher_targets_takes_no_early_steps() -> None:
+    state = start("muloco").world.state
+    full, other = state.members
+    student = replace(other, join=replace(other.join, tier=Tier(1)))
+    sizing = replace(state.sizing, early_ms=TRAIN_MS)
+    slow = replace(state, members=(full, student), sizing=sizing, open_rounds=())
+    taught = replace(slow, rules=replace(slow.rules, has_teachers=True))
+    assert [len(open_rounds(each).open_rounds) for each in (slow, taught)] == [2, 1]
+
+
+def test_log_bounds_the_size_that_all_witnesses_want() -> None:
+    run = start("muloco", rounds={"max_batch_growth": 3})
+    world = run.world
+    peers = [member.peer for member in world.state.members]
+    world.wanted_sizes = dict.fromkeys(peers, RoundSize(FOREVER_MS, FOREVER_MS))
+    assert world.step()
+    assert [(each.samples, each.local_steps) for each in world.state.open_rounds] == [(36, 24)] * 2
+    assert list_early_steps(run) == [0, 18]
+
+
+@pytest.mark.parametrize("false", [0, FOREVER_MS])
+@pytest.mark.parametrize("unsure", [0, 2])
+def test_f_colluders_that_choose_the_quorum_get_an_honest_size_or_the_present_one(
+    false: int, unsure: int
+) -> None:
+    """Their proposer leaves out two honest witnesses, and others may have measured nothing."""
+    world = start("muloco", peers=7).world
+    committee = head(world).committee
+    honest = [None] * unsure + [RoundSize(3, 300), RoundSize(4, 400), RoundSize(5, 500)][unsure:]
+    sizes = [RoundSize(false, false)] * 2 + honest
+    world.wanted_sizes = dict(zip(committee, sizes, strict=False))
+    command = close(world)
+    world.decide(replace(command, witnessings=command.witnessings[:5]))
+    allowed = {(size.growth, size.early_ms) if size else (1, 0) for size in honest}
+    assert (world.state.sizing.growth, world.state.sizing.early_ms) in allowed
+
+
+def test_witnesses_that_are_no_quorum_cannot_change_the_size() -> None:
+    world = start("muloco", peers=7, rounds={"equal_batches": True}).world
+    world.wanted_sizes = dict.fromkeys(head(world).committee, RoundSize(5, 500))
+    command = close(world)
+    world.wait(world.state.rules.max_round_ms / 1000)
+    world.decide(replace(command, witnessings=command.witnessings[:4]))
+    assert (world.state.sizing.growth, world.state.sizing.early_ms) == (1, 0)
 
 
 @pytest.mark.parametrize(
@@ -171,7 +253,7 @@ def test_fewer_bits_are_kept_even_if_trainers_are_busy_for_under_a_permille() ->
 @pytest.mark.parametrize(
     ("sections", "expected"),
     [
-        ({}, (2, 31)),
+        ({"optimizer": {"overlap": False}}, (2, 31)),
         ({"rounds": {"max_batch_growth": 3}}, (2, 3)),
         ({"optimizer": {"bits": 8}}, (8, 20)),
         ({"run": {"total_rounds": 5 * 64}}, (2, 5)),
@@ -205,7 +287,7 @@ def test_machines_that_slow_down_for_some_rounds_cost_no_bits() -> None:
 @pytest.mark.slow
 def test_bits_return_if_the_transfer_is_latency_even_though_rounds_got_shorter() -> None:
     run = start(fixed_ms=1500)
-    run.latency_ms = 900
+    run.latency_ms = 1000
     assert run.play(3)[-1] == (2, 1)
     run.fixed_ms = 1200
     assert run.list_changes(12) == [(2, 1), (4, 1)]
@@ -221,11 +303,12 @@ def test_bits_that_did_not_help_are_tried_again_once_the_link_slows_down() -> No
 
 
 @pytest.mark.slow
-def test_growth_is_undone_at_once_if_the_waits_show_room() -> None:
+def test_growth_and_early_steps_end_when_the_link_recovers() -> None:
     run = start("muloco", bit_ms=1000)
-    assert run.play(8)[-1] == (2, 15)
+    assert run.play(8)[-1] == (2, 8), "a quarter of the limit of 31"
     run.bit_ms = 0
-    assert run.list_changes(15) == [(2, 15), (2, 8), (2, 4), (2, 2), (2, 1), (4, 1)]
+    assert run.play(10)[-1] == (4, 1)
+    assert list_early_steps(run) == [0]
 
 
 @pytest.mark.slow
@@ -294,12 +377,15 @@ def test_f_byzantine_witnesses_cannot_blame_the_link_or_raise_an_alarm() -> None
     assert run.world.state.slowdown is None
 
 
-@pytest.mark.parametrize("field", ["turnaround_ms", "transfer_ms"])
-def test_measurements_are_covered_by_the_witness_signature(field: str) -> None:
+@pytest.mark.parametrize(
+    "changed",
+    [{"turnaround_ms": 900}, {"transfer_ms": 900}, {"wanted_size": RoundSize(2)}],
+    ids=str,
+)
+def test_measurements_are_covered_by_the_witness_signature(changed: dict[str, Any]) -> None:
     world = start().world
     command = close(world)
     first, *others = command.witnessings
-    changed: dict[str, Any] = {field: 900}
     false = replace(command, witnessings=(replace(first, **changed), *others))
     with pytest.raises(Rejected, match="did not sign this Attestation"):
         world.decide(false)
@@ -355,6 +441,16 @@ def test_grace_period_grows_before_the_first_larger_round() -> None:
     )
     assert run.play(3)[-1] == (2, 5)
     assert grace_ms(run.world.state) > 1.5 * (4 + 5) * TRAIN_MS
+
+
+@pytest.mark.slow
+def test_first_round_of_an_epoch_takes_no_early_steps() -> None:
+    run = start("muloco", bit_ms=700, rounds={"epoch_s": 100.0, "max_batch_growth": 1})
+    run.play(6)
+    run.world.wait(100)
+    run.world.run_until(Phase.COOLDOWN)
+    run.world.run_until(Phase.TRAIN)
+    assert list_early_steps(run) == [0, 6]
 
 
 @pytest.mark.slow

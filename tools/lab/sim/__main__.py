@@ -282,6 +282,8 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         for state in states
         for member in state.members
     )
+    is_muloco = world.schedule.optimizer == "muloco"
+    has_early_steps = any(each.lookahead for state in states for each in state.closed_rounds)
     features = {
         "finished": result.is_finished,
         "with an owner that decides": world.schedule.owner_decides,
@@ -290,6 +292,8 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         "with an absent voter": any(
             state.is_absent(member.peer) for state in states for member in state.members
         ),
+        "with MuLoCo": is_muloco,
+        "with MuLoCo and early steps": is_muloco and has_early_steps,
         "with long rounds": world.schedule.has_long_rounds,
         "with a dispute of 64 rounds": unsettled_rounds >= 64,
         "with an attacker that left and returned": (entering & first_voters) - monitor.honest,

@@ -40,7 +40,7 @@ from psyche_p2p.wire import (
     VoteStep,
 )
 from psyche_p2p.wire.commands import CloseRound, Contribution
-from psyche_p2p.wire.messages import Recount, WarmupDone
+from psyche_p2p.wire.messages import Recount, RoundSize, WarmupDone
 from psyche_p2p.wire.records import OpenRound, Slot
 
 FLOOD_INTERVAL_MS = 400
@@ -134,9 +134,12 @@ class ByzantinePeer(SimPeer):
             return replace(work, is_failed=True)
         return work if is_passing else super().judge(work)
 
-    def training_ms(self, train: Train) -> int:
+    def finish_round(self, train: Train, takes_ms: int) -> None:
+        super().finish_round(train, self._time_attack_ms(train, takes_ms))
+
+    def _time_attack_ms(self, train: Train, honest_ms: int) -> int:
         """Return the training time that the attack needs, once the usual round time is known."""
-        honest_ms, state = super().training_ms(train), self.state
+        state = self.state
         if not state.usual_round_ms:
             return honest_ms
         if Attack.STRAGGLER in self._attacks:
@@ -144,7 +147,10 @@ class ByzantinePeer(SimPeer):
             schedule = self.world.schedule
             sent_bytes = schedule.peers * schedule.count_update_bytes(train.opened.bits)
             haste_ms = _HASTE_MS + schedule.apply_ms + sent_bytes // schedule.uplink_of(self.index)
-            return max(honest_ms, grace_ms(state) - waited_ms - haste_ms)
+            # Early steps may still be running, and take from the time that is left.
+            is_resumed = train.opened.needs_predecessor
+            busy_ms = max(0, self._busy_until_ms - self.now_ms) if is_resumed else 0
+            return max(honest_ms, grace_ms(state) - waited_ms - busy_ms - haste_ms)
         return LAST_MS if Attack.LATE_FREE_RIDER in self._attacks else honest_ms
 
     def _find_later_payload(self, train: Train, honest: Commitment) -> BlobHash:
@@ -357,7 +363,7 @@ class ByzantinePeer(SimPeer):
 class FalseKeys:
     """Keys that sign false parameter roots, also toward the peer's own member.
 
-    Their attestations also report the slowest possible link.
+    Their attestations also report the slowest possible link, and ask for the largest rounds.
     """
 
     true: Keys
@@ -376,7 +382,11 @@ class FalseKeys:
             false = duties.false_roots(message.param_roots, self.first_false)
             most_ms = (1 << 32) - 1
             message = replace(
-                message, param_roots=false, turnaround_ms=most_ms, transfer_ms=most_ms
+                message,
+                param_roots=false,
+                turnaround_ms=most_ms,
+                transfer_ms=most_ms,
+                wanted_size=RoundSize(most_ms, most_ms),
             )
         if isinstance(message, Recount):
             false = duties.false_roots(message.param_roots, self.first_false)

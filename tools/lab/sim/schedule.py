@@ -132,7 +132,7 @@ class Schedule:
     """Times and kinds of orders."""
     vesting_epochs: int = 1
     optimizer: str = "adamw"
-    """Rounds overlap with `adamw`, and follow each other with `muloco`."""
+    """Rounds always overlap with `adamw`. With `muloco` that takes `speeds`, and slow links."""
     checks_determinism: bool = False
     """True to apply every block twice, which takes a fifth of the time."""
     uplinks: tuple[int, ...] = ()
@@ -223,6 +223,10 @@ _ABSTAINING_SHARE = 0.15
 _UNEQUAL_SHARE = 0.25
 _ORDERED_SHARE = 0.25
 _MULOCO_SHARE = 0.3
+_SLOW_LINK_SHARE = 0.9
+_SLOW_LATENCY_MS = 50
+_OVERLAPPING_ROUNDS = 8
+"""Early steps begin in a run's fourth round, once the exchange has been measured."""
 _ABSENT_SHARE = 0.5
 _DEPARTING_SHARE = 0.7
 _BRAGGING_SHARE = 0.3
@@ -284,8 +288,7 @@ def random_schedule(
     if peers is None:  # a caller that sets the number of peers also decides which of them join
         joined = _with_crashing_joiners(joined, random.Random(f"loading {seed}"))
     governed = _with_mode(joined, random.Random(f"mode {seed}"))
-    is_local = random.Random(f"optimizer {seed}").random() < _MULOCO_SHARE
-    return replace(governed, optimizer="muloco" if is_local else "adamw")
+    return _with_optimizer(governed, random.Random(f"optimizer {seed}"))
 
 
 def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
@@ -330,7 +333,7 @@ def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
         checks_determinism=rng.random() < _RARE,
         is_distilling=False,
         has_real_signatures=False,
-        speeds=(),
+        speeds=_list_equal_speeds(drawn.optimizer, count + newcomers),
         abstainers=(),
         audit_fraction=rng.choice((0.05, 0.5)),
     )
@@ -416,15 +419,18 @@ def departure_schedule(seed: int, rounds: int = 4) -> Schedule:
         Fault(FaultKind.WITHDRAW, rng.randint(500, 2000), _UNTIL_THE_END_MS, (peer,))
         for peer in (0, *honest[staying:])
     ]
+    tiers = tuple(0 if index in holders else rng.choice((1, 2)) for index in range(count))
+    optimizer = rng.choice(("adamw", "muloco"))
     return Schedule(
         seed=seed,
         peers=count,
         rounds=max(rounds, _COMEBACK_ROUNDS),
         byzantine=tuple((index, (attack,)) for index in sorted(attackers)),
         faults=tuple(faults),
-        tiers=tuple(0 if index in holders else rng.choice((1, 2)) for index in range(count)),
+        tiers=tiers,
         audit_fraction=0.5,
-        optimizer=rng.choice(("adamw", "muloco")),
+        optimizer=optimizer,
+        speeds=_list_equal_speeds(optimizer, count),
     )
 
 
@@ -486,8 +492,10 @@ def large_schedule(seed: int, rounds: int = 4) -> Schedule:
     count = 32 if seed % 7 == 5 else 16
     rounds = min(rounds, _LARGE_ROUNDS)
     if random.Random(f"large {seed}").random() < _SHARDED_SHARE:
-        return sharded_schedule(seed, rounds, count)
-    return replace(random_schedule(seed, count, None, rounds), checks_determinism=False)
+        drawn = sharded_schedule(seed, rounds, count)
+    else:
+        drawn = random_schedule(seed, count, None, rounds)
+    return replace(drawn, rounds=rounds, checks_determinism=False)
 
 
 def return_schedule(seed: int, rounds: int = 4) -> Schedule:
@@ -532,10 +540,31 @@ def with_long_rounds(schedule: Schedule) -> Schedule:
         parameters=100_000_000,
         bits=2,
         uplinks=(2500,) * schedule.peers,
-        speeds=(),
+        speeds=_list_equal_speeds(schedule.optimizer, schedule.peers, speed=1),
         faults=tuple(faults),
         orders=tuple((stretch * at_ms, kind) for at_ms, kind in schedule.orders),
     )
+
+
+def _with_optimizer(schedule: Schedule, rng: random.Random) -> Schedule:
+    """Give some runs local steps, and most of those the slow links that call for early steps."""
+    if rng.random() >= _MULOCO_SHARE:
+        return schedule
+    if rng.random() >= _SLOW_LINK_SHARE:
+        return replace(schedule, optimizer="muloco")
+    links = schedule.links
+    return replace(
+        schedule,
+        optimizer="muloco",
+        rounds=max(schedule.rounds, _OVERLAPPING_ROUNDS),
+        links=replace(links, latency_ms=max(links.latency_ms, _SLOW_LATENCY_MS)),
+        speeds=schedule.speeds or (TOKENS_PER_S,) * schedule.peers,
+    )
+
+
+def _list_equal_speeds(optimizer: str, peers: int, speed: int = TOKENS_PER_S) -> tuple[int, ...]:
+    """Return speeds for equal machines, if the optimizer needs them to plan its early steps."""
+    return (speed,) * peers if optimizer == "muloco" else ()
 
 
 def _with_mode(schedule: Schedule, rng: random.Random) -> Schedule:

@@ -63,7 +63,7 @@ def test_every_root_advances_in_every_round(tiers: tuple[int | None, ...]) -> No
     assert all(state.param_roots == stub_param_roots(state.param_round) for state in states)
     in_training = {state.param_round for state in states if state.phase is Phase.TRAIN}
     # a round's committee names the parameters that its training began with
-    assert in_training >= set(range(ROUNDS - 1 - states[-1].rules.pipeline_depth))
+    assert in_training >= set(range(ROUNDS - 2))
     assert states[-1].param_round == ROUNDS
 
 

@@ -162,8 +162,8 @@ class _Peer(SimPeer):
         host_ns = (_CLIP_NS + _STORE_NS) * self.world.schedule.parameters
         return super().training_ms(train) + round(host_ns / 1e6)
 
-    def _finish(self, train: Train, takes_ms: int) -> None:
-        super()._finish(train, takes_ms)
+    def finish_round(self, train: Train, takes_ms: int) -> None:
+        super().finish_round(train, takes_ms)
         audited = self.world.config.committee.audit_fraction
         self._busy_until_ms += round(self.training_ms(train) * audited / (1 - audited))
 
