@@ -119,6 +119,20 @@ def test_joiner_that_vanishes_as_it_enters_does_not_halt_a_run_of_three(world: W
     world.expect_one_root()
 
 
+def test_joiners_that_crash_as_they_load_the_weights_never_vote(world: World) -> None:
+    members = start_run(world, (0, 0, 0))
+    world.until_round(1)
+    joiners = [world.join(world.add()) for _ in range(3)]
+    for joiner in joiners:
+        joiner.link.mbit = 0.05  # so that its join is logged long before it has the weights
+    world.until(lambda: len(world.visit(require_begun).applicants) == 3)
+    for joiner in joiners:
+        joiner.kill()
+    world.pass_rounds(6)
+    assert len(world.visit(require_begun).voters) == 3
+    world.until_training(*members)
+
+
 def test_joiners_enter_together_and_end_no_epoch(world: World) -> None:
     """One block admits only one of them, but they need not wait for a round each."""
     founder, *joiners = (world.add() for _ in range(5))

@@ -383,7 +383,7 @@ class PassedAudit(_message.Message):
     def __init__(self, round: _Optional[int] = ..., auditor: _Optional[bytes] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "pardon_height", "pardon_round", "has_passed_audits", "passes", "passed_rounds", "first_round", "lowest_tier", "samples_since", "suspect_round", "widest_percent", "vesting", "name", "ended_epochs", "next_vote_round", "helped_rounds", "has_voted")
+    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "pardon_height", "pardon_round", "has_passed_audits", "passes", "passed_rounds", "first_round", "lowest_tier", "samples_since", "suspect_round", "widest_percent", "vesting", "name", "helped_rounds")
     PEER_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     POINTS_FIELD_NUMBER: _ClassVar[int]
@@ -403,10 +403,7 @@ class Account(_message.Message):
     WIDEST_PERCENT_FIELD_NUMBER: _ClassVar[int]
     VESTING_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
-    ENDED_EPOCHS_FIELD_NUMBER: _ClassVar[int]
-    NEXT_VOTE_ROUND_FIELD_NUMBER: _ClassVar[int]
     HELPED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
-    HAS_VOTED_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     nonce: int
     points: int
@@ -426,11 +423,8 @@ class Account(_message.Message):
     widest_percent: int
     vesting: _containers.RepeatedScalarFieldContainer[int]
     name: str
-    ended_epochs: int
-    next_vote_round: int
     helped_rounds: int
-    has_voted: bool
-    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., has_passed_audits: _Optional[bool] = ..., passes: _Optional[_Iterable[_Union[PassedAudit, _Mapping]]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., samples_since: _Optional[_Iterable[int]] = ..., suspect_round: _Optional[int] = ..., widest_percent: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ..., ended_epochs: _Optional[int] = ..., next_vote_round: _Optional[int] = ..., helped_rounds: _Optional[int] = ..., has_voted: _Optional[bool] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., has_passed_audits: _Optional[bool] = ..., passes: _Optional[_Iterable[_Union[PassedAudit, _Mapping]]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., samples_since: _Optional[_Iterable[int]] = ..., suspect_round: _Optional[int] = ..., widest_percent: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ..., helped_rounds: _Optional[int] = ...) -> None: ...
 
 class InvitationRecord(_message.Message):
     __slots__ = ("id", "expires_ms", "admitted", "is_revoked")

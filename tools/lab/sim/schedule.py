@@ -518,7 +518,7 @@ def _with_newcomer(schedule: Schedule, rng: random.Random) -> Schedule:
 
 
 def _with_crashing_joiners(schedule: Schedule, rng: random.Random) -> Schedule:
-    """In some runs, let two to four honest peers join together, and crash as they load the model.
+    """Let two to four honest peers join together and crash as they load, if the rest can begin.
 
     The log has their joins by then. They return together, or each in its own time.
     """
@@ -526,8 +526,6 @@ def _with_crashing_joiners(schedule: Schedule, rng: random.Random) -> Schedule:
     joiners = range(max(1, schedule.peers - count), schedule.peers)
     is_possible = len(joiners) > 1 and schedule.byzantine_indices.isdisjoint(joiners)
     if not is_possible or not _can_begin_without(schedule, len(joiners)):
-        return schedule
-    if rng.random() >= _JOINED_SHARE:
         return schedule
     groups = rng.choice(([tuple(joiners)], [(joiner,) for joiner in joiners]))
     at_ms = rng.randrange(LOAD_MS)
