@@ -302,14 +302,14 @@ def _export(trained: TrainedModel, options: PeerOptions) -> Result:
     write_report([options.event_log], out / REPORT)
     merges = options.merges and trained.result_dir is not None
     written = {path.name: path for path in export_result(trained, out, merges=merges)}
-    points = trained.history.own_heldout.points()
+    heldout = trained.history.own_heldout.measurements()
     return Result(
         model=written.get(MODEL_FOLDER) or written.get(ADAPTER_FOLDER),
         report=out / REPORT,
         archive=trained.archive,
         rounds=find_newer_result(trained, out) or trained.rounds,
         is_finished=trained.is_finished,
-        heldout_losses={point.round: point.loss for point in points},
+        heldout_losses={point.round: point.loss for point in heldout},
         unchecked={str(peer): share for peer, share in trained.history.unchecked_shares.items()},
         caveats=tuple(caveat.text for caveat in describe_unchecked(trained.history)),
     )

@@ -12,26 +12,31 @@ from psyche_p2p.consensus.effects import (
     WalRecord,
 )
 from psyche_p2p.consensus.signing import IdentitySigner, SignatureChecker, Signer
-from psyche_p2p.consensus.timeouts import DUPLICATE_MS, Timeouts, compute_slowdown, compute_spacing
+from psyche_p2p.consensus.timeouts import (
+    DUPLICATE_MS,
+    Timeouts,
+    compute_spacing,
+    compute_time_scale,
+)
 from psyche_p2p.consensus.wal import WalState
 
 __all__ = [
-    "ConsensusCore",
-    "Timeouts",
     "DUPLICATE_MS",
-    "compute_slowdown",
-    "compute_spacing",
-    "WalState",
-    "Signer",
-    "SignatureChecker",
-    "IdentitySigner",
-    "Persist",
     "Broadcast",
+    "ConsensusCore",
     "Decided",
     "EvidenceFound",
     "FellBehind",
     "Halted",
-    "WalRecord",
-    "verify_chain",
+    "IdentitySigner",
     "InvalidChain",
+    "Persist",
+    "SignatureChecker",
+    "Signer",
+    "Timeouts",
+    "WalRecord",
+    "WalState",
+    "compute_spacing",
+    "compute_time_scale",
+    "verify_chain",
 ]

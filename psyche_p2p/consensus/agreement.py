@@ -394,7 +394,7 @@ class ConsensusCore:
         """
         state = self._state
         me = self._signer.peer
-        is_our_turn = state.committee.is_relay(me, state.view, int(state.committee.slowdown**2))
+        is_our_turn = state.committee.is_relay(me, state.view, int(state.committee.time_scale**2))
         self._rebroadcast(each for each in state.list_proof() if is_our_turn or each.sender == me)
 
     def _hint(self, peer: PeerId, height: Height) -> None:

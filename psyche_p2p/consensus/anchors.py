@@ -31,8 +31,8 @@ from psyche_p2p.coordinator import (
     state_root,
 )
 from psyche_p2p.coordinator.state.committee import select_deciding
+from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.coordinator.state.intervals import LONGEST
-from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import restore_state
 from psyche_p2p.wire import DecidedBlock, Vote, VoteStep, decode, encode
 from psyche_p2p.wire.commands import CloseEpoch

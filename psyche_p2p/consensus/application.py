@@ -7,7 +7,8 @@ from functools import cached_property
 from typing import Protocol
 
 from psyche_p2p.common.ids import BlockHash, Height, PeerId, View
-from psyche_p2p.consensus.timeouts import compute_slowdown
+from psyche_p2p.consensus.timeouts import compute_time_scale
+from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.wire import Block
 
 
@@ -26,9 +27,9 @@ class Committee:
         return max(len(self.members), self.drawn_from)
 
     @cached_property
-    def slowdown(self) -> float:
+    def time_scale(self) -> float:
         """The factor on this committee's timeouts."""
-        return compute_slowdown(self.audience)
+        return compute_time_scale(self.audience)
 
     @cached_property
     def voters(self) -> frozenset[PeerId]:
@@ -37,12 +38,7 @@ class Committee:
     @cached_property
     def weak_quorum(self) -> int:
         """f + 1: the fewest members that are sure to include an honest one."""
-        return self.fault_bound + 1
-
-    @cached_property
-    def fault_bound(self) -> int:
-        """f: the number of Byzantine members tolerated."""
-        return (len(self.members) - 1) // 3
+        return max_faulty(len(self.members)) + 1
 
     @cached_property
     def recovery_quorum(self) -> int:
@@ -51,7 +47,7 @@ class Committee:
         Any set of this many other members shares more than f members with any quorum, not counting
         the asking peer. So it includes an honest voter of every decided block.
         """
-        return len(self.members) - self.quorum + self.fault_bound + 1
+        return len(self.members) - self.quorum + self.weak_quorum
 
     def is_relay(self, peer: PeerId, turn: int, period: int) -> bool:
         """Return True if this peer relays the others' votes of a proof in this turn.

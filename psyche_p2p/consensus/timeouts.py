@@ -15,7 +15,7 @@ message before.
 """
 
 
-def compute_slowdown(peers: int) -> float:
+def compute_time_scale(peers: int) -> float:
     """Return the factor on timeouts and polls: 1 up to 16 peers, and 4 from 32 on.
 
     Every peer receives every broadcast, so at fixed periods its load would grow with the peers.
@@ -63,7 +63,7 @@ class Timeouts:
 
     def duration_ms(self, kind: TimerKind, view: View, voters: int) -> int:
         """Return the timeout of this timer in this view, in a run with this many voters."""
-        factor = compute_slowdown(voters)
+        factor = compute_time_scale(voters)
         base_ms = self.propose_ms if kind is TimerKind.PROPOSE else self.vote_ms
         wait_ms = min(int((base_ms + view * self.growth_ms) * factor), self.maximum_ms)
         return wait_ms // 2 if kind is TimerKind.PROOF else wait_ms

@@ -17,11 +17,11 @@ from dataclasses import replace
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import PeerId, short_id
 from psyche_p2p.coordinator.membership import with_members
-from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE, find_decider
-from psyche_p2p.coordinator.state.quorum import compute_quorum
+from psyche_p2p.coordinator.state.committee import find_decider
+from psyche_p2p.coordinator.state.faults import compute_quorum
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import is_indispensable, require_rising
-from psyche_p2p.coordinator.state.rules import JOIN_AHEAD_MS
+from psyche_p2p.coordinator.state.rules import JOIN_AHEAD_MS, MAX_COMMITTEE
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.wire.commands import DatedSignature, RecordAbsence
 from psyche_p2p.wire.messages import Absence, Phase

@@ -34,9 +34,9 @@ from psyche_p2p.wire.commands import PeerSignature, Rewind
 from psyche_p2p.wire.messages import Phase
 from psyche_p2p.wire.records import Account, ClosedRound, RewindPoint, RewindRound, Slot
 
-MAX_POINTS = 8
+MAX_REWIND_POINTS = 8
 """The maximum number of rewind points that the state keeps."""
-_NEWEST_POINTS = 4
+_NEWEST_KEPT = 4
 """The number of newest points that are never dropped. They span the auditable rounds."""
 KEPT_REWINDS = 32
 
@@ -46,7 +46,7 @@ def find_first_auditable(state: State) -> int:
     return state.closed_count - state.rules.intervals.auditable_rounds
 
 
-def note_points(state: State) -> State:
+def note_rewind_points(state: State) -> State:
     """Add a rewind point if one is due, and give it its roots once they are agreed.
 
     A point that still lacks roots when those of a later round are agreed can never be verified. It
@@ -74,10 +74,10 @@ def note_points(state: State) -> State:
         else point
         for point in points
     ]
-    return _with_points(state, _thin(state, points))
+    return _with_rewind_points(state, _thin(state, points))
 
 
-def _with_points(state: State, points: tuple[RewindPoint, ...]) -> State:
+def _with_rewind_points(state: State, points: tuple[RewindPoint, ...]) -> State:
     """Replace the rewind points, and delete the accounts' counts for those that are dropped."""
     rounds = {point.round for point in points}
     is_kept = [old.round in rounds for old in state.rewind_points]
@@ -129,7 +129,7 @@ def mark_suspect(state: State, convict: Account, index: RoundIndex | None) -> Ac
     return replace(convict, suspect_round=index if has_work else None)
 
 
-def list_overdue_points(state: State) -> list[RoundIndex]:
+def list_overdue_rounds(state: State) -> list[RoundIndex]:
     """Return the rewind points that got no roots in their own round, as when a holder slept."""
     attested_before = state.closed_count - state.rules.pipeline_depth
     return [
@@ -147,10 +147,10 @@ def _thin(state: State, points: list[RewindPoint]) -> tuple[RewindPoint, ...]:
         newer = points[index + 1].round
         return Fraction(newer - older, points[-1].round - newer)
 
-    if len(points) > MAX_POINTS:
+    if len(points) > MAX_REWIND_POINTS:
         # The initial state stays, and so do the points that audits start from.
         # That takes one more than the newest four if the oldest of those was fixed late.
-        end = len(points) - _NEWEST_POINTS
+        end = len(points) - _NEWEST_KEPT
         if points[end].round > find_first_auditable(state):
             end -= 1
         candidates = range(1, end)
@@ -199,7 +199,7 @@ def apply_rewind(state: State, command: Rewind, verify: Verify) -> State:
     kept = [old for old in state.rewind_points if old.round <= point.round]
     points = _thin(state, [*kept, replace(point, round=after)])
     rewound = replace(
-        _with_points(_undo_samples(state, point), points),
+        _with_rewind_points(_undo_samples(state, point), points),
         phase_since_ms=state.time_ms,
         next_round=after,
         closed_rounds=(empty_round,),
@@ -219,7 +219,7 @@ def make_rewind(state: State, attestations: Iterable[Signed]) -> Rewind:
     """Build the `Rewind` of a cooldown, which is valid only if one is due."""
     if state.rewind_target is not None or not is_rewinding(state):
         return Rewind(state.epoch)
-    holders = _list_keepers(state)
+    holders = _list_widest_holders(state)
     statement = final_attestation(state, ())  # without roots: its signer cannot get the snapshot
     lacking = {
         signed.sender: signed.signature for signed in attestations if signed.message == statement
@@ -233,7 +233,7 @@ def _require_lacking(state: State, command: Rewind, verify: Verify) -> RoundInde
     if not is_rewinding(state) or state.rewinds[-1].to_round == state.rewind_points[0].round:
         raise Rejected("no rewind is due")
     signers = [signer.peer for signer in command.lacking]
-    holders = _list_keepers(state)
+    holders = _list_widest_holders(state)
     require_rising(signers, "holders")
     if not holders.issuperset(signers) or 2 * len(signers) <= len(holders):
         raise Rejected(f"not a majority of the {len(holders)} holders lacks the snapshot")
@@ -244,7 +244,7 @@ def _require_lacking(state: State, command: Rewind, verify: Verify) -> RoundInde
     return RoundIndex(state.rewinds[-1].to_round - 1)
 
 
-def _list_keepers(state: State) -> frozenset[PeerId]:
+def _list_widest_holders(state: State) -> frozenset[PeerId]:
     """Return the holders of the largest model that is held; they can serve every other peer."""
     holders = list_holders(state)[: count_known(state.param_roots)]
     return next((peers for peers in reversed(holders) if peers), frozenset())

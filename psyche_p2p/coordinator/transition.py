@@ -128,14 +128,14 @@ def _require_root(state: State) -> StateRoot:
 
 
 def _note_passed_over(state: State, order: tuple[PeerId, ...], block: Block) -> State:
-    """Mark the proposers of the failed views as late, and this block's proposer as not late.
+    """Mark the proposers of the failed views as skipped, and clear this proposer's mark.
 
     This runs after the commands, so an attestation from before a peer fell silent cannot clear the
     mark.
     """
     passed_over = set(order[: min(block.view, len(order))]) - {block.proposer}
     updated = {
-        member.peer: replace(member, is_late=member.peer in passed_over)
+        member.peer: replace(member, was_skipped=member.peer in passed_over)
         for member in state.voters
         if member.peer in passed_over or member.peer == block.proposer
     }

@@ -141,7 +141,7 @@ def verify(signer: PeerId | PublicKey, context: str, message: bytes, signature: 
     if len(signature) != count_signature_bytes(context) or not is_acceptable_key(raw):
         return False
     signed = _signed_bytes(context, message)
-    # The entry covers key, signature and message, so it vouches for no other combination.
+    # The entry covers key, signature and message, so it matches no other combination.
     seen = hash_bytes(raw + bytes([len(signature)]) + signature + signed)
     if seen in _verified:
         return True

@@ -212,7 +212,7 @@ class HubSamples(SlotSamples):
         super().__init__(manifest, sum(counts), config, too_few)
         self._files = files
         self._file_starts = [0, *accumulate(counts)]
-        # The first window is one file, because even a late joiner reads the run's first samples.
+        # The first window is one file, because even a mid-run joiner reads the run's first samples.
         self._window_starts = [0, *self._file_starts[1:-2:_WINDOW_FILES], self.train_count]
         self._prefetched_samples = _PREFETCHED_ROUNDS * _count_round_samples(run)
         self._kept_files = count_kept_files(run)

@@ -84,8 +84,7 @@ class CatchUp:
         backlog = self._measure_backlog()
         attempt.on_round(state, backlog)
         # the others may need a voter's attestations and roots
-        is_voter = any(voter.peer == self._me for voter in state.voters)
-        attempt.is_resting = attempt.has_failed and not is_voter
+        attempt.is_resting = attempt.has_failed and not state.is_voter(self._me)
         if attempt.is_resting or now_ms >= attempt.reported_ms + _REPORT_MS:
             attempt.reported_ms = now_ms
             self._actions.do(Report(events.CatchingUp(backlog.rounds, attempt.find_trend())))

@@ -24,8 +24,8 @@ from psyche_p2p.consensus import (
     Timeouts,
     WalRecord,
     WalState,
-    compute_slowdown,
     compute_spacing,
+    compute_time_scale,
 )
 from psyche_p2p.consensus.run_application import Apply
 from psyche_p2p.consensus.wal import HeightBound
@@ -556,7 +556,7 @@ class MemberCore:
         voters = len(self.state.voters)
         retry_ms = compute_retry_ms(self.state, self.mempool.time_ms, REPEAT_MS)
         least_ms = REPEAT_MS * compute_spacing(voters)
-        delay_ms = int(max(least_ms, retry_ms * compute_slowdown(voters)))
+        delay_ms = int(max(least_ms, retry_ms * compute_time_scale(voters)))
         self._actions.after(delay_ms if is_active else REPEAT_MS, self._repeat, progress)
 
     def _repeat(self, progress: tuple[object, ...]) -> None:

@@ -41,7 +41,7 @@ class OwnParameters:
         """Return the local roots after this many rounds, or None if they are unknown."""
         return self._roots.get(param_round) if self.is_trainer else ()
 
-    def vouched_at(self, param_round: RoundIndex, count: int) -> Roots | None:
+    def find_attestable(self, param_round: RoundIndex, count: int) -> Roots | None:
         """Return the first `count` local roots after `param_round` rounds, or None if unknown.
 
         `count` is the number that the log expects of this peer: 0 if it entered as a witness.

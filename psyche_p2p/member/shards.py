@@ -7,7 +7,7 @@ then they are summed (docs/concepts/sharding.md).
 from __future__ import annotations
 
 from psyche_p2p.common.ids import PeerId, RoundIndex
-from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.consensus import compute_time_scale
 from psyche_p2p.coordinator import Sign, State
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state.signed import as_signed
@@ -53,7 +53,7 @@ class Shards:
         self._sums: dict[RoundIndex, Sums] = {}
         self._epoch = 0
         self._spared: dict[PeerId, RoundIndex] = {}
-        self._slowdown = 1.0
+        self._time_scale = 1.0
         self._started_ms: int | None = None
         """The wall-clock time from which this member has been receiving gossip."""
 
@@ -69,7 +69,7 @@ class Shards:
         actions = self._actions
         if self._started_ms is None:
             self._started_ms = mempool.time_ms
-        self._slowdown = compute_slowdown(len(state.voters))
+        self._time_scale = compute_time_scale(len(state.voters))
         for opened in state.open_rounds:
             index = opened.round
             if opened.groups and index not in self._pieces:
@@ -150,8 +150,8 @@ class Shards:
 
     def _compute_interval_ms(self, began_ms: int) -> int:
         # Each of n reducers broadcasts a receipt per poll, to n peers.
-        least_ms = int(_MIN_POLL_MS * self._slowdown**2)
-        most_ms = int(_MAX_POLL_MS * self._slowdown)
+        least_ms = int(_MIN_POLL_MS * self._time_scale**2)
+        most_ms = int(_MAX_POLL_MS * self._time_scale)
         age_ms = self._actions.now_ms - began_ms
         round_ms = max(age_ms, self._mempool.state.usual_round_ms)
         return max(least_ms, min(round_ms // _POLLS_A_ROUND, most_ms))

@@ -75,7 +75,7 @@ class FollowedRun(RunApplication):
         if opened is not None:
             is_witnessed = self.witnessed_round == opened.round and self.state.sealed is None
             due_ms = self.clock_offset_ms + (self.witnessed_ms if is_witnessed else now_ms)
-            least_ms = MAX_BACK_DATED_MS * self.committee().slowdown
+            least_ms = MAX_BACK_DATED_MS * self.committee().time_scale
             if due_ms - block.time_ms > max(least_ms, compute_slack_ms(self.state.usual_round_ms)):
                 return f"its time is {due_ms - block.time_ms} ms before it was due"
         skipped = list_skipped_entrants(self.state, block)

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import PeerId, RunId
-from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.consensus import compute_time_scale
 from psyche_p2p.net.bulk.rpc import Rpc, StreamRpc
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.dht.records import FoundPeer, FoundRun
@@ -119,7 +119,6 @@ class Libp2pNetwork:
 
     def prefer(self, participants: frozenset[PeerId]) -> None:
         self._paths.host.members = participants
-        self._paths.admitted = participants
 
     def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:
         self._paths.on_new_path.append(on_new_path)
@@ -143,7 +142,7 @@ async def report_traffic(paths: Paths, emit: Callable[[events.Event], None]) -> 
 
     try:
         while True:
-            await asyncio.sleep(_PATHS_POLL_S * compute_slowdown(len(host.connections)))
+            await asyncio.sleep(_PATHS_POLL_S * compute_time_scale(len(host.connections)))
             known = sorted(paths.describe().items())
             direct = tuple(peer for peer, path in known if path.hub is None)
             relayed = tuple(peer for peer, path in known if path.hub is not None)

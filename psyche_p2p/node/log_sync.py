@@ -9,7 +9,7 @@ from psyche_p2p.common.events import Stalled
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import run_id
-from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.consensus import compute_time_scale
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import LogHead, begin_log, sign_genesis
 from psyche_p2p.member.history import RoundHistory
@@ -235,7 +235,7 @@ async def _wait_for_genesis(services: RunServices, others: OtherPeers) -> LogHea
     with activity("waiting for the run to begin"):
         while head is None:
             await asyncio.sleep(
-                _POLL_S * compute_slowdown(len(services.directory.join_endpoints()))
+                _POLL_S * compute_time_scale(len(services.directory.join_endpoints()))
             )
             if others.silent:  # the founder may be one of them
                 await others.call_roll()

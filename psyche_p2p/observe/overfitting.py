@@ -18,23 +18,23 @@ _GENERAL_NATS = 0.2
 def find_warnings(history: RunHistory, *, only_new: bool = False) -> Iterator[str]:
     """Yield the warnings that hold now; if `only_new`, those that the last evaluation raised."""
     has_losses = history.units.measure == "loss"  # a reward is too noisy
-    heldout = history.own_heldout.points() if has_losses else []
+    heldout = history.own_heldout.measurements() if has_losses else []
     checks: tuple[tuple[Callable[[Sequence[Point]], str | None], list[Point]], ...] = (
         (_warn_of_overfitting, heldout),
-        (_warn_of_forgetting, history.general.points()),
+        (_warn_of_forgetting, history.general.measurements()),
     )
-    for check, points in checks:
-        warning = check(points) if len(points) > 1 else None
+    for check, curve in checks:
+        warning = check(curve) if len(curve) > 1 else None
         if warning is None:
             continue
-        held_before = check(points[:-1]) is not None
+        held_before = check(curve[:-1]) is not None
         if not (only_new and held_before):
             yield warning
 
 
-def _warn_of_overfitting(points: Sequence[Point]) -> str | None:
-    best = min(points, key=lambda point: point.loss)
-    last = points[-1]
+def _warn_of_overfitting(curve: Sequence[Point]) -> str | None:
+    best = min(curve, key=lambda point: point.loss)
+    last = curve[-1]
     if last.loss - best.loss <= max(_HELDOUT_NATS, _HELDOUT_SHARE * best.loss):
         return None
     return (
@@ -43,9 +43,9 @@ def _warn_of_overfitting(points: Sequence[Point]) -> str | None:
     )
 
 
-def _warn_of_forgetting(points: Sequence[Point]) -> str | None:
-    first = points[0]
-    last = points[-1]
+def _warn_of_forgetting(curve: Sequence[Point]) -> str | None:
+    first = curve[0]
+    last = curve[-1]
     if last.loss - first.loss <= _GENERAL_NATS:
         return None
     return (

@@ -52,7 +52,7 @@ _MAX_OWN_BYTES = 32 << 20
 
 
 class Replicator:
-    """The keeper of a peer's weights and optimizer state."""
+    """Holds a peer's weights and optimizer state."""
 
     def __init__(self, state: ReplicaState) -> None:
         self._replicated = state

@@ -36,7 +36,7 @@ RUN = tiny_run(
 HOME_MBIT = 4.15e-6 * count_parameters(RUN.model) / (1.65 * BATCH_S)
 
 
-def join_late(
+def join_mid_run(
     world: World, mbit: float, age: int, run: RunConfig = RUN, batch_s: float = BATCH_S
 ) -> tuple[Machine, Machine]:
     """Return the founder and its friend, once that has loaded its model."""
@@ -55,7 +55,7 @@ def join_late(
 
 @pytest.mark.nightly
 def test_friend_trains_within_60_rounds_and_the_run_ends_sooner(world: World) -> None:
-    founder, friend = join_late(world, HOME_MBIT, age=16)
+    founder, friend = join_mid_run(world, HOME_MBIT, age=16)
     ready_round = world.last_round
     alone_until_s = world.now_s + (BATCHES - ready_round - 2) * BATCH_S
     world.until(lambda: friend.id in world.rounds[world.last_round].trainers)
@@ -70,7 +70,7 @@ def test_friend_trains_within_60_rounds_and_the_run_ends_sooner(world: World) ->
 @pytest.mark.nightly
 def test_friend_that_needs_a_snapshot_trains_within_60_rounds(world: World) -> None:
     """Chunks are not scaled down, so one takes longer here than a source may be silent at first."""
-    _, friend = join_late(world, HOME_MBIT, age=34)
+    _, friend = join_mid_run(world, HOME_MBIT, age=34)
     ready_round = world.last_round
     world.until(lambda: friend.id in world.rounds[world.last_round].trainers)
     assert world.last_round - ready_round <= 60
@@ -90,7 +90,7 @@ def test_friend_that_needs_a_snapshot_trains_within_60_rounds(world: World) -> N
 def test_run_that_cannot_grow_takes_one_bit_only_until_its_friend_is_in(
     world: World, changes: dict[str, object]
 ) -> None:
-    founder, friend = join_late(world, HOME_MBIT, age=6, run=with_changes(RUN, changes))
+    founder, friend = join_mid_run(world, HOME_MBIT, age=6, run=with_changes(RUN, changes))
     ready_round = world.last_round
     world.until(lambda: friend.id in world.rounds[world.last_round].trainers)
     assert world.last_round - ready_round <= 60
@@ -103,7 +103,9 @@ def test_run_that_cannot_grow_takes_one_bit_only_until_its_friend_is_in(
 @pytest.mark.nightly
 def test_friend_that_cannot_catch_up_says_so_and_frees_the_uplink(world: World) -> None:
     fixed_batch = with_changes(RUN, {"rounds.max_batch_growth": 1})
-    founder, friend = join_late(world, HOME_MBIT / 2, age=2, run=fixed_batch, batch_s=BATCH_S / 1.5)
+    founder, friend = join_mid_run(
+        world, HOME_MBIT / 2, age=2, run=fixed_batch, batch_s=BATCH_S / 1.5
+    )
     world.until(lambda: friend.seen(events.CatchingUp, trend="resting"))
     assert friend.has_logged("cannot catch up")
     assert friend.has_logged("--batch-size (fewer steps can give a worse model)")
@@ -122,13 +124,13 @@ def test_friend_that_cannot_catch_up_says_so_and_frees_the_uplink(world: World) 
 @pytest.mark.nightly
 def test_advised_larger_batch_lets_that_friend_catch_up(world: World) -> None:
     larger = with_changes(RUN, {"rounds.max_batch_growth": 1, "rounds.global_batch_size": 64})
-    _, friend = join_late(world, HOME_MBIT / 2, age=2, run=larger, batch_s=BATCH_S / 1.5)
+    _, friend = join_mid_run(world, HOME_MBIT / 2, age=2, run=larger, batch_s=BATCH_S / 1.5)
     world.until(lambda: friend.id in world.rounds[world.last_round].trainers)
     assert not friend.has_logged("cannot catch up")
 
 
 def test_friend_fetches_no_new_update_before_the_old_ones(world: World) -> None:
-    _, friend = join_late(world, HOME_MBIT, age=6)
+    _, friend = join_mid_run(world, HOME_MBIT, age=6)
     world.until(lambda: friend.seen(events.CatchingUp))
     assert len(friend.seen(events.Applied)) >= 4
     assert not friend.seen(events.Received)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from lab.attacks.catalogue import Attack
-from lab.virtual.collusions import CLOSE_POINTS, PLOTS, forge_weights, play_collusion
+from lab.virtual.collusions import CLOSE_MOMENTS, PLOTS, forge_weights, play_collusion
 from lab.virtual.machine import Machine
 from lab.virtual.promises import require_final_model
 from lab.virtual.scenes import (
@@ -41,7 +41,7 @@ def forge_full_model(world: World, *holders: Machine) -> None:
 @pytest.mark.ci_cases("restart")
 @pytest.mark.parametrize("restarts", [False, True], ids=["steady", "restart"])
 def test_dispute_that_outlasts_two_rewind_points_is_recounted(world: World, restarts: bool) -> None:
-    founder, *_, liar = start_with_attacker(world, (0, None, None, 0), *CLOSE_POINTS, lasting(16))
+    founder, *_, liar = start_with_attacker(world, (0, None, None, 0), *CLOSE_MOMENTS, lasting(16))
     liar.attack(Attack.FALSE_PARAMETERS)
     world.until(lambda: founder.seen(events.Applied, param_round=16))
     liar.kill()  # so that only the founder can serve the last agreed weights
@@ -113,7 +113,7 @@ def test_returning_holder_waits_for_withheld_updates_instead_of_downloading_a_fo
 def test_returning_holder_downloads_the_weights_once_no_peer_must_keep_the_updates(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    founder, _ = start_run(world, (0, 0), *CLOSE_POINTS)
+    founder, _ = start_run(world, (0, 0), *CLOSE_MOMENTS)
     world.until_round(1)
     Terminal(world, founder).stop()
     world.pass_rounds(3)
@@ -128,7 +128,7 @@ def test_returning_holder_downloads_the_weights_once_no_peer_must_keep_the_updat
 def test_rollback_to_forged_weights_does_not_hide_them_from_a_returning_holder(
     world: World,
 ) -> None:
-    founder, forger = forge_while_away(world, *CLOSE_POINTS)
+    founder, forger = forge_while_away(world, *CLOSE_MOMENTS)
     world.until(lambda: forger.seen(events.RoundClosed, round=9))
     world.point_code_at(load_run_config(world.folder / RUN_FILE), forger)
     order(world, OwnerAction.REWIND, round=9)

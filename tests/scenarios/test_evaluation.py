@@ -34,7 +34,7 @@ def test_every_peer_has_the_curve_and_each_sample_is_computed_once(world: World)
     assert curve(full[0]) == curve(full[1]) == pytest.approx(curve(small))
     assert not any(curve(machine, 2) for machine in world.machines), "no slice trains it"
     own = results[-1].history.own_heldout
-    assert {point.round: point.loss for point in own.points()} == curve(small, 1)
+    assert {point.round: point.loss for point in own.measurements()} == curve(small, 1)
     assert curve(full[0], 1) == curve(small, 1)
     computed = [machine.device.evaluated_samples for machine in world.machines]
     assert sum(computed) == 2 * (4 * 4 + 2 * 64), "two tiers, with four points and two ends"
@@ -62,7 +62,9 @@ def test_student_plots_the_synergy_schedule(world: World) -> None:
     changes = (f"distillation.{change}" for change in (*keys, *schedule))
     _, student = start_run(world, (0, 1), lasting(4), *changes, *_ADAMW)
     seen = world.until_exit(student).history
-    values = {key: [p.loss for p in plot.points()] for key, plot in seen.metric_curves.items()}
+    values = {
+        key: [p.loss for p in plot.measurements()] for key, plot in seen.metric_curves.items()
+    }
     assert values.keys() == {key for chart in CHARTS.values() for key in chart}
     assert values["suffix_gate_ratio"] == [0, 0, 0.5, 1]
     assert values["distillation/term=beta"] == [0.1, 0.2]
@@ -98,7 +100,7 @@ def test_early_ctrl_c_gives_the_loss_before_and_after(
     friend.interrupt()
     result = world.until_exit(friend)
     assert friend.has_logged(_EVALUATING)
-    losses = {point.round: point.loss for point in result.history.stated_heldout[0].points()}
+    losses = {point.round: point.loss for point in result.history.stated_heldout[0].measurements()}
     assert list(losses) == [0, result.rounds]
     assert losses[result.rounds] < losses[0]
     card = (result.newest / MODEL_CARD_FILE).read_text()

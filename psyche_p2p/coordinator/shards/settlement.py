@@ -17,9 +17,13 @@ from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.rounds import close_sealed
 from psyche_p2p.coordinator.shards.statements import is_well_formed, tally_sums
 from psyche_p2p.coordinator.state.committee import get_present, select_deciding
-from psyche_p2p.coordinator.state.faults import can_vouch, count_faulty_seats
+from psyche_p2p.coordinator.state.faults import (
+    can_vouch,
+    compute_quorum,
+    count_faulty_seats,
+    count_minority,
+)
 from psyche_p2p.coordinator.state.groups import list_seats
-from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_epoch, require_rising
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
@@ -83,7 +87,7 @@ def _tally(
     deciding = select_deciding(state, get_present(state, opened.committee))
     counted = [said for witness, said in attestations.items() if witness in deciding]
     sums, undecided = tally_sums(opened, counted, compute_quorum(len(deciding)))
-    minority = (len(opened.committee) - 1) // 2
+    minority = count_minority(len(opened.committee))
     settled = []
     for shard_sum in sums:
         holders = [witness for witness, said in attestations.items() if shard_sum in said.sums]

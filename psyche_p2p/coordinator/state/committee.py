@@ -11,16 +11,13 @@ from collections.abc import Iterable
 from functools import lru_cache
 
 from psyche_p2p.common.ids import PeerId, View, public_key_from_peer_id
-from psyche_p2p.coordinator.state.quorum import max_faulty
+from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.wire.codec import cached_by_identity
 from psyche_p2p.wire.messages import Role
 from psyche_p2p.wire.records import Member
-
-MAX_COMMITTEE = 32
-"""Where more members vote, each block and each round draws a committee of this size."""
 
 
 @lru_cache(maxsize=1 << 10)  # every use of a height's committee needs the same scores
@@ -77,11 +74,11 @@ def proposer_order(state: State) -> tuple[PeerId, ...]:
     Members that were skipped or silent, and have not been seen since, come last. So a dead member
     costs at most one view change, instead of one per turn.
     """
-    late = {member.peer for member in state.members if member.is_late or member.silent_rounds > 0}
+    last = {member.peer for member in state.members if member.was_skipped or member.silent_rounds}
     return tuple(
         sorted(
             committee_at(state),
-            key=lambda peer: (peer in late, score(state.seed, "proposer", peer)),
+            key=lambda peer: (peer in last, score(state.seed, "proposer", peer)),
         )
     )
 
@@ -100,7 +97,6 @@ def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tu
     role still form a quorum. The machine that decides every block takes one of those seats. Within
     a tier the founder comes first, because its signature confirms a root.
     """
-    size = rules.witness_nodes or MAX_COMMITTEE
     ranked = sorted(
         members,
         key=lambda member: (
@@ -109,7 +105,7 @@ def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tu
         ),
     )
     trainers = [member for member in ranked if Role.TRAINER in member.join.roles]
-    reserved = max(1, max_faulty(size))
+    reserved = max(1, max_faulty(rules.seats))
     trainers.sort(key=lambda trainer: (trainer.join.tier, trainer.peer != rules.founder))
     deciding = [member for member in ranked if member.peer == rules.fixed_decider]
     kept = (deciding + [trainer for trainer in trainers if trainer.peer != rules.fixed_decider])[
@@ -117,7 +113,7 @@ def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tu
     ]
     seated = {member.peer for member in kept}
     others = [member.peer for member in ranked if member.peer not in seated]
-    seated.update(others[: size - len(kept)])
+    seated.update(others[: rules.seats - len(kept)])
     return tuple(member.peer for member in ranked if member.peer in seated)
 
 

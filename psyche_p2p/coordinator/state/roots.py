@@ -15,11 +15,11 @@ from psyche_p2p.common.ids import ParamRoot, PeerId, RoundIndex
 from psyche_p2p.coordinator.state.committee import select_deciding
 from psyche_p2p.coordinator.state.faults import (
     can_vouch,
+    compute_quorum,
     count_faulty_seats,
     count_votes,
     lacks_decider,
 )
-from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import UNHELD, State, count_known
 from psyche_p2p.wire.records import UnconfirmedRoot
 
@@ -110,7 +110,7 @@ def _outnumber_faulty(state: State, signers: frozenset[PeerId]) -> bool:
 
 def _is_holder(state: State, invitee: PeerId, place: int) -> bool:
     """Return True if an invitee holds the model of this root, or has trained it before it left."""
-    if not state.is_invited(invitee):  # it is banned
+    if not state.roster.is_invited(invitee):  # it is banned
         return False
     if state.find_member(invitee) is not None:
         return state.root_count_of(invitee) > place

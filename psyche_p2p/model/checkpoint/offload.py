@@ -215,7 +215,7 @@ class _QuantizedFile:
                         written_bytes += len(part)
                         yield part
                 progress.done = written_bytes // _MB
-        # The checksum vouches for the pinned values at every later start, so it is earned only if
+        # The checksum stands for the pinned values at every later start, so it is earned only if
         # the files that were read are still those that were hashed.
         for stamp in filter(has_changed, base.stamps):
             cause = f"the base model's file {stamp.path!r} was changed while it was quantized"

@@ -137,7 +137,7 @@ class Discovery:
                 await self._dht.explore()
             elif self._met_before:
                 await self._redial()
-            supervisor = asyncio.create_task(self._supervise(generation), name="discovery-keeper")
+            supervisor = asyncio.create_task(self._supervise(generation), name="discovery")
             supervisor.add_done_callback(report_bug)
             stack.push_async_callback(cancel_all, [supervisor])
             self._stack = stack.pop_all()

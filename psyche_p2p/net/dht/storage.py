@@ -85,8 +85,8 @@ class BoundedStorage:
         """Find a slot for an entry, evicting another if the key is full; False if it gets none."""
         if subkey in entries or len(entries) < MAX_ENTRIES:
             return True
-        late = list(entries.data)[MAX_ENTRIES // 2 :]  # the dict is in the order of arrival
-        return self._replace_one(entries, late, subkey, is_ours=subkey == self._own)
+        newer = list(entries.data)[MAX_ENTRIES // 2 :]  # the dict is in the order of arrival
+        return self._replace_one(entries, newer, subkey, is_ours=subkey == self._own)
 
     def _claim_slot_for_key(self, key: int, subkey: bytes) -> bool:
         """Find a slot for a new key, evicting another if the node is full; False if it gets none.
@@ -96,28 +96,28 @@ class BoundedStorage:
         kept = self._storage.data
         if len(kept) < MAX_KEYS:
             return True
-        late = [
+        newer = [
             old_key
             for old_key in list(kept)[MAX_KEYS // 2 :]
             if self._own not in kept[old_key].value
         ]
-        return self._replace_one(self._storage, late, key, is_ours=subkey == self._own)
+        return self._replace_one(self._storage, newer, key, is_ours=subkey == self._own)
 
     def _replace_one(
-        self, storage: Any, late: Iterable[NameT], name: NameT, *, is_ours: bool
+        self, storage: Any, newer: Iterable[NameT], name: NameT, *, is_ours: bool
     ) -> bool:
-        """Evict the highest-ranked of `late` to make room for `name`, and return True if so.
+        """Evict the highest-ranked of `newer` to make room for `name`, and return True if so.
 
         Nothing is evicted if `name` itself ranks at least as high, unless it `is_ours`.
         """
-        victim = max(late, key=self._rank, default=None)
+        victim = max(newer, key=self._rank, default=None)
         if victim is None or (not is_ours and self._rank(name) >= self._rank(victim)):
             return False
         del storage[victim]
         return True
 
     def _rank(self, name: bytes | int) -> bytes:
-        """Return the rank by which late arrivals are evicted, highest first; ours is the lowest."""
+        """Return the rank by which newer entries are evicted, highest first; ours is the lowest."""
         if name == self._own:
             return b""
         return hash_bytes(self._secret + (name if isinstance(name, bytes) else b"%d" % name))

@@ -26,7 +26,7 @@ from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.common.ids import BlobHash, PeerId, Tier, short_id
 from psyche_p2p.common.log import get_logger
-from psyche_p2p.coordinator.state.quorum import max_faulty
+from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.download.run_description import Description
 from psyche_p2p.net.download.swarm import FetchProgress, OnProgress, Swarm
@@ -212,7 +212,7 @@ class ParameterFetcher:
             donors = [
                 description.contact for description in descriptions if offer in description.offers
             ]
-            has_honest_backer = backers[offer] > _fault_bound(descriptions)
+            has_honest_backer = backers[offer] > max_faulty(len(descriptions) + 1)
             count_backers = partial(self._count_backers, find_wanted)
             watcher = None if has_honest_backer else _OfferWatcher(offer, ask, count_backers)
             try:
@@ -303,11 +303,6 @@ def _choose(
     return sorted(backers, key=rank, reverse=True)
 
 
-def _fault_bound(descriptions: Sequence[Description]) -> int:
-    """Return f for a run whose members are the peers that described it, plus this peer."""
-    return max_faulty(len(descriptions) + 1)
-
-
 class _OfferWatcher:
     """Watcher that polls for a better offer while one with at most f backers is downloaded.
 
@@ -333,10 +328,10 @@ class _OfferWatcher:
             return
         descriptions = await self._ask()
         backers = self._count_backers(descriptions)
-        fault_bound = _fault_bound(descriptions)
-        if backers.get(self._offer, 0) > fault_bound:
+        faulty = max_faulty(len(descriptions) + 1)  # this peer is a member too
+        if backers.get(self._offer, 0) > faulty:
             self._ask_at = math.inf  # an honest peer backs it now, so stop watching
-        elif max(backers.values(), default=0) > fault_bound:
+        elif max(backers.values(), default=0) > faulty:
             raise Outnumbered(
                 "more peers now offer a different snapshot", "download that snapshot instead"
             )

@@ -31,7 +31,7 @@ from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.errors import PsycheError, RemoteError, StorageError, Unavailable
 from psyche_p2p.common.ids import BlobHash, PeerId, short_id
 from psyche_p2p.common.log import get_logger
-from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.consensus import compute_time_scale
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.chunks import ChunkReader
@@ -400,13 +400,13 @@ class Swarm:
                 reasons = "; ".join(f"peer {peer}: {why}" for peer, why in failures.items())
                 reasons = reasons or "no peer is known to have it"
                 raise Unavailable(f"blob {short_id(wanted.blob_hash)}: {reasons}", "try again")
-            await asyncio.sleep(pause_s * compute_slowdown(len(contacts)))
+            await asyncio.sleep(pause_s * compute_time_scale(len(contacts)))
             pause_s = min(2 * pause_s, _LONGEST_RETRY_S)
 
     async def _ask_hedged(self, contacts: Sequence[Contact], blob_hash: BlobHash) -> _Found | None:
         """Ask one source after another for the blob, hedging with backoff when one is slow."""
         now = self._clock.monotonic_s()
-        hedge_s = _HEDGE_S * compute_slowdown(len(contacts))
+        hedge_s = _HEDGE_S * compute_time_scale(len(contacts))
         usable = [contact for contact in contacts if self.book.is_usable(contact.peer, now)]
         answers = await ask_peers(
             _sample(usable, self._client.entropy),
@@ -565,7 +565,7 @@ class _Download:
                 contacts = await self._wanted.find_sources()
                 for contact in contacts:
                     self._introduce(contact, now)
-                await asyncio.sleep(REFRESH_S * compute_slowdown(len(contacts)))
+                await asyncio.sleep(REFRESH_S * compute_time_scale(len(contacts)))
         finally:
             self._wake.set()
 

@@ -25,7 +25,7 @@ from typing_extensions import Self
 from psyche_p2p.common.errors import PsycheError, Unavailable
 from psyche_p2p.common.ids import PeerId, short_id
 from psyche_p2p.common.log import get_logger
-from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.consensus import compute_time_scale
 from psyche_p2p.net.libp2p.control import CONNECT_TIMEOUT_S
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
@@ -163,11 +163,6 @@ class Paths:
         """When a hub that is not trusted last failed us."""
         self.host = StreamHost(daemon)
         self.hub = hubs.Hub(self.host, self._is_served_as_hub)
-        self.admitted: frozenset[PeerId] | None = None
-        """The peers for which this one acts as a hub; None to serve every listed peer.
-
-        A run sets its participants here, since any stranger can list itself in the DHT.
-        """
         self.own = OwnAddress(self.host, self._is_known, is_seed=not self._seeds)
         self.on_new_path: list[Callable[[PeerId], None]] = []
         """Called when a peer is reached anew, so that earlier failures no longer count."""
@@ -289,7 +284,8 @@ class Paths:
         return peer in self.host.members or peer in self._seeds
 
     def _is_served_as_hub(self, peer: PeerId) -> bool:
-        return peer in (self._listed if self.admitted is None else self.admitted)
+        # Any stranger can list itself in the DHT, so a peer of a run serves only its participants.
+        return peer in (self.host.members or self._listed)
 
     def _is_known(self, peer: PeerId) -> bool:
         return peer in self._listed or peer in self._seeds
@@ -540,8 +536,8 @@ class Paths:
                 await stream.write(bytes(_PING_BYTES))
                 await stream.read_exactly(_PING_BYTES)
                 # In a large run pings are rarer, but not over QUIC: its limit of silence is short.
-                slowdown = compute_slowdown(len(self.host.connections))
-                await asyncio.sleep(_PING_S if stream.remote.is_quic else _PING_S * slowdown)
+                time_scale = compute_time_scale(len(self.host.connections))
+                await asyncio.sleep(_PING_S if stream.remote.is_quic else _PING_S * time_scale)
 
 
 def _now() -> float:

@@ -9,7 +9,7 @@ from contextlib import aclosing
 from psyche_p2p.common.errors import PsycheError, Unavailable
 from psyche_p2p.common.ids import Height, PeerId, short_id
 from psyche_p2p.common.log import get_logger
-from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.consensus import compute_time_scale
 from psyche_p2p.coordinator import State, apply
 from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.member.inputs import BlocksReceived, Input
@@ -129,7 +129,7 @@ async def watch_anchors(log: BlockLog, client: BulkClient, directory: PeerDirect
     while True:
         log.require_intact()
         height = log.height
-        await asyncio.sleep(_ANCHOR_WATCH_S * compute_slowdown(len(directory.members())))
+        await asyncio.sleep(_ANCHOR_WATCH_S * compute_time_scale(len(directory.members())))
         if log.height != height:
             continue
         contacts = list(directory.join_endpoints().values())
@@ -177,7 +177,7 @@ class BlockPuller:
         """
         while True:
             height = self._member.state.height
-            await asyncio.sleep(_WATCH_S * compute_slowdown(len(self._directory.members())))
+            await asyncio.sleep(_WATCH_S * compute_time_scale(len(self._directory.members())))
             contacts = sorted(self._directory.join_endpoints())
             if contacts and self._member.state.height == height:
                 peer = self._endpoint.client.entropy.choice(contacts)

@@ -2,7 +2,7 @@
 
 The newest snapshots of the peer's own tier are listed on disk and pinned together with every later
 update, so after a crash it replays those rounds instead of downloading the model. The snapshots at
-the log's rewind points ("points") are kept too, for audits and rewinds. On request, the peer also
+the log's rewind points are kept too, for audits and rewinds. On request, the peer also
 takes snapshots of higher tiers, which are smaller models.
 
 There are two kinds of pin. Every snapshot is pinned to its round, and is released with that round.
@@ -32,7 +32,7 @@ from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.param_root import ParamTree, bind_roots
 from psyche_p2p.net.download.parameters import ParameterOffers, select_kept
 from psyche_p2p.node.jobs.contributions import Contributions
-from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS, POINTS_SHARE
+from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS, REWIND_SHARE
 from psyche_p2p.optim.replica import STATE_PREFIX, compute_optimizer_roots
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.training.ipc.formats import expect_parameters
@@ -106,11 +106,11 @@ class Snapshots:
             for offer in (*self._offers.current(), *self._own)
         )
 
-    def add(self, offer: ParameterOffer, points: Container[RoundIndex]) -> None:
+    def add(self, offer: ParameterOffer, pinned: Container[RoundIndex]) -> None:
         """Offer a new snapshot, and unpin the ones that it replaces.
 
         Of this peer's own tier, those of `select_kept` stay, and so do the snapshots at the
-        rounds in `points`, as far as there is room.
+        rounds in `pinned`, as far as there is room.
         """
         self._store.pin(offer.blob_hash, offer.param_round)
         agreed = self._history.agreed_roots
@@ -118,7 +118,7 @@ class Snapshots:
         if offer.tier == self.tier:
             # Highest round first. If two are of the same round, the one being added comes first.
             known = sorted({offer, *self._own}, key=lambda own: (-own.param_round, own != offer))
-            lasting = self._choose_lasting(known, points)
+            lasting = self._choose_lasting(known, pinned)
             kept = select_kept(known, KEPT_SNAPSHOTS, agreed)
             self._own = [old for old in known if old in lasting or old in kept]
             replaced += [old for old in known if old not in self._own]
@@ -133,19 +133,19 @@ class Snapshots:
             if old not in self._own and not self._offers.is_public(old.blob_hash):
                 self._store.unpin(old.blob_hash, old.param_round)
 
-    def make_room(self, points: Container[RoundIndex]) -> None:
+    def make_room(self, pinned: Container[RoundIndex]) -> None:
         """Unpin the snapshots that the next one of this peer's tier will replace.
 
         A full store then evicts those for the new one, instead of the updates of auditable rounds.
         """
         staying = select_kept(self._own, KEPT_SNAPSHOTS - 1, self._history.agreed_roots)
         for old in self._own[KEPT_SNAPSHOTS - 1 :]:
-            if old.param_round not in points and old not in staying:
+            if old.param_round not in pinned and old not in staying:
                 self._store.unpin(old.blob_hash, ALWAYS)
                 self._store.unpin(old.blob_hash, old.param_round)
 
     def _choose_lasting(
-        self, newest_first: list[ParameterOffer], points: Container[RoundIndex]
+        self, newest_first: list[ParameterOffer], pinned: Container[RoundIndex]
     ) -> list[ParameterOffer]:
         """Select the snapshots that are never evicted: the newest, and the rewind points that fit.
 
@@ -153,9 +153,9 @@ class Snapshots:
         from the newest to the oldest.
         """
         newest, *older = newest_first
-        at_points = [old for old in older if old.param_round in points]
-        by_priority = at_points[-1:] + at_points[:-1]
-        room = self._store.max_bytes // POINTS_SHARE // newest.size_bytes
+        rewindable = [old for old in older if old.param_round in pinned]
+        by_priority = rewindable[-1:] + rewindable[:-1]
+        room = self._store.max_bytes // REWIND_SHARE // newest.size_bytes
         # `room` counts snapshots, and the newest takes one of these places.
         return [newest, *by_priority[: max(0, room - 1)]]
 
@@ -187,7 +187,7 @@ class _Writing:
 
 
 class SnapshotPolicy:
-    """Decides when the trainer takes a snapshot, and which ones the log vouches for.
+    """Decides when the trainer takes a snapshot, and which ones match the log.
 
     While rounds are trained, snapshots are written in the background. Only one is written at a
     time, since each takes a copy of the state.
@@ -244,7 +244,7 @@ class SnapshotPolicy:
 
     def keep(self, offer: ParameterOffer) -> None:
         """Add a downloaded snapshot to this peer's own."""
-        self._snapshots.add(offer, self._list_points())
+        self._snapshots.add(offer, self._list_pinned())
 
     async def take_for(self, applied: RoundIndex, tiers: frozenset[Tier]) -> None:
         """Snapshot this peer's tier and the smaller models in `tiers`, while no round is open."""
@@ -254,7 +254,7 @@ class SnapshotPolicy:
 
     async def take_if_point(self, applied: RoundIndex, *, in_background: bool) -> None:
         """Take a snapshot if `applied` is a rewind point, whatever share of the time that costs."""
-        if applied in self._list_points():
+        if applied in self._list_pinned():
             await self._take(messages.Snapshot(applied, self._snapshots.tier, in_background))
 
     async def take_if_due(self, applied: RoundIndex, *, in_background: bool) -> None:
@@ -284,7 +284,7 @@ class SnapshotPolicy:
         self._snapshots.forget_lost()
         if self._snapshots.has(applied, tier):
             return
-        if applied not in self._list_points() and not self._try_to_retire_last(applied, tier):
+        if applied not in self._list_pinned() and not self._try_to_retire_last(applied, tier):
             return
         if not command.in_background:
             await self._write(command, is_requested=is_requested)
@@ -303,9 +303,9 @@ class SnapshotPolicy:
 
     async def _write(self, command: messages.Snapshot, *, is_requested: bool) -> None:
         if command.tier == self.tier:
-            self._snapshots.make_room(self._list_points())
+            self._snapshots.make_room(self._list_pinned())
         made = await self._ask(command)
-        self._snapshots.add(made.offer, self._list_points())
+        self._snapshots.add(made.offer, self._list_pinned())
         if is_requested:
             self._next_demand_at += _DEMAND_SHARE * made.seconds
         self._next_periodic_at = asyncio.get_running_loop().time() + _SNAPSHOT_SHARE * made.seconds
@@ -314,7 +314,7 @@ class SnapshotPolicy:
             first_kept = self._history.forget_before(oldest)
             self._contributions.forget_before(first_kept)
 
-    def _list_points(self) -> list[RoundIndex]:
+    def _list_pinned(self) -> list[RoundIndex]:
         return [point.round for point in self._history.rewind_points]
 
     def _is_offered(self, applied: RoundIndex, tier: Tier) -> bool:

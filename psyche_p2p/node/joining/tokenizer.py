@@ -17,7 +17,7 @@ from psyche_p2p.common.files import make_folder, write_atomically
 from psyche_p2p.common.ids import PeerId, RunId, short_id
 from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.consensus import compute_time_scale
 from psyche_p2p.data.serving import PIECE_BYTES
 from psyche_p2p.model.spec.tokenizer_files import (
     describe_tokenizer_files,
@@ -104,7 +104,7 @@ class TokenizerFetcher:
                     f"waiting for the tokenizer: no peer serves the run's {name}",
                     remedy="start a machine that has trained in this run",
                 )
-            await asyncio.sleep(_RETRY_S * compute_slowdown(len(contacts)))
+            await asyncio.sleep(_RETRY_S * compute_time_scale(len(contacts)))
 
     async def _fetch_from(self, contact: Contact, pin: str) -> bytes:
         """Download one file; raise Unavailable unless it is the pinned one."""

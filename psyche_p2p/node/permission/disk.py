@@ -11,8 +11,8 @@ from psyche_p2p.common.errors import StorageError
 from psyche_p2p.common.text import round_off
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import rules_of
+from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.coordinator.state.groups import choose_group_size
-from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.footprint import Footprint
 from psyche_p2p.node.storage.capacity import (

@@ -16,15 +16,15 @@ from psyche_p2p.common.text import round_off
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.optimizers import MIN_SUM_BITS, estimate_encoded_bits
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.rewinds import MAX_POINTS
+from psyche_p2p.coordinator.rewinds import MAX_REWIND_POINTS
+from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.coordinator.state.groups import choose_group_size
-from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.model.spec.memory import FLOAT_BYTES, count_spilled_bytes, count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 
 KEPT_SNAPSHOTS = 2
 """The number of newest snapshots that a peer keeps for restarts, beside the rewind points."""
-POINTS_SHARE = 2
+REWIND_SHARE = 2
 """The store's budget, divided by this, is the room for snapshots that are never evicted."""
 STORE_SHARE = 0.75
 """The part of the available disk space that a store may take. Other programs need some too."""
@@ -91,10 +91,10 @@ def choose_store_bytes(config: RunConfig) -> int:
     most_updates = max(2 * rules.group_size - 1, 1.5 * rules.group_size + 1)
     updates = min(_PEERS, config.members.max_members, most_updates)
     round_bytes = round((updates + _AUDITED_UPDATES) * estimate_update_bytes(config))
-    snapshots_bytes = (KEPT_SNAPSHOTS + MAX_POINTS) * count_state_bytes(config)
+    snapshots_bytes = (KEPT_SNAPSHOTS + MAX_REWIND_POINTS) * count_state_bytes(config)
     needed_bytes = snapshots_bytes + rules.intervals.kept_rounds * round_bytes
     needed_bytes += count_spilled_bytes(config)
-    return max(_USUAL_BYTES, needed_bytes, POINTS_SHARE * snapshots_bytes)
+    return max(_USUAL_BYTES, needed_bytes, REWIND_SHARE * snapshots_bytes)
 
 
 def limit_to_disk(store_bytes: int, folder: Path, reserved_bytes: int = 0) -> int:

@@ -87,5 +87,5 @@ class Inheritance:
             store.remove(offer.blob_hash)
             return
         own = Snapshots(self._folder.snapshots, store, offer.tier, self._served.offers, history)
-        own.add(offer, points=())
+        own.add(offer, pinned=())
         _log.info("reusing the weights of the earlier run", rounds=offer.param_round)

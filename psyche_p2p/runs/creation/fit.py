@@ -3,7 +3,7 @@
 Each card gets the placement that its peer would plan. While a slice of an offloaded layer crosses
 the bus the GPU waits, so:
 
-    slowdown = 1 + seconds on the bus / seconds of matmuls, for one sample
+    step_ratio = 1 + seconds on the bus / seconds of matmuls, for one sample
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class CardFit:
     offloaded_layers: int
     ram_bytes: int
     """The host memory with which the peer never waits for its disk."""
-    slowdown: tuple[float, ...]
+    step_ratio: tuple[float, ...]
     """The time with offloading as a multiple of the time without, on a slow and on a fast card."""
 
 
@@ -102,9 +102,9 @@ def fit_card(config: RunConfig, card_gb: int) -> CardFit | None:
     assert placement is not None, "the loop has returned otherwise"
     flops = _FLOPS_PER_WEIGHT * count_multiplied(config.model) * config.data.sequence_length
     transfer_s = estimate_transfer_s(config, placement)
-    slowdown = tuple(round(1 + transfer_s * speed / flops, 1) for speed in _FLOPS)
+    step_ratio = tuple(round(1 + transfer_s * speed / flops, 1) for speed in _FLOPS)
     offloaded_layers = placement.form.count_offloaded_layers(config.model)
-    return CardFit(card_gb, offloaded_layers, ram_bytes, slowdown)
+    return CardFit(card_gb, offloaded_layers, ram_bytes, step_ratio)
 
 
 def fits_common_card(config: RunConfig) -> bool:

@@ -73,7 +73,7 @@ from psyche_p2p.runs.creation.datasets import (
 from psyche_p2p.runs.creation.defaults import FULL_OPTIMIZER, choose_kept_checkpoints
 from psyche_p2p.runs.creation.lora_defaults import Method, choose_method
 from psyche_p2p.runs.creation.plan import ENOUGH_STEPS, Planner
-from psyche_p2p.runs.creation.recipe import plan_recipe, uses_recipe, with_late_decay
+from psyche_p2p.runs.creation.recipe import plan_recipe, uses_recipe, with_final_decay
 from psyche_p2p.runs.creation.request import (
     LENGTH_KEY,
     OBJECTIVE_KEY,
@@ -473,7 +473,7 @@ class _FromDataset:
         config = planner.plan_fine_tuning(ENOUGH_STEPS)
         if choices.is_given("schedule.warmup_tokens"):
             return config
-        return with_late_decay(config, choices)
+        return with_final_decay(config, choices)
 
     def find_tokenizer(self, _config: RunConfig) -> TokenizerFiles:
         """Return the model's tokenizer. After chats, generation must stop where a reply ends."""

@@ -62,7 +62,7 @@ def plan_recipe(planner: Planner, sample_rows: float) -> RunConfig:
     spare = 1 if is_given else count_steps(config) // AMPLE_STEPS
     config = choices.fill(config, {GROWTH_KEY: choose_max_growth(config, spare)})
     config = choices.fill(config, {RATE_KEY: limit_rate(config, config.schedule.learning_rate)})
-    return with_late_decay(plan_local_steps(planner, config), choices)
+    return with_final_decay(plan_local_steps(planner, config), choices)
 
 
 def limit_rate(config: RunConfig, rate: float) -> float:
@@ -81,7 +81,7 @@ def choose_max_growth(config: RunConfig, step_growth: int) -> int:
     return growth
 
 
-def with_late_decay(config: RunConfig, choices: Choices) -> RunConfig:
+def with_final_decay(config: RunConfig, choices: Choices) -> RunConfig:
     """Set the warmup-stable-decay schedule, unless the creator has chosen a schedule.
 
     A cosine spends its last third below a third of the peak. A row comes up only two or three times

@@ -22,7 +22,6 @@ from psyche_p2p.common.errors import (
 from psyche_p2p.common.ids import BlobHash, PeerId, short_id
 from psyche_p2p.common.text import show_duration
 from psyche_p2p.config import ModelConfig, canonical_bytes
-from psyche_p2p.coordinator.audits import find_tolerance
 from psyche_p2p.data.hosts import find_hub
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.spec.tiers import UNIVERSAL
@@ -448,7 +447,7 @@ class _Verifier:
         for blob, slot in logged.list_updates():
             if blob.blob_hash in self._drawn:
                 work = Work(logged.before.epoch, logged.closed, blob, None, earlier)
-                work = replace(work, tolerance=find_tolerance(run.last))
+                work = replace(work, tolerance=run.last.rules.audit_tolerance)
                 works.append(work)
                 has_targets = read_header(state, work).targets_commitment is not None
                 if has_targets and slot.teacher not in run.config.distillation.teachers:

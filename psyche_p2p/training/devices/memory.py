@@ -64,7 +64,7 @@ shrink later if the allocator's fragments took the rest.
 _SPARE_SHARE = 0.25
 """The fraction of the free RAM that one copy may take. The peer's next round needs the rest."""
 _HELPERS = (Helper(50), Helper(25))
-"""What a peer tries after the full model. A slice is only ever advised: one that joins late harms a
+"""What a peer tries after the full model. A slice is only ever advised: a later joiner harms a
 model whose leading neurons were not trained to work alone.
 """
 _SAMPLING_SHARE = 0.9

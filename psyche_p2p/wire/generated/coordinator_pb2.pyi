@@ -341,13 +341,13 @@ class Applicant(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "is_late", "tokens_per_s", "has_voting_rights", "strikes", "allowance")
+    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "was_skipped", "tokens_per_s", "has_voting_rights", "strikes", "allowance")
     PEER_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     MISSED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     SILENT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
-    IS_LATE_FIELD_NUMBER: _ClassVar[int]
+    WAS_SKIPPED_FIELD_NUMBER: _ClassVar[int]
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     HAS_VOTING_RIGHTS_FIELD_NUMBER: _ClassVar[int]
     STRIKES_FIELD_NUMBER: _ClassVar[int]
@@ -357,12 +357,12 @@ class Member(_message.Message):
     status: MemberStatus
     missed_rounds: int
     silent_rounds: int
-    is_late: bool
+    was_skipped: bool
     tokens_per_s: int
     has_voting_rights: bool
     strikes: int
     allowance: Allowance
-    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., strikes: _Optional[int] = ..., allowance: _Optional[_Union[Allowance, _Mapping]] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., was_skipped: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., strikes: _Optional[int] = ..., allowance: _Optional[_Union[Allowance, _Mapping]] = ...) -> None: ...
 
 class Allowance(_message.Message):
     __slots__ = ("round", "grace_ms", "renewal_ms")

@@ -287,9 +287,9 @@ def test_skipped_proposer_is_late_until_it_responds() -> None:
     world = in_training()
     late = proposer_at(world.state, View(0))
     world.decide(close(world), view=1)
-    assert [member.peer for member in world.state.members if member.is_late] == [late]
+    assert [member.peer for member in world.state.members if member.was_skipped] == [late]
     world.step()
-    assert not any(member.is_late for member in world.state.members)
+    assert not any(member.was_skipped for member in world.state.members)
 
 
 def test_a_silent_witness_is_dropped_too() -> None:

@@ -152,10 +152,8 @@ async def test_hub_serves_only_its_runs_and_dials_no_named_peer() -> None:
         assert not await absent.daemon.control.connected_peers()
         hub.paths.learn(friend.peer, ())
         assert await is_granted(hubs.SPLICE, friend)
-        hub.paths.admitted = frozenset({hub.peer})
-        assert not await is_granted(hubs.SPLICE, friend), (
-            "in an invited run a listing is not enough"
-        )
+        hub.paths.host.members = frozenset({hub.peer})
+        assert not await is_granted(hubs.SPLICE, friend), "in a run a listing is not enough"
 
 
 async def test_punch_flood_is_bounded_and_a_member_still_gets_through(
@@ -165,7 +163,7 @@ async def test_punch_flood_is_bounded_and_a_member_still_gets_through(
     async with open_scene() as scene:
         hub = await scene.public("hub")
         eve, member, bob = [await scene.hidden(name, hub) for name in ("eve", "member", "bob")]
-        hub.paths.host.members = frozenset({member.peer})
+        hub.paths.host.members = frozenset({member.peer, bob.peer})
 
         async def count_granted(caller: Node, requests: int) -> int:
             granted = 0

@@ -8,8 +8,7 @@ from pathlib import Path
 from lab.trainer.audited_run import SMALLEST_BF16, AuditedRun, Participant, make_config
 
 from psyche_p2p.config import RunConfig, load_run_config
-from psyche_p2p.coordinator.audits import INVITED_TOLERANCE
-from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
+from psyche_p2p.coordinator.state.rules import MACHINE_TOLERANCE, MAX_AUDITED_STEPS
 from psyche_p2p.model.nn.precision import Precision
 
 SAMPLES = 16 * MAX_AUDITED_STEPS
@@ -23,7 +22,7 @@ def test_honest_bf16_work_passes_and_work_on_other_samples_fails(tmp_path: Path)
     run = AuditedRun(tmp_path, config, (trainer,), bits=2, samples=SAMPLES)
     run.play(2)
     honest = [run.audit(precision=precision) for precision in Precision]
-    cheat = run.audit(0, run.train_on_other_samples(0, SAMPLES), tolerance=INVITED_TOLERANCE)
+    cheat = run.audit(0, run.train_on_other_samples(0, SAMPLES), tolerance=MACHINE_TOLERANCE)
     assert [audit.outcome for audit in honest] == ["pass", "pass"]
     assert cheat.outcome == "fail"
 
@@ -57,5 +56,5 @@ def test_audits_tell_honest_from_false_work_at_the_fineweb_rates(tmp_path: Path)
     honest = [run.audit(precision=precision) for precision in Precision]
     assert [audit.outcome for audit in honest] == ["pass", "pass"], honest
     forged = (run.train_negated(0), run.train_on_other_samples(0, SAMPLES))
-    cheats = [run.audit(0, update, tolerance=INVITED_TOLERANCE) for update in forged]
+    cheats = [run.audit(0, update, tolerance=MACHINE_TOLERANCE) for update in forged]
     assert [audit.outcome for audit in cheats] == ["fail", "fail"], cheats

@@ -30,7 +30,7 @@ from psyche_p2p.consensus.signing import IdentitySigner, SignatureChecker
 from psyche_p2p.consensus.timeouts import Timeouts
 from psyche_p2p.consensus.wal import WalState
 from psyche_p2p.coordinator.blocks import compute_block_hash
-from psyche_p2p.coordinator.state.quorum import compute_quorum
+from psyche_p2p.coordinator.state.faults import compute_quorum
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Block, DecidedBlock, Envelope, Proposal, Vote, VoteStep
 

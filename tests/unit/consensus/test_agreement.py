@@ -66,7 +66,7 @@ def test_a_small_committee_has_the_slowdown_of_its_run() -> None:
     world = World.start(make_config(committee={"witness_nodes": 4}, members=members), 24)
     world.run_until(Phase.TRAIN)
     committee = make_follower(world.state).committee()
-    assert (len(committee.members), committee.slowdown) == (4, 2.25)
+    assert (len(committee.members), committee.time_scale) == (4, 2.25)
 
 
 def lose_precommits(count: int) -> list[ToyPeer]:

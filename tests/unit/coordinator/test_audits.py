@@ -13,7 +13,6 @@ from psyche_p2p.common.ids import BlockHash, PeerId
 from psyche_p2p.coordinator import Mempool, Statements, due_commands
 from psyche_p2p.coordinator.audits import (
     can_convict,
-    find_tolerance,
     list_unaudited,
 )
 from psyche_p2p.coordinator.membership import with_members
@@ -201,7 +200,7 @@ def test_in_report_mode_a_conviction_is_named_and_changes_nothing_else() -> None
 @pytest.mark.parametrize(("action", "most"), [("eject", 0.5), ("report", 0.5), ("strict", 0.0)])
 def test_only_strict_audits_allow_no_small_differences(action: str, most: float) -> None:
     world = World.start(make_config(committee={"audit_action": action}), 1)
-    assert find_tolerance(world.state) == most
+    assert world.state.rules.audit_tolerance == most
 
 
 # Bad verdicts

@@ -12,7 +12,7 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import BatchInterval, PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator.audits import list_kept_work
 from psyche_p2p.coordinator.membership import with_accounts
-from psyche_p2p.coordinator.rewinds import MAX_POINTS, note_points, note_samples
+from psyche_p2p.coordinator.rewinds import MAX_REWIND_POINTS, note_rewind_points, note_samples
 from psyche_p2p.wire.messages import OwnerAction
 from psyche_p2p.wire.records import Slot
 from tests.support.coordinator.audits import (
@@ -50,7 +50,7 @@ def train(
             param_round=RoundIndex(count),
             param_roots=param_roots(count),
         )
-        world.state = note_points(closed)
+        world.state = note_rewind_points(closed)
 
 
 @pytest.mark.parametrize(("count", "target"), [(6, 0), (8, None)])
@@ -169,6 +169,6 @@ def test_counts_survive_the_thinning_of_points() -> None:
     train(world, 500, {CHEAT: 6})
     train(world, 700, {})
     rounds = [point.round for point in world.state.rewind_points]
-    assert len(rounds) == MAX_POINTS
+    assert len(rounds) == MAX_REWIND_POINTS
     expected = tuple(6 * (500 - index) for index in rounds if index < 500)
     assert account_of(world, CHEAT).samples_since == expected

@@ -16,9 +16,9 @@ from psyche_p2p.coordinator import (
     proposer_at,
     proposer_order,
 )
-from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE, select_committee
+from psyche_p2p.coordinator.state.committee import select_committee
 from psyche_p2p.coordinator.state.replicated import new_member
-from psyche_p2p.coordinator.state.rules import rules_of
+from psyche_p2p.coordinator.state.rules import MAX_COMMITTEE, rules_of
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.wire import Role
 from psyche_p2p.wire.commands import OpenEpoch
@@ -26,7 +26,7 @@ from tests.support.coordinator.chi_squared import chi_squared_bound, chi_squared
 from tests.support.coordinator.world import World, identity, make_config, make_join
 
 RULES = rules_of(make_config(members={"min_members": 5, "init_min_members": 5}))
-FIVE = replace(RULES, witness_nodes=5)
+FIVE = replace(RULES, seats=5)
 seeds = st.binary(min_size=32, max_size=32)
 
 
@@ -87,7 +87,7 @@ def test_a_small_committee_knows_every_tier_that_a_member_holds(
     size: int, tiers: list[int | None], seed: bytes
 ) -> None:
     """The lowest tiers get max(1, f) reserved seats."""
-    rules = replace(RULES, witness_nodes=size)
+    rules = replace(RULES, seats=size)
     members = [
         new_member(
             identity(index).peer_id,
@@ -129,6 +129,6 @@ def test_skipped_proposers_come_last_until_they_respond() -> None:
     order = proposer_order(world.state)
     world.wait(2)
     world.decide(OpenEpoch(world.state.epoch), view=2)
-    late = {member.peer for member in world.state.members if member.is_late}
+    late = {member.peer for member in world.state.members if member.was_skipped}
     assert late == set(order[:2])
     assert set(proposer_order(world.state)[2:]) == late

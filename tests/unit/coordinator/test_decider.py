@@ -126,7 +126,7 @@ def test_deciding_owner_signs_alone_and_witnesses_every_round(voters: int) -> No
     world = start_deciding(voters, group_size=4)
     assert committee_at(world.state) == (FOUNDER,)
     assert bool(head(world).groups) == (voters == 8)
-    sampling = replace(world.state.rules, witness_nodes=2)
+    sampling = replace(world.state.rules, seats=2)
     for seed in range(8):
         assert FOUNDER in select_committee(sampling, world.state.voters, bytes([seed]))
 

@@ -7,7 +7,7 @@ import pytest
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import compute_quorum, ready_statement
-from psyche_p2p.coordinator.epochs import count_late_places
+from psyche_p2p.coordinator.epochs import count_entry_places
 from psyche_p2p.wire import Phase, Role
 from psyche_p2p.wire.commands import Enter, PeerSignature
 from tests.support.coordinator.invited import close_rounds, make_admit
@@ -77,7 +77,7 @@ def test_crowd_enters_within_one_round_and_each_block_leaves_the_voters_a_quorum
     while world.step():
         assert before >= compute_quorum(len(world.state.voters))
         before = len(world.state.voters)
-    assert 0 < len(world.state.applicants) <= count_late_places(world.state)
+    assert 0 < len(world.state.applicants) <= count_entry_places(world.state)
     world.busy = set()
     assert world.step()
     assert world.state.closed_count == 2

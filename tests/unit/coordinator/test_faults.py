@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import ast
+from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
+import psyche_p2p
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import ParamRoot, PeerId, RoundIndex
 from psyche_p2p.coordinator import UNHELD, Signed, recount_statement
@@ -222,3 +226,70 @@ def test_recount_that_vouches_wins_a_tie() -> None:
     command = make_close_epoch(overdue, (), recounts)
     assert command is not None
     assert command.param_roots == true
+
+
+# The specification's table
+
+PACKAGE = Path(psyche_p2p.__file__).parent
+BOUNDS = ("max_faulty", "count_attackers", "count_faulty", "count_faulty_seats")
+CALLERS = {
+    "consensus": ("application.weak_quorum",),
+    "anchors": ("anchors.count_needed",),
+    "reserved seats": ("committee.select_committee",),
+    "round timing": (
+        "assignment._bound_faulty_trainers",
+        "epochs._grant_allowance",
+        "tally._find_transfer_ms",
+    ),
+    "snapshot offers": ("parameters.fetch", "parameters.poll"),
+    "passes": ("audits.count_needed_passes", "audits.can_clear"),
+    "limits on passes": ("audits.", "audits.count_needed_passes"),
+    "vouching": ("faults.can_vouch",),
+    "the limit on vouching": ("faults.can_vouch",),
+    "group size": ("groups._split", "groups.list_excused"),
+    "convictions": ("audits._count_needed_judges", "audits._count_honest_judges"),
+    "closing time": ("audits.compute_closing_ms", "audits.compute_working_ms"),
+    "speed cap": ("shares.find_speed_cap",),
+    "believed sums": ("sums._may_hide_false_sum",),
+    "slow downlinks": ("connection.judge",),
+    "roots": ("roots._outnumber_faulty",),
+    "recounts": ("final_roots._find_recount_fault",),
+    "strikes": ("settlement._require_decided",),
+}
+"""The functions that implement each rule of the table. A bare module stands for its constants."""
+ESTIMATES = (
+    "capacity.estimate_round_bytes",
+    "disk.estimate_archive_bytes",
+    "speedup.apply_speed_cap",
+)
+"""These predict a run that has no state yet, and are no rules."""
+
+
+def list_calls() -> Iterator[tuple[str, str]]:
+    """Yield each bound that the package calls, with the function or module that does."""
+    for path in PACKAGE.rglob("*.py"):
+        text = path.read_text()
+        if not any(bound in text for bound in BOUNDS):
+            continue
+        module = ast.parse(text)
+        callers = {
+            node: function.name
+            for function in ast.walk(module)
+            if isinstance(function, (ast.FunctionDef, ast.AsyncFunctionDef))
+            for node in ast.walk(function)
+        }
+        for node in ast.walk(module):
+            if isinstance(node, ast.Call):
+                name = ast.unparse(node.func).rpartition(".")[2]
+                if name in BOUNDS and callers.get(node) not in BOUNDS:
+                    yield name, f"{path.stem}.{callers.get(node, '')}"
+
+
+def test_table_names_the_bound_that_each_rule_calls() -> None:
+    text = (PACKAGE.parent / "docs" / "reference" / "protocol.md").read_text()
+    specified = {("max_faulty", caller) for caller in ESTIMATES}
+    for bound in BOUNDS:
+        (row,) = (line for line in text.splitlines() if line.startswith(f"| `{bound}` |"))
+        for rule in row.split("|")[3].strip().split(", "):
+            specified.update((bound, caller) for caller in CALLERS[rule])
+    assert set(list_calls()) == specified

@@ -9,7 +9,7 @@ import pytest
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.coordinator.audits import find_clean_round
-from psyche_p2p.coordinator.rewinds import find_first_auditable, find_point, note_points
+from psyche_p2p.coordinator.rewinds import find_first_auditable, find_point, note_rewind_points
 from psyche_p2p.coordinator.state.intervals import LONGEST, choose_intervals
 from psyche_p2p.member.history import RoundHistory
 from tests.support.coordinator.audits import make_verdict, record, skip_rounds
@@ -63,7 +63,7 @@ def test_every_auditable_round_has_a_point_and_the_updates_since(late_rounds: in
     history = RoundHistory()
     for count in map(RoundIndex, range(state.next_round, 700)):
         if count % 20 >= late_rounds:
-            state = note_points(replace(state, next_round=count, param_round=count))
+            state = note_rewind_points(replace(state, next_round=count, param_round=count))
             history.on_state(state)
             point = find_point(state, find_first_auditable(state))
             assert count - 40 - late_rounds <= history.forget_before(count) <= point.round

@@ -106,7 +106,7 @@ def test_invitation_admits_as_many_keys_as_it_has_uses_also_within_one_block() -
         world.decide(*(make_admit(world, joiner, code.ticket(joiner)) for joiner in joiners[:3]))
     offer_joins(world, joiners, code)
     close_rounds(world, 6)
-    assert sum(world.state.is_invited(joiner.peer_id) for joiner in joiners) == 2
+    assert sum(world.state.roster.is_invited(joiner.peer_id) for joiner in joiners) == 2
 
 
 def test_mempool_forgets_the_joins_that_a_used_up_invitation_cannot_admit() -> None:
@@ -154,7 +154,7 @@ def test_revocation_travels_through_the_mempool_and_keeps_admitted_peers() -> No
     world.decide(*due_commands(world.state, mempool.statements(), world.clock_ms))
     with pytest.raises(Rejected, match="has been revoked"):
         join_with(world, SECOND, code)
-    assert world.state.is_invited(JOINER.peer_id)
+    assert world.state.roster.is_invited(JOINER.peer_id)
     mempool.forget_before(world.state)
     assert mempool.statements() == Statements()
 

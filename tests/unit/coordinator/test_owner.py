@@ -59,7 +59,7 @@ def test_a_banned_member_loses_its_place_and_its_pending_points() -> None:
 
 def test_banned_peer_is_no_full_member_though_the_configuration_names_it() -> None:
     world = start(allowlist=[identity(number).peer_id for number in range(1, 5)])
-    assert world.state.is_invited(MEMBER.peer_id)
+    assert world.state.roster.is_invited(MEMBER.peer_id)
     assert not order(world, OwnerAction.BAN, MEMBER.peer_id).roster.is_invited(MEMBER.peer_id)
 
 

@@ -9,10 +9,10 @@ import pytest
 from psyche_p2p.common.ids import MAX_TIER, BlobHash, EpochIndex, ParamRoot, RoundIndex, Signature
 from psyche_p2p.config.fields import MAX_BLOB_BYTES
 from psyche_p2p.coordinator import Statements, due_commands, due_times_ms, encode_command
-from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE
 from psyche_p2p.coordinator.state.rules import (
     MAX_ADDRESS_CHARACTERS,
     MAX_ADDRESSES,
+    MAX_COMMITTEE,
     MAX_CONTRIBUTIONS,
     MAX_DEVICE_CHARACTERS,
     MAX_ENVIRONMENT_CHARACTERS,

@@ -13,7 +13,7 @@ from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.coordinator import State, Statements, due_commands, final_attestation
 from psyche_p2p.coordinator.audits import find_clean_round
 from psyche_p2p.coordinator.membership import with_accounts
-from psyche_p2p.coordinator.rewinds import MAX_POINTS, make_rewind, note_points
+from psyche_p2p.coordinator.rewinds import MAX_REWIND_POINTS, make_rewind, note_rewind_points
 from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
 from psyche_p2p.wire import Phase
@@ -129,7 +129,7 @@ def test_a_point_gets_the_roots_of_its_round_once_they_are_agreed() -> None:
 def test_a_point_whose_roots_the_log_skipped_is_replaced() -> None:
     state = _train()[1][32]
     later = replace(state, next_round=RoundIndex(state.next_round + 1), param_round=RoundIndex(33))
-    assert [point.round for point in note_points(later).rewind_points] == [
+    assert [point.round for point in note_rewind_points(later).rewind_points] == [
         0,
         LONGEST.point_rounds + 1,
     ]
@@ -139,9 +139,11 @@ def test_a_point_whose_roots_the_log_skipped_is_replaced() -> None:
 def test_points_thin_out_with_age_and_keep_the_first_and_the_last_four() -> None:
     state = replace(_train()[1][0], open_rounds=())
     for count in map(RoundIndex, range(LONGEST.point_rounds, 10_000, LONGEST.point_rounds)):
-        state = note_points(note_points(replace(state, next_round=count, param_round=count)))
+        state = note_rewind_points(
+            note_rewind_points(replace(state, next_round=count, param_round=count))
+        )
         rounds = [point.round for point in state.rewind_points]
-        assert len(rounds) == min(MAX_POINTS, count // LONGEST.point_rounds + 1)
+        assert len(rounds) == min(MAX_REWIND_POINTS, count // LONGEST.point_rounds + 1)
         assert {0, *range(count, max(0, count - 97), -LONGEST.point_rounds)} <= set(rounds)
         assert all(count - older <= 16 * (count - newer + 32) for older, newer in pairwise(rounds))
 

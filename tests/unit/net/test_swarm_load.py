@@ -17,7 +17,7 @@ from psyche_p2p.blobs import CHUNK_BYTES, BlobError
 from psyche_p2p.blobs.manifest import compute_blob_hash, compute_manifest
 from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.ids import BlobHash
-from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.consensus import compute_time_scale
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.bulk.protocol import NotHeld
@@ -128,7 +128,7 @@ async def test_slow_holder_causes_no_flood_of_calls_to_the_others(tmp_path: Path
     began_s = clock()
     _, fetches = start(tmp_path, holders, BLOBS[:1])
     await holders.until_called(4)
-    assert clock() - began_s >= (1 + 2 + 4) * swarm._HEDGE_S * compute_slowdown(len(CONTACTS))
+    assert clock() - began_s >= (1 + 2 + 4) * swarm._HEDGE_S * compute_time_scale(len(CONTACTS))
     holders.is_ready.set()
     await fetches
 

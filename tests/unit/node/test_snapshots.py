@@ -27,7 +27,7 @@ from psyche_p2p.common.ids import (
     Tier,
 )
 from psyche_p2p.config import load_run_config, run_id
-from psyche_p2p.coordinator.rewinds import MAX_POINTS
+from psyche_p2p.coordinator.rewinds import MAX_REWIND_POINTS
 from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.memory import count_state_bytes
@@ -272,7 +272,7 @@ def test_store_has_room_for_a_run_of_any_size(size: int, name: str, snapshot: fl
     heads = {"num_attention_heads": 24, "num_key_value_heads": 8, "tie_word_embeddings": True}
     large = CONFIG.model.model_copy(update=shape | heads | {"num_layers": 28})
     updates = max(n if n < 2 * size else 2 + (n - 1) / (n // size) for n in range(1, 257))
-    needed = (2 + MAX_POINTS) * snapshot + LONGEST.kept_rounds * updates * 1.667e9
+    needed = (2 + MAX_REWIND_POINTS) * snapshot + LONGEST.kept_rounds * updates * 1.667e9
     committee = CONFIG.committee.model_copy(update={"group_size": size})
     optimizer = CONFIG.optimizer.model_copy(update={"name": name})
     sections = {"model": large, "committee": committee, "optimizer": optimizer}

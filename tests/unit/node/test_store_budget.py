@@ -12,7 +12,7 @@ from psyche_p2p.common.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.rewinds import find_first_auditable, find_point, note_points
+from psyche_p2p.coordinator.rewinds import find_first_auditable, find_point, note_rewind_points
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.memory import count_spilled_bytes, count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
@@ -72,7 +72,7 @@ def test_a_full_store_keeps_every_point_and_auditable_round(tmp_path: Path, peer
     rounds: list[BlobHash] = []
     _paused_audit = store.map_temporary(count_spilled_bytes(LLAMA_1B) // _SCALE)
     for count in map(RoundIndex, range(130)):
-        state = note_points(replace(state, next_round=count, param_round=count))
+        state = note_rewind_points(replace(state, next_round=count, param_round=count))
         points = {point.round for point in state.rewind_points}
         if count % 5 == 0 or count % 3 == 0:
             snapshots.make_room(points)

@@ -226,7 +226,7 @@ def test_former_members_are_listed_with_their_points() -> None:
 @pytest.mark.slow
 def test_memory_does_not_grow_with_the_run_and_no_part_of_the_curve_is_lost() -> None:
     run_history = after(5000).run_history
-    points = run_history.loss.points()
+    points = run_history.loss.measurements()
     assert 500 <= len(points) <= 1001
     assert points[-1].round == 4999
     gaps = {later.round - earlier.round for earlier, later in pairwise(points)}
@@ -276,7 +276,7 @@ def test_false_loss_report_does_not_distort_the_curve(lie: float) -> None:
     trained, received, _, closed, _ = round_events(0)
     lying = Received(0, THIRD, 8, 12, lie, 512)
     history = history_of(*resume(), trained, received, lying, closed)
-    assert [point.loss for point in history.run_history.loss.points()] == [5.0]
+    assert [point.loss for point in history.run_history.loss.measurements()] == [5.0]
 
 
 def test_grpo_has_one_rising_reward_and_counts_prompts() -> None:
@@ -307,10 +307,10 @@ def test_reward_is_the_mean_over_all_prompts_and_a_lie_moves_it_by_its_share(
 
 def test_replayed_block_log_changes_nothing() -> None:
     history = after(10)
-    before = history.run_history.loss.points()
+    before = history.run_history.loss.measurements()
     again = [Restarted("node", "started again in its home"), *resume(), *round_events(9)]
     history_of(*again, history=history)
-    assert history.run_history.loss.points() == before
+    assert history.run_history.loss.measurements() == before
     assert history.run_history.rounds_closed == 10
 
 
@@ -320,8 +320,8 @@ def test_rewind_cuts_the_curves_once_even_if_the_block_log_is_replayed() -> None
     seen = history.run_history
     assert (seen.rounds_closed, seen.tokens) == (11, 4 * ROUND_TOKENS)
     history_of(*round_events(11), Evaluated(12, 7, 2.0), rewound, history=history)
-    assert [point.round for point in seen.loss.points()] == [0, 1, 2, 3, 11]
-    assert [point.loss for point in seen.heldout[7].points()] == [3.0, 2.0]
+    assert [point.round for point in seen.loss.measurements()] == [0, 1, 2, 3, 11]
+    assert [point.loss for point in seen.heldout[7].measurements()] == [3.0, 2.0]
     assert seen.rounds_closed == 12
 
 
@@ -345,7 +345,7 @@ def test_resumed_run_inherits_curve_and_contributors() -> None:
     history_of(replace(standing, peers=(ME,), points=(9,)), *carried, history=history)
     history_of(*round_events(6), time_ms=20_000, history=history)
     run_history = history.run_history
-    assert [point.round for point in run_history.loss.points()] == [*range(7)]
+    assert [point.round for point in run_history.loss.measurements()] == [*range(7)]
     assert run_history.points == {ME: 9, OTHER: 5, THIRD: 3}
 
 

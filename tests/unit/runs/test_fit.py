@@ -42,7 +42,7 @@ def show_cell(card: CardFit | None) -> str:
     ram = f"{math.ceil(card.ram_bytes / 1e9)} GB"
     if not card.offloaded_layers:
         return f"resident; {ram}"
-    return f"{card.slowdown[0]:g} to {card.slowdown[1]:g}; {ram}"
+    return f"{card.step_ratio[0]:g} to {card.step_ratio[1]:g}; {ram}"
 
 
 def list_table() -> Iterator[str]:
@@ -81,7 +81,7 @@ def test_docs_have_the_computed_table_and_plan() -> None:
 def test_small_card_joins_in_nf4(name: str, card_gb: int) -> None:
     least = fit_base(make_lora_run(name, "nf4")).cards[0]
     assert least.card_gb <= card_gb
-    assert 1 < least.slowdown[0] < least.slowdown[1]
+    assert 1 < least.step_ratio[0] < least.step_ratio[1]
 
 
 @pytest.mark.parametrize("stated", ["none", "nf4"])

@@ -45,7 +45,7 @@ _PEERS = 8
 _ROUNDS = 80
 _BITS = 2
 _MAX_CPU_MINUTES = 15
-_MAX_LOST_POINTS = 5
+_MAX_LOST_PERCENT = 5
 
 
 def _play_tiny_round(seed: int) -> LoggedRound:
@@ -114,7 +114,7 @@ def _measure_witness(seed: int) -> Iterator[Figure]:
     result = measure(has_archive=True)
     archived = 100 * result["utilization"]
     yield Figure("utilization", without, "%")
-    yield Figure("with an archiving witness", archived, "%", least=without - _MAX_LOST_POINTS)
+    yield Figure("with an archiving witness", archived, "%", least=without - _MAX_LOST_PERCENT)
     # An archive that fell behind would cost the trainers nothing. The last round has just closed.
     yield Figure("rounds that its archive lacks", result["unarchived"], most=1)
 

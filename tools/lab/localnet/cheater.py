@@ -14,7 +14,7 @@ from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.common.events import Audited, MemberChanged
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.state.quorum import max_faulty
+from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
 
 ATTACKS = {

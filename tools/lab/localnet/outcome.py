@@ -24,7 +24,7 @@ from psyche_p2p.common.events import (
     Resynced,
 )
 from psyche_p2p.common.ids import short_id
-from psyche_p2p.coordinator.state.quorum import max_faulty
+from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.observe.verification import RunCounts
 
 MAX_LEAP = 1.0

@@ -12,7 +12,7 @@ from lab.attacks.catalogue import SIMULATED, Attack
 from lab.sim.duties import BLOB_BYTES, LOAD_MS, TOKENS_PER_S, make_join
 from lab.sim.network import LinkModel
 from psyche_p2p.common.ids import Helper
-from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
+from psyche_p2p.coordinator.state.faults import compute_quorum, max_faulty
 from psyche_p2p.wire.messages import Join, Ticket
 
 DISTILLATION_ATTACKS = (Attack.BAD_TEACHER,)

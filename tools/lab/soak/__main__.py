@@ -258,7 +258,7 @@ def soak(
     if nat and wan:
         raise click.UsageError("--nat has home links of its own; leave out --wan")
     tiers = tiers or tuple(int(number % 3 == 2) for number in range(peers))
-    plan = Plan(tiers, latecomers=joins, seed=seed, program=program)
+    plan = Plan(tiers, joiners=joins, seed=seed, program=program)
     base = load_run_config(path)
     require_tiers(plan.tiers, base)
     # an epoch has to open without those who are away

@@ -16,7 +16,7 @@ from psyche_p2p.common import events
 from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.coordinator import max_faulty
 
-CLOSE_POINTS = (
+CLOSE_MOMENTS = (
     "committee.audit_fraction=0.2",
     "rounds.max_round_train_s=600",
     "rounds.epoch_s=7200",
@@ -136,7 +136,7 @@ def _start(world: World, plot: str) -> _Collusion:
     while len(world.machines) < count:
         world.add(rng.choice((1, 2, None)))
     if plot == "long dispute":
-        timing: tuple[str, ...] = CLOSE_POINTS
+        timing: tuple[str, ...] = CLOSE_MOMENTS
     else:
         timing = rng.choice(((), SHORT_EPOCHS, ("committee.audit_fraction=0.5",)))
     optimizer = rng.choice((ADAMW, (), ()))

@@ -60,7 +60,7 @@ class CommunityRun:
         return bool(self.organizer.seen(events.Finished))
 
     def start(self, scaled: Scaled, volunteers: Sequence[Volunteer]) -> None:
-        """Start all machines that are not late, and pass time until they train."""
+        """Start all machines of the first round, and pass time until they train."""
         early = []
         for volunteer in volunteers:
             machine = scaled.add(
@@ -74,7 +74,7 @@ class CommunityRun:
             machine.device.start_s = scene.START_S
             self.machines.append(machine)
             self._acts += [(share, act, machine) for share, act in volunteer.acts]
-            if not volunteer.is_late:
+            if not volunteer.joins_mid_run:
                 early.append(machine)
         self._acts.sort(key=lambda planned: planned[0])
         self.world.listeners.append(self._on_event)

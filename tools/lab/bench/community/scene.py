@@ -64,7 +64,7 @@ class Volunteer:
         return Helper(self.percent) if self.percent < 100 else None
 
     @property
-    def is_late(self) -> bool:
+    def joins_mid_run(self) -> bool:
         return any(act == "joins" for _, act in self.acts)
 
 

@@ -48,9 +48,9 @@ from lab.bench.report import report
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.runs.creation.request import BATCH_KEY, LENGTH_KEY, RATE_KEY
 
-_MAX_POINTS = 5.0
+_MAX_GAP_PERCENT = 5.0
 _MAX_NATS = 0.05
-_MAX_LOCAL_POINTS = 2.0
+_MAX_LOCAL_GAP_PERCENT = 2.0
 _MAX_LOCAL_NATS = 0.02
 """How far local steps may be behind AdamW."""
 _SFT_RATES = (1e-3, 5e-4, 2e-3)
@@ -63,11 +63,11 @@ _QUICK_TOKENS = 1024
 _ONE_AND_TWO = (Ours(), Ours("two-machines", speeds=(1, 1)))
 _SORTED = Task("sorted-2000", Data.SORTED_JSON, 2000)
 _AGAINST_TRL = {
-    Task("json-5000", Data.JSON, 5000): _MAX_POINTS,
-    _SORTED: _MAX_POINTS,
-    Task("dpo-2000", Data.PAIRS, 2000): _MAX_POINTS,
+    Task("json-5000", Data.JSON, 5000): _MAX_GAP_PERCENT,
+    _SORTED: _MAX_GAP_PERCENT,
+    Task("dpo-2000", Data.PAIRS, 2000): _MAX_GAP_PERCENT,
     Task("chats-2000", Data.CHATS, 2000): _MAX_NATS,
-    Task("json-500", Data.JSON, 500): _MAX_POINTS,
+    Task("json-500", Data.JSON, 500): _MAX_GAP_PERCENT,
     Task("mixed-500", Data.MIXED_CHATS, 500): _MAX_NATS,
 }
 """For each task, how far psyche-p2p may be behind."""
@@ -178,7 +178,7 @@ class Comparison:
             ours = self._average(task, side)
             # A plan without local steps would compare AdamW with itself.
             yield Figure(f"{side.name}.local-steps", ours["local_steps"], least=2)
-            yield from _judge(task, side, ours["score"], theirs["score"], _MAX_LOCAL_POINTS)
+            yield from _judge(task, side, ours["score"], theirs["score"], _MAX_LOCAL_GAP_PERCENT)
             loss_gap = ours["loss"] - theirs["loss"]
             yield Figure(f"{side.name}.loss-gap", loss_gap, "nats", most=_MAX_LOCAL_NATS)
 

@@ -23,7 +23,7 @@ from lab.sim.schedule import Schedule
 from lab.sim.world import SEQUENCE_LENGTH, World
 from psyche_p2p.common.errors import LocalError
 
-MAX_BITS, MAX_GROWTH, MIN_BUSY, MAX_SLOWDOWN = 11.8, 1.15, 0.75, 1.5
+MAX_BITS, MAX_GROWTH, MIN_BUSY, MAX_RATIO = 11.8, 1.15, 0.75, 1.5
 BITS = 2
 """MuLoCo's updates on such links, as the planner chooses them."""
 GPU_FLOPS = 50e12
@@ -125,7 +125,7 @@ def find_misses(equal: dict[int, Figures], slow: dict[int, Figures]) -> Iterator
             yield f"one of {peers} peers moves {bits:.2f} bits a parameter"
         if figures.busy < MIN_BUSY:
             yield f"{peers} trainers are busy {figures.busy:.2f} of the time"
-        if peers in slow and slow[peers].round_s > MAX_SLOWDOWN * figures.round_s:
+        if peers in slow and slow[peers].round_s > MAX_RATIO * figures.round_s:
             yield f"slow uplinks make the rounds of {peers} peers take {slow[peers].round_s:.0f} s"
     fewest, most = equal[min(equal)], equal[max(equal)]
     for name in ("sent_bits", "received_bits", "round_s"):
@@ -216,7 +216,7 @@ def _measure_and_report(scenario: Scenario) -> Figures:
     "--check",
     is_flag=True,
     help=f"Fail above {MAX_BITS} bits a parameter, a growth of {MAX_GROWTH} with the peers or of "
-    f"{MAX_SLOWDOWN} with slow uplinks, or if trainers are busy less than {MIN_BUSY} of the time.",
+    f"{MAX_RATIO} with slow uplinks, or if trainers are busy less than {MIN_BUSY} of the time.",
 )
 def bench(peers: Sequence[int], slow_uplink: int, check: bool, **options: Any) -> None:
     gc.set_threshold(50_000)  # millions of objects, and hardly a cycle among them

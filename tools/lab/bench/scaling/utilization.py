@@ -33,8 +33,8 @@ from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.config.optimizers import COARSE_BITS
 from psyche_p2p.coordinator import State, rules_of
+from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.coordinator.state.groups import choose_group_size
-from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
 from psyche_p2p.member.effects import Train
 from psyche_p2p.model.spec.schema import count_parameters
@@ -57,7 +57,7 @@ _REQUIRED_SHARE = 0.9
 """A cell must reach this share of its speedup in `CELLS`."""
 _MAX_SETTLING_PERCENT = 5
 _MAX_PREDICTION_ERROR = 0.15
-_CONFIRMED_POINTS = 5
+_CONFIRMED_GAP_PERCENT = 5
 # The host's nanoseconds per parameter, measured on one core. More threads get no credit here.
 _CLIP_NS = 1.6
 _STORE_NS = 2.0
@@ -303,8 +303,8 @@ def _confirm(cell: Cell, percent: float, seed: int) -> Iterator[Figure]:
     config = plan_settled(planner)
     result = measure_whole_nodes(config, planner.measured, peers, seed)
     label = f"{name}, {peers} whole nodes"
-    least = percent - _CONFIRMED_POINTS
-    most = percent + _CONFIRMED_POINTS
+    least = percent - _CONFIRMED_GAP_PERCENT
+    most = percent + _CONFIRMED_GAP_PERCENT
     yield Figure(f"{label}: utilization", 100 * result["utilization"], "%", least, most)
     yield Figure(f"{label}: bits", config.optimizer.bits, most=COARSE_BITS)
     yield Figure(f"{label}: upload", result["upload"], "bits per parameter and round")

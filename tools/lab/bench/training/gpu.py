@@ -144,7 +144,7 @@ def _offload(meter: Meter, folder: Path) -> Iterator[Figure]:
         yield Figure(f"{case}.ram", ram_gb, "GB (estimated)", most=host_gb)
         busy = traced.passes_s / traced.seconds
         yield Figure(f"{case}.busy", busy, "(estimated)", least_busy or -math.inf)
-        # The plan of `run create` predicts the slowdown from this estimate.
+        # The plan of `run create` predicts the overhead from this estimate.
         waiting_s = state.micro_batch * estimate_transfer_s(config, placement)
         ratio = (traced.passes_s + waiting_s) / traced.seconds
         yield Figure(f"{case}.planned_time", ratio, "times the traced", 0.85, 1.15)
