@@ -10,14 +10,14 @@ from psyche_p2p.codec.top_logits import (
 from psyche_p2p.codec.vector import VectorLayout, take_corner
 
 __all__ = [
+    "VectorLayout",
+    "take_corner",
     "BLOCK",
     "Quantized",
-    "Stripe",
-    "TopLogits",
-    "VectorLayout",
-    "cut_stripes",
-    "decode_top_logits",
-    "encode_top_logits",
     "quantize",
-    "take_corner",
+    "Stripe",
+    "cut_stripes",
+    "TopLogits",
+    "encode_top_logits",
+    "decode_top_logits",
 ]
