@@ -21,8 +21,8 @@ from psyche_p2p.coordinator.mempool import Mempool, Statements
 from psyche_p2p.coordinator.owner import apply_owner_command
 from psyche_p2p.coordinator.proposal import build_block, due_commands, due_times_ms
 from psyche_p2p.coordinator.state.committee import committee_at, proposer_at, proposer_order
+from psyche_p2p.coordinator.state.faults import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.invitations import Roster
-from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import (
     UNHELD,
     State,
