@@ -29,7 +29,7 @@ _WAITING_EXCHANGES = 6
 _MAX_WAITING_EXCHANGES = 19
 """The same for 95% of the time. Beyond that, a little more would take much larger rounds."""
 _OVERLAPPING_EXCHANGES = 2
-"""The exchanges with early steps. Three keep GPUs no busier, and their larger batch costs quality."""
+"""The exchanges with early steps. Three keep GPUs no busier, and a larger batch costs quality."""
 _LEAST_SHARE = 1 / 4
 """The share of the batch limit below which early steps do not shorten a round.
 

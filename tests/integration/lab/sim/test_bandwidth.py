@@ -9,7 +9,7 @@ import pytest
 from lab.attacks.catalogue import Attack
 from lab.bench.scaling import grid
 from lab.sim.network import LinkModel
-from lab.sim.schedule import Schedule
+from lab.sim.schedule import Fault, FaultKind, Schedule
 from lab.sim.world import SEQUENCE_LENGTH, World
 
 from psyche_p2p.wire.records import MemberStatus
@@ -124,6 +124,31 @@ def test_rounds_shrink_when_the_link_recovers(apply_ms: int, steps: int) -> None
     sizes = finish(world).sizes
     assert sizes[10] == (2.0, 4 * 1024, 32)
     assert sizes[-1][2] == steps
+
+
+class _ShortWorld(World):
+    """A world that stops after 24 rounds, long before its budget is spent."""
+
+    def _is_done(self) -> bool:
+        return self.peers[0].state.closed_count >= 24
+
+
+def test_round_size_settles_at_once_and_follows_when_half_of_the_peers_leave() -> None:
+    """Fewer peers train a batch more slowly, and also exchange their updates sooner."""
+    leaving = tuple(Fault(FaultKind.WITHDRAW, 700_000, 10**9, (peer,)) for peer in range(3, 6))
+    run = make_run(6, 20_000_000, 96, 12.0, 64 * 64)
+    world = _ShortWorld(connect(replace(run, optimizer="muloco", bits=2, faults=leaving), 10))
+    assert world.run(100_000_000).violations == ()
+    states = world.peers[0].disk.states
+    rounds = {opened.round: opened for state in states for opened in state.open_rounds}
+    with_all = [opened for opened in rounds.values() if len(opened.slots) == 6]
+    with_half = [opened for opened in rounds.values() if len(opened.slots) == 3]
+    for same_peers, settling_rounds in ((with_all, 4), (with_half, 6)):
+        last = same_peers[-1]
+        assert all(0.85 < each.samples / last.samples < 1.2 for each in same_peers[settling_rounds:])
+    assert with_half[-1].samples < 0.5 * with_all[-1].samples
+    print([(o.round, len(o.slots), o.samples//96, o.planned_ms, o.lookahead and o.lookahead.early_steps) for o in rounds.values()], [s.sizing.early_ms for s in states])
+    assert 0
 
 
 @pytest.mark.ci_cases("adamw-10.6")

@@ -1,0 +1,82 @@
+"""The size that a witness asks for, given its own measurements of the exchange."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from psyche_p2p.coordinator import rules_of
+from psyche_p2p.member.round_size import Exchange, RoundSizer, choose_size, predict_size
+from psyche_p2p.wire.messages import RoundSize
+from tests.support.coordinator.world import make_config
+from tests.unit.coordinator.test_round_size import TRAIN_MS, start
+
+RULES = rules_of(
+    make_config(
+        optimizer={"name": "muloco"},
+        rounds={"max_batch_growth": 32, "max_round_train_s": 300.0},
+        run={"total_rounds": 10_000},
+    )
+)
+SECOND_MS = 1000
+"""The training time of a round of the configured size, with `RULES`."""
+
+
+@pytest.mark.parametrize(
+    ("exchange", "growth", "early_steps"),
+    [
+        pytest.param(Exchange(110, 110), 1, 0, id="a fast link"),
+        pytest.param(Exchange(500, 50), 3, 0, id="a slow host: six exchanges"),
+        pytest.param(Exchange(500, 400), 3, 5, id="below the floor: six exchanges"),
+        pytest.param(Exchange(2000, 1500), 8, 10, id="a quarter of the limit"),
+        pytest.param(Exchange(10_000, 8000), 20, 20, id="two exchanges"),
+        pytest.param(Exchange(40_000, 30_000), 32, 24, id="the limit"),
+        pytest.param(Exchange(190_000, 150_000), 10, 24, id="the deadline"),
+    ],
+)
+def test_size_at_which_a_run_settles(exchange: Exchange, growth: int, early_steps: int) -> None:
+    assert predict_size(RULES, lambda each: each * SECOND_MS, exchange) == (growth, early_steps)
+
+
+def test_run_without_overlap_trains_for_six_exchanges() -> None:
+    waiting = replace(RULES, may_overlap=False)
+    assert choose_size(waiting, 1, SECOND_MS, Exchange(2000, 1500)) == RoundSize(12)
+
+
+@pytest.mark.parametrize(("total_ms", "growth"), [(8000, 16), (9000, 20), (10_500, 20), (11_000, 22)])
+def test_size_that_is_about_right_stays(total_ms: int, growth: int) -> None:
+    assert choose_size(RULES, 20, 20 * SECOND_MS, Exchange(total_ms, 5000)).growth == growth
+
+
+def list_early_ms(transfers_ms: list[int], closing_ms: int = 0) -> list[int | None]:
+    """Return the `early_ms` that a witness asks for in each round, which is 1.2 exchanges."""
+    state = start("muloco").world.state
+    sizer = RoundSizer()
+    wanted = []
+    for transfer_ms in transfers_ms:
+        size = sizer.choose(state, transfer_ms, closing_ms)
+        wanted.append(None if size is None else size.early_ms)
+        sizer.record(transfer_ms, closing_ms)
+    return wanted
+
+
+def test_estimate_ignores_a_slow_start_rises_by_a_quarter_and_falls_halfway() -> None:
+    assert list_early_ms([9000, 1000, 50_000, 250]) == [None, 1200, 1500, 900]
+
+
+def test_reducers_that_delay_every_close_add_at_most_two_transfers_and_a_second() -> None:
+    assert list_early_ms([1000] * 8, closing_ms=10**6)[-1] == 1.2 * 4000
+
+
+def test_rounds_grow_further_if_the_wait_would_cost_what_a_slow_machine_adds() -> None:
+    growths = []
+    for slow_speed in (1000, 100):
+        run = start("muloco", fixed_ms=TRAIN_MS, rounds={"global_batch_size": 12})
+        run.world.speeds = {run.world.state.members[0].peer: slow_speed}
+        run.play(14)
+        (timing, *_) = reversed(run.world.state.sizing.timings)
+        growths.append(round(timing.planned_ms / TRAIN_MS))
+    equal, unequal = growths
+    assert equal == 6
+    assert unequal >= 9
