@@ -80,7 +80,7 @@ class DistillationDuties:
             return
         if (train.slot.batch, train.slot.teacher) == (commitment.batch, signed.sender):
             self._fetching.add(commitment.round)
-            self._actions.do(FetchTargets(signed))
+            self._actions.do(FetchTargets(signed, train.opened.lookahead))
 
     def on_held(self, signed: Signed) -> None:
         """Handle targets that were fetched and are valid."""

@@ -21,7 +21,7 @@ from psyche_p2p.consensus import Persist
 from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, SignedCommitment, Verdict
 from psyche_p2p.wire.messages import AttestedBlob, HeldoutLoss, ShardSum
-from psyche_p2p.wire.records import ClosedRound, OpenRound, Slot
+from psyche_p2p.wire.records import ClosedRound, Lookahead, OpenRound, Slot
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +62,8 @@ class FetchTargets:
     """Fetch and validate the targets for our batch; answered like `FetchUpdate`."""
 
     signed: Signed
+    lookahead: Lookahead | None = None
+    """That of their round, which says how stale the teacher's weights may be."""
 
 
 @dataclass(frozen=True, slots=True)

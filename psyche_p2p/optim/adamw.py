@@ -69,14 +69,14 @@ class AdamW:
             weights -= move
             flush_tiny_(weights)
 
-    def predict(self, state: Sequence[Vector], mean_n: Vector, step: Step, count: int) -> None:
+    def predict(self, state: Sequence[Vector], own_n: Vector, step: Step, count: int) -> None:
         beta1 = self._config.adam_beta1
         beta2 = self._config.adam_beta2
         f32 = np.float32
         rate, epsilon = self._correct_bias(step, count)
         # Both moments are divided by their (1 - beta), so that the gradient needs no scaling.
         root = math.sqrt(1 - beta2)
-        for weights, first, second, gradient in in_chunks(*state, mean_n):
+        for weights, first, second, gradient in in_chunks(*state, own_n):
             divisor = second * f32(beta2 / (1 - beta2))
             divisor += np.square(gradient)
             np.sqrt(divisor, out=divisor)

@@ -12,6 +12,17 @@ The mean of several trainers' steps is shorter than each of them, and less noisy
 makes up for that, so that one machine's learning rate suits up to about eight. The momentum mu
 rises with n too, from 0.6 to 0.9. Each round records it (`compute_momentum_permille`). In a
 round that lost over half of its samples, lr is scaled by 2 * accepted / assigned samples.
+
+With overlap, a trainer takes its first steps while the previous round is exchanged. It predicts
+that round's step from its own d in it, or from zero, and *rebases* once it has the true weights w':
+
+    p = w - min(cbrt(n) / 2, 1) * (0.4 * (1 + mu) * d + 0.6 * mu^2 * v)
+    x = p after the early steps
+    x = w' + 0.5 * (x - p), with Muon's momentum kept
+    u = (w' - x after the other steps) / lr
+
+With factors of 1, p would be the true step if all trainers had sent d. The smaller ones damp what
+is noisy or stale. They were tuned on small models, with 2 to 32 trainers.
 """
 
 from __future__ import annotations
@@ -47,6 +58,10 @@ _LAST_GAINS = (2.0, 1.75, 1.5, 1.25)
 """The factors on a round's last local steps, last step first. They exceed 1 because the momentum
 that these steps build up is discarded when the round ends.
 """
+KEPT_EARLY = 0.5
+"""The fraction of its early steps that a trainer carries over to the true weights."""
+_PREDICTED_OWN = 0.4
+_PREDICTED_MOMENTUM = 0.6
 _RATE_STEPS = 128
 """The outer learning rate is rounded down to a multiple of 1 / `_RATE_STEPS`."""
 
@@ -64,14 +79,16 @@ class MuLoCo:
         self._step_norm = math.sqrt(math.fsum(size * size * count for size, count in sizes))
 
     def compute_norm_bound(self, local_steps: int) -> float:
-        """Return the norm of `local_steps` steps of the full model that all point the same way."""
+        """Return the norm of `local_steps` steps of the full model that all point the same way.
+
+        Early steps count in full, although the rebase halves them. A trainer may skip them, as it
+        must after a restart, so a lower bound would hold only those who admit to early steps.
+        """
         return sum_gains(local_steps) * self._step_norm
 
     def local(self, working: Descending, work: LocalWork) -> Tensors:
-        parts = split_samples(work.samples, work.local_steps)
-        counts_v = work.count_tokens()
-        for part, gain in zip(parts, _list_gains(len(parts)), strict=True):
-            working.descend(work.backpropagate(part), counts_v, work.learning_rate, gain)
+        taken = count_early_steps(work.early_steps, work.local_steps, work.samples)
+        _take_steps(working, work, slice(taken, None))
         return working.sum_steps(work.learning_rate)
 
     def step(self, state: Sequence[Vector], mean_n: Vector, step: Step, count: int) -> None:  # noqa: ARG002
@@ -86,6 +103,34 @@ class MuLoCo:
             move *= outer_rate
             weights -= move
             flush_tiny_(weights)
+
+    def predict(self, state: Sequence[Vector], own_n: Vector, step: Step, count: int) -> None:  # noqa: ARG002
+        outer_rate = compute_outer_rate(step.batches)
+        momentum = step.momentum_permille / 1000
+        own_rate = np.float32(outer_rate * _PREDICTED_OWN * (1 + momentum) * step.learning_rate)
+        velocity_rate = np.float32(outer_rate * _PREDICTED_MOMENTUM * momentum**2)
+        for weights, velocity, own in in_chunks(*state, own_n):
+            weights -= own * own_rate
+            weights -= velocity * velocity_rate
+
+
+def take_early_steps(working: Descending, work: LocalWork) -> None:
+    """Take the local steps that precede the rebase. `MuLoCo.local` takes the others."""
+    count = count_early_steps(work.early_steps, work.local_steps, work.samples)
+    _take_steps(working, work, slice(count))
+
+
+def count_early_steps(early_steps: int, local_steps: int, samples: int) -> int:
+    """Scale a round's early steps to a trainer, which takes fewer steps if it lacks the samples."""
+    return early_steps * min(samples, local_steps) // local_steps
+
+
+def _take_steps(working: Descending, work: LocalWork, chosen: slice) -> None:
+    parts = split_samples(work.samples, work.local_steps)
+    gains = _list_gains(len(parts))
+    counts_v = work.count_tokens()
+    for part, gain in zip(parts[chosen], gains[chosen], strict=True):
+        working.descend(work.backpropagate(part), counts_v, work.learning_rate, gain)
 
 
 def choose_step_size(name: str, shape: Sequence[int], vocab_size: int) -> float:

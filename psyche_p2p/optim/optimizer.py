@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import TYPE_CHECKING, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -59,6 +59,8 @@ class LocalWork:
     """Returns the frequency of each token in the run's data."""
     learning_rate: float
     local_steps: int
+    early_steps: int = 0
+    """How many of the local steps are taken before the rebase (`muloco.py`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,13 +103,8 @@ class Optimizer(Protocol):
         `moment_names`. `mean_n` is the same slice of the round's mean update, and is overwritten.
         """
 
-
-@runtime_checkable
-class Overlapping(Protocol):
-    """What an `Optimizer` without local steps needs besides, since its rounds may overlap."""
-
-    def predict(self, state: Sequence[Vector], mean_n: Vector, step: Step, count: int) -> None:
-        """Move the weights as `step` would, up to fp32's rounding, and only read the moments.
+    def predict(self, state: Sequence[Vector], own_n: Vector, step: Step, count: int) -> None:
+        """Move the weights about as `step` will, given one trainer's update. Only read the moments.
 
         The device waits for this, and no root depends on it, so it should take the fewest passes.
         """

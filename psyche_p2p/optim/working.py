@@ -8,6 +8,8 @@ For each local step, with the clipped gradient g and a momentum m that begins ea
 The round's update is the sum of these steps, in units of lr. Small tensors add it up as they go,
 and step together, since launching a kernel for each would take longer than the arithmetic. Large
 matrices save memory instead: their sum is (w at the start - w) / lr, and m may be in bf16.
+
+With overlap, `pause` ends a round's early steps, and `rebase` goes on from them (`muloco.py`).
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
@@ -24,6 +27,7 @@ from psyche_p2p.model.nn.precision import may_use_bfloat16
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.memory import is_large_matrix
 from psyche_p2p.model.spec.tiers import Neurons, matformer_prefix_dim
+from psyche_p2p.optim.muloco import KEPT_EARLY
 from psyche_p2p.optim.muon import choose_dtype, muon_step_
 from psyche_p2p.optim.optimizer import Tensors
 
@@ -34,6 +38,23 @@ _MIN_LARGE_RATE = 1e-6
 
 The rounding of fp32 weights is about 1% of such a step, and would drown much shorter ones.
 """
+
+
+@dataclass(frozen=True, slots=True)
+class EarlySteps:
+    """What a round's early steps leave for the rebase, which empties both tables."""
+
+    sums: dict[str, Tensor]
+    """In bf16, whose error is far below an update's own rounding. With a GPU's momentum, the two
+    tables then take no more of the host's memory than the predicted weights did.
+    """
+    momentum: dict[str, Tensor]
+
+    def move_to_host(self) -> None:
+        """Free the device for other work."""
+        for table in (self.sums, self.momentum):
+            for name, tensor in table.items():
+                table[name] = tensor.cpu()
 
 
 class WorkingCopy:
@@ -139,6 +160,28 @@ class WorkingCopy:
                 before = torch.empty_like(parameter).copy_(self._narrow(name, start[name]))
                 sums[name] = before.sub_(parameter).div_(max(learning_rate, _MIN_LARGE_RATE))
         return sums
+
+    def pause(self, learning_rate: float) -> EarlySteps:
+        """End a round's early steps, and let go of the weights at which they began."""
+        momentum = self._momentum
+        sums = dict(self.sum_steps(learning_rate))
+        # One at a time, so that each is freed before the next is copied.
+        return EarlySteps({name: sums.pop(name).bfloat16() for name in momentum}, momentum)
+
+    @torch.no_grad()
+    def rebase(self, early: EarlySteps, learning_rate: float) -> None:
+        """After `load` of the true weights, add a part of the early steps, and their momentum."""
+        for name in list(early.sums):
+            parameter = self._parameters[name]
+            steps = early.sums.pop(name).to(parameter.device).float().mul_(KEPT_EARLY)
+            momentum = early.momentum.pop(name)
+            self._allocate(name, momentum.dtype)
+            self._momentum[name].copy_(momentum)
+            if name in self._large:
+                parameter.sub_(steps, alpha=max(learning_rate, _MIN_LARGE_RATE))
+            else:
+                parameter.sub_(steps, alpha=learning_rate)
+                self._sums[name].copy_(steps)
 
     def complete(self, update: Tensors) -> Tensors:
         """Return a gradient or a sum of steps in the shapes of the replicated weights.

@@ -91,7 +91,7 @@ class CommandDispatcher:
         if isinstance(response, Unstored):
             self._trainer.pipeline.publish(response, self._send).add_done_callback(_end_if_broken)
             return
-        if isinstance(command, ComputeUpdate):  # its failure must not pass for the previous round's
+        if isinstance(command, ComputeUpdate):  # this must not pass for the previous round's
             self._trainer.pipeline.drain()
         self._send(response)
 

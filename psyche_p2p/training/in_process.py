@@ -20,6 +20,7 @@ from psyche_p2p.training.ipc.messages import (
     Apply,
     ComputeUpdate,
     Evaluate,
+    Paused,
     Reexecute,
     Reexecuted,
     Setup,
@@ -50,6 +51,11 @@ class InProcessTrainer:
         """The progress and the warnings that a trainer process would send to its node."""
         self.trainer = Trainer(self.state, self.events.append)
         self._audits = AuditExecutor(self.state)
+
+    def train_early(self, command: ComputeUpdate) -> None:
+        """Take a round's early steps. After `apply` of the previous round, `train` finishes it."""
+        paused = execute_command(self.trainer, self._audits, command)
+        assert isinstance(paused, Paused), "the round has steps that need the true weights"
 
     def train(self, command: ComputeUpdate) -> Commitment:
         """Put an update into the store, and return its commitment. The weights do not change."""

@@ -28,7 +28,7 @@ from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.training.ipc.messages import Computed, ComputeUpdate, Failed, UpdateStored
 from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.state import ReplicaState
-from psyche_p2p.training.step import find_start
+from psyche_p2p.training.step import find_start, is_ahead
 
 _HANDOVER_S = 0.01
 """The seconds in which the node answers `Computed` with the next round, if that is open."""
@@ -70,7 +70,6 @@ class UpdatePipeline:
     def __init__(self, state: ReplicaState, replicator: Replicator) -> None:
         self._state = state
         self._replicator = replicator
-        self.overlaps = state.config.optimizer.pipeline_depth > 0
         self._held: _Held | None = None
         self._looking_ahead = threading.Lock()
         self._lane = ThreadPoolExecutor(1, "storing")
@@ -83,8 +82,7 @@ class UpdatePipeline:
         held = self._held
         self._held = None
         previous = command.previous
-        # Looking ahead bridges exactly one round.
-        if previous is None or param_round != command.round - 1:
+        if previous is None or not is_ahead(command, param_round):
             return Start(replace(command, previous=None), param_round, held=None)
         if held is not None and held.round == param_round:
             is_named = held.blob.done() and held.blob.result() == previous.blob
@@ -93,6 +91,20 @@ class UpdatePipeline:
         if previous.blob is None:  # it was lost with an earlier process
             command = replace(command, previous=None)
         return Start(command, param_round, held=None)
+
+    def can_resume(self, start: Start, command: ComputeUpdate) -> bool:
+        """Return True if a round's early steps, which began at `start`, serve this command.
+
+        An auditor predicts from the log's update. If ours was another, it could not repeat them.
+        """
+        begun = start.command
+        is_same = replace(command, previous=begun.previous, upcoming=begun.upcoming) == begun
+        if not is_same or self._state.replica.rounds != command.round:
+            return False
+        if begun.previous is None:
+            return True
+        is_stored = start.held is None or start.held.blob.done()
+        return is_stored and _name_previous(start).previous == command.previous
 
     def find_weights(self, start: Start) -> Tensors:
         """Return the weights at which a round's update is computed. Call it once for a start."""
@@ -111,9 +123,8 @@ class UpdatePipeline:
         """Keep an update for the next look-ahead, and return the function that stores it."""
         blob = Future[BlobHash]()
         threads = torch.get_num_threads()  # another thread would use torch's default
-        if self.overlaps:
-            stripes = list_stripes(self._state.config.model, start.command.shard_count)
-            self._held = _Held(start.command.round, zip(stripes, parts, strict=True), blob)
+        stripes = list_stripes(self._state.config.model, start.command.shard_count)
+        self._held = _Held(start.command.round, zip(stripes, parts, strict=True), blob)
 
         def store() -> SealedBlob:
             sealed = self._replicator.store_update(
@@ -124,25 +135,22 @@ class UpdatePipeline:
 
         return store
 
-    def estimate_step_s(self, measured_s: float) -> float:
+    def estimate_step_s(self, command: ComputeUpdate, measured_s: float) -> float:
         """Return what a step costs this machine beside its passes, given the last round's time.
 
-        With overlap that is the least of all rounds. A trainer that is ahead of the others takes
-        its step while it applies their round, which slows it for as long as it is ahead. If it
-        stated that time, it would get fewer samples, and so stay ahead for good.
+        If all steps are early, that is the least of all rounds. A trainer that is ahead of the
+        others takes its step while it applies their round, which slows it for as long as it is
+        ahead. If it stated that time, it would get fewer samples, and so stay ahead for good.
         """
-        if not self.overlaps:
+        if command.early_steps < command.local_steps:
             return measured_s
         self._least_step_s = min(self._least_step_s, measured_s)
         return self._least_step_s
 
     def publish(self, update: Unstored, send: Callable[[object], None]) -> Future[UpdateStored]:
-        """Store an update and send the response to its command; with overlap, in the background."""
-        if self.overlaps:
-            send(Computed(needs_previous=update.start.command.previous is not None))
+        """Store an update in the background, and then send the response to its command."""
+        send(Computed(needs_previous=update.start.command.previous is not None))
         self._last = self._lane.submit(self._store, update, send)
-        if not self.overlaps:
-            self.drain()
         return self._last
 
     def drain(self) -> None:
@@ -151,7 +159,7 @@ class UpdatePipeline:
             wait([self._last])
 
     def _store(self, update: Unstored, send: Callable[[object], None]) -> UpdateStored:
-        if self.overlaps:
+        if update.start.command.lookahead is not None:  # the next round is likely to have one too
             # The next look-ahead goes first: the device waits for it, and it would have to share
             # the GIL, the memory's bandwidth and perhaps a core with this thread.
             time.sleep(_HANDOVER_S)

@@ -4,9 +4,11 @@
     auditor:   `compute_update` again, `clip`, and the distance from the published update
     everyone:  `apply_round`
 
-With overlap, round r trains while round r - 1 is exchanged. The trainer then *looks ahead*: it
-predicts the step of round r - 1 from its own published gradient. The new update counts only if the
-log has accepted that gradient. `pipeline.py` stores it beside the next round's passes.
+With overlap, round r begins while round r - 1 is exchanged. The trainer then *looks ahead*: it
+predicts the step of round r - 1 from its own published update, and takes its early steps from
+there. AdamW's only step is early, so its update counts only if the log has accepted the previous
+one. MuLoCo's round is `begin_update`, and after the step of round r - 1 `compute_update`, which
+rebases (`optim/muloco.py`). `pipeline.py` stores an update beside the next round's passes.
 
 A stripe is a slice of the model that is quantized as a unit, in blocks (`codec/stripes.py`).
 """
@@ -14,16 +16,20 @@ A stripe is a slice of the model that is quantized as a unit, in blocks (`codec/
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import partial
 
+import numpy as np
 import torch
 
 from psyche_p2p.codec import Quantized, Stripe
 from psyche_p2p.common.threads import map_in_threads
 from psyche_p2p.coordinator import learning_rate_from_bits
 from psyche_p2p.optim.aggregation import list_stripes
+from psyche_p2p.optim.muloco import take_early_steps
 from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors, Vector
-from psyche_p2p.optim.working import compute_clip_scale
+from psyche_p2p.optim.replica import Means
+from psyche_p2p.optim.working import EarlySteps, compute_clip_scale
 from psyche_p2p.training.batches import RoundBatch
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import ComputeUpdate
@@ -33,11 +39,19 @@ from psyche_p2p.training.state import ReplicaState, TrainingState
 from psyche_p2p.wire.records import ClosedRound
 
 
+@dataclass(frozen=True, slots=True)
+class Begun:
+    """A round whose early steps are taken, and whose others need the true weights."""
+
+    batch: RoundBatch
+    early: EarlySteps
+
+
 def compute_update(
     state: TrainingState,
     command: ComputeUpdate,
     gradients: GradientAccumulator,
-    make_batch: Callable[[], RoundBatch],
+    batch_from: Callable[[], RoundBatch] | Begun,
     find_weights: Callable[[], Tensors] | None = None,
 ) -> tuple[RoundBatch, Tensors]:
     """Return a round's batch and its update. `find_weights` stands in for `find_start`."""
@@ -47,23 +61,55 @@ def compute_update(
     if not state.config.optimizer.traits.has_local_steps:
         state.working.release()
 
-    # 2. The batch (`batches.py`). It comes second because it may be sampled from those weights.
-    batch = make_batch()
+    # 2. The batch (`batches.py`). It comes second because it may be sampled from those weights. A
+    #    round that began early has its batch, and carries its early steps over to these weights.
+    if isinstance(batch_from, Begun):
+        batch = batch_from.batch
+        work = _describe_work(state, command, gradients, batch, command.early_steps)
+        state.working.rebase(batch_from.early, work.learning_rate)
+    else:
+        batch = batch_from()
+        work = _describe_work(state, command, gradients, batch, early_steps=0)
 
-    # 3. The forward and backward passes, over the part of the batch that the optimizer asks for.
+    # 3. The optimizer's local work: one gradient, or the local steps that are left.
+    return batch, state.working.complete(state.replica.optimizer.local(state.working, work))
+
+
+def begin_update(
+    state: TrainingState,
+    command: ComputeUpdate,
+    gradients: GradientAccumulator,
+    make_batch: Callable[[], RoundBatch],
+    predict_weights: Callable[[], Tensors],
+) -> Begun:
+    """Take a round's early steps, as `compute_update` takes its steps."""
+    state.working.load(predict_weights(), command.round)
+    batch = make_batch()
+    work = _describe_work(state, command, gradients, batch, command.early_steps)
+    take_early_steps(state.working, work)
+    return Begun(batch, state.working.pause(work.learning_rate))
+
+
+def _describe_work(
+    state: TrainingState,
+    command: ComputeUpdate,
+    gradients: GradientAccumulator,
+    batch: RoundBatch,
+    early_steps: int,
+) -> LocalWork:
+    # 4. The forward and backward passes, over the part of the batch that the optimizer asks for.
     def backpropagate(part: slice) -> Tensors:
         gradients.compute(command.round, batch.samples[part])
         return gradients.read()
 
-    # 4. The optimizer's local work: one gradient, or several local steps.
-    work = LocalWork(
+    return LocalWork(
         samples=len(batch.samples),
         backpropagate=backpropagate,
         count_tokens=lambda: state.token_counts_v,
         learning_rate=learning_rate_from_bits(command.learning_rate_bits),
         local_steps=command.local_steps,
+        early_steps=early_steps,
     )
-    return batch, state.working.complete(state.replica.optimizer.local(state.working, work))
 
 
 def clip(state: ReplicaState, command: ComputeUpdate, update: Tensors) -> Tensors:
@@ -102,29 +148,49 @@ def apply_round(
     state.replica.rounds = closed.round + 1
 
 
+def is_ahead(command: ComputeUpdate, param_round: int) -> bool:
+    """Return True if a round that begins after `param_round` applied rounds takes early steps."""
+    return command.lookahead is not None and param_round == command.round - 1
+
+
+def is_rebased(command: ComputeUpdate, param_round: int) -> bool:
+    """Return True if it also has steps that must wait for the true weights."""
+    return is_ahead(command, param_round) and command.early_steps < command.local_steps
+
+
 def find_start(
     state: ReplicaState,
     command: ComputeUpdate,
     own: Iterable[tuple[Stripe, Quantized]] | None = None,
+    is_wanted: Callable[[Stripe], bool] = lambda _: True,
 ) -> Tensors:
-    """Return a round's weights: the replicated ones, or a step ahead of them.
+    """Return the weights at which a round begins: the replicated ones, or their predicted next.
 
     `own` is the previous update if it is in memory. Those must be the published values, and not the
-    gradient before rounding: an auditor has only the former.
+    update before rounding: an auditor has only the former. `is_wanted` selects some stripes.
     """
-    if command.previous is None:
+    lookahead = command.lookahead
+    if lookahead is None or not is_ahead(command, state.replica.rounds):
         return state.masters
-    if own is None:
-        assert command.previous.blob is not None, "it is in memory or in the store"
-        own = read_update(state.config, state.store, command.previous.blob)
+    threads = torch.get_num_threads()
 
     def expand(pair: tuple[Stripe, Quantized]) -> tuple[Stripe, Vector]:
         stripe, part = pair
         return stripe, stripe.unpack(part.expand(), state.tier)
 
-    # The round's accepted samples are not known yet, so a decay by tokens assumes the usual batch.
-    learning_rate = learning_rate_from_bits(command.previous.learning_rate_bits)
-    step = Step(learning_rate, batches=(state.config.rounds.global_batch_size,))
-    threads = torch.get_num_threads()
-    ahead = state.replica.look_ahead(map_in_threads(expand, own, threads), step, threads)
+    update: Means
+    if command.previous is None:  # the optimizer's moments alone predict
+        stripes = filter(is_wanted, list_stripes(state.config.model))
+        update = ((each, np.zeros(each.layouts[state.tier].size, np.float32)) for each in stripes)
+    else:
+        if own is None:
+            assert command.previous.blob is not None, "it is in memory or in the store"
+            own = read_update(state.config, state.store, command.previous.blob)
+        update = map_in_threads(expand, (pair for pair in own if is_wanted(pair[0])), threads)
+
+    # Where the previous round's rate or steps are unknown, those of this round are close.
+    learning_rate = learning_rate_from_bits((command.previous or command).learning_rate_bits)
+    batches = (lookahead.samples // lookahead.trainers,) * lookahead.trainers
+    step = Step(learning_rate, command.local_steps, batches, lookahead.momentum_permille)
+    ahead = state.replica.look_ahead(update, step, threads)
     return {name: torch.from_numpy(weight) for name, weight in ahead.items()}

@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import product
 
@@ -50,21 +50,48 @@ from psyche_p2p.training.ipc.messages import (
     Evaluated,
     Generate,
     Generated,
+    Load,
+    Loaded,
     Measured,
+    Paused,
     Progressed,
     Ready,
     TargetsStored,
     UpdateStored,
 )
 from psyche_p2p.training.ipc.rounds import make_commitment
-from psyche_p2p.training.pipeline import Unstored, UpdatePipeline
+from psyche_p2p.training.pipeline import Start, Unstored, UpdatePipeline
 from psyche_p2p.training.ranks.sharded import ShardedAccumulator, ShardedModel
 from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.sampling import generate_sample
 from psyche_p2p.training.speed import measure_speed
 from psyche_p2p.training.state import TrainingState
-from psyche_p2p.training.step import clip_and_quantize, compute_update
+from psyche_p2p.training.step import (
+    Begun,
+    begin_update,
+    clip_and_quantize,
+    compute_update,
+    is_rebased,
+)
 from psyche_p2p.training.targets_io import teach
+
+
+@dataclass(slots=True)
+class _Round:
+    """The round in training, and what it has counted. Other commands run between its two parts."""
+
+    start: Start
+    begun: Begun | None = None
+    """Set after its early steps."""
+    milestones: Iterator[Progressed] = field(default_factory=lambda: iter(()))
+    """The progress after each of its remaining micro-batches."""
+    terms: dict[str, float] = field(default_factory=dict)
+    """As in `GradientAccumulator`."""
+    test_s: float = 0.0
+    """The time of the precision self-test before it."""
+    device_s: float = 0.0
+    passes_s: float = 0.0
+    """The part of `device_s` that the forward and backward passes took."""
 
 
 class Trainer(Replicator):
@@ -90,8 +117,9 @@ class Trainer(Replicator):
         )
         self._batches = open_batch_maker(state, self.gradients, emit)
         self._precision_test = PrecisionTest(state, self.gradients, self._batches, emit)
-        self._milestones: Iterator[Progressed] = iter(())
-        """The progress after each micro-batch of the current round."""
+        self._on_device: _Round | None = None
+        self._paused: _Round | None = None
+        """The round whose early steps wait for the true weights."""
         self._measured_at = time.perf_counter()
         self._measured_busy_s = 0.0
         """The value of `gradients.seconds` at `_measured_at`, the last call of `measure_steps`."""
@@ -168,31 +196,42 @@ class Trainer(Replicator):
 
     def train(self, command: ComputeUpdate) -> UpdateStored:
         """Take the training step (`step.py`), and put its update into the store at once."""
-        return self.compute(command).store()
+        update = self.compute(command)
+        assert isinstance(update, Unstored), "the caller has applied the previous round"
+        return update.store()
 
-    def compute(self, command: ComputeUpdate) -> Unstored:
-        """Take the training step, and time it. Storing its update needs no device."""
-        began_s = time.monotonic()
+    def load(self, command: Load) -> Loaded:
+        self._paused = None  # its prediction came from weights that were undone or damaged
+        return super().load(command)
+
+    def compute(self, command: ComputeUpdate) -> Unstored | Paused:
+        """Take the training step, or only its early part. Storing its update needs no device."""
         state = self._state
-        start = self.pipeline.begin(command)  # now: a round may be applied while we train
+        current = self._find_round(command)
+        start = current.start
         command = start.command
-        self._precision_test.run_if_due(command)
-
-        step_began_s = time.monotonic()
-        earlier_passes_s = self.gradients.seconds
-        self.gradients.terms.clear()
-        make_batch = partial(self._make_batch, command)
+        make_batch = partial(self._make_batch, current)
         find_weights = partial(self.pipeline.find_weights, start)
-        batch, update = compute_update(state, command, self.gradients, make_batch, find_weights)
-        parts = clip_and_quantize(state, command, update)
-        report = self._batches.report(command, batch)
-        store = self.pipeline.hold(
-            start, parts, batch.samples.count(), report.loss, report.attachment
-        )
-        computed_s = time.monotonic()
+        with self._count_for(current):
+            if current.begun is not None:
+                batch, update = compute_update(state, command, self.gradients, current.begun)
+            elif is_rebased(command, start.param_round):
+                begun = begin_update(state, command, self.gradients, make_batch, find_weights)
+                begun.early.move_to_host()
+                current.begun = begun
+                self._paused = current
+                return Paused()
+            else:
+                batch, update = compute_update(
+                    state, command, self.gradients, make_batch, find_weights
+                )
+            parts = clip_and_quantize(state, command, update)
+            report = self._batches.report(command, batch)
+            store = self.pipeline.hold(
+                start, parts, batch.samples.count(), report.loss, report.attachment
+            )
 
         # All of this is read now, since `finish` may run beside the next round.
-        passes_s = self.gradients.seconds - earlier_passes_s
         reading_s = batch.reading_s
         steps = min(command.local_steps, len(batch.samples))
         tokens = command.batch.size * state.config.data.sequence_length
@@ -205,16 +244,15 @@ class Trainer(Replicator):
         def finish() -> UpdateStored:
             with translate_out_of_memory(state.config, state.tier):
                 sealed = store()
-            ended_s = computed_s if self.pipeline.overlaps else time.monotonic()
             # The passes take longer with more samples. The rest counts as the optimizer's steps.
-            rest_s = ended_s - step_began_s - reading_s - passes_s
-            step_s = self.pipeline.estimate_step_s(rest_s / steps)
+            rest_s = current.device_s - reading_s - current.passes_s
+            step_s = self.pipeline.estimate_step_s(command, rest_s / steps)
             return UpdateStored(
                 commitment=make_commitment(sealed),
                 loss=report.loss,
                 tokens=tokens,
-                seconds=ended_s - began_s,
-                speed=Measured(tokens_per_s=tokens / passes_s, step_s=step_s),
+                seconds=current.test_s + current.device_s,
+                speed=Measured(tokens_per_s=tokens / current.passes_s, step_s=step_s),
                 examples=examples,
                 previous=sealed.header.previous,
                 metrics=metrics,
@@ -303,18 +341,51 @@ class Trainer(Replicator):
                     return
                 self.gradients.warm_up(Batch(sample.objective, sample.tokens_bt.repeat(count, 1)))
 
-    def _make_batch(self, command: ComputeUpdate) -> RoundBatch:
+    def _find_round(self, command: ComputeUpdate) -> _Round:
+        """Return the paused round if its early steps are still valid, or else begin a new one."""
+        paused = self._paused
+        self._paused = None
+        if paused is not None and self.pipeline.can_resume(paused.start, command):
+            self.has_begun.set()  # only this round's own step can change the weights now
+            return paused
+        del paused  # the new round may need its memory
+        began_s = time.monotonic()
+        start = self.pipeline.begin(command)  # now: a round may be applied while we train
+        self._precision_test.run_if_due(command)
+        return _Round(start, test_s=time.monotonic() - began_s)
+
+    @contextmanager
+    def _count_for(self, current: _Round) -> Iterator[None]:
+        """Add the time and the losses of one part of a round to that round's."""
+        gradients = self.gradients
+        began_s = time.monotonic()
+        earlier_passes_s = gradients.seconds
+        gradients.terms.clear()
+        gradients.terms.update(current.terms)
+        self._on_device = current
+        try:
+            yield
+        finally:
+            self._on_device = None
+        current.terms = dict(gradients.terms)
+        current.passes_s += gradients.seconds - earlier_passes_s
+        current.device_s += time.monotonic() - began_s
+
+    def _make_batch(self, current: _Round) -> RoundBatch:
+        command = current.start.command
         self.has_begun.set()  # the step asks for its batch once it has loaded the start weights
         batch = self._batches.make(command)
         if command.upcoming is not None:  # only now, so as not to slow this batch's own download
             self._state.samples.prefetch(command.upcoming)
-        self._milestones = _list_milestones(command, len(batch.samples), self.gradients.micro_batch)
+        micro_batch = self.gradients.micro_batch
+        current.milestones = _list_milestones(command, len(batch.samples), micro_batch)
         return batch
 
     def _on_micro_batch(self, _samples: int) -> None:
         if self._is_training_ended:
             raise Unavailable("this trainer takes no more batches")
-        if (progress := next(self._milestones, None)) is not None:
+        current = self._on_device
+        if current is not None and (progress := next(current.milestones, None)) is not None:
             self._emit(progress)
 
     def _load_masters(self) -> None:

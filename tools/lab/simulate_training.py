@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 import click
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -27,6 +28,7 @@ from lab.localnet.plan import require_tiers
 from psyche_p2p.annotators.targets import make_targets
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import PATH, changes_option
+from psyche_p2p.codec import BLOCK, Stripe
 from psyche_p2p.common.ids import BatchInterval, Helper, Tier
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import parse_changes, with_changes
@@ -52,7 +54,8 @@ from psyche_p2p.objectives.distillation import plan_distillation, with_targets
 from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.objective import Batch, make_objective
 from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
-from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors
+from psyche_p2p.optim.muloco import take_early_steps
+from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors, Vector
 from psyche_p2p.optim.replica import Means, Replica
 from psyche_p2p.optim.working import HelperCopy, WorkingCopy, compute_clip_scale
 from psyche_p2p.training.gradients import GradientAccumulator
@@ -85,6 +88,8 @@ class Setting:
     """If peers leave halfway: each remaining peer's samples from then on, with the same sum."""
     momentum_permille: int | None = None
     """A constant outer momentum, in place of the protocol's."""
+    early_steps: int = 0
+    """The local steps of MuLoCo that precede the rebase. AdamW follows `optimizer.overlap`."""
 
     @property
     def rounds(self) -> int:
@@ -111,6 +116,13 @@ class Setting:
             momentum = compute_momentum_permille(batches, samples, self.rounds * size)
         local_steps = self.config.optimizer.steps_per_round
         return Step(self.compute_rate(index), local_steps, batches, momentum)
+
+    def predict_step(self, index: int) -> Step:
+        """Return a round's step as the next round's `Lookahead` would describe it."""
+        step = self.make_step(index)
+        samples = sum(step.batches)
+        trainers = round(samples**2 / sum(batch**2 for batch in step.batches))
+        return replace(step, batches=(samples // trainers,) * trainers)
 
     def load_batches(self, index: int) -> tuple[Tensor, ...]:
         """Return each peer's samples of a round, which follow each other as in a run."""
@@ -173,28 +185,51 @@ class Simulation:
 
     def train_rounds(self) -> Iterator[float]:
         """Train round by round, and yield each one's mean training loss."""
-        setting, optimizer = self._setting, self._setting.config.optimizer
-        pending: list[tuple[list[PeerUpdate], Step]] = []
+        setting = self._setting
+        optimizer = setting.config.optimizer
+        # A gradient is computed before the previous step. Local steps rebase onto that step, so
+        # here it is taken at once, after each peer has predicted it.
+        is_delayed = optimizer.overlap and not optimizer.traits.has_local_steps
+        updates: list[PeerUpdate] = []
+        predictions: list[Tensors] = []
         for index in range(setting.rounds):
             step = setting.make_step(index)
+            previous = updates
             updates = []
             self._round_losses.clear()
             for peer, tokens_bt in enumerate(setting.load_batches(index)):
-                weights = self._replica.weights
-                for previous, earlier in pending:
-                    weights = self._replica.look_ahead(self._average([previous[peer]]), earlier)
-                updates.append(self._train(peer, index, _as_tensors(weights), tokens_bt, step))
+                predicted = predictions[peer] if predictions else None
+                if is_delayed and previous:
+                    predicted = self._predict(index - 1, previous[peer])
+                updates.append(self._train(peer, index, predicted, tokens_bt, step))
             self.sent_bytes.append(max(sum(map(len, u.stripes.values())) for u in updates))
-            pending.append((updates, step))
-            is_last = index + 1 >= setting.rounds
-            while len(pending) > (0 if is_last else optimizer.pipeline_depth):
-                updates, step = pending.pop(0)
-                self._replica.step(self._average(updates, setting.groups), step)
+            if is_delayed and previous:
+                self._apply(index - 1, previous)
+            if setting.early_steps:
+                predictions = [self._predict(index, update) for update in updates]
+            if not is_delayed or index + 1 == setting.rounds:
+                self._apply(index, updates)
             yield fmean(self._round_losses)
 
+    def _predict(self, index: int, own: PeerUpdate) -> Tensors:
+        """Return the weights that one peer expects after a round's step, by its own update."""
+
+        def expand(stripe: Stripe) -> tuple[Stripe, Vector]:
+            values_bk = np.zeros((stripe.count_blocks(UNIVERSAL), BLOCK), np.float32)
+            values_bk[: stripe.count_blocks(own.tier)] = own.decode(stripe).expand()
+            return stripe, stripe.unpack(values_bk, UNIVERSAL)
+
+        step = self._setting.predict_step(index)
+        return _as_tensors(self._replica.look_ahead(map(expand, self._stripes), step))
+
+    def _apply(self, index: int, updates: Sequence[PeerUpdate]) -> None:
+        setting = self._setting
+        self._replica.step(self._average(updates, setting.groups), setting.make_step(index))
+
     def _train(
-        self, peer: int, index: int, weights: Tensors, tokens_bt: Tensor, step: Step
+        self, peer: int, index: int, predicted: Tensors | None, tokens_bt: Tensor, step: Step
     ) -> PeerUpdate:
+        """Train a peer's round; its early steps, if any, begin at the predicted weights."""
         config, tier = self._setting.config, self._tiers[peer]
         helper = self._helpers[peer]
         model, clip = self._models[tier, helper], config.optimizer.max_grad_norm
@@ -206,8 +241,9 @@ class Simulation:
             working: WorkingCopy = HelperCopy(model, clip, lambda _: neurons)
         else:
             working = WorkingCopy(parameters, clip)
-            weights = slice_state(weights, tier_width(config.model, tier))
-        working.load(weights)
+        width = tier_width(config.model, tier)
+        true = _as_tensors(self._replica.weights)
+        working.load(slice_state(true if predicted is None else predicted, width))
         gradients = GradientAccumulator(config, model, len(tokens_bt), print)
 
         def backpropagate(part: slice) -> Tensors:
@@ -223,6 +259,12 @@ class Simulation:
             step.learning_rate,
             step.local_steps,
         )
+        if predicted is not None and self._setting.early_steps:
+            work = replace(work, early_steps=self._setting.early_steps)
+            take_early_steps(working, work)
+            early = working.pause(step.learning_rate)
+            working.load(slice_state(true, width))
+            working.rebase(early, step.learning_rate)
         update = working.complete(self._replica.optimizer.local(working, work))
         return self._publish(update, tier, step, tokens_bt, neurons)
 
@@ -303,6 +345,13 @@ def _as_tensors(arrays: Mapping[str, Any]) -> Tensors:
     type=click.Choice(["muon", "adamw"]),
     help="Baseline: train one model on all peers' batches with this optimizer.",
 )
+@click.option(
+    "--early-steps",
+    type=click.IntRange(0),
+    default=0,
+    show_default=True,
+    help="Local steps of MuLoCo that overlap the exchange, and begin at predicted weights.",
+)
 @changes_option
 @click.option("--seed", type=click.IntRange(0), default=0, show_default=True)
 def simulate_training(
@@ -325,7 +374,12 @@ def simulate_training(
         click.echo(json.dumps({"heldout": setting.measure(train_dense(setting, dense))}))
         return
     batches = tuple(steps * size for size in sizes)
-    simulation = Simulation(setting := Setting(config, samples, batches, tiers, options["groups"]))
+    if options["early_steps"] >= steps:
+        raise click.BadParameter(f"a round has only {steps} steps", param_hint="--early-steps")
+    setting = Setting(
+        config, samples, batches, tiers, options["groups"], early_steps=options["early_steps"]
+    )
+    simulation = Simulation(setting)
     heldout = setting.measure(simulation.run())
     bits = 8 * fmean(simulation.sent_bytes) / count_parameters(config.model)
     click.echo(json.dumps({"heldout": heldout, "bits_per_parameter": round(bits, 2)}))

@@ -61,7 +61,12 @@ from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.training.ipc.formats import expect_update
-from psyche_p2p.training.ipc.rounds import bound_payload_bytes, check_update, list_shards
+from psyche_p2p.training.ipc.rounds import (
+    bound_payload_bytes,
+    check_update,
+    find_earliest_start,
+    list_shards,
+)
 from psyche_p2p.wire import BlobHeader, Commitment
 from psyche_p2p.wire.messages import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound, OpenRound, Slot
@@ -350,8 +355,8 @@ class Contributions:
         if reasons:
             return reasons, None
         # A teacher's weights may be as stale as a trainer's, and no more.
-        lag = commitment.round - read_layout(data).header.param_round
-        if not 0 <= lag <= self.config.optimizer.pipeline_depth:
+        earliest = find_earliest_start(commitment.round, request.lookahead)
+        if not earliest <= read_layout(data).header.param_round <= commitment.round:
             return [Reason(Flaw.UNEXPECTED, "param_round: not the weights of its round")], None
         return [], None
 

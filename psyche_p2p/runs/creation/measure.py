@@ -50,13 +50,14 @@ from psyche_p2p.training.devices.select import choose_device, find_device_proble
 from psyche_p2p.training.ipc.messages import Apply, ComputeUpdate, Evaluate, Previous, Save
 from psyche_p2p.training.ipc.rounds import open_means
 from psyche_p2p.training.options import TrainingOptions
+from psyche_p2p.training.pipeline import Unstored
 from psyche_p2p.training.rollouts import measure_groups, sample_groups, show_rollouts
 from psyche_p2p.training.scoring import RolloutGroup, Scorer
 from psyche_p2p.training.speed import measure_local_step
 from psyche_p2p.training.state import TrainingState, make_replica
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob
-from psyche_p2p.wire.records import ClosedRound
+from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE, ClosedRound, Lookahead
 
 _MAX_PARAMETERS = 200_000_000
 """The size, in weights as `count_multiplied` counts them, above which a model is measured only
@@ -334,12 +335,17 @@ def _time_round(trainer: Trainer, state: TrainingState, index: int) -> _RoundTim
     command = ComputeUpdate(EpochIndex(0), RoundIndex(index), BatchInterval(0, size), rate)
     before = os.times()
     unstored, train_s = _time(lambda: trainer.compute(command))
+    assert isinstance(unstored, Unstored), "this round has no early steps"
     user_share = _measure_user_share(before)
     made, store_s = _time(unstored.store)
     own = made.commitment
-    if state.config.optimizer.pipeline_depth:
+    optimizer = state.config.optimizer
+    if optimizer.overlap and not optimizer.traits.has_local_steps:  # then every round looks ahead
         following = replace(
-            command, round=RoundIndex(index + 1), previous=Previous(own.blob_hash, rate)
+            command,
+            round=RoundIndex(index + 1),
+            previous=Previous(own.blob_hash, rate),
+            lookahead=Lookahead(1, MIN_MOMENTUM_PERMILLE, trainers=1, samples=size),
         )
         start = trainer.pipeline.begin(following)
         train_s += _time(lambda: trainer.pipeline.find_weights(start))[1]

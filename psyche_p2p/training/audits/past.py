@@ -2,12 +2,14 @@
 
 The replicated step is elementwise, so the weights are rebuilt a few tensors at a time, through all
 rounds since the snapshot. Only that section of a second replica is ever in memory.
+
+An update that was rebased needs two sets of weights: the predicted ones, and the true ones.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from dataclasses import replace
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, replace
 
 import torch
 
@@ -20,10 +22,17 @@ from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.training.audits.spill import allocate_like
 from psyche_p2p.training.ipc.messages import ComputeUpdate, Previous, Work
-from psyche_p2p.training.ipc.rounds import read_update
 from psyche_p2p.training.state import ReplicaState
-from psyche_p2p.training.step import apply_round, find_start
+from psyche_p2p.training.step import apply_round, find_start, is_rebased
 from psyche_p2p.wire import BlobHeader
+from psyche_p2p.wire.records import ClosedRound
+
+
+@dataclass(frozen=True, slots=True)
+class _Weights:
+    start: Tensors
+    true: Tensors | None
+    """After the previous round's step; None unless the work was rebased."""
 
 
 class PastWeights:
@@ -36,19 +45,25 @@ class PastWeights:
         self.work = work
         self.header = read_header(own, work)
         self._steps = _rebuild(own, work, self.header)
-        self._weights: Tensors | None = None
+        self._weights: _Weights | None = None
 
     def advance(self) -> Tensors | None:
         """Take the next step, if any is left; return the weights once they are complete."""
         if self._weights is None:
             self._weights = next(self._steps)
-        return self._weights
+        return None if self._weights is None else self._weights.start
 
     def read(self, pause: Callable[[], None]) -> Tensors:
         """Finish the rebuilding, with `pause` between its steps, and return the weights."""
         while (weights := self.advance()) is None:
             pause()
         return weights
+
+    def read_true(self) -> Tensors:
+        """After `read`, return the weights onto which the early steps were rebased."""
+        assert self._weights is not None, "`read` comes first"
+        assert self._weights.true is not None, "the work was rebased"
+        return self._weights.true
 
 
 class HeldWeights:
@@ -74,21 +89,36 @@ class HeldWeights:
             return own.masters
         return find_start(own, recall_command(own, self.work, self.header))
 
+    def read_true(self) -> Tensors:
+        """After each `read`, return the weights onto which the early steps were rebased."""
+        apply_round(self._own, _get_earlier(self.work, self.header.param_round))
+        return self._own.masters
 
-def _rebuild(own: ReplicaState, work: Work, header: BlobHeader) -> Iterator[Tensors | None]:
+
+def _rebuild(own: ReplicaState, work: Work, header: BlobHeader) -> Iterator[_Weights | None]:
     """Yield None before each step, and at last the weights."""
     assert work.snapshot is not None, "the auditor has chosen one"
     snapshot = read_layout(own.store.read(work.snapshot))
+    if snapshot.header.round > header.param_round:
+        raise StorageError(f"the state after {header.param_round} rounds cannot be rebuilt here")
     shapes = parameter_shapes(own.config.model, header.tier).items()
-    weights = allocate_like(own.store, {name: torch.empty(s, device="meta") for name, s in shapes})
+    like = {name: torch.empty(shape, device="meta") for name, shape in shapes}
+    true = None
+    if not work.is_targets and is_rebased(recall_command(own, work, header), header.param_round):
+        true = allocate_like(own.store, like)
+    weights = _Weights(allocate_like(own.store, like), true)
     for names in list_sections(own.config.model, header.tier):
-        section = {name: weights[name] for name in names}
-        yield from _fill_section(own, work, header, snapshot, section)
+        yield from _fill_section(own, work, header, snapshot, weights, names)
     yield weights
 
 
 def _fill_section(
-    own: ReplicaState, work: Work, header: BlobHeader, snapshot: BlobView, section: Tensors
+    own: ReplicaState,
+    work: Work,
+    header: BlobHeader,
+    snapshot: BlobView,
+    weights: _Weights,
+    section: Collection[str],
 ) -> Iterator[None]:
     """Overwrite some tensors with their past weights, and yield before each round is applied."""
 
@@ -96,25 +126,27 @@ def _fill_section(
         # A round's stripes depend on its shards. What they add beyond the section is ignored.
         return any(name in section for name in stripe.rows)
 
+    def copy(source: Tensors, target: Tensors) -> None:
+        for name in section:
+            target[name].copy_(source[name])
+
     length = own.config.data.sequence_length
     replica = Replica(own.config.optimizer, own.config.model, header.tier, sequence_length=length)
     replica.load(read_dense(snapshot), snapshot.header.tier, snapshot.header.round, section)
     past = replace(own, tier=header.tier, replica=replica)
-    rounds = header.param_round
-    while replica.rounds != rounds:
-        due = (each for each in work.earlier if each.round == replica.rounds < rounds)
-        if (closed := next(due, None)) is None:
-            raise StorageError(f"the state after {rounds} rounds cannot be rebuilt here")
+    while replica.rounds < header.param_round:
+        closed = _get_earlier(work, replica.rounds)
         yield
         apply_round(past, closed, is_wanted=is_wanted)
-    start: Tensors = past.masters
-    if not work.is_targets:  # a teacher does not look ahead
-        command = recall_command(past, work, header)
-        if command.previous is not None and command.previous.blob is not None:
-            parts = read_update(own.config, own.store, command.previous.blob)
-            start = find_start(past, command, (part for part in parts if is_wanted(part[0])))
-    for name, weight in section.items():
-        weight.copy_(start[name])
+    if work.is_targets:  # a teacher does not look ahead
+        copy(past.masters, weights.start)
+        return
+    copy(find_start(past, recall_command(past, work, header), is_wanted=is_wanted), weights.start)
+    if weights.true is not None:
+        closed = _get_earlier(work, replica.rounds)
+        yield
+        apply_round(past, closed, is_wanted=is_wanted)
+        copy(past.masters, weights.true)
 
 
 def read_header(state: ReplicaState, work: Work) -> BlobHeader:
@@ -137,9 +169,7 @@ def recall_command(state: ReplicaState, work: Work, header: BlobHeader) -> Compu
     previous = None
     if header.previous is not None:
         # From the log, not from the header: the trainer must not choose what it looked ahead by.
-        before = next((past for past in work.earlier if past.round == closed.round - 1), None)
-        if before is None:
-            raise StorageError(f"round {closed.round - 1} is no longer in the local history")
+        before = _get_earlier(work, closed.round - 1)
         own = (blob.blob_hash for blob in before.work if blob.trainer == header.producer)
         previous = next((Previous(blob, before.learning_rate_bits) for blob in own), None)
     return ComputeUpdate(
@@ -153,4 +183,12 @@ def recall_command(state: ReplicaState, work: Work, header: BlobHeader) -> Compu
         bits=closed.bits,
         previous=previous,
         is_untaught=signed is None,  # witnesses refuse a student's update that names no targets
+        lookahead=closed.lookahead,
     )
+
+
+def _get_earlier(work: Work, index: int) -> ClosedRound:
+    closed = next((each for each in work.earlier if each.round == index), None)
+    if closed is None:
+        raise StorageError(f"the state after round {index} cannot be rebuilt here")
+    return closed

@@ -58,12 +58,12 @@ from psyche_p2p.training.ipc.messages import (
     Suspended,
     Work,
 )
-from psyche_p2p.training.ipc.rounds import read_update
+from psyche_p2p.training.ipc.rounds import find_earliest_start, read_update
 from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.ranks.sharded import ShardedModel
 from psyche_p2p.training.rollouts import compare_margins, make_batch, measure_margins, recall_groups
 from psyche_p2p.training.state import TrainingState, make_working_copy, open_beside
-from psyche_p2p.training.step import clip, compute_update
+from psyche_p2p.training.step import begin_update, clip, compute_update, is_rebased
 from psyche_p2p.wire import BlobHeader
 
 MIN_LIMIT = 0.2
@@ -317,9 +317,12 @@ class Replay:
                 pause=self._on_micro_batch,
             )
             state.working.dtype = precision.dtype
-            _, update = compute_update(
-                state, command, gradients, lambda: RoundBatch(batch), self._read_weights
-            )
+            get_batch = partial(RoundBatch, batch)
+            if is_rebased(command, header.param_round):
+                begun = begin_update(state, command, gradients, get_batch, self._read_weights)
+                _, update = compute_update(state, command, gradients, begun, self._past.read_true)
+            else:
+                _, update = compute_update(state, command, gradients, get_batch, self._read_weights)
             return copy_to_host(state.store, clip(state, command, update))
 
         def measure(theirs: Tensors | None, ours: Tensors) -> float:
@@ -344,8 +347,8 @@ class Replay:
         state = self._state
         work = self._work
         config = state.config
-        lag = work.round - header.param_round
-        if not 0 <= lag <= config.optimizer.pipeline_depth:  # it taught with stale weights
+        earliest = find_earliest_start(work.round, work.closed.lookahead)
+        if not earliest <= header.param_round <= work.round:  # it taught with stale weights
             return Reexecuted(work.round, FAR, MIN_LIMIT)
         student = read_header(state, replace(work, is_targets=False))
         command = recall_command(state, work, student)

@@ -31,7 +31,7 @@ from psyche_p2p.model.nn.transformer import Transformer, recompute_activations, 
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.objectives.gradients import accumulate_gradients, share_of
 from psyche_p2p.objectives.objective import Batch
-from psyche_p2p.optim.working import WorkingCopy
+from psyche_p2p.optim.working import EarlySteps, WorkingCopy
 from psyche_p2p.training.devices.memory import (
     cap_gpu_memory,
     choose_recomputation,
@@ -97,11 +97,13 @@ class Rank:
         self._owned = WorkingCopy(self._working, config.optimizer.max_grad_norm)
         self._owned.dtype = self.precision.dtype
         self.masters: Mapping[str, Tensor] = {}
-        """On rank 0, the tensors of the whole model that the next call uses: the weights that
-        `load_weights` and `sum_steps` read, or the buffer that `gather_update` fills.
+        """On rank 0, the tensors of the whole model that the next call uses: the weights at which
+        steps begin, or the buffer that `gather_update` fills.
         """
         self.gradients: Mapping[str, Tensor] = {}
         """The whole batch's gradients of the owned tensors."""
+        self._early: EarlySteps | None = None
+        """The owned tensors' early steps, which wait in this rank's host memory."""
         self.pause: Callable[[int], None] = lambda _: None
         """Called after each micro-batch, with its size."""
 
@@ -113,9 +115,20 @@ class Rank:
 
     def sum_steps(self, learning_rate: float) -> None:
         """Replace `gradients` by the sum of the local steps, which began at `masters`."""
-        self._receive_masters(self.gradients)
-        self._owned.start = self.gradients
+        self._recall_start()
         self.gradients = self._owned.sum_steps(learning_rate)
+
+    def pause_steps(self, learning_rate: float) -> None:
+        """End the early steps, which began at `masters`, and keep them for `rebase`."""
+        self._recall_start()
+        self._early = self._owned.pause(learning_rate)
+        self._early.move_to_host()
+
+    def rebase(self, learning_rate: float) -> None:
+        """After `load_weights`, go on from the last early steps."""
+        assert self._early is not None, "`pause_steps` comes first"
+        self._owned.rebase(self._early, learning_rate)
+        self._publish()
 
     def gather_update(self) -> None:
         """Copy `gradients` into rank 0's `masters`, which serves as the output buffer here."""
@@ -163,6 +176,12 @@ class Rank:
         """Take a local step."""
         self._owned.descend_scaled(self.gradients, clip_scale, counts_v, learning_rate, gain)
         self._publish()
+
+    def _recall_start(self) -> None:
+        """Tell the working copy that its steps began at `masters`."""
+        self.gradients = {}  # frees their memory for the weights
+        self._owned.start = {name: torch.empty_like(w) for name, w in self._working.items()}
+        self._receive_masters(self._owned.start)
 
     def _gather(self, owned: Mapping[str, Tensor]) -> None:
         """Copy each owner's tensor into rank 0's `masters`."""

@@ -14,7 +14,7 @@ from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.objectives.gradients import add_terms
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.optimizer import Tensors
-from psyche_p2p.optim.working import WorkingCopy, compute_clip_scale
+from psyche_p2p.optim.working import EarlySteps, WorkingCopy, compute_clip_scale
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ranks.leader import Team
 from psyche_p2p.training.ranks.rank import Rank
@@ -105,6 +105,16 @@ class ShardedCopy(WorkingCopy):
         self._team.rank.masters = self.start
         self._team.call(Rank.sum_steps, learning_rate)
         return self._team.rank.gradients  # `complete` gathers the other ranks' parts
+
+    def pause(self, learning_rate: float) -> EarlySteps:
+        self._team.rank.masters = self.start
+        self._team.call(Rank.pause_steps, learning_rate)
+        self._team.rank.masters = {}
+        self.release()
+        return EarlySteps({}, {})  # each rank keeps its own
+
+    def rebase(self, early: EarlySteps, learning_rate: float) -> None:  # noqa: ARG002
+        self._team.call(Rank.rebase, learning_rate)
 
     def complete(self, update: Tensors) -> Tensors:  # noqa: ARG002 - only rank 0's part
         rank = self._team.rank

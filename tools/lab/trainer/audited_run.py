@@ -37,6 +37,7 @@ from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import (
     Apply,
     ComputeUpdate,
+    Load,
     Previous,
     Reexecute,
     Reexecuted,
@@ -45,12 +46,14 @@ from psyche_p2p.training.ipc.messages import (
     Suspended,
     Work,
 )
-from psyche_p2p.training.ipc.rounds import list_shards, open_contributions
+from psyche_p2p.training.ipc.rounds import find_earliest_start, list_shards, open_contributions
+from psyche_p2p.training.pipeline import Unstored
 from psyche_p2p.training.state import TrainingState, open_training_state
+from psyche_p2p.training.step import is_rebased
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
 from psyche_p2p.wire.messages import ShardSum
-from psyche_p2p.wire.records import ClosedRound, Group
+from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE, ClosedRound, Group, Lookahead
 
 SAMPLES = 8
 TINY = {"hidden_size": 32, "intermediate_size": 128, "num_layers": 1}
@@ -117,9 +120,9 @@ class Participant:
 class AuditedRun:
     """Trainers that share one store, and an auditor with another micro-batch size.
 
-    Where the optimizer allows it, each round trains before the one before is applied. The first
-    trainer holds tier 0, and teaches the smaller tiers if the run distills. `options` are those of
-    every `Setup`.
+    With overlap, each round takes its early steps before the one before is applied: AdamW's only
+    one, or `early_steps` of MuLoCo's. The first trainer holds tier 0, and teaches the smaller tiers
+    if the run distills. `options` are those of every `Setup`.
     """
 
     def __init__(
@@ -131,11 +134,21 @@ class AuditedRun:
         bits: float = 4,
         shard_count: int = 1,
         samples: int = SAMPLES,
+        early_steps: int = 0,
         **options: Any,
     ) -> None:
         self._make_setup: Callable[..., Setup] = partial(make_setup, folder, config, **options)
         self._config, self._bits, self._shard_count = config, bits, shard_count
         self._samples = samples
+        optimizer = config.optimizer
+        if optimizer.overlap and not optimizer.traits.has_local_steps:
+            early_steps = 1
+        self._lookahead = None
+        if early_steps:
+            count = len(participants)
+            self._lookahead = Lookahead(early_steps, MIN_MOMENTUM_PERMILLE, count, count * samples)
+        self._before = BlobHash(b"")
+        """A snapshot from before the last round's rebase, from which it can be trained again."""
         self._rate_bits = learning_rate_to_bits(config.schedule.learning_rate)
         self.states = [self.open_state(each, number) for number, each in enumerate(participants)]
         self.events: list[object] = []
@@ -154,13 +167,17 @@ class AuditedRun:
     def play(self, rounds: int = 1, *, looks_ahead: bool = True) -> None:
         """Train and close rounds. The trainers keep the state from which they began the last."""
         for index in range(len(self.closed), len(self.closed) + rounds):
-            while self.states[0].replica.rounds < index - self._config.optimizer.pipeline_depth:
+            lookahead = self._lookahead if index else None
+            while self.states[0].replica.rounds < find_earliest_start(RoundIndex(index), lookahead):
                 self._apply(self.closed[self.states[0].replica.rounds])
             numbers = range(len(self.trainers))
             self.commands = [self._make_command(index, n, looks_ahead) for n in numbers]
-            accepted = tuple(self._attest(n, self._train(n)) for n in numbers)
+            if is_rebased(self.commands[0], index - 1):
+                self._before = self.trainers[0].snapshot(Snapshot(index - 1, 0)).offer.blob_hash
+            accepted = tuple(self._attest(n, self.train_again(n)) for n in numbers)
             steps = self._config.optimizer.steps_per_round
             closed = ClosedRound(RoundIndex(index), self._rate_bits, steps, self._bits, accepted)
+            closed = replace(closed, lookahead=lookahead)
             self.closed.append(self._reduce(closed) if self._shard_count > 1 else closed)
 
     def describe(self, number: int, update: BlobHash | None = None) -> Work:
@@ -184,13 +201,28 @@ class AuditedRun:
         assert isinstance(result, Reexecuted), "it had all the time"
         return result
 
-    def train_on_other_samples(self, number: int, count: int) -> BlobHash:
-        """Train the last round again, with its last `count` samples replaced."""
+    def train_again(self, number: int, command: ComputeUpdate | None = None) -> BlobHash:
+        """Train the last round, or another command in its place, and keep the trainer's state."""
+        trainer = self.trainers[number]
+        command = command or self.commands[number]
+        update = trainer.compute(command)
+        if isinstance(update, Unstored):
+            return update.store().commitment.blob_hash
+        trainer.apply(Apply(self.closed[command.round - 1]))
+        blob = trainer.train(command).commitment.blob_hash
+        trainer.load(Load(self._before))
+        return blob
+
+    def train_on_other_samples(self, number: int, count: int, first: int | None = None) -> BlobHash:
+        """Train the last round again, with `count` samples replaced; by default the last ones."""
         source, batch = self.states[number].samples, self.commands[number].batch
         samples = source.train_samples(BatchInterval(batch.start, batch.end + count))
-        kept = samples[[*range(batch.size - count), *range(batch.size, batch.size + count)]]
+        first = batch.size - count if first is None else first
+        places = list(range(batch.size))
+        places[first : first + count] = range(batch.size, batch.size + count)
+        kept = samples[places]
         with patch.object(type(source), "train_samples", lambda *_: kept):
-            return self._train(number)
+            return self.train_again(number)
 
     def train_negated(self, number: int) -> BlobHash:
         """Train the last round again, and publish the opposite of its update."""
@@ -201,7 +233,7 @@ class AuditedRun:
             return {name: -tensor for name, tensor in complete(update).items()}
 
         with patch.object(working, "complete", negate):
-            return self._train(number)
+            return self.train_again(number)
 
     def teach(self, command: ComputeUpdate, targets: Commitment) -> ComputeUpdate:
         """Give a student's command these targets of the first trainer."""
@@ -234,6 +266,7 @@ class AuditedRun:
             local_steps=self._config.optimizer.steps_per_round,
             bits=self._bits,
             shard_count=self._shard_count,
+            lookahead=self._lookahead if index else None,
         )
         if looks_ahead and self.states[number].replica.rounds < index:
             own = self.closed[-1].accepted[number].blob_hash
@@ -242,9 +275,6 @@ class AuditedRun:
             made = self.trainers[0].make_targets(MakeTargets(_EPOCH, command.round, command.batch))
             command = self.teach(command, made.commitment)
         return command
-
-    def _train(self, number: int) -> BlobHash:
-        return self.trainers[number].train(self.commands[number]).commitment.blob_hash
 
     def _attest(self, number: int, blob: BlobHash) -> AttestedBlob:
         return AttestedBlob(self.commands[number].batch, self.states[number].peer, blob, blob)

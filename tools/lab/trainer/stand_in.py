@@ -42,6 +42,7 @@ from psyche_p2p.model.spec.schema import (
     schema_hash,
 )
 from psyche_p2p.optim.aggregation import list_stripes
+from psyche_p2p.optim.muloco import count_early_steps
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.training.ipc.pipe import MessagePipe
 from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards, make_commitment
@@ -71,6 +72,8 @@ class StandIn:
         tiers = range(config.model.max_tier, self._tier - 1, -1)
         self._roots = tuple(ParamRoot(hash_bytes(bytes([tier]))) for tier in tiers)
         self._rounds = 0
+        self._paused_round: int | None = None
+        """The round whose early steps have been slept through."""
         self._replay_s = 0.0
         """The time that the suspended replay still takes."""
         self.ready = messages.Ready(
@@ -109,11 +112,17 @@ class StandIn:
             case _:
                 raise LocalError(f"the stand-in trainer does not support {type(command).__name__}")
 
-    def _train(self, command: messages.ComputeUpdate) -> messages.UpdateStored:
+    def _train(self, command: messages.ComputeUpdate) -> messages.UpdateStored | messages.Paused:
         """Sleep and seal an update. Only the sleep counts as training; sealing is overhead."""
         batch, model = command.batch, self._config.model
         seconds = self._compute_training_s(batch.size, command.local_steps)
-        time.sleep(seconds)
+        early = count_early_steps(command.early_steps, command.local_steps, batch.size)
+        early_s = seconds * early / min(command.local_steps, batch.size)
+        if self._rounds < command.round and 0 < command.early_steps < command.local_steps:
+            time.sleep(early_s)
+            self._paused_round = command.round
+            return messages.Paused()
+        time.sleep(seconds - early_s if self._paused_round == command.round else seconds)
         tokens = batch.size * self._config.data.sequence_length
         origin = self._origin(command.epoch, command.round)
         draft = draft_header(
@@ -170,6 +179,7 @@ class StandIn:
         )
 
     def _load(self, command: messages.Load) -> messages.Loaded:
+        self._paused_round = None
         view = read_layout(self._store.read(command.blob))
         rows = read_dense(view)["roots"][: len(self._roots)]
         self._roots = tuple(ParamRoot(row.tobytes()) for row in rows)
