@@ -8,9 +8,11 @@ own, and each numbered part names the module of psyche_p2p/ that does it in a re
 This example leaves out the network (net/), for which a shared directory stands in, and consensus
 (consensus/), which gives all peers the same OpenRound and ClosedRound despite crashes and lies. It
 also leaves out joining, deadlines, norm checks, sharding, distillation, ejection and rollback.
+Part 4 begins the next round early, as trainers on slow connections do.
 """
 
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -20,7 +22,8 @@ from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.coordinator import compute_quorum, learning_rate_to_bits
 from psyche_p2p.training.in_process import InProcessTrainer
 from psyche_p2p.training.ipc.formats import expect_update
-from psyche_p2p.training.ipc.messages import ComputeUpdate, Work
+from psyche_p2p.wire.records import Lookahead
+from psyche_p2p.training.ipc.messages import ComputeUpdate, Previous, Work
 
 config = load_run_config(Path("nano"))  # a Llama of 1.1M parameters, with built-in text
 run = run_id(config)  # the configuration's hash
@@ -77,7 +80,20 @@ for witness in peers.values():
     )
     attestations.append(wire.seal(attestation, run, witness.key))
 
-# 4. Close the round with the updates that a quorum has attested (coordinator/tally.py).
+# 4. Keep training during the exchange (training/step.py). Bob predicts this round's step from his
+#    own update, and takes one of the next round's two steps from there. The log fixes that number.
+lookahead = Lookahead(early_steps=1, momentum_permille=600, trainers=4, samples=32)
+own = wire.open_envelope(commitments["bob"], run).message.blob_hash
+following = ComputeUpdate.for_slot(epoch, replace(opened, round=1), slots["bob"])
+following = replace(
+    following,
+    batch=BatchInterval(32, 40),
+    lookahead=lookahead,
+    previous=Previous(own, opened.learning_rate_bits),
+)
+peers["bob"].train_early(following)
+
+# 5. Close the round with the updates that a quorum has attested (coordinator/tally.py).
 counts = Counter()
 for envelope in attestations:
     counts.update(wire.open_envelope(envelope, run).message.blobs)
@@ -88,7 +104,7 @@ closed = wire.ClosedRound(
 )
 print(f"\n{len(accepted)} updates are accepted, each attested by at least {quorum} witnesses")
 
-# 5. Average the updates (optim/aggregation.py), and take an optimizer step (optim/replica.py). A
+# 6. Average the updates (optim/aggregation.py), and take an optimizer step (optim/replica.py). A
 #    root is a hash of one tier's state. All peers that hold a tier get the same one, bit for bit.
 print("\nroots    tier 2    tier 1    tier 0")
 for name, peer in peers.items():
@@ -97,7 +113,7 @@ for name, peer in peers.items():
 loss_after = peers["alice"].evaluate(samples=16)
 print(f"\nthe held-out loss goes from {loss_before:.2f} to {loss_after:.2f}")
 
-# 6. Audit (training/audits/replay.py). Mallory's update was well-formed, so it was accepted. But an
+# 7. Audit (training/audits/replay.py). Mallory's update was well-formed, so it was accepted. But an
 #    update depends only on the shared weights and the round, so Alice can recompute it. A real run
 #    audits a random sample, and ejects a cheater once others confirm (coordinator/audits.py).
 print()
@@ -105,5 +121,12 @@ updates = {update.trainer: update for update in accepted}
 for name in ("bob", "carol", "mallory"):
     audit = peers["alice"].audit(Work(epoch, closed, updates[slots[name].trainer], snapshot))
     print(f"alice audits {name}: {audit.outcome}, with a relative error of {audit.distance:.2f}")
+
+# 8. Rebase (optim/muloco.py). Bob now has the true weights, adds half of his early step to them,
+#    and finishes the next round. That too follows from public data, so Alice can audit it.
+update = wire.AttestedBlob.of(peers["bob"].train(following), slots["bob"].trainer)
+next_closed = replace(closed, round=1, accepted=(update,), lookahead=lookahead)
+audit = peers["alice"].audit(Work(epoch, next_closed, update, snapshot, earlier=(closed,)))
+print(f"\nbob's rebased update of the next round has a relative error of {audit.distance:.2f}")
 
 directory.cleanup()

@@ -15,7 +15,7 @@ from lab.virtual.scenes import (
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
-from psyche_p2p.training.ipc.messages import ComputeUpdate
+from psyche_p2p.training.ipc.messages import ComputeUpdate, Paused
 from psyche_p2p.training.pipeline import Unstored
 from psyche_p2p.training.trainer import Trainer
 
@@ -40,7 +40,7 @@ def test_shares_follow_speed_and_a_machine_that_is_too_slow_is_told_why(world: W
 def test_trainer_is_told_a_round_ahead_which_samples_to_download(
     world: World, monkeypatch: pytest.MonkeyPatch, optimizer: str, speeds: tuple[int, ...]
 ) -> None:
-    def record(trainer: Trainer, command: ComputeUpdate) -> Unstored:
+    def record(trainer: Trainer, command: ComputeUpdate) -> Unstored | Paused:
         commands.setdefault(trainer, []).append(command)
         return compute(trainer, command)
 

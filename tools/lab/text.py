@@ -68,12 +68,15 @@ def make_chats(count: int, seed: int = 0) -> list[list[dict[str, str]]]:
     ]
 
 
-def tokenize_speeches(vocab_size: int, cache: Path) -> npt.NDArray[np.uint16]:
+def tokenize_speeches(
+    vocab_size: int, cache: Path, *, has_all_bytes: bool = True
+) -> npt.NDArray[np.uint16]:
     """Return all addresses, oldest first, in a BPE vocabulary trained on an eighth of them."""
-    path = cache / f"speeches-{vocab_size}.bin"
+    name = "speeches" if has_all_bytes else "speeches-own-alphabet"
+    path = cache / f"{name}-{vocab_size}.bin"
     if not path.exists():
         texts = _list_texts()
-        tokenizer = train_tokenizer(texts[::8], vocab_size)
+        tokenizer = train_tokenizer(texts[::8], vocab_size, has_all_bytes=has_all_bytes)
         tokens = np.concatenate([encoded.ids for encoded in tokenizer.encode_batch_fast(texts)])
         write_atomically(path, tokens.astype("<u2").tobytes())
     return np.fromfile(path, "<u2")

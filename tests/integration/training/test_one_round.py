@@ -14,7 +14,7 @@ EXAMPLE = ROOT / "examples" / "one_round.py"
 
 def test_roots_agree_the_loss_falls_and_only_the_cheater_fails(tmp_path: Path) -> None:
     printed = subprocess.check_output([sys.executable, EXAMPLE], cwd=tmp_path, text=True)
-    commitments, tally, table, losses, audits = printed.split("\n\n")
+    commitments, tally, table, losses, audits, rebased = printed.split("\n\n")
 
     sizes = re.findall(r"([\d,]+) bytes", commitments)
     full, half, quarter, _ = (int(size.replace(",", "")) for size in sizes)
@@ -31,6 +31,7 @@ def test_roots_agree_the_loss_falls_and_only_the_cheater_fails(tmp_path: Path) -
 
     outcomes = dict(re.findall(r"audits (\w+): (\w+)", audits))
     assert outcomes == {"bob": "pass", "carol": "pass", "mallory": "fail"}
+    assert rebased.endswith("a relative error of 0.00\n")
 
 
 def test_modules_that_it_names_exist() -> None:
