@@ -22,8 +22,8 @@ from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.coordinator import compute_quorum, learning_rate_to_bits
 from psyche_p2p.training.in_process import InProcessTrainer
 from psyche_p2p.training.ipc.formats import expect_update
-from psyche_p2p.wire.records import Lookahead
 from psyche_p2p.training.ipc.messages import ComputeUpdate, Previous, Work
+from psyche_p2p.wire.records import Lookahead
 
 config = load_run_config(Path("nano"))  # a Llama of 1.1M parameters, with built-in text
 run = run_id(config)  # the configuration's hash

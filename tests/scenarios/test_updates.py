@@ -89,7 +89,7 @@ def test_zero_updates_count_and_are_no_copies(world: World, optimizer: tuple[str
         for machine in masked:
             machine.attack(Attack.MASKED_BATCH)
             machine.is_honest = True
-        world.pass_rounds(2 + tiny_run(*optimizer).optimizer.pipeline_depth)
+        world.pass_rounds(3 if optimizer == ADAMW else 2)
         assert all(m.seen(events.Trained, round=world.last_round, loss=0) for m in masked)
     world.expect_one_root()
     assert {closed.accepted for closed in world.rounds.values()} == {3}

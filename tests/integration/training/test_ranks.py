@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
@@ -13,10 +13,17 @@ from lab.trainer.commands import make_train
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.training import state
-from psyche_p2p.training.ipc.messages import Evaluate
+from psyche_p2p.training.ipc.messages import Evaluate, Paused, Previous
 from psyche_p2p.training.ranks import leader, rank
-from tests.support.training.messages import ask_targets, commit_targets
-from tests.support.training.teams import audit_round, compare_rounds, trainer_on
+from psyche_p2p.wire.records import Lookahead
+from tests.support.training.messages import ask_targets, close_round, commit_targets
+from tests.support.training.teams import (
+    SAME_UPDATE,
+    audit_round,
+    compare_rounds,
+    measure_difference,
+    trainer_on,
+)
 from tests.unit.training.test_distillation import (
     BITS,
     OPTIMIZERS,
@@ -60,6 +67,32 @@ def test_two_ranks_produce_the_update_of_one_process(tmp_path: Path, optimizer: 
         tokens_bt = torch.arange(24).view(3, 8)
         with torch.no_grad():
             torch.testing.assert_close(*(each._state.model(tokens_bt) for each in (team, single)))
+
+
+def test_two_ranks_rebase_as_one_process_does(tmp_path: Path) -> None:
+    """In the last round there is only one sample, and so no step before the rebase."""
+    config = make_config("muloco")
+    lookahead = Lookahead(early_steps=2, momentum_permille=600, trainers=1, samples=8)
+    with (
+        trainer_on("cpu,cpu", tmp_path, config, tier=0) as team,
+        trainer_on("cpu", tmp_path, config, tier=0) as single,
+    ):
+        command = make_train(0, 0, 8, BITS, local_steps=4, bits=8)
+        ours = team.train(command)
+        for index, size in ((1, 8), (2, 8), (3, 1)):
+            closed = close_round(command, ours)
+            command = replace(
+                make_train(index, 8 * index, 8 * index + size, BITS, local_steps=4, bits=8),
+                lookahead=lookahead,
+                previous=Previous(ours.commitment.blob_hash, BITS),
+            )
+            for trainer in (team, single):
+                assert trainer.compute(command) == Paused()
+                trainer.evaluate(Evaluate(1))  # this overwrites the weights of all ranks
+                trainer.apply(closed)
+            ours = team.train(command)
+            assert ours.commitment.needs_previous
+            assert measure_difference(single, ours, single.train(command)) < SAME_UPDATE, index
 
 
 def test_rank_with_another_model_is_refused(

@@ -17,7 +17,10 @@ from psyche_p2p.common.ids import (
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.training.ipc.messages import Apply, ComputeUpdate, Ready, UpdateStored
 from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
-from psyche_p2p.wire.records import ClosedRound
+from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE, ClosedRound, Lookahead
+
+ONE_EARLY_STEP = Lookahead(1, MIN_MOMENTUM_PERMILLE, trainers=1, samples=4)
+"""The lookahead of a round that follows a lone trainer's."""
 
 
 def make_ready(**fields: Any) -> Ready:

@@ -42,6 +42,7 @@ from tests.support.blobs.store import count_pinned_bytes, list_pinning_rounds
 from tests.support.coordinator.closing import head
 from tests.support.coordinator.world import make_config
 from tests.support.member.follower import in_training
+from tests.support.training.messages import ONE_EARLY_STEP
 
 TOP_K = 5
 TIERS = {1: 0, 2: 0, 3: 1}
@@ -329,7 +330,8 @@ def test_targets_are_at_most_one_round_stale(
     harness = Harness(tmp_path)
     harness.opened = replace(harness.opened, round=RoundIndex(5))
     signed = harness.committed(harness.targets(param_round=param_round))
-    assert isinstance(harness.check(FetchTargets(signed)), BlobHeld) == is_valid
+    assert isinstance(harness.check(FetchTargets(signed, ONE_EARLY_STEP)), BlobHeld) == is_valid
+    assert isinstance(harness.check(FetchTargets(signed)), BlobHeld) == (param_round == 5)
 
 
 def test_unavailable_blob_is_missing_and_not_refused(tmp_path: Path) -> None:
@@ -493,11 +495,19 @@ def test_update_is_at_most_one_round_stale(
     tmp_path: Path, param_round: int, looks_ahead: bool, needs_previous: bool, fault: str
 ) -> None:
     harness = Harness(tmp_path)
-    harness.opened = replace(harness.opened, round=RoundIndex(5))
+    harness.opened = replace(harness.opened, round=RoundIndex(5), lookahead=ONE_EARLY_STEP)
     previous = BlobHash(bytes(32)) if looks_ahead else None
     sealed = harness.update(header={"previous": previous}, param_round=param_round)
     answer = harness.check(harness.update_request(sealed, needs_previous=needs_previous))
     assert ("" if isinstance(answer, BlobHeld) else reason(answer)) == fault
+
+
+@pytest.mark.slow
+def test_update_cannot_claim_early_steps_in_a_round_without_any(tmp_path: Path) -> None:
+    harness = Harness(tmp_path)
+    harness.opened = replace(harness.opened, round=RoundIndex(5), lookahead=None)
+    answer = harness.check(harness.update_request(harness.update(param_round=4)))
+    assert reason(answer) == "content: trained after 4 rounds, 5 were closed"
 
 
 def test_closed_round_fetches_only_its_accepted_updates(tmp_path: Path) -> None:

@@ -86,6 +86,8 @@ class Harness:
         self.replays = asyncio.Event()
         self.seen: dict[str, Any] = {}
         """Extra fields of the trainer's responses."""
+        self.blob = BLOB
+        """The hash of the trainer's updates."""
         self.snapshot_s = 0.0
         self.disk_is_free = asyncio.Event()
         self.disk_is_free.set()
@@ -168,6 +170,10 @@ class Harness:
                 self._applied = index + 1
                 self.has_applied.set()
                 return messages.RoundApplied(index, param_roots(self._applied), 0.5)
+            case messages.ComputeUpdate(round=index, early_steps=early, local_steps=steps) if (
+                0 < early < steps and self._applied < index
+            ):
+                return messages.Paused()
             case messages.ComputeUpdate():
                 self.trains.set()
                 if self.is_slow:
@@ -175,7 +181,8 @@ class Harness:
                 assert on_computed is not None
                 on_computed(messages.Computed(needs_previous=command.previous is not None))
                 speed = messages.Measured(400.0, 0.5)
-                return messages.UpdateStored(commit(command), 2.5, 600, 2.0, speed, **self.seen)
+                made = replace(commit(command), blob_hash=self.blob)
+                return messages.UpdateStored(made, 2.5, 600, 2.0, speed, **self.seen)
             case MakeTargets():
                 return messages.TargetsStored(commit(command), **self.seen)
             case messages.Rebuild():
@@ -234,7 +241,7 @@ class Harness:
         self.keep(commitment.blob_hash, commitment.round)
 
     def keep(self, blob: BlobHash, _index: RoundIndex) -> bool:
-        assert blob == BLOB
+        assert blob == self.blob
         return True
 
     tier = Tier(0)
@@ -427,12 +434,21 @@ def train(harness: Harness) -> Train:
     return Train(harness.world.state.epoch, opened, opened.slots[0], None)
 
 
+def predict_accepted(folder: Path, index: int, trainer: PeerId) -> BlobHash:
+    """Return the hash of the update that the log will have of a trainer."""
+    twin = Harness(folder, closed=index + 1)
+    closed = twin.history.round(RoundIndex(index))
+    assert closed is not None
+    return next(blob.blob_hash for blob in closed.accepted if blob.trainer == trainer)
+
+
 @pytest.mark.parametrize("is_accepted", [True, False])
 def test_trainer_looks_ahead_with_its_last_update_unless_the_log_omits_that(
     tmp_path: Path, is_accepted: bool
 ) -> None:
     harness = Harness(tmp_path)
     slot = head(harness.world).slots[0]
+    harness.blob = predict_accepted(tmp_path / "twin", 1, slot.trainer)
     if not is_accepted:
         slot = replace(slot, trainer=PeerId("of whom no round has any work"))
 
@@ -491,6 +507,56 @@ def test_next_round_trains_while_an_update_is_stored_and_is_dropped_with_it(
     sent = [each.commitment for each in harness.dispatched if isinstance(each, UpdateTrained)]
     assert [each.round for each in sent] == ([0] if is_first_lost else [0, 1])
     assert (sent[0].blob_hash != first_blob) == is_first_lost
+
+
+def rebasing(harness: Harness) -> Train:
+    """Return the training of the second open round, as if it had further steps after its early."""
+    opened = replace(harness.world.state.open_rounds[1], local_steps=4)
+    assert opened.lookahead is not None
+    return replace(train(harness), opened=opened)
+
+
+@pytest.mark.parametrize("is_own_accepted", [True, False])
+def test_round_is_sent_again_after_its_predecessor_with_the_update_that_the_log_has(
+    tmp_path: Path, is_own_accepted: bool
+) -> None:
+    """The log always has an update of this trainer, but perhaps one from before a restart."""
+    harness = Harness(tmp_path)
+    first = train(harness)
+    if is_own_accepted:
+        harness.blob = predict_accepted(tmp_path / "twin", 0, first.slot.trainer)
+
+    async def act() -> None:
+        harness.scheduler.perform(first)
+        harness.scheduler.perform(rebasing(harness))
+        await harness.scheduler.drain()
+        harness.close_rounds(1)
+        for _ in range(2):
+            harness.scheduler.perform(ApplyRounds())
+
+    harness.play(act)
+    _, early, applied, late = harness.commands
+    assert isinstance(applied, messages.Apply)
+    assert isinstance(early, messages.ComputeUpdate)
+    assert isinstance(late, messages.ComputeUpdate)
+    assert early.previous == messages.Previous(harness.blob, first.opened.learning_rate_bits)
+    assert (late.round, late.previous) == (1, early.previous if is_own_accepted else None)
+    sent = [each.commitment for each in harness.dispatched if isinstance(each, UpdateTrained)]
+    assert [each.round for each in sent] == [0, 1]
+
+
+def test_early_steps_are_skipped_if_the_predecessor_closes_before_their_turn(
+    tmp_path: Path,
+) -> None:
+    harness = Harness(tmp_path)
+
+    async def act() -> None:
+        harness.scheduler.perform(rebasing(harness))
+        harness.close_rounds(1)
+        harness.scheduler.perform(ApplyRounds())
+
+    harness.play(act)
+    assert harness.command_types() == [messages.Apply, messages.ComputeUpdate]
 
 
 def test_trained_batch_is_committed_with_its_throughput(tmp_path: Path) -> None:

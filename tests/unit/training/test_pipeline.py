@@ -125,8 +125,9 @@ def test_restarted_trainer_does_not_look_ahead_by_an_update_that_it_has_lost(
 
 def test_steps_that_were_slowed_are_never_stated(tmp_path: Path) -> None:
     pipeline = open_trainer(tmp_path, CONFIG).pipeline
-    stated_s = [pipeline.estimate_step_s(seconds) for seconds in (0.3, 0.1, *[0.25] * 99)]
+    stated_s = [pipeline.estimate_step_s(SECOND, seconds) for seconds in (0.3, 0.1, *[0.25] * 99)]
     assert stated_s == [0.3, *[0.1] * 100]
+    assert pipeline.estimate_step_s(FIRST, 0.25) == 0.25, "no round was applied beside it"
 
 
 def test_snapshot_keeps_its_round_while_later_ones_are_applied_and_trained(

@@ -30,7 +30,7 @@ from psyche_p2p.wire.records import OpenRound
 from tests.support.blobs.builders import MODEL
 from tests.support.blobs.store import list_blobs
 from tests.support.model.gradients import accumulate_text
-from tests.support.training.messages import close_round
+from tests.support.training.messages import ONE_EARLY_STEP, close_round
 from tests.support.training.teams import (
     UnevenlyMasked,
     make_setup,
@@ -59,6 +59,8 @@ def open_trainer(folder: Path, config: RunConfig, tier: int = 0, **given: Any) -
 def make_command(config: RunConfig, index: int, place: int = 0, **fields: Any) -> ComputeUpdate:
     """Build the command for one of a round's batches, which have four samples."""
     start, steps = 16 * index + 4 * place, OPTIMIZERS[config.optimizer.name]
+    if fields.get("previous") is not None:
+        fields = {"lookahead": ONE_EARLY_STEP} | fields
     return make_train(index, start, start + 4, BITS, local_steps=steps, **fields)
 
 
@@ -112,7 +114,7 @@ def test_look_ahead_of_a_lone_trainer_equals_applying_its_update(
     trainer.apply(close_round(first, trainer.train(first)))
     whole, sharded = (trainer.train(replace(second, shard_count=count)) for count in (1, shards))
     third = make_command(config, 2, previous=Previous(sharded.commitment.blob_hash, BITS))
-    ahead, stale = (trainer.train(each) for each in (third, replace(third, previous=None)))
+    ahead, stale = (trainer.train(each) for each in (third, replace(third, lookahead=None)))
     trainer.apply(close_round(second, whole))
     after = trainer.train(third)
     exact, close, far = (read_values(trainer, each)[GATE] for each in (after, ahead, stale))

@@ -49,7 +49,6 @@ from psyche_p2p.training.ipc.messages import (
 from psyche_p2p.training.ipc.rounds import find_earliest_start, list_shards, open_contributions
 from psyche_p2p.training.pipeline import Unstored
 from psyche_p2p.training.state import TrainingState, open_training_state
-from psyche_p2p.training.step import is_rebased
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
 from psyche_p2p.wire.messages import ShardSum
@@ -147,8 +146,6 @@ class AuditedRun:
         if early_steps:
             count = len(participants)
             self._lookahead = Lookahead(early_steps, MIN_MOMENTUM_PERMILLE, count, count * samples)
-        self._before = BlobHash(b"")
-        """A snapshot from before the last round's rebase, from which it can be trained again."""
         self._rate_bits = learning_rate_to_bits(config.schedule.learning_rate)
         self.states = [self.open_state(each, number) for number, each in enumerate(participants)]
         self.events: list[object] = []
@@ -172,8 +169,6 @@ class AuditedRun:
                 self._apply(self.closed[self.states[0].replica.rounds])
             numbers = range(len(self.trainers))
             self.commands = [self._make_command(index, n, looks_ahead) for n in numbers]
-            if is_rebased(self.commands[0], index - 1):
-                self._before = self.trainers[0].snapshot(Snapshot(index - 1, 0)).offer.blob_hash
             accepted = tuple(self._attest(n, self.train_again(n)) for n in numbers)
             steps = self._config.optimizer.steps_per_round
             closed = ClosedRound(RoundIndex(index), self._rate_bits, steps, self._bits, accepted)
@@ -208,9 +203,10 @@ class AuditedRun:
         update = trainer.compute(command)
         if isinstance(update, Unstored):
             return update.store().commitment.blob_hash
+        before = trainer.snapshot(Snapshot(command.round - 1, self.states[number].tier)).offer
         trainer.apply(Apply(self.closed[command.round - 1]))
         blob = trainer.train(command).commitment.blob_hash
-        trainer.load(Load(self._before))
+        trainer.load(Load(before.blob_hash))
         return blob
 
     def train_on_other_samples(self, number: int, count: int, first: int | None = None) -> BlobHash:
