@@ -1,8 +1,8 @@
 """The intervals of audits, rewinds and snapshots, in rounds (docs/concepts/audits.md, "Intervals").
 
-All follow from the *audit period*: the 1 / `committee.audit_fraction` rounds in which a peer replays
-one round of an equal machine. A run that audits more than by default has a rewind point in every
-period. So it undoes less work after a conviction, and keeps fewer updates on disk.
+All follow from the *audit period*: the 1 / `committee.audit_fraction` rounds in which a peer
+replays one round of an equal machine. A run that audits more than by default has a rewind point in
+every period. So it undoes less work after a conviction, and keeps fewer updates on disk.
 
 They follow from the configuration alone. Intervals that followed the size of the rounds could grow
 after peers had deleted what the longer ones need, and a trainer could change them by being late.
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from psyche_p2p.coordinator.state.integers import ceil_div
 
 _DEFAULT_PERMILLE = 50
-_MIN_POINT_ROUNDS = 10
+_MIN_POINT_ROUNDS = 8
 """More audits do not bring the points closer, since an accuser and its judges need some rounds."""
 _MIN_PERIOD_MS = 1_800_000
 """A period spans at least this time in round deadlines. With short rounds, shorter intervals would

@@ -30,7 +30,7 @@ def test_a_rewind_reaches_three_audit_periods_at_every_share_of_audits() -> None
         intervals = choose_intervals(permille, _HOUR_MS)
         assert intervals.rewound_rounds * permille >= 3000
         # Work waits a period for its draw and a period for its replay, and then for the judges.
-        assert intervals.auditable_rounds - 2 * intervals.period_rounds >= 9
+        assert intervals.auditable_rounds - 2 * intervals.period_rounds >= 7
         assert intervals.kept_rounds <= LONGEST.kept_rounds
 
 
