@@ -161,10 +161,19 @@ def _count_large(model: ModelConfig, tier: Tier, helper: Helper | None) -> int:
     return sum(math.prod(shape) for name, shape in shapes if is_large_matrix(name, shape))
 
 
+def estimate_replica_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
+    """Estimate the host memory of a replica: its state, and the updates that it applies."""
+    return count_state_bytes(config, tier) + count_parameters(config.model, tier) * _UPDATE_BYTES
+
+
 def estimate_host_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
-    """Estimate the host memory of a replica: its state, updates, and look-ahead weights."""
-    each = _UPDATE_BYTES + FLOAT_BYTES * config.optimizer.pipeline_depth
-    return count_state_bytes(config, tier) + count_parameters(config.model, tier) * each
+    """Estimate the host memory of a trainer's replica, and of the weights that it predicts.
+
+    While a round waits for its rebase, the sum and the momentum of its early steps take the place
+    of those weights (`optim/working.py`).
+    """
+    predicted = count_parameters(config.model, tier) if config.optimizer.overlap else 0
+    return estimate_replica_bytes(config, tier) + predicted * FLOAT_BYTES
 
 
 def estimate_process_bytes(model: ModelConfig) -> int:
@@ -266,8 +275,14 @@ def estimate_replay_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
 
 
 def count_spilled_bytes(config: RunConfig) -> int:
-    """Count the most that an audit has in files: a paused replay, its start and a first result."""
-    return count_working_bytes(config) + 2 * count_parameters(config.model) * FLOAT_BYTES
+    """Count the most that an audit has in files: a paused replay, its start and a first result.
+
+    After early local steps, a replay also needs the true weights for its rebase. A trainer's own
+    early steps stay in RAM.
+    """
+    is_rebased = config.optimizer.overlap and config.optimizer.traits.has_local_steps
+    copies = 3 if is_rebased else 2
+    return count_working_bytes(config) + copies * count_parameters(config.model) * FLOAT_BYTES
 
 
 def estimate_sample_bytes(

@@ -3,6 +3,9 @@
 With AdamW, every step pays for encoding, exchanging and applying an update, which can take longer
 than a GPU's passes. MuLoCo pays once per round. The run is planned for AdamW first, and keeps that
 plan's steps, their samples and the learning rate (docs/benchmarks.md, "Fine-tuning").
+
+The time that early steps hide is not counted as saved, since their staleness costs tokens instead.
+Otherwise a few local steps would seem enough, of which most would be stale.
 """
 
 from __future__ import annotations
@@ -49,7 +52,8 @@ def plan_local_steps(planner: Planner, adamw: RunConfig) -> RunConfig:
         if estimate_overhead(config, config.optimizer.max_bits) <= _TARGET_OVERHEAD:
             break
     # Muon's steps and the audit of a long last round may cost more than the rounds save.
-    if planner.predict(config).duration_s >= predicted.duration_s:
+    waiting = choices.fill(config, {"optimizer.overlap": False})
+    if planner.predict(waiting).duration_s >= predicted.duration_s:
         return adamw
     if not choices.minutes:
         return config

@@ -39,6 +39,7 @@ from psyche_p2p.model.spec.memory import (
     estimate_host_bytes,
     estimate_process_bytes,
     estimate_replay_bytes,
+    estimate_replica_bytes,
     limit_cpu_micro_batch,
 )
 from psyche_p2p.model.spec.placement import (
@@ -162,10 +163,10 @@ def _find_host_shortage(
     config: RunConfig, tier: Tier, device: torch.device | None, momentum_bytes: int = 0
 ) -> str | None:
     need = estimate_process_bytes(config.model) + _overhead_bytes(config) + momentum_bytes
-    if device is None or device.type == "cuda":
-        need += estimate_host_bytes(config, tier)
     if device is None:
-        need += count_working_bytes(config, tier)
+        need += estimate_replica_bytes(config, tier) + count_working_bytes(config, tier)
+    elif device.type == "cuda":
+        need += estimate_host_bytes(config, tier)
     have = available_bytes(_CPU)
     if need <= have:
         return None
