@@ -261,8 +261,11 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     percent = 100 * utilization
     error = _MAX_PREDICTION_ERROR * percent
     settling = 100 * _measure_settling_s(states) / run_s
-    steps = rounds * last.closed_rounds[-1].local_steps
-    efficiency = estimate_efficiency(config.model, (1.0,) * peers, steps)
+    closed = last.closed_rounds[-1]
+    steps = rounds * closed.local_steps
+    early_steps = 0 if closed.lookahead is None else closed.lookahead.early_steps
+    speeds = (1.0,) * peers
+    efficiency = estimate_efficiency(config.model, speeds, rounds, closed.local_steps, early_steps)
     assert efficiency is not None, "both models are large enough"
     speedup = peers * utilization * efficiency
     figures = (
@@ -273,6 +276,7 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
         Figure("bits", last.closed_rounds[-1].bits),
         Figure("round time", run_s / rounds, "s"),
         Figure("local steps", last.closed_rounds[-1].local_steps, most=MAX_AUDITED_STEPS),
+        Figure("early steps", early_steps),
         Figure("time to settle", settling, "%", most=_MAX_SETTLING_PERCENT),
         Figure("run time", run_s / 3600, "h"),
         Figure("estimated speedup", speedup, least=_REQUIRED_SHARE * CELLS[cell]),
