@@ -63,6 +63,8 @@ class FailureDetector:
         """The time of each peer's last sign of life."""
         self._failed_ms: dict[PeerId, int] = {}
         """The time of the first failed call to each peer since then."""
+        self._last_failed_ms: dict[PeerId, int] = {}
+        """The time of the latest failed call to each peer."""
         self._is_check_due = False
         self.woke_ms = 0
         """The end of this machine's last sleep, which counts towards no wait for the others."""
@@ -97,6 +99,17 @@ class FailureDetector:
             peer for peer in self.gone if max(self._failed_ms[peer], self.woke_ms) <= since_ms
         )
 
+    def has_outage(self, peer: PeerId, least_ms: int) -> bool:
+        """Return True if calls this far apart have failed, with no sign of life since the first.
+
+        Silence and one failed call would not do: peers are called in turn, so a disconnection of
+        an instant can cause both.
+        """
+        if peer not in self._failed_ms:
+            return False
+        began_ms = max(self._failed_ms[peer], self.woke_ms)
+        return self._last_failed_ms[peer] - began_ms > least_ms
+
     def on_state(self, state: State) -> None:
         """Forget the peers that are neither members nor entrants."""
         if state is self._state:
@@ -106,6 +119,7 @@ class FailureDetector:
         known.update(entrant.peer for entrant in state.entrants)
         self._heard_ms = {peer: ms for peer, ms in self._heard_ms.items() if peer in known}
         self._failed_ms = {peer: ms for peer, ms in self._failed_ms.items() if peer in known}
+        self._last_failed_ms = {peer: self._last_failed_ms[peer] for peer in self._failed_ms}
         self._update()
 
     def on_heard(self, peer: PeerId) -> None:
@@ -116,6 +130,7 @@ class FailureDetector:
 
     def on_failed_call(self, peer: PeerId) -> None:
         self._failed_ms.setdefault(peer, self._actions.now_ms)
+        self._last_failed_ms[peer] = self._actions.now_ms
         self._update()
 
     def on_wake(self) -> None:

@@ -283,6 +283,9 @@ class Voting:
             self._run.witnessed_ms = now_ms
         expected = _select_expected_witnesses(state).intersection(opened.committee)
         gone = expected & self._mempool.gone
+        if is_deserted:  # the trainers that a quorum has given up will not attest either
+            committed = {signed.sender for signed in self._mempool.commitments_of(opened.round)}
+            gone |= expected.intersection(slot.trainer for slot in opened.slots) - committed
         lost = sum(not self._mempool.has_attested(peer, opened.round) for peer in gone)
         if count + lost >= len(expected) and not self._is_witness_behind(opened, quorum):
             return True
