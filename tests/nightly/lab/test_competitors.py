@@ -19,8 +19,8 @@ def test_every_system_learns_before_and_after_the_kill() -> None:
     assert done.returncode == 0, done.stderr
     figures = {line["figure"]: line for line in map(json.loads, done.stdout.splitlines())}
     for system in ("psyche-p2p", "torchft", "hivemind"):
-        curve = figures[f"competitors.seed1.{system}.curve"]
+        curve = figures[f"competitors.base.seed1.{system}.curve"]
         losses = curve["losses"]
         assert losses[0] > losses[len(losses) // 2] > losses[-1]
         assert 0 < curve["killed_s"] < curve["seconds"][-1]
-        assert figures[f"competitors.seed1.{system}.sent"]["value"] > 1
+        assert figures[f"competitors.base.seed1.{system}.sent"]["value"] > 1

@@ -2,39 +2,83 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
-from lab.bench.competitors.competitors import RECIPES, Score, compare
-from lab.bench.competitors.job import HIVEMIND, OURS, POINTS, TORCHFT, Job
+from lab.bench.competitors import fp8
+from lab.bench.competitors.competitors import RECIPES, Score, compare, describe, save
+from lab.bench.competitors.job import BASE, HIVEMIND, OURS, POINTS, TIGHT, TORCHFT, Job
 from lab.bench.competitors.race import Outcome, find_longest_pause
 from lab.bench.competitors.recorder import Recorder, Span
+from lab.bench.figures import Figure
+from lab.bench.plots import Results
+
+from psyche_p2p.common.errors import LocalError
 
 
-def make_score(speedup: float, sent_bytes: int, passed_audits: int = 0) -> Score:
-    return Score(Outcome([], [], 0.0, 0.0, sent_bytes, 1.0, 0.0, passed_audits), speedup)
+def make_run(name: str, speedup: float, **changes: Any) -> list[Figure]:
+    outcome = Outcome([100.0], [4.0], 50.0, 3.0, 40, 1.0, 0.0, passed_audits=1)
+    return list(describe(name, Score(replace(outcome, **changes), speedup)))
 
 
 @pytest.mark.parametrize(
-    ("ours", "missed"),
+    ("speedup", "changes", "missed"),
     [
-        (make_score(1.81, 39, 1), set()),
-        (make_score(1.72, 39, 1), set()),  # within the margin of the regression baseline
-        (make_score(1.71, 39, 1), {"speedup_over_torchft"}),
-        (make_score(1.39, 39, 1), {"speedup_over_torchft", "speedup_over_hivemind"}),
-        (make_score(1.81, 41, 1), {"bytes_over_torchft"}),
-        (make_score(1.81, 39, 0), {"passed_audits"}),
+        (2.05, {"pause_s": 4.0}, set()),
+        (2.04, {}, {"psyche-p2p.speedup"}),
+        (1.39, {}, {"psyche-p2p.speedup", "speedup_over_hivemind"}),
+        (2.1, {"pause_s": 4.1}, {"pause"}),
+        (2.1, {"sent_bytes": 41}, {"bytes_over_torchft"}),
+        (2.1, {"passed_audits": 0}, {"passed_audits"}),
     ],
 )
-def test_check_needs_speed_fewer_bytes_and_audits(ours: Score, missed: set[str]) -> None:
-    scores = {OURS: [ours], TORCHFT: [make_score(2.0, 40)], HIVEMIND: [make_score(1.4, 50)]}
-    figures = compare(scores, is_quick=False)
-    assert {figure.name for figure in figures if not figure.is_met} == missed
+def test_check_needs_speed_a_short_pause_fewer_bytes_and_audits(
+    speedup: float, changes: dict[str, Any], missed: set[str]
+) -> None:
+    runs = make_run(f"base.seed1.{OURS}", speedup, **changes)
+    runs += make_run(f"base.seed1.{TORCHFT}", 2.3)
+    runs += make_run(f"base.seed1.{HIVEMIND}", 1.4, sent_bytes=50)
+    figures = compare({figure.name: figure.value for figure in runs}, BASE)
+    assert {figure.name.removeprefix("base.") for figure in figures if not figure.is_met} == missed
 
 
-def test_every_system_has_three_tuning_runs() -> None:
-    assert {len(set(recipes)) for recipes in RECIPES.values()} == {3}
+def test_runs_are_saved_one_at_a_time(tmp_path: Path) -> None:
+    (tmp_path / "runs.jsonl").touch()
+    for name, speedup in (
+        (f"tight.seed1.{OURS}", 9.0),
+        (f"tight.seed2.{OURS}", 2.0),
+        (f"tight.seed1.{TORCHFT}", 1.0),
+        (f"base.seed1.{TORCHFT}", 5.0),
+        (f"tight.seed1.{OURS}", 1.0),
+    ):
+        save(Results("runs", tmp_path), make_run(name, speedup), curves=[])
+    assert Results("runs", tmp_path).get_value("competitors.tight.speedup_over_torchft") == 1.5
+
+
+def test_run_on_a_busy_machine_is_not_saved(tmp_path: Path) -> None:
+    (tmp_path / "runs.jsonl").touch()
+    with pytest.raises(LocalError, match="too busy"):
+        save(Results("runs", tmp_path), make_run(f"base.seed1.{OURS}", 2.0, overrun=0.04), [])
+    assert not Results("runs", tmp_path).lines
+
+
+def test_no_competitor_has_fewer_tuning_runs_than_we_do() -> None:
+    for (case, _), recipes in RECIPES.items():
+        assert len(set(recipes)) >= len(RECIPES[case, OURS])
+
+
+def test_fp8_keeps_blocks_of_any_scale_within_four_percent() -> None:
+    values = torch.linspace(-1, 1, 128) * torch.tensor([[1e-6], [0.0], [1e3]])
+    errors = fp8.decode(fp8.encode(values)) - values
+    assert (errors.norm(dim=1) <= 0.04 * values.norm(dim=1)).all()
+
+
+def test_job_reaches_a_peer_unchanged(tmp_path: Path) -> None:
+    job = Job(TORCHFT, RECIPES[TIGHT, TORCHFT][0], 1, 8, tmp_path, TIGHT)
+    assert Job.decode(job.encode()) == job
 
 
 def test_pause_counts_only_from_the_kill_on() -> None:
@@ -43,7 +87,7 @@ def test_pause_counts_only_from_the_kill_on() -> None:
 
 
 def test_point_keeps_the_first_weights_that_reach_it(tmp_path: Path) -> None:
-    job = Job(OURS, RECIPES[OURS][0], seed=1, samples=10 * POINTS, cache=tmp_path)
+    job = Job(OURS, RECIPES[BASE, OURS][0], seed=1, samples=10 * POINTS, cache=tmp_path)
     job.folder.mkdir()
     writer = Recorder(Job.decode(job.encode()), peer=0)
     for samples in (9, 10, 19, 35):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import product
 
 import pytest
-from lab.bench.plots import DOCS, MODELS, PEERS, SEEDS, SYSTEMS, Results, draw_plots
+from lab.bench.plots import DOCS, MODELS, PEERS, Results, draw_plots, tabulate_competitors
 from lab.plot import Axis
 
 from psyche_p2p.common.errors import LocalError
@@ -29,10 +29,14 @@ def test_committed_plots_are_current() -> None:
 @pytest.mark.parametrize(
     ("file", "figure", "phrase"),
     [
-        ("competitors", "competitors.psyche-p2p.speedup", "the same loss {:.2f} times as fast"),
-        ("competitors", "competitors.torchft.speedup", "torchft reaches {:.2f}"),
-        ("competitors", "competitors.hivemind.speedup", "hivemind {:.2f}"),
-        ("competitors", "competitors.bytes_over_torchft", "{:.0%} of torchft's bytes"),
+        (
+            "competitors",
+            "competitors.base.psyche-p2p.speedup",
+            "the same loss {:.2f} times as fast",
+        ),
+        ("competitors", "competitors.base.torchft.speedup", "torchft reaches {:.2f}"),
+        ("competitors", "competitors.base.hivemind.speedup", "hivemind {:.2f}"),
+        ("competitors", "competitors.base.bytes_over_torchft", "{:.0%} of torchft's bytes"),
         ("utilization", "utilization.605M, 3 peers: estimated speedup", "{:.1f} with 3 peers"),
         ("utilization", "utilization.605M, 8 peers: estimated speedup", "{:.1f} with 8"),
         ("utilization", "utilization.605M, 16 peers: estimated speedup", "{:.1f} with 16"),
@@ -45,12 +49,9 @@ def test_summary_quotes_the_results(file: str, figure: str, phrase: str) -> None
 
 
 def test_table_of_competitors_has_the_results() -> None:
-    results = Results("competitors")
-    decimals = {"speedup": 2, "loss": 3, "time": 0, "utilization": 0, "sent": 0, "pause": 1}
-    for system in SYSTEMS:
-        for figure, cell in zip(decimals, read_row(system), strict=True):
-            values = [results.get_value(f"competitors.seed{n}.{system}.{figure}") for n in SEEDS]
-            assert cell == " / ".join(f"{value:.{decimals[figure]}f}" for value in values)
+    rows = tabulate_competitors(Results("competitors"))
+    assert rows.startswith("| psyche-p2p | 2 | ")
+    assert f"---|\n{rows}\n" in (DOCS / "benchmarks.md").read_text(), "run tools/bench plots"
 
 
 def test_table_of_utilization_has_the_results() -> None:

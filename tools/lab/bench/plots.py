@@ -1,9 +1,9 @@
-"""Redraw the plots of docs/benchmarks.md from the results in docs/results.
+"""Redraw the plots and the first table of docs/benchmarks.md from the results in docs/results.
 
 This command measures nothing. To replace the results, first run any of these:
 
 \b
-  tools/bench competitors --json > docs/results/competitors.jsonl
+  tools/bench competitors --save
   tools/bench utilization --json > docs/results/utilization.jsonl
   tools/bench synergy --json > docs/results/synergy.jsonl
 """
@@ -11,6 +11,9 @@ This command measures nothing. To replace the results, first run any of these:
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Iterable
+from itertools import product
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -24,6 +27,10 @@ from psyche_p2p.common.errors import LocalError
 DOCS = Path(__file__).parents[3] / "docs"
 SYSTEMS = ("psyche-p2p", "torchft", "hivemind")
 SEEDS = (1, 2)
+UPLINKS = {"base": "2", "tight": "0.67"}
+"""The Mbit/s of each case of `competitors`."""
+_DECIMALS = {"speedup": 2, "loss": 3, "time": 0, "utilization": 0, "sent": 0, "pause": 1}
+_COMPETITORS_ROWS = re.compile(rf"(^\| ({'|'.join(SYSTEMS)}) \|.*\n)+", re.MULTILINE)
 MODELS = ("124M", "605M")
 PEERS = (3, 8, 16, 32)
 SYNERGY_CASES = {
@@ -33,15 +40,21 @@ SYNERGY_CASES = {
     "pretrained.{}": "1 full, 3 half, pretrained",
 }
 """The labels of the cases of `synergy`. The braces stand for the narrow peers' kind of work."""
+Line = dict[str, Any]
 
 
 class Results:
     """A file in docs/results: the JSON lines of one benchmark, by the name of their figure."""
 
-    def __init__(self, name: str) -> None:
-        self._path = DOCS / "results" / f"{name}.jsonl"
+    def __init__(self, name: str, folder: Path = DOCS / "results") -> None:
+        self._path = folder / f"{name}.jsonl"
         lines = map(json.loads, self._path.read_text().splitlines())
-        self.lines: dict[str, dict[str, Any]] = {line["figure"]: line for line in lines}
+        self.lines: dict[str, Line] = {line["figure"]: line for line in lines}
+
+    def update(self, lines: Iterable[Line]) -> None:
+        """Add these lines to the file, in place of those with the same names."""
+        self.lines.update((line["figure"], line) for line in lines)
+        self._path.write_text("".join(json.dumps(line) + "\n" for line in self.lines.values()))
 
     def get_line(self, figure: str) -> dict[str, Any]:
         if figure not in self.lines:
@@ -62,24 +75,39 @@ def _plot_competitors(results: Results) -> LineChart:
         Axis("Held-out loss (nats per token)", (4.5, 5, 5.5, 6, 6.5)),
     )
     for system, colour in zip(SYSTEMS, COLOURS, strict=False):
-        runs = _list_runs(results, system)
+        runs = _list_runs(results, "base.seed{}." + system)
         curve = _average_curves(runs)
         del curve[0]  # the untrained model's loss would flatten the rest of the plot
         chart.add_line(curve, colour)
         chart.add_dots(curve, colour)
         killed_s = fmean(run["killed_s"] for run in runs)
         chart.add_cross(killed_s, float(np.interp(killed_s, list(curve), list(curve.values()))))
-        speedup = results.get_value(f"competitors.{system}.speedup")
+        speedup = results.get_value(f"competitors.base.{system}.speedup")
         chart.add_legend(f"{system}: speedup {speedup:.2f}", colour)
-    baseline = _average_curves(_list_runs(results, "single"))
+    baseline = _average_curves(_list_runs(results, "seed{}.single"))
     chart.add_line(baseline, GREY, is_dashed=True)
     chart.add_dots(baseline, GREY)
     chart.add_legend("single machine: 3 complete runs", GREY)
     return chart
 
 
-def _list_runs(results: Results, system: str) -> list[dict[str, Any]]:
-    return [results.get_line(f"competitors.seed{seed}.{system}.curve") for seed in SEEDS]
+def _list_runs(results: Results, pattern: str) -> list[Line]:
+    return [results.get_line(f"competitors.{pattern.format(seed)}.curve") for seed in SEEDS]
+
+
+def tabulate_competitors(results: Results) -> str:
+    """Return a table row for each case and system that has a run of every seed."""
+    rows = []
+    for case, system in product(UPLINKS, SYSTEMS):
+        runs = [f"competitors.{case}.seed{seed}.{system}" for seed in SEEDS]
+        if any(f"{run}.curve" not in results.lines for run in runs):
+            continue
+        cells = [system, UPLINKS[case]]
+        for figure, decimals in _DECIMALS.items():
+            values = [results.get_value(f"{run}.{figure}") for run in runs]
+            cells.append(" / ".join(f"{value:.{decimals}f}" for value in values))
+        rows.append(f"| {' | '.join(cells)} |\n")
+    return "".join(rows)
 
 
 def _average_curves(runs: list[dict[str, Any]]) -> dict[float, float]:
@@ -142,8 +170,17 @@ def draw_plots() -> dict[Path, str]:
     return {folder / name: "\n".join(chart.render()) + "\n" for name, chart in charts.items()}
 
 
+def redraw() -> None:
+    """Write the plots, and the rows of the table of competitors."""
+    page = DOCS / "benchmarks.md"
+    rows = tabulate_competitors(Results("competitors"))
+    texts = draw_plots()
+    texts[page] = _COMPETITORS_ROWS.sub(rows, page.read_text(), count=1)
+    for path, text in texts.items():
+        path.write_text(text)
+        click.echo(f"wrote {path}", err=True)
+
+
 @click.command(help=__doc__, epilog="Example: tools/bench plots")
 def bench() -> None:
-    for path, text in draw_plots().items():
-        path.write_text(text)
-        click.echo(f"wrote {path}")
+    redraw()

@@ -1,55 +1,89 @@
 """Pre-train with psyche-p2p, torchft's Streaming DiLoCo and hivemind.Optimizer, on four real peers.
 
 All train the same Llama of 262k parameters on the same samples, with the same Muon. Compute is
-simulated: gradients are real, and a delay extends each sample to 0.15 s. Each peer has 2 Mbit/s up
-and 10 down, and one gets SIGKILL halfway. Our peers audit each other. A speedup is the time that a
-single machine needs for a run's final held-out loss, divided by the run's time.
+simulated: gradients are real, and a delay extends each sample to 0.15 s. In the case `base`, each
+peer has 2 Mbit/s up and 10 down, and in `tight` a third of that. One peer gets SIGKILL halfway. Our
+peers audit each other. A speedup is the time that a single machine needs for a run's final held-out
+loss, divided by the run's time.
 
-This needs root on Linux, and an idle machine. It installs torchft into its own directory. A seed
-takes about ten minutes, and --tune thirty. --quick has one seed and a quarter of the samples, which
-are too few for the bounds on speedups. --json also prints each curve of loss against time.
+This needs root on Linux, and an idle machine. It installs torchft into its own directory. A run of
+one system, case and seed takes about three minutes, and all take half an hour. --quick has one
+seed, the first case and a quarter of the samples, which are too few for the bounds on speedups.
+--json also prints each curve of loss against time.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import product
 from pathlib import Path
 from statistics import fmean
+from typing import Any
 
 import click
 import torch
 
-from lab.bench.competitors.job import HIVEMIND, OURS, SINGLE, TORCHFT, Job, Recipe
-from lab.bench.competitors.race import Outcome, recall_or_run
-from lab.bench.figures import (
-    Figure,
-    RegressionBaseline,
-    Result,
-    print_figures,
-    remember,
-    shared_options,
+from lab.bench.competitors.job import (
+    BASE,
+    HIVEMIND,
+    OURS,
+    SINGLE,
+    TIGHT,
+    TORCHFT,
+    Job,
+    Recipe,
+    Streaming,
 )
+from lab.bench.competitors.race import Outcome, recall_or_run
+from lab.bench.figures import Figure, Result, print_figures, remember, shared_options
 from lab.bench.network import bench_folder
+from lab.bench.plots import SEEDS, Line, Results, redraw
 from lab.bench.report import report
 from lab.bench.speedup.contest import MODEL, SAMPLES, find_length
 from lab.localnet.options import stop_on_signals
 from lab.simulate_training import train_dense
 from lab.text import tokenize_speeches
-from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode, LocalError
 
 SYSTEMS = (OURS, TORCHFT, HIVEMIND)
+CASES = (BASE, TIGHT)
 TUNING_SEED = 100
+SINGLE_RECIPES = (Recipe(0.012, 4), Recipe(0.008, 4), Recipe(0.014, 8))
+
+
+def _retune(local_steps: int, delay_steps: int, **changes: Any) -> Recipe:
+    """Return torchft's better settings, with this schedule of exchanges."""
+    streaming = Streaming(
+        delay_steps, outer_momentum=0.4, local_share=0.25, table_scale=1.75, norm_scale=0.5
+    )
+    return Recipe(0.017, 4, local_steps, warmup=1 / 8, streaming=replace(streaming, **changes))
+
+
 RECIPES = {
-    SINGLE: (Recipe(0.012, 4), Recipe(0.008, 4), Recipe(0.014, 8)),
-    OURS: (Recipe(0.013, 4, 8), Recipe(0.013, 4, 12), Recipe(0.015, 4, 6)),
-    TORCHFT: (Recipe(0.017, 4, 8), Recipe(0.012, 4, 8), Recipe(0.012, 4, 16)),
-    HIVEMIND: (Recipe(0.02, 4, 16), Recipe(0.02, 4, 8), Recipe(0.028, 4, 16)),
+    (BASE, OURS): (Recipe(0.013, 4, 8), Recipe(0.013, 4, 12), Recipe(0.015, 4, 6)),
+    (BASE, TORCHFT): (
+        _retune(6, 2, bits=8),
+        _retune(8, 3),
+        Recipe(0.017, 4, 8, streaming=Streaming(3)),
+        Recipe(0.012, 4, 8, streaming=Streaming(3)),
+        Recipe(0.012, 4, 16, streaming=Streaming(3)),
+    ),
+    (BASE, HIVEMIND): (Recipe(0.02, 4, 16), Recipe(0.02, 4, 8), Recipe(0.028, 4, 16)),
+    (TIGHT, OURS): (Recipe(0.015, 4, 8), Recipe(0.015, 4, 12), Recipe(0.013, 4, 16)),
+    (TIGHT, TORCHFT): (
+        _retune(10, 4, bits=8),
+        _retune(16, 7),
+        _retune(16, 7, local_share=0.0),
+        _retune(12, 5),
+    ),
 }
 """The tuning runs. The first had the highest speedup, and is the one that other seeds use."""
-MIN_SPEEDUP_RATIOS = {TORCHFT: RegressionBaseline(0.903).least, HIVEMIND: 1.0}
-"""Our speedup as a fraction of each competitor's."""
+_MIN_SPEEDUP = 2.05
+_MAX_PAUSE_S = 4.0
+"""The bounds on our peers in the first case."""
+_PART = "competitors"
 _BASELINE_LENGTHS = (3 / 8, 5 / 8, 1.0)
 """The single machine's runs, as fractions of the peers' samples. Each has a whole schedule."""
 _MAX_OVERRUN_PERCENT = 3.0
@@ -84,14 +118,14 @@ class Contest:
 
     def measure_baseline(self) -> dict[float, float]:
         """Return the tuned single machine's final loss by the seconds of its run."""
-        results = (self.train_single(RECIPES[SINGLE][0], length) for length in _BASELINE_LENGTHS)
+        results = (self.train_single(SINGLE_RECIPES[0], length) for length in _BASELINE_LENGTHS)
         return {result["seconds"]: result["loss"] for result in results}
 
     def compute_speedup(self, loss: float, seconds: float) -> float:
         return find_length(self.measure_baseline(), loss) / seconds
 
-    def score(self, system: str, recipe: Recipe) -> Score:
-        outcome = recall_or_run(Job(system, recipe, self.seed, self.samples, self.cache))
+    def score(self, case: str, system: str, recipe: Recipe) -> Score:
+        outcome = recall_or_run(Job(system, recipe, self.seed, self.samples, self.cache, case))
         return Score(outcome, self.compute_speedup(outcome.losses[-1], outcome.seconds[-1]))
 
 
@@ -104,59 +138,111 @@ def describe(name: str, score: Score) -> Iterator[Figure]:
     yield Figure(f"{name}.utilization", 100 * outcome.utilization, "%")
     yield Figure(f"{name}.sent", outcome.sent_bytes / 1e6, "MB")
     yield Figure(f"{name}.pause", outcome.pause_s, "s")
+    yield Figure(f"{name}.passed_audits", outcome.passed_audits)
     yield Figure(f"{name}.overrun", 100 * outcome.overrun, "%", most=_MAX_OVERRUN_PERCENT)
 
 
-def compare(scores: Mapping[str, Sequence[Score]], *, is_quick: bool) -> Iterator[Figure]:
-    """Yield each system's mean speedup over the seeds, and the bounds on ours."""
-    speedups = {name: fmean(run.speedup for run in runs) for name, runs in scores.items()}
-    sent = {name: fmean(run.outcome.sent_bytes for run in runs) for name, runs in scores.items()}
-    for system, speedup in speedups.items():
-        yield Figure(f"{system}.speedup", speedup)
-    if OURS not in scores:
+def _select(values: Mapping[str, float], case: str, system: str, figure: str) -> list[float]:
+    """Return one figure's value for each seed."""
+    return [
+        value
+        for name, value in values.items()
+        if name.startswith(f"{case}.seed") and name.endswith(f".{system}.{figure}")
+    ]
+
+
+def compare(values: Mapping[str, float], case: str) -> Iterator[Figure]:
+    """Yield a case's means over the seeds, and the bounds on our peers, given the runs' figures."""
+    speedups = {}
+    sent = {}
+    for system in SYSTEMS:
+        if found := _select(values, case, system, "speedup"):
+            speedups[system] = fmean(found)
+            sent[system] = fmean(_select(values, case, system, "sent"))
+            least = _MIN_SPEEDUP if (case, system) == (BASE, OURS) else -math.inf
+            yield Figure(f"{case}.{system}.speedup", speedups[system], least=least)
+    if OURS not in speedups:
         return
-    audits = min(run.outcome.passed_audits for run in scores[OURS])
-    yield Figure("passed_audits", audits, least=-math.inf if is_quick else 1)
-    for system, ratio in MIN_SPEEDUP_RATIOS.items():
-        if system in scores:
-            least = -math.inf if is_quick else ratio
+    pause_s = max(_select(values, case, OURS, "pause"))
+    yield Figure(f"{case}.pause", pause_s, "s", most=_MAX_PAUSE_S if case == BASE else math.inf)
+    audits = min(_select(values, case, OURS, "passed_audits"))
+    yield Figure(f"{case}.passed_audits", audits, least=1)
+    for system, least in ((TORCHFT, -math.inf), (HIVEMIND, 1.0)):
+        if system in speedups:
             relative = speedups[OURS] / speedups[system]
-            yield Figure(f"speedup_over_{system}", relative, least=least)
-            yield Figure(f"bytes_over_{system}", sent[OURS] / sent[system], most=1.0)
+            yield Figure(f"{case}.speedup_over_{system}", relative, least=least)
+            yield Figure(f"{case}.bytes_over_{system}", sent[OURS] / sent[system], most=1.0)
 
 
-def _tune(contest: Contest, systems: Sequence[str]) -> Iterator[Figure]:
-    for recipe in RECIPES[SINGLE]:
+def _tune(contest: Contest, entries: Sequence[tuple[str, str]]) -> Iterator[Figure]:
+    for recipe in SINGLE_RECIPES:
         result = contest.train_single(recipe, _BASELINE_LENGTHS[1])
         yield Figure(f"{SINGLE}.{recipe}.loss", result["loss"], "nats")
         yield Figure(f"{SINGLE}.{recipe}.speedup", contest.compute_speedup(**result))
-    for system in systems:
-        for recipe in RECIPES[system]:
-            yield from describe(f"{system}.{recipe}", contest.score(system, recipe))
+    for case, system in entries:
+        for recipe in RECIPES[case, system]:
+            yield from describe(f"{case}.{system}.{recipe}", contest.score(case, system, recipe))
 
 
 def _measure(
-    contests: Sequence[Contest], systems: Sequence[str], *, is_quick: bool, has_curves: bool
-) -> Iterator[Figure]:
-    scores: dict[str, list[Score]] = {system: [] for system in systems}
+    contests: Sequence[Contest], entries: Sequence[tuple[str, str]]
+) -> tuple[list[Figure], list[Line]]:
+    """Return the figures and the loss curves of each seed's runs of these cases and systems."""
+    figures: list[Figure] = []
+    curves = []
     for contest in contests:
-        if has_curves:
-            _print_curve(f"seed{contest.seed}.{SINGLE}", contest.measure_baseline())
-        for system in scores:
-            name = f"seed{contest.seed}.{system}"
-            score = contest.score(system, RECIPES[system][0])
-            scores[system].append(score)
-            yield from describe(name, score)
-            if has_curves:
-                curve = dict(zip(score.outcome.seconds, score.outcome.losses, strict=True))
-                _print_curve(name, curve, killed_s=score.outcome.killed_s)
-    yield from compare(scores, is_quick=is_quick)
+        curves.append(_to_curve(f"seed{contest.seed}.{SINGLE}", contest.measure_baseline()))
+        for case, system in entries:
+            name = f"{case}.seed{contest.seed}.{system}"
+            score = contest.score(case, system, RECIPES[case, system][0])
+            figures += describe(name, score)
+            curve = dict(zip(score.outcome.seconds, score.outcome.losses, strict=True))
+            curves.append(_to_curve(name, curve, score.outcome.killed_s))
+    return figures, curves
 
 
-def _print_curve(name: str, curve: Mapping[float, float], killed_s: float | None = None) -> None:
+def _to_line(figure: Figure) -> Line:
+    value = round(figure.value, 4)
+    return {"figure": f"{_PART}.{figure.name}", "value": value, "unit": figure.unit}
+
+
+def _to_curve(name: str, curve: Mapping[float, float], killed_s: float | None = None) -> Line:
     losses = list(curve.values())
-    figure = f"competitors.{name}.curve"
-    report(figure, losses[-1], "nats", seconds=list(curve), losses=losses, killed_s=killed_s)
+    line = _to_line(Figure(f"{name}.curve", losses[-1], "nats"))
+    return line | {"seconds": list(curve), "losses": losses, "killed_s": killed_s}
+
+
+def _summarize(values: Mapping[str, float]) -> list[Figure]:
+    return [figure for case in CASES for figure in compare(values, case)]
+
+
+def save(results: Results, figures: Sequence[Figure], curves: Sequence[Line]) -> list[Figure]:
+    """Replace these runs in the results, and return the summary of all runs that they now have."""
+    if missed := [figure.name for figure in figures if not figure.is_met]:
+        remedy = "run it on an idle machine, and without this run's files in --keep"
+        raise LocalError(f"{missed[0]} shows that the machine was too busy", remedy)
+    results.update([*map(_to_line, figures), *curves])
+    values = {name.removeprefix(f"{_PART}."): results.get_value(name) for name in results.lines}
+    summary = _summarize(values)
+    results.update(map(_to_line, summary))
+    return summary
+
+
+def _compete(
+    contests: Sequence[Contest], entries: Sequence[tuple[str, str]], flags: Mapping[str, bool]
+) -> list[Figure]:
+    figures, curves = _measure(contests, entries)
+    if flags["as_json"]:
+        for curve in curves:
+            report(**curve)
+    if flags["save"]:
+        summary = save(Results(_PART), figures, curves)
+        redraw()
+    else:
+        summary = _summarize({figure.name: figure.value for figure in figures})
+    if flags["quick"]:  # only the bounds on traffic and pauses hold for so few samples
+        summary = [replace(figure, least=-math.inf) for figure in summary]
+    return figures + summary
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench competitors --keep results --check")
@@ -175,23 +261,46 @@ def _print_curve(name: str, curve: Mapping[float, float], killed_s: float | None
     default=SYSTEMS,
     help="A system to run. Repeatable.  [default: all]",
 )
+@click.option(
+    "--case",
+    "cases",
+    multiple=True,
+    type=click.Choice(CASES),
+    help="A bandwidth; hivemind runs only with the first. Repeatable.  [default: both]",
+)
 @click.option("--tune", is_flag=True, help=f"Repeat the tuning runs, on seed {TUNING_SEED}.")
+@click.option(
+    "--save",
+    is_flag=True,
+    help="Merge these runs into docs/results, summarize all that it has, and redraw the docs.",
+)
 @shared_options
 def bench(
-    seeds: Sequence[int], systems: Sequence[str], quick: bool, keep: Path | None, **flags: bool
+    seeds: Sequence[int],
+    systems: Sequence[str],
+    cases: Sequence[str],
+    keep: Path | None,
+    **flags: bool,
 ) -> ExitCode:
+    is_quick = flags["quick"]
     if flags["tune"] and seeds:
         raise click.UsageError("--tune has its own seed; leave out --seed")
+    if flags["save"] and (is_quick or flags["tune"] or not set(seeds) <= set(SEEDS)):
+        raise click.UsageError("--save takes only full runs of seeds 1 and 2")
+    cases = cases or ((BASE,) if is_quick else CASES)
+    entries = [entry for entry in product(cases, systems) if entry in RECIPES]
+    if not entries:
+        raise click.UsageError(f"{HIVEMIND} runs only with --case {BASE}")
     stop_on_signals()
     torch.set_num_threads(1)
-    samples = SAMPLES // 4 if quick else SAMPLES
-    seeds = seeds or ((1,) if quick else (1, 2))
+    samples = SAMPLES // 4 if is_quick else SAMPLES
+    seeds = seeds or ((1,) if is_quick else SEEDS)
     with bench_folder(keep) as folder:
         cache = folder.absolute()
         tokenize_speeches(MODEL.vocab_size, cache)
+        figures: Iterable[Figure]
         if flags["tune"]:
-            figures = _tune(Contest(cache, samples, TUNING_SEED), systems)
+            figures = _tune(Contest(cache, samples, TUNING_SEED), entries)
         else:
-            contests = [Contest(cache, samples, seed) for seed in seeds]
-            figures = _measure(contests, systems, is_quick=quick, has_curves=flags["as_json"])
-        return print_figures("competitors", figures, flags["as_json"], flags["check"])
+            figures = _compete([Contest(cache, samples, seed) for seed in seeds], entries, flags)
+        return print_figures(_PART, figures, flags["as_json"], flags["check"])

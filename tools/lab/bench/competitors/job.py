@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, astuple, dataclass
 from functools import cached_property
 from pathlib import Path
 
@@ -20,16 +20,35 @@ SINGLE = "single"
 PEERS = 4
 SURVIVORS = range(PEERS - 1)
 """The last peer is killed. It hosts neither torchft's lighthouse nor anyone's bootstrap node."""
-UP_MBIT = 2.0
-"""In three minutes this carries as many bits per parameter as 20 Mbit/s do for 100M parameters in
-two hours.
+BASE = "base"
+TIGHT = "tight"
+UP_MBIT = {BASE: 2.0, TIGHT: 2.0 / 3}
+"""Each case's uplink. In three minutes, the first carries as many bits per parameter as 20 Mbit/s
+do for 100M parameters in two hours. The second has the ratio to compute of `fineweb-600m`.
 """
-DOWN_MBIT = 10.0
+DOWN_PER_UP = 5
 SAMPLE_S = 0.15
 STEP_S = 0.04
 """The simulated seconds of one sample's forward and backward pass, and of one Muon step."""
 POINTS = 8
 """The points of a loss curve, which are evenly spaced in samples."""
+
+
+@dataclass(frozen=True, slots=True)
+class Streaming:
+    """The further hyperparameters of torchft's Streaming DiLoCo."""
+
+    delay_steps: int
+    """The steps that a peer takes during a fragment's all-reduce."""
+    outer_momentum: float = 0.5
+    """DiLoCo's usual 0.9 is meant for hundreds of outer steps, and this job has at most 30."""
+    local_share: float = 0.5
+    """The weight of the local parameters when a fragment is merged. The paper has a half."""
+    table_scale: float = 1.0
+    norm_scale: float = 1.0
+    """Factors on Muon's steps in the embedding table, and in the norms' weights."""
+    bits: int = 16
+    """The width of the floats in the all-reduce: 16 or 8."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,9 +60,15 @@ class Recipe:
     """One machine's samples in a step."""
     local_steps: int = 1
     """One machine's steps between two exchanges of a parameter."""
+    warmup: float = 1 / 16
+    """The fraction of the samples during which the learning rate rises."""
+    streaming: Streaming | None = None
 
     def __str__(self) -> str:
-        return f"lr{self.learning_rate:g}-b{self.batch}-h{self.local_steps}"
+        name = f"lr{self.learning_rate:g}-b{self.batch}-h{self.local_steps}-w{self.warmup:g}"
+        if self.streaming is None:
+            return name
+        return name + "-d{}-m{:g}-s{:g}-t{:g}-n{:g}-fp{}".format(*astuple(self.streaming))
 
 
 @dataclass(frozen=True)
@@ -56,10 +81,11 @@ class Job:
     samples: int
     cache: Path
     """The directory of the tokens, of torchft, and of all jobs' files."""
+    case: str = BASE
 
     @property
     def name(self) -> str:
-        return f"{self.system}-{self.recipe}-{self.samples}-seed{self.seed}"
+        return f"{self.case}-{self.system}-{self.recipe}-{self.samples}-seed{self.seed}"
 
     @property
     def folder(self) -> Path:
@@ -80,6 +106,7 @@ class Job:
             "schedule.kind": "linear",
             "schedule.final_ratio": 0.0,
             "schedule.learning_rate": recipe.learning_rate,
+            "schedule.warmup_tokens": round(recipe.warmup * self.samples * LENGTH),
             "optimizer.local_steps": recipe.local_steps,
             # The planner would spend a quarter of so short a run on finding this.
             "optimizer.bits": 2,
@@ -99,6 +126,9 @@ class Job:
     @classmethod
     def decode(cls, text: str) -> Job:
         values = json.loads(text)
-        values["recipe"] = Recipe(**values["recipe"])
+        recipe = values["recipe"]
+        if recipe["streaming"] is not None:
+            recipe["streaming"] = Streaming(**recipe["streaming"])
+        values["recipe"] = Recipe(**recipe)
         values["cache"] = Path(values["cache"])
         return cls(**values)

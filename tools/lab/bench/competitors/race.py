@@ -18,7 +18,7 @@ import click
 import torch
 
 from lab.bench.competitors.job import (
-    DOWN_MBIT,
+    DOWN_PER_UP,
     OURS,
     PEERS,
     POINTS,
@@ -78,8 +78,9 @@ def _run(job: Job) -> Outcome:
     shutil.rmtree(job.folder, ignore_errors=True)  # an interrupted run starts from scratch
     job.folder.mkdir()
     recorders = [Recorder(job, peer) for peer in SURVIVORS]
+    up_mbit = UP_MBIT[job.case]
     with ExitStack() as stack:
-        star = stack.enter_context(open_star(PEERS, UP_MBIT, DOWN_MBIT))
+        star = stack.enter_context(open_star(PEERS, up_mbit, DOWN_PER_UP * up_mbit))
         start = _start_ours if job.system == OURS else _start_theirs
         *survivors, victim = start(job, star, stack)
         _follow_points([*survivors, victim], recorders, POINTS // 2)

@@ -22,7 +22,8 @@ from unittest.mock import Mock
 import torch
 from torch import Tensor
 
-from lab.bench.competitors.job import PEERS, SURVIVORS, TORCHFT, Job
+from lab.bench.competitors.fp8 import Fp8AllReduce
+from lab.bench.competitors.job import PEERS, SURVIVORS, TORCHFT, Job, Streaming
 from lab.bench.competitors.recorder import Recorder
 from lab.dense import compute_gradients, make_optimizer
 from lab.trainer.patch import Wrapper, wrap
@@ -40,12 +41,6 @@ _DEAD_AFTER_S = 3.0
 _MATCHMAKING_S = 4.0
 _STORE_PORT = 29500
 _LIGHTHOUSE_PORT = 29510
-_OUTER_MOMENTUM = 0.5
-"""DiLoCo's usual 0.9 is meant for hundreds of outer steps, and this job has at most 30."""
-_OVERLAPPED_SAMPLES = 12
-"""The samples that torchft trains on during a fragment's all-reduce: just enough to hide it."""
-_LOCAL_SHARE = 0.5
-"""The weight of the local parameters when a fragment is merged, as in the paper."""
 
 
 def find_torchft(cache: Path) -> Path:
@@ -65,6 +60,9 @@ def open_torchft(
     from torchft.coordination import LighthouseServer
     from torchft.local_sgd import DiLoCo
 
+    streaming = job.recipe.streaming
+    assert streaming is not None, "each of torchft's recipes has these settings"
+    _scale_steps(model, inner, streaming)
     logging.basicConfig(level=logging.INFO)
     os.environ["GLOO_SOCKET_IFNAME"] = DEVICE
     host = find_address(peer)
@@ -80,8 +78,9 @@ def open_torchft(
         )
         servers.append(lighthouse)
     _meet(job, peer, "lighthouse")
+    group = ProcessGroupGloo(timedelta(seconds=_TIMEOUT_S))
     manager = Manager(
-        pg=ProcessGroupGloo(timedelta(seconds=_TIMEOUT_S)),
+        pg=group,
         load_state_dict=model.load_state_dict,
         state_dict=model.state_dict,
         min_replica_size=len(SURVIVORS),
@@ -96,13 +95,16 @@ def open_torchft(
         heartbeat_interval=timedelta(seconds=_HEARTBEAT_S),
         init_sync=False,  # all begin with the same weights
     )
-    wrap(manager, "allreduce", _all_reduce_in_fp16)
+    if streaming.bits == 8:
+        manager.allreduce = Fp8AllReduce(manager, group)
+    else:
+        wrap(manager, "allreduce", _all_reduce_in_fp16)
     embedding = torch.nn.ParameterList()
     layers = torch.nn.ParameterList()
     for name, parameter in model.named_parameters():
         (embedding if is_token_table(name) else layers).append(parameter)
     outer = [
-        torch.optim.SGD(fragment, lr=1.0, momentum=_OUTER_MOMENTUM, nesterov=True)
+        torch.optim.SGD(fragment, lr=1.0, momentum=streaming.outer_momentum, nesterov=True)
         for fragment in (embedding, layers)
     ]
     with DiLoCo(
@@ -111,10 +113,32 @@ def open_torchft(
         inner,
         outer,
         sync_every=job.recipe.local_steps,
-        fragment_sync_delay=_OVERLAPPED_SAMPLES // job.recipe.batch,
-        fragment_update_alpha=_LOCAL_SHARE,
+        fragment_sync_delay=streaming.delay_steps,
+        fragment_update_alpha=streaming.local_share,
     ):
         yield inner.step  # DiLoCo runs in the inner optimizer's hooks
+
+
+def _scale_steps(model: Transformer, inner: Any, streaming: Streaming) -> None:
+    """Scale the steps of the table and the norms. DiLoCo's hooks must be registered afterwards."""
+    scales = {}
+    for name, parameter in model.named_parameters():
+        if is_token_table(name):
+            scales[parameter] = streaming.table_scale
+        elif parameter.dim() == 1:
+            scales[parameter] = streaming.norm_scale
+    before = {}
+
+    def save(*_: Any) -> None:
+        for parameter in scales:
+            before[parameter] = parameter.detach().clone()
+
+    def scale(*_: Any) -> None:
+        for parameter, factor in scales.items():
+            parameter.detach().copy_(before[parameter].lerp(parameter.detach(), factor))
+
+    inner.register_step_pre_hook(save)
+    inner.register_step_post_hook(scale)
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +155,7 @@ class _HalfWork:
 
 
 def _all_reduce_in_fp16(original: Wrapper, tensor: Tensor, **options: Any) -> _HalfWork:
-    """Halve torchft's traffic. Its own compression, to fp8, needs a GPU."""
+    """Halve torchft's traffic, without a second rounding."""
     half = tensor.half()
     return _HalfWork(original(half, **options), half, tensor)
 
