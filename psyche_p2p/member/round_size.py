@@ -129,7 +129,7 @@ class RoundSizer:
         self._measured_rounds += 1
 
     def choose(self, state: State, transfer_ms: int, closing_ms: int) -> RoundSize | None:
-        """Return the size to ask for in an open round with these times; None to keep the size."""
+        """Return the size to ask for in an open round with these times; None if it is unknown."""
         plan = plan_round(state, list_sharing(state))
         if is_alone(state) or not plan.planned_ms:
             return RoundSize(growth=1)

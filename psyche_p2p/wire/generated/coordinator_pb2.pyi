@@ -571,24 +571,24 @@ class Sizing(_message.Message):
     def __init__(self, bits: _Optional[float] = ..., growth: _Optional[int] = ..., since_round: _Optional[int] = ..., reason: _Optional[_Union[SizeReason, str]] = ..., timings: _Optional[_Iterable[_Union[RoundTiming, _Mapping]]] = ..., before: _Optional[_Union[RoundTiming, _Mapping]] = ..., before_bits: _Optional[float] = ..., futile_transfer_ms: _Optional[int] = ..., probe_round: _Optional[int] = ..., catch_up_rounds: _Optional[int] = ..., early_ms: _Optional[int] = ...) -> None: ...
 
 class SealedRound(_message.Message):
-    __slots__ = ("closed", "pace_ms", "turnaround_ms", "patience_ms", "deadline_ms", "transfer_ms", "is_disturbed", "wanted_size")
+    __slots__ = ("closed", "pace_ms", "turnaround_ms", "patience_ms", "deadline_ms", "wanted_size", "transfer_ms", "is_disturbed")
     CLOSED_FIELD_NUMBER: _ClassVar[int]
     PACE_MS_FIELD_NUMBER: _ClassVar[int]
     TURNAROUND_MS_FIELD_NUMBER: _ClassVar[int]
     PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
+    WANTED_SIZE_FIELD_NUMBER: _ClassVar[int]
     TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
     IS_DISTURBED_FIELD_NUMBER: _ClassVar[int]
-    WANTED_SIZE_FIELD_NUMBER: _ClassVar[int]
     closed: ClosedRound
     pace_ms: int
     turnaround_ms: int
     patience_ms: int
     deadline_ms: int
+    wanted_size: _round_pb2.RoundSize
     transfer_ms: int
     is_disturbed: bool
-    wanted_size: _round_pb2.RoundSize
-    def __init__(self, closed: _Optional[_Union[ClosedRound, _Mapping]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., patience_ms: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., is_disturbed: _Optional[bool] = ..., wanted_size: _Optional[_Union[_round_pb2.RoundSize, _Mapping]] = ...) -> None: ...
+    def __init__(self, closed: _Optional[_Union[ClosedRound, _Mapping]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., patience_ms: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., wanted_size: _Optional[_Union[_round_pb2.RoundSize, _Mapping]] = ..., transfer_ms: _Optional[int] = ..., is_disturbed: _Optional[bool] = ...) -> None: ...
 
 class Accusation(_message.Message):
     __slots__ = ("verdict", "signers")

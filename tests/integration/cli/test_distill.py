@@ -105,7 +105,7 @@ def test_last_stage_has_the_curriculum_an_anchor_and_overlap(folder: Path) -> No
     )
     first, _, last = (configure_stage(plan, stage, folder / "small", TEACHER) for stage in STAGES)
     assert not first.distillation.enabled
-    assert (last.distillation.top_k, last.optimizer.pipeline_depth) == (1, 1)
+    assert (last.distillation.top_k, last.optimizer.overlap) == (1, True)
     assert 0.1 <= 1 / last.distillation.on_policy.anchor_every <= 0.2
     phases = last.distillation.on_policy.reasoning_effort
     assert [(p.until_round, p.high, p.rollouts_per_prompt) for p in phases] == [

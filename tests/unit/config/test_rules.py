@@ -66,15 +66,10 @@ def test_optimizer_key_is_refused_outside_its_range(
         assert broken_by(**{path: value}) == [path.replace("__", ".")], value
 
 
-@pytest.mark.parametrize(
-    ("name", "overlap", "depth", "steps"),
-    [("adamw", True, 1, 1), ("adamw", False, 0, 1), ("muloco", True, 0, 8)],
-)
-def test_only_gradients_overlap_and_only_muloco_takes_local_steps(
-    name: str, overlap: bool, depth: int, steps: int
-) -> None:
-    optimizer = OptimizerConfig.model_validate({"name": name, "overlap": overlap, "local_steps": 8})
-    assert (optimizer.pipeline_depth, optimizer.steps_per_round) == (depth, steps)
+@pytest.mark.parametrize(("name", "steps"), [("adamw", 1), ("muloco", 8)])
+def test_only_muloco_takes_local_steps(name: str, steps: int) -> None:
+    optimizer = OptimizerConfig.model_validate({"name": name, "local_steps": 8})
+    assert optimizer.steps_per_round == steps
 
 
 @pytest.mark.slow

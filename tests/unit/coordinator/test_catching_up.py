@@ -51,7 +51,7 @@ def test_slow_link_does_not_keep_the_one_bit_of_a_joiner() -> None:
 def test_joiner_does_not_keep_waiting_trainers_in_short_rounds() -> None:
     run = start_run(peers=2, max_batch_growth=16)
     run.bit_ms = 6000
-    assert keep_joining(run, 16)[-1] == (1, 6)
+    assert keep_joining(run, 12)[-1] == (1, 7)
 
 
 def test_run_with_equal_batches_lends_its_bits_too() -> None:

@@ -240,6 +240,7 @@ CALLERS = {
         "assignment._bound_faulty_trainers",
         "epochs._grant_allowance",
         "tally._find_transfer_ms",
+        "tally._agree_size",
     ),
     "snapshot offers": ("parameters.fetch", "parameters.poll"),
     "passes": ("audits.count_needed_passes", "audits.can_clear"),

@@ -159,7 +159,11 @@ def list_early_steps(run: Run) -> list[int]:
 def test_second_round_opens_only_with_early_steps_of_which_muloco_takes_at_most_three_quarters(
     settings: dict[str, Any], early_steps: list[int]
 ) -> None:
-    fixed: dict[str, Any] = {"name": "muloco", "optimizer": {"bits": 2}, "rounds": {"max_batch_growth": 1}}
+    fixed: dict[str, Any] = {
+        "name": "muloco",
+        "optimizer": {"bits": 2},
+        "rounds": {"max_batch_growth": 1},
+    }
     run = start(**fixed | settings)
     run.play(4)
     assert list_early_steps(run) == early_steps
@@ -214,12 +218,12 @@ def test_f_colluders_that_choose_the_quorum_get_an_honest_size_or_the_present_on
     assert (world.state.sizing.growth, world.state.sizing.early_ms) in allowed
 
 
-def test_witnesses_that_are_no_quorum_cannot_change_the_size() -> None:
+def test_f_witnesses_that_close_a_round_at_its_deadline_cannot_change_the_size() -> None:
     world = start("muloco", peers=7, rounds={"equal_batches": True}).world
     world.wanted_sizes = dict.fromkeys(head(world).committee, RoundSize(5, 500))
     command = close(world)
     world.wait(world.state.rules.max_round_ms / 1000)
-    world.decide(replace(command, witnessings=command.witnessings[:4]))
+    world.decide(replace(command, witnessings=command.witnessings[:2]))
     assert (world.state.sizing.growth, world.state.sizing.early_ms) == (1, 0)
 
 

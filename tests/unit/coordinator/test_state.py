@@ -19,7 +19,7 @@ from psyche_p2p.coordinator import (
     state_root,
 )
 from psyche_p2p.wire import Phase, Verdict
-from psyche_p2p.wire.messages import Amendment, Payout
+from psyche_p2p.wire.messages import Amendment, Payout, RoundSize
 from psyche_p2p.wire.records import (
     Accusation,
     ClosedRound,
@@ -91,7 +91,7 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         rewind_points=(),
         rewinds=(RewindRound(RoundIndex(1), RoundIndex(0)),),
         rewind_target=RoundIndex(0),
-        sealed=SealedRound(ClosedRound(RoundIndex(0), 0, 1, 4, ()), 0, 0, 0, 0),
+        sealed=SealedRound(ClosedRound(RoundIndex(0), 0, 1, 4, ()), 0, 0, 0, 0, RoundSize(1)),
         genesis=BlockHash(bytes(32)),
         invitations=(InvitationRecord(state.seed, 1, (), True),),
     )

@@ -112,7 +112,7 @@ class ByzantinePeer(SimPeer):
             return replace(honest, payload_hash=payload)
         if Attack.LATE_FREE_RIDER in self._attacks:
             return replace(honest, payload_hash=self._find_later_payload(train, honest))
-        if Attack.STRAGGLER in self._attacks:
+        if Attack.STRAGGLER in self._attacks and not self.world.schedule.claimed_speeds:
             return replace(honest, tokens_per_s=1 << 60)
         if Attack.LAZY_WITNESS in self._attacks:
             self.world.unavailable.add(honest.blob_hash)

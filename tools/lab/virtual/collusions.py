@@ -10,7 +10,15 @@ from lab.attacks.catalogue import Attack
 from lab.virtual.homes import Household, Story, await_moment, pass_time
 from lab.virtual.machine import Machine
 from lab.virtual.promises import require_final_model
-from lab.virtual.scenes import ADAMW, SHORT_EPOCHS, lasting, read_saved_root, tiny_run
+from lab.virtual.scenes import (
+    ADAMW,
+    LOCAL_STEPS,
+    SHORT_EPOCHS,
+    draw_latency,
+    lasting,
+    read_saved_root,
+    tiny_run,
+)
 from lab.virtual.world import World
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import PsycheError
@@ -139,9 +147,11 @@ def _start(world: World, plot: str) -> _Collusion:
         timing: tuple[str, ...] = CLOSE_MOMENTS
     else:
         timing = rng.choice(((), SHORT_EPOCHS, ("committee.audit_fraction=0.5",)))
-    optimizer = rng.choice((ADAMW, (), ()))
+    optimizer = rng.choice((ADAMW, LOCAL_STEPS, LOCAL_STEPS))
     rounds = _ROUNDS[plot]
-    world.start_run(tiny_run(*timing, *optimizer, lasting(rounds), *_CHEAP_EVALUATION))
+    template = tiny_run(*timing, *optimizer, lasting(rounds), *_CHEAP_EVALUATION)
+    draw_latency(world, template)
+    world.start_run(template)
     return _Collusion(world, list(world.machines), attackers=attackers, rounds=rounds)
 
 

@@ -136,7 +136,7 @@ class _ShortWorld(World):
 def test_round_size_settles_at_once_and_follows_when_half_of_the_peers_leave() -> None:
     """Fewer peers train a batch more slowly, and also exchange their updates sooner."""
     leaving = tuple(Fault(FaultKind.WITHDRAW, 700_000, 10**9, (peer,)) for peer in range(3, 6))
-    run = make_run(6, 20_000_000, 96, 12.0, 64 * 64)
+    run = replace(make_run(6, 20_000_000, 96, 12.0, 64 * 64), max_batch_growth=24)
     world = _ShortWorld(connect(replace(run, optimizer="muloco", bits=2, faults=leaving), 10))
     assert world.run(100_000_000).violations == ()
     states = world.peers[0].disk.states
@@ -145,10 +145,11 @@ def test_round_size_settles_at_once_and_follows_when_half_of_the_peers_leave() -
     with_half = [opened for opened in rounds.values() if len(opened.slots) == 3]
     for same_peers, settling_rounds in ((with_all, 4), (with_half, 6)):
         last = same_peers[-1]
-        assert all(0.85 < each.samples / last.samples < 1.2 for each in same_peers[settling_rounds:])
+        assert all(
+            0.85 < each.samples / last.samples < 1.2 for each in same_peers[settling_rounds:]
+        )
     assert with_half[-1].samples < 0.5 * with_all[-1].samples
-    print([(o.round, len(o.slots), o.samples//96, o.planned_ms, o.lookahead and o.lookahead.early_steps) for o in rounds.values()], [s.sizing.early_ms for s in states])
-    assert 0
+    assert all(opened.lookahead for opened in with_all[3:] + with_half)
 
 
 @pytest.mark.ci_cases("adamw-10.6")

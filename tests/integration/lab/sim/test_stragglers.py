@@ -54,9 +54,11 @@ def play_slow_links(peers: int, stragglers: int) -> World:
         links=LinkModel(latency_ms=20, jitter_ms=5, bandwidth_bytes_per_ms=2500),
         byzantine=tuple((peers - 1 - index, attacks) for index in range(stragglers)),
         speeds=(SEQUENCE_LENGTH,) * peers,
+        uplinks=(2500,) * peers,
+        claimed_speeds=(SEQUENCE_LENGTH,) * peers,
         samples=16 * peers,
         optimizer="muloco",
-        parameters=60_000_000 // peers,
+        parameters=80_000_000 // peers,
         bits=2,
         max_round_s=600.0,
         audit_fraction=0.0,
@@ -79,6 +81,7 @@ def test_stragglers_cannot_keep_lengthening_rounds_with_early_steps(
 ) -> None:
     calm, slowed = (play_slow_links(peers, count).peers[0].disk.states for count in (0, stragglers))
     assert all(closed.lookahead for closed in slowed[-1].closed_rounds)
+    assert all(len(closed.accepted) == peers for closed in slowed[-1].closed_rounds)
     assert {state.sizing.growth for state in slowed} == {1}
     calm_ms, slowed_ms = (max(list_last_durations_ms(states)) for states in (calm, slowed))
     assert calm_ms < slowed_ms <= 2 * calm_ms

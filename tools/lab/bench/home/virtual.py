@@ -61,8 +61,8 @@ def play_homes(first_seed: int, count: int, jobs: int) -> Iterator[Figure]:
     counts = Counter[str]()
     with ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn")) as pool:
         outcomes = map(play, seeds) if min(jobs, count) == 1 else pool.map(play, seeds)
-        for done, outcome in enumerate(outcomes, 1):
-            counts[outcome] += 1
+        for done, features in enumerate(outcomes, 1):
+            counts.update(features)
             if done % 50 == 0:
                 click.echo(f"{done} of {count} scenarios, {counts[_FAILED]} failed", err=True)
     yield Figure("scenarios", count)
@@ -71,8 +71,8 @@ def play_homes(first_seed: int, count: int, jobs: int) -> Iterator[Figure]:
         yield Figure(outcome, counts[outcome])
 
 
-def play_seed(seed: int, *, prints_logs: bool) -> str:
-    """Play one scenario, and return its outcome. A failure's cause is printed."""
+def play_seed(seed: int, *, prints_logs: bool) -> list[str]:
+    """Play one scenario, and return its outcome and features. A failure's cause is printed."""
     # Audits collect garbage. Spare them torch's objects, and those of earlier scenarios.
     gc.collect()
     gc.freeze()
@@ -80,18 +80,27 @@ def play_seed(seed: int, *, prints_logs: bool) -> str:
     with open_world(seed) as world:
         try:
             if seed % 10 in _COLLUDING_DIGITS:
-                return play_collusion(world)
-            play_home(world, has_long_rounds=seed % 10 == 9)
+                outcome = play_collusion(world)
+            else:
+                play_home(world, has_long_rounds=seed % 10 == 9)
+                outcome = "no attackers: finished"
         except Exception as error:  # noqa: BLE001 - every kind is a finding
             cause = traceback.format_exc() if prints_logs else f"{error!r:.300}"
             command = f"tools/bench home random --homes 1 --seed {seed}"
             click.echo(f"seed {seed} failed after {world.now_s:.0f} s: {cause}", err=True)
             click.echo(f"  repeat it: {command}", err=True)
-            return _FAILED
+            return [_FAILED]
         finally:
             if prints_logs:
                 click.echo(_merge_logs(world), err=True)
-    return "no attackers: finished"
+        return [outcome, *_list_steps(world)]
+
+
+def _list_steps(world: World) -> Iterator[str]:
+    if world.config is not None and world.config.optimizer.traits.has_local_steps:
+        yield "with MuLoCo"
+    if any(machine.device.rebased_rounds for machine in world.machines):
+        yield "with MuLoCo and early steps"
 
 
 def _merge_logs(world: World) -> str:
