@@ -37,26 +37,13 @@ def start_preset(world: World, preset: str, peers: int) -> list[Machine]:
     return machines
 
 
-def list_phases(world: World, machine: Machine) -> list[tuple[float, events.PhaseEntered]]:
-    return [
-        (time_s, event)
-        for time_s, seer, event in world.trace
-        if seer is machine and isinstance(event, events.PhaseEntered)
-    ]
-
-
 @pytest.mark.ci_cases("fineweb-124m")
-def test_late_join_pauses_the_run_for_5_s_at_most_and_three_train_on(
-    world: World, preset: str
-) -> None:
+def test_late_join_does_not_pause_the_run_and_three_train_on(world: World, preset: str) -> None:
     founder, friend, *others = start_preset(world, preset, peers=4)
     world.until_round(0)
     late = world.join(world.add())
-    world.until(lambda: founder.seen(events.PhaseEntered, phase="TRAIN", epoch=1), within_s=40)
-    phases = list_phases(world, founder)
-    ended_s = next(time_s for time_s, event in phases if event.phase == "COOLDOWN")
-    began_s, _ = phases[-1]
-    assert began_s - ended_s <= 5
+    world.until(lambda: late.id in world.rounds[world.last_round].trainers, within_s=40)
+    assert not founder.seen(events.PhaseEntered, phase="COOLDOWN")
 
     for machine in others:
         machine.interrupt()
