@@ -3,7 +3,8 @@
 The driver feeds in messages, timer events and the signal that a block is due, and performs the
 effects in order. The algorithm, and the line numbers cited here, are those of arXiv 1807.04938. The
 additions (blocks on demand, view skipping, memory bounds) are described in
-docs/reference/protocol.md. Messages are sent once: the driver's anti-entropy repairs any loss.
+docs/reference/protocol.md and docs/reference/peer-policy.md. Messages are sent once: the driver's
+anti-entropy repairs any loss.
 
 A *view* is the paper's round. The *valid block* is its validValue: the latest block for which this
 peer saw a quorum of prevotes. That block's *proof* is its proposal with those prevotes.
@@ -394,7 +395,7 @@ class ConsensusCore:
         """
         state = self._state
         me = self._signer.peer
-        is_our_turn = state.committee.is_relay(me, state.view, int(state.committee.slowdown**2))
+        is_our_turn = state.committee.is_relay(me, state.view, int(state.committee.time_scale**2))
         self._rebroadcast(each for each in state.list_proof() if is_our_turn or each.sender == me)
 
     def _hint(self, peer: PeerId, height: Height) -> None:

@@ -9,7 +9,7 @@ from psyche_p2p.common.events import Stalled
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import run_id
-from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.consensus import compute_time_scale
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import LogHead, begin_log, sign_genesis
 from psyche_p2p.member.history import RoundHistory
@@ -113,8 +113,8 @@ async def sync_log(services: RunServices) -> SyncedLog:
         contacts = list(directory.join_endpoints().values())
     state = await follow_one_log(state, log, client, contacts, trusted, replay.on_state)
     log.back_up(state)
-    services.follow(state)
     services.endpoint.gatekeeper.is_synced = True
+    services.follow(state)
     _require_welcome(services, state)
     # If in doubt, a peer counts as returning: one that is taken for new votes without a WAL.
     is_founder = config.run.founder == services.local.peer_id
@@ -141,6 +141,8 @@ def _invite_before_founding(services: RunServices) -> None:
     """Publish the invite code now, so that friends load their models while this peer loads its."""
     # The log has no block yet, so there is no revocation or ban to catch up with.
     services.endpoint.gatekeeper.is_synced = True
+    if (inviter := services.admission.inviter) is not None:
+        inviter.shared.follow(services.endpoint.gatekeeper.roster)
     awaited = services.run.config.members.init_min_members - 1
     services.advertiser.publish_invite_code(None, awaited)
 
@@ -233,7 +235,7 @@ async def _wait_for_genesis(services: RunServices, others: OtherPeers) -> LogHea
     with activity("waiting for the run to begin"):
         while head is None:
             await asyncio.sleep(
-                _POLL_S * compute_slowdown(len(services.directory.join_endpoints()))
+                _POLL_S * compute_time_scale(len(services.directory.join_endpoints()))
             )
             if others.silent:  # the founder may be one of them
                 await others.call_roll()
