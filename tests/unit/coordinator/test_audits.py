@@ -322,7 +322,7 @@ def test_a_pass_waits_for_the_next_block_except_at_the_runs_end() -> None:
 @pytest.mark.parametrize(
     ("tiers", "needed"), [((0,) * 3, 1), ((0,) * 4, 2), ((0,) * 7, 3), ((0, 0, 1, 1), 1)]
 )
-def test_a_trainer_has_passed_audits_by_more_than_f_members_or_all_its_judges(
+def test_a_trainer_is_audited_once_more_than_f_members_or_all_its_judges_pass_it(
     tiers: list[int], needed: int
 ) -> None:
     world = start(tiers)
