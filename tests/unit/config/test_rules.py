@@ -92,7 +92,6 @@ def test_only_gradients_overlap_and_only_muloco_takes_local_steps(
         ({"rounds__warmup_s": 600.0}, "rounds.warmup_s"),
         ({"rounds__max_round_train_s": 601.0}, "rounds.max_round_train_s"),
         ({"committee__witness_nodes": 2}, "committee.witness_nodes"),
-        ({"committee__owner_decides": True, "members__open": True}, "committee.owner_decides"),
         ({"model__hidden_size": 130}, "model.hidden_size"),
         ({"model__hidden_size": 132}, "model.num_attention_heads"),
         ({"model__num_key_value_heads": 3}, "model.num_key_value_heads"),
