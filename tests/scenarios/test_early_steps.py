@@ -15,6 +15,7 @@ from lab.virtual.world import World
 
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.common import events
+from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import Helper
 from psyche_p2p.runs.verification.history import ArchiveStore, read_lineage
 from psyche_p2p.wire import BlobHeader
@@ -49,7 +50,9 @@ def until_paused(world: World, machine: Machine) -> int:
     """Pass time until a machine is between the two parts of a further round; return that round."""
     device = machine.device
     known = len(device.paused_rounds)
-    while len(device.paused_rounds) == known:
+    deadline_s = world.now_s + world.patience_s
+    while len(device.paused_rounds) == known:  # no event announces early steps
+        assert world.now_s < deadline_s, f"{machine} takes no early steps"
         world.wait(0.05)
     assert device.paused_rounds[-1] not in device.rebased_rounds
     return device.paused_rounds[-1]
@@ -135,6 +138,8 @@ def test_trainer_that_rebases_other_samples_is_ejected_and_rolled_back(world: Wo
     start(world, 10_000, "committee.audit_fraction=0.2")
     until_paused(world, cheater)
     cheater.attack(Attack.OTHER_TEXT)
+    with pytest.raises(Rejected, match="has been ejected"):
+        world.until_exit(cheater)
     until_rewound(world, *honest)
     failed = [audit for m in honest for audit in m.seen(events.Audited, verdict="fail")]
     assert {audit.peer for audit in failed} == {cheater.id}
