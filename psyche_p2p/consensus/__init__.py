@@ -12,14 +12,19 @@ from psyche_p2p.consensus.effects import (
     WalRecord,
 )
 from psyche_p2p.consensus.signing import IdentitySigner, SignatureChecker, Signer
-from psyche_p2p.consensus.timeouts import DUPLICATE_MS, Timeouts, compute_slowdown, compute_spacing
+from psyche_p2p.consensus.timeouts import (
+    DUPLICATE_MS,
+    Timeouts,
+    compute_spacing,
+    compute_time_scale,
+)
 from psyche_p2p.consensus.wal import WalState
 
 __all__ = [
     "ConsensusCore",
     "Timeouts",
     "DUPLICATE_MS",
-    "compute_slowdown",
+    "compute_time_scale",
     "compute_spacing",
     "WalState",
     "Signer",

@@ -75,7 +75,7 @@ class FollowedRun(RunApplication):
         if opened is not None:
             is_witnessed = self.witnessed_round == opened.round and self.state.sealed is None
             due_ms = self.clock_offset_ms + (self.witnessed_ms if is_witnessed else now_ms)
-            least_ms = MAX_BACK_DATED_MS * self.committee().slowdown
+            least_ms = MAX_BACK_DATED_MS * self.committee().time_scale
             if due_ms - block.time_ms > max(least_ms, compute_slack_ms(self.state.usual_round_ms)):
                 return f"its time is {due_ms - block.time_ms} ms before it was due"
         skipped = list_skipped_entrants(self.state, block)
@@ -283,6 +283,9 @@ class Voting:
             self._run.witnessed_ms = now_ms
         expected = _select_expected_witnesses(state).intersection(opened.committee)
         gone = expected & self._mempool.gone
+        if is_deserted:  # the trainers that a quorum has given up will not attest either
+            committed = {signed.sender for signed in self._mempool.commitments_of(opened.round)}
+            gone |= expected.intersection(slot.trainer for slot in opened.slots) - committed
         lost = sum(not self._mempool.has_attested(peer, opened.round) for peer in gone)
         if count + lost >= len(expected) and not self._is_witness_behind(opened, quorum):
             return True

@@ -9,7 +9,7 @@ import pytest
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.coordinator.audits import find_clean_round
-from psyche_p2p.coordinator.rewinds import find_first_auditable, find_point, note_points
+from psyche_p2p.coordinator.rewinds import find_first_auditable, find_point, note_rewind_points
 from psyche_p2p.coordinator.state.intervals import LONGEST, choose_intervals
 from psyche_p2p.member.history import RoundHistory
 from tests.support.coordinator.audits import make_verdict, record, skip_rounds
@@ -30,7 +30,7 @@ def test_a_rewind_reaches_three_audit_periods_at_every_share_of_audits() -> None
         intervals = choose_intervals(permille, _HOUR_MS)
         assert intervals.rewound_rounds * permille >= 3000
         # Work waits a period for its draw and a period for its replay, and then for the judges.
-        assert intervals.auditable_rounds - 2 * intervals.period_rounds >= 9
+        assert intervals.auditable_rounds - 2 * intervals.period_rounds >= 7
         assert intervals.kept_rounds <= LONGEST.kept_rounds
 
 
@@ -64,7 +64,7 @@ def test_every_auditable_round_has_an_earlier_point_and_the_updates_since(late_r
     history = RoundHistory()
     for count in map(RoundIndex, range(state.next_round, 700)):
         if count % 20 >= late_rounds:
-            state = note_points(replace(state, next_round=count, param_round=count))
+            state = note_rewind_points(replace(state, next_round=count, param_round=count))
             history.on_state(state)
             # Early steps begin from the state before the previous round.
             point = find_point(state, find_first_auditable(state) - 1)

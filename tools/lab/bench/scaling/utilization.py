@@ -33,8 +33,8 @@ from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.config.optimizers import COARSE_BITS
 from psyche_p2p.coordinator import State, rules_of
+from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.coordinator.state.groups import choose_group_size
-from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
 from psyche_p2p.member.effects import Train
 from psyche_p2p.model.spec.schema import count_parameters
@@ -57,7 +57,7 @@ _REQUIRED_SHARE = 0.9
 """A cell must reach this share of its speedup in `CELLS`."""
 _MAX_SETTLING_PERCENT = 5
 _MAX_PREDICTION_ERROR = 0.15
-_CONFIRMED_POINTS = 5
+_CONFIRMED_GAP_PERCENT = 5
 # The host's nanoseconds per parameter, measured on one core. More threads get no credit here.
 _CLIP_NS = 1.6
 _STORE_NS = 2.0
@@ -261,8 +261,11 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     percent = 100 * utilization
     error = _MAX_PREDICTION_ERROR * percent
     settling = 100 * _measure_settling_s(states) / run_s
-    steps = rounds * last.closed_rounds[-1].local_steps
-    efficiency = estimate_efficiency(config.model, (1.0,) * peers, steps)
+    closed = last.closed_rounds[-1]
+    steps = rounds * closed.local_steps
+    early_steps = 0 if closed.lookahead is None else closed.lookahead.early_steps
+    speeds = (1.0,) * peers
+    efficiency = estimate_efficiency(config.model, speeds, rounds, closed.local_steps, early_steps)
     assert efficiency is not None, "both models are large enough"
     speedup = peers * utilization * efficiency
     figures = (
@@ -273,6 +276,7 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
         Figure("bits", last.closed_rounds[-1].bits),
         Figure("round time", run_s / rounds, "s"),
         Figure("local steps", last.closed_rounds[-1].local_steps, most=MAX_AUDITED_STEPS),
+        Figure("early steps", early_steps),
         Figure("time to settle", settling, "%", most=_MAX_SETTLING_PERCENT),
         Figure("run time", run_s / 3600, "h"),
         Figure("estimated speedup", speedup, least=_REQUIRED_SHARE * CELLS[cell]),
@@ -303,8 +307,8 @@ def _confirm(cell: Cell, percent: float, seed: int) -> Iterator[Figure]:
     config = plan_settled(planner)
     result = measure_whole_nodes(config, planner.measured, peers, seed)
     label = f"{name}, {peers} whole nodes"
-    least = percent - _CONFIRMED_POINTS
-    most = percent + _CONFIRMED_POINTS
+    least = percent - _CONFIRMED_GAP_PERCENT
+    most = percent + _CONFIRMED_GAP_PERCENT
     yield Figure(f"{label}: utilization", 100 * result["utilization"], "%", least, most)
     yield Figure(f"{label}: bits", config.optimizer.bits, most=COARSE_BITS)
     yield Figure(f"{label}: upload", result["upload"], "bits per parameter and round")
