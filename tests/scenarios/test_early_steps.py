@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from pathlib import Path
+from dataclasses import replace
 
 import pytest
 from lab.attacks.catalogue import Attack
+from lab.trainer.audited_run import make_setup
 from lab.virtual.links import Link
 from lab.virtual.machine import Machine
 from lab.virtual.promises import verify_result
 from lab.virtual.scenes import list_dropped, order, tiny_run, until_rewound
 from lab.virtual.world import World
 
-from psyche_p2p.blobs import read_layout
+from psyche_p2p.blobs import BlobError, read_layout
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import Helper
+from psyche_p2p.runs.verification import sample
 from psyche_p2p.runs.verification.history import ArchiveStore, read_lineage
+from psyche_p2p.runs.verification.rounds import check_round
+from psyche_p2p.training.state import open_replica_state
 from psyche_p2p.wire import BlobHeader
 from psyche_p2p.wire.messages import OwnerAction
+from psyche_p2p.wire.records import Group
 
 _BATCH = 16
 _SMALL_ROUNDS = (
@@ -65,7 +70,7 @@ def finish_and_verify(world: World) -> dict[tuple[int, str | None], BlobHeader]:
     found = verify_result(world, model, replay="all")
     assert (found.verdict, found.faults, found.gaps) == ("verified", [], [])
     assert world.archive is not None
-    (run,) = read_lineage(Path(world.archive), None)
+    (run,) = read_lineage(world.archive, None)
     store = ArchiveStore(run.archive)
     blobs = (blob for logged in run.list_rounds() for blob in logged.closed.accepted)
     headers = [read_layout(store.read(blob.blob_hash)).header for blob in blobs]
@@ -146,6 +151,34 @@ def test_trainer_that_rebases_other_samples_is_ejected_and_rolled_back(world: Wo
     assert {audit.round for audit in failed} & set(cheater.device.rebased_rounds)
     world.until_training(*honest)
     world.expect_one_root()
+
+
+def test_verify_covers_what_an_update_was_predicted_from(world: World) -> None:
+    add_slow(world, (0, 0, 0))
+    start(world, 8)
+    finish_and_verify(world)
+    assert world.archive is not None
+    (run,) = read_lineage(world.archive, None)
+    *_, logged, following = run.list_rounds()
+    assert following.closed.lookahead is not None
+    first, second, third = logged.closed.accepted
+
+    # A round without a step has no length of its own, but steers the next.
+    void = replace(logged, closed=replace(logged.closed, groups=(Group(()),)))
+    assert not any(update.step_length for update in sample.list_updates(void))
+    steering = {
+        update.authors: update.step_length for update in sample.list_updates(void, following)
+    }
+    assert steering == {each.authors: each.step_length for each in sample.list_updates(following)}
+
+    # Dishonest witnesses call a forgery a copy, which no draw would re-execute.
+    setup = make_setup(world.folder / "verifier", run.config, 0)
+    state = replace(open_replica_state(setup), store=ArchiveStore(run.archive))
+    check_round(state, logged)
+    false_copy = replace(third, payload_hash=first.payload_hash)
+    forged = replace(logged.closed, accepted=(first, second), copies=(false_copy,))
+    with pytest.raises(BlobError, match="payload_hash"):
+        check_round(state, replace(logged, closed=forged))
 
 
 def test_run_without_overlap_takes_no_early_steps(world: World) -> None:

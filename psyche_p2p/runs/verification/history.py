@@ -61,10 +61,11 @@ class LoggedRound:
     def opened(self) -> OpenRound:
         return self.before.open_rounds[0]
 
-    def list_updates(self) -> list[tuple[AttestedBlob, Slot]]:
+    def list_updates(self, *, with_copies: bool = False) -> list[tuple[AttestedBlob, Slot]]:
         """List the accepted updates with their slots."""
+        blobs = self.closed.work if with_copies else self.closed.accepted
         slots = {(slot.batch, slot.trainer): slot for slot in self.opened.slots}
-        return [(blob, slots[blob.batch, blob.trainer]) for blob in self.closed.accepted]
+        return [(blob, slots[blob.batch, blob.trainer]) for blob in blobs]
 
 
 @dataclass(frozen=True, slots=True)

@@ -116,7 +116,8 @@ def check_round(state: ReplicaState, logged: LoggedRound) -> None:
     closed = logged.closed
     origin = Origin(state.run_id, logged.before.epoch, closed.round, UNIVERSAL, state.schema_hash)
     with _naming_round(closed):
-        for blob, slot in logged.list_updates():
+        # A trainer may look ahead by a copy, so that must really have its original's payload.
+        for blob, slot in logged.list_updates(with_copies=True):
             _check_update(state, logged, blob, slot, replace(origin, tier=slot.tier))
         for named in closed.sums:
             shard = list_shards(model, closed.shard_count)[named.shard]

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import heapq
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 from psyche_p2p.common.ids import BlobHash, PeerId
@@ -33,11 +34,31 @@ class Update:
     """Its trainer, and its teacher if it had one."""
     samples: int
     step_length: float
-    """Its share of the round's step, times that step's learning rate and its own local steps."""
+    """Its share of the round's step, times that step's learning rate and its own local steps.
+
+    That of an update which may have looked ahead by this one is added. The prediction is neither
+    averaged nor clipped, so even a forgery of one sample can steer that update's early steps.
+    """
 
 
-def list_updates(logged: LoggedRound) -> list[Update]:
-    """List a round's updates. Those of a round without a step have a step length of 0."""
+def list_updates(logged: LoggedRound, following: LoggedRound | None = None) -> list[Update]:
+    """List a round's updates. `following` is the next round in the weights, if there is one."""
+    updates = _list_alone(logged)
+    if following is None or following.closed.lookahead is None:
+        return updates
+    # By payload, since the update that a trainer has looked ahead by may count as a copy.
+    payloads = {blob.trainer: blob.payload_hash for blob in logged.closed.work}
+    steered = defaultdict[BlobHash | None, float](float)
+    for blob, later in zip(following.closed.accepted, _list_alone(following), strict=True):
+        steered[payloads.get(blob.trainer)] += later.step_length
+    return [
+        replace(update, step_length=update.step_length + steered[blob.payload_hash])
+        for blob, update in zip(logged.closed.accepted, updates, strict=True)
+    ]
+
+
+def _list_alone(logged: LoggedRound) -> list[Update]:
+    """List a round's updates with their own step lengths, which are 0 if it takes no step."""
     closed = logged.closed
     step = find_step(closed)
     rate = 0.0 if step is None else step.effective_rate

@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain, pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated, Any, Literal, TypeAlias
@@ -336,8 +337,9 @@ class _Verifier:
         found = self._found
         updates: list[sample.Update] = []
         for run in runs:
-            for logged in run.list_rounds():
-                in_round = sample.list_updates(logged)
+            for logged, following in pairwise(chain(run.list_rounds(), [None])):
+                assert logged is not None, "only the last round is followed by None"
+                in_round = sample.list_updates(logged, following)
                 # Also without a step: a trainer may have looked ahead by such an update.
                 updates += in_round
                 if (step := find_step(logged.closed)) is not None:
