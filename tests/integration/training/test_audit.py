@@ -167,7 +167,7 @@ def test_lora_in_fp32_and_bf16_is_reexecuted_on_the_auditors_own_model(
     config = with_quantization(config, Quantization(quantization))
     places: dict[str, Any] = {"data_dir": tmp_path / "tokens", "base": str(tmp_path / "known")}
     with patch.object(replay, "open_beside", side_effect=AssertionError("a second model")):
-        check(AuditedRun(tmp_path, config, (BF16, FP32), **places), (BF16, FP32))
+        check(AuditedRun(tmp_path, config, (BF16, FP32), early_steps=1, **places), (BF16, FP32))
 
 
 def test_auditor_abstains_on_an_ill_conditioned_model_and_convicts_no_honest_trainer(

@@ -159,7 +159,11 @@ def list_early_steps(run: Run) -> list[int]:
 def test_second_round_opens_only_with_early_steps_of_which_muloco_takes_at_most_three_quarters(
     settings: dict[str, Any], early_steps: list[int]
 ) -> None:
-    fixed: dict[str, Any] = {"name": "muloco", "optimizer": {"bits": 2}, "rounds": {"max_batch_growth": 1}}
+    fixed: dict[str, Any] = {
+        "name": "muloco",
+        "optimizer": {"bits": 2},
+        "rounds": {"max_batch_growth": 1},
+    }
     run = start(**fixed | settings)
     run.play(4)
     assert list_early_steps(run) == early_steps

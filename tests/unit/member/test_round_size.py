@@ -44,7 +44,9 @@ def test_run_without_overlap_trains_for_six_exchanges() -> None:
     assert choose_size(waiting, 1, SECOND_MS, Exchange(2000, 1500)) == RoundSize(12)
 
 
-@pytest.mark.parametrize(("total_ms", "growth"), [(8000, 16), (9000, 20), (10_500, 20), (11_000, 22)])
+@pytest.mark.parametrize(
+    ("total_ms", "growth"), [(8000, 16), (9000, 20), (10_500, 20), (11_000, 22)]
+)
 def test_size_that_is_about_right_stays(total_ms: int, growth: int) -> None:
     assert choose_size(RULES, 20, 20 * SECOND_MS, Exchange(total_ms, 5000)).growth == growth
 

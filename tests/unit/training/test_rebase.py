@@ -255,6 +255,13 @@ def test_trainer_with_fewer_samples_than_steps_passes(tmp_path: Path, samples: i
     assert play(tmp_path, FP32, samples=samples).audit().distance < 0.01
 
 
+def test_expert_that_gets_its_first_token_after_the_rebase_passes(tmp_path: Path) -> None:
+    config = make_config("muloco", model={"num_experts": 64, "experts_per_token": 1})
+    run = AuditedRun(tmp_path, config, samples=4, early_steps=1)
+    run.play(2)
+    assert run.audit().distance < 0.01
+
+
 def test_trainer_cannot_choose_its_early_steps_or_its_prediction(tmp_path: Path) -> None:
     run = play(tmp_path, FP32, FP32, rounds=3)
     command = run.commands[0]

@@ -145,9 +145,23 @@ def test_round_size_settles_at_once_and_follows_when_half_of_the_peers_leave() -
     with_half = [opened for opened in rounds.values() if len(opened.slots) == 3]
     for same_peers, settling_rounds in ((with_all, 4), (with_half, 6)):
         last = same_peers[-1]
-        assert all(0.85 < each.samples / last.samples < 1.2 for each in same_peers[settling_rounds:])
+        assert all(
+            0.85 < each.samples / last.samples < 1.2 for each in same_peers[settling_rounds:]
+        )
     assert with_half[-1].samples < 0.5 * with_all[-1].samples
-    print([(o.round, len(o.slots), o.samples//96, o.planned_ms, o.lookahead and o.lookahead.early_steps) for o in rounds.values()], [s.sizing.early_ms for s in states])
+    print(
+        [
+            (
+                o.round,
+                len(o.slots),
+                o.samples // 96,
+                o.planned_ms,
+                o.lookahead and o.lookahead.early_steps,
+            )
+            for o in rounds.values()
+        ],
+        [s.sizing.early_ms for s in states],
+    )
     assert 0
 
 

@@ -41,7 +41,7 @@ from psyche_p2p.training.ipc.messages import (
 from psyche_p2p.training.state import open_training_state, settle_setup
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob
-from psyche_p2p.wire.records import ClosedRound
+from psyche_p2p.wire.records import ClosedRound, Lookahead
 from tests.support.model import chat_model, pretrained_models
 from tests.support.training.grpo import create_grpo_run
 from tests.support.training.messages import commit_targets
@@ -127,6 +127,8 @@ class Scene:
     """The setup of a second GPU peer, if there is one."""
     outcomes: tuple[str, ...] = ("pass",)
     """The results that an audit may have."""
+    is_rebased: bool = False
+    """True to take a step of the second round before the first is applied."""
 
     def play(self, stage: Stage) -> None:
         run = self.make_run(stage)
@@ -134,7 +136,10 @@ class Scene:
         gpu, cpu = Peer(stage, run, 0, teacher=teacher), Peer(stage, run, 1, device="cpu")
         peers = [gpu, cpu, *([] if self.third is None else [Peer(stage, run, 2, **self.third)])]
         initial = gpu.snapshot()
-        first, last = (_play_round(peers, index) for index in (0, 1))
+        if self.is_rebased:
+            first, last = _play_overlapping(peers)
+        else:
+            first, last = (_play_round(peers, index) for index in (0, 1))
         own = partial(gpu.train, order_training(run[0], 2))
         for update in last.accepted:
             work = Work(EpochIndex(0), last, update, initial, (first,))
@@ -170,6 +175,27 @@ def _play_round(peers: Sequence[Peer], index: int) -> ClosedRound:
     closed = close(command, updates)
     assert len({peer.ask(Apply(closed)).roots[0] for peer in peers}) == 1
     return closed
+
+
+def _play_overlapping(peers: Sequence[Peer]) -> tuple[ClosedRound, ClosedRound]:
+    """Let all train and apply two rounds, with an evaluation before the second one's rebase."""
+    config = peers[0].state.config
+    lookahead = Lookahead(early_steps=1, momentum_permille=600, trainers=len(peers), samples=12)
+    updates = [peer.train(order_training(config, 0, place)) for place, peer in enumerate(peers)]
+    first = close(order_training(config, 0), updates)
+    rebased = []
+    for place, (peer, own) in enumerate(zip(peers, updates, strict=True)):
+        previous = messages.Previous(own.blob_hash, RATE_BITS)
+        command = replace(order_training(config, 1, place), lookahead=lookahead, previous=previous)
+        assert peer.ask(command) == messages.Paused()
+        peer.ask(messages.Evaluate(1))
+        peer.ask(Apply(first))
+        made = peer.ask(command).commitment
+        assert made.needs_previous
+        rebased.append(AttestedBlob.of(made, peer.state.peer))
+    last = replace(close(command, rebased), lookahead=lookahead)
+    assert len({peer.ask(Apply(last)).roots[0] for peer in peers}) == 1
+    return first, last
 
 
 def _use_weights(stage: Stage, gpu: Peer, cpu: Peer) -> None:
@@ -247,6 +273,7 @@ SCENES = {
     "adamw": Scene(built_in("adamw")),
     "muloco": Scene(built_in("muloco")),
     "32-local-steps": Scene(built_in("muloco", 32)),
+    "early-steps": Scene(built_in("muloco"), third={"helper": Helper(50)}, is_rebased=True),
     "qk-norm": Scene(built_in("muloco", model={"architecture": "qwen3"}), third={"tier": 1}),
     "tiers": Scene(built_in("muloco"), third={"tier": 1}),
     "helper": Scene(built_in("adamw"), third={"helper": Helper(50)}),
@@ -262,6 +289,7 @@ SCENES = {
     "lora": Scene(pretrained("llama", "none")),
     "lora-nf4": Scene(pretrained("llama", "nf4")),
     "lora-muloco": Scene(pretrained("qwen3", "none", "muloco")),
+    "lora-early-steps": Scene(pretrained("llama", "none", "muloco"), is_rebased=True),
     "lora-qwen3_moe": Scene(pretrained("qwen3_moe", "nf4"), outcomes=_ROUTED),
     "lora-gemma4": Scene(pretrained("gemma4_text", "none"), outcomes=_ROUTED),
     "llama": Scene(pretrained("llama", optimizer="muloco")),
