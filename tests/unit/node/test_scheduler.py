@@ -170,19 +170,9 @@ class Harness:
                 self._applied = index + 1
                 self.has_applied.set()
                 return messages.RoundApplied(index, param_roots(self._applied), 0.5)
-            case messages.ComputeUpdate(round=index, early_steps=early, local_steps=steps) if (
-                0 < early < steps and self._applied < index
-            ):
-                return messages.Paused()
             case messages.ComputeUpdate():
-                self.trains.set()
-                if self.is_slow:
-                    await self.has_applied.wait()
                 assert on_computed is not None
-                on_computed(messages.Computed(needs_previous=command.previous is not None))
-                speed = messages.Measured(400.0, 0.5)
-                made = replace(commit(command), blob_hash=self.blob)
-                return messages.UpdateStored(made, 2.5, 600, 2.0, speed, **self.seen)
+                return await self._train(command, on_computed)
             case MakeTargets():
                 return messages.TargetsStored(commit(command), **self.seen)
             case messages.Rebuild():
@@ -201,6 +191,19 @@ class Harness:
                 return messages.Snapshotted(offer, self.snapshot_s)
             case _:
                 raise AssertionError(command)
+
+    async def _train(
+        self, command: messages.ComputeUpdate, on_computed: Callable[[messages.Computed], None]
+    ) -> messages.TrainerEvent:
+        if self._applied < command.round and 0 < command.early_steps < command.local_steps:
+            return messages.Paused()
+        self.trains.set()
+        if self.is_slow:
+            await self.has_applied.wait()
+        on_computed(messages.Computed(needs_previous=command.previous is not None))
+        made = replace(commit(command), blob_hash=self.blob)
+        speed = messages.Measured(400.0, 0.5)
+        return messages.UpdateStored(made, 2.5, 600, 2.0, speed, **self.seen)
 
     # The member, the contributions, the snapshots, and the others' parameters
 

@@ -18,7 +18,7 @@ from psyche_p2p.blobs import read_layout
 from psyche_p2p.codec import VectorLayout
 from psyche_p2p.common.ids import BlobHash, Helper, RoundIndex
 from psyche_p2p.coordinator import learning_rate_from_bits
-from psyche_p2p.coordinator.audits import INVITED_TOLERANCE
+from  import INVITED_TOLERANCE
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.spec import memory
 from psyche_p2p.model.spec.schema import parameter_shapes
@@ -230,7 +230,6 @@ def test_honest_bf16_passes_and_false_early_steps_do_not(tmp_path: Path, early_s
     published = read_update(config, run.states[0].store, late.commitment.blob_hash)
     parts = [part for _, part in published]
     claim = trainer.store_update(run.commands[0], parts, late.tokens, late.loss, param_round=1)
-    print(run.audit(0, claim.blob_hash))
     assert run.audit(0, claim.blob_hash, tolerance=INVITED_TOLERANCE).outcome in ("differ", "fail")
 
 
