@@ -18,7 +18,7 @@ from psyche_p2p.blobs import read_layout
 from psyche_p2p.codec import VectorLayout
 from psyche_p2p.common.ids import BlobHash, Helper, RoundIndex
 from psyche_p2p.coordinator import learning_rate_from_bits
-from psyche_p2p.coordinator.audits import INVITED_TOLERANCE
+from  import INVITED_TOLERANCE
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.spec import memory
 from psyche_p2p.model.spec.schema import parameter_shapes
@@ -230,7 +230,6 @@ def test_honest_bf16_passes_and_false_early_steps_do_not(tmp_path: Path, early_s
     published = read_update(config, run.states[0].store, late.commitment.blob_hash)
     parts = [part for _, part in published]
     claim = trainer.store_update(run.commands[0], parts, late.tokens, late.loss, param_round=1)
-    print(run.audit(0, claim.blob_hash))
     assert run.audit(0, claim.blob_hash, tolerance=INVITED_TOLERANCE).outcome in ("differ", "fail")
 
 
@@ -253,6 +252,13 @@ def test_tiers_and_helpers_pass_with_and_without_an_update_of_their_own(
 @pytest.mark.parametrize("samples", [1, 3])
 def test_trainer_with_fewer_samples_than_steps_passes(tmp_path: Path, samples: int) -> None:
     assert play(tmp_path, FP32, samples=samples).audit().distance < 0.01
+
+
+def test_expert_that_gets_its_first_token_after_the_rebase_passes(tmp_path: Path) -> None:
+    config = make_config("muloco", model={"num_experts": 64, "experts_per_token": 1})
+    run = AuditedRun(tmp_path, config, samples=4, early_steps=1)
+    run.play(2)
+    assert run.audit().distance < 0.01
 
 
 def test_trainer_cannot_choose_its_early_steps_or_its_prediction(tmp_path: Path) -> None:
