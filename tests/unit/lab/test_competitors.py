@@ -20,7 +20,7 @@ from psyche_p2p.common.errors import LocalError
 
 
 def make_run(name: str, speedup: float, **changes: Any) -> list[Figure]:
-    outcome = Outcome([100.0], [4.0], 50.0, 3.0, 40, 1.0, 0.0, passed_audits=1)
+    outcome = Outcome([100.0], [4.0], 50.0, 3.0, 40_000, 1.0, 0.0, passed_audits=1)
     return list(describe(name, Score(replace(outcome, **changes), speedup)))
 
 
@@ -31,7 +31,7 @@ def make_run(name: str, speedup: float, **changes: Any) -> list[Figure]:
         (2.04, {}, {"psyche-p2p.speedup"}),
         (1.39, {}, {"psyche-p2p.speedup", "speedup_over_hivemind"}),
         (2.1, {"pause_s": 4.1}, {"pause"}),
-        (2.1, {"sent_bytes": 41}, {"bytes_over_torchft"}),
+        (2.1, {"sent_bytes": 41_000}, {"bytes_over_torchft"}),
         (2.1, {"passed_audits": 0}, {"passed_audits"}),
     ],
 )
@@ -40,7 +40,7 @@ def test_check_needs_speed_a_short_pause_fewer_bytes_and_audits(
 ) -> None:
     runs = make_run(f"base.seed1.{OURS}", speedup, **changes)
     runs += make_run(f"base.seed1.{TORCHFT}", 2.3)
-    runs += make_run(f"base.seed1.{HIVEMIND}", 1.4, sent_bytes=50)
+    runs += make_run(f"base.seed1.{HIVEMIND}", 1.4, sent_bytes=50_000)
     figures = compare({figure.name: figure.value for figure in runs}, BASE)
     assert {figure.name.removeprefix("base.") for figure in figures if not figure.is_met} == missed
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.distributed.distributed_c10d import AllgatherOptions, AllToAllOptions
+from torch.distributed.distributed_c10d import AllToAllOptions
 
 _BLOCK = 128
 _FP8 = torch.float8_e4m3fn
@@ -63,10 +63,13 @@ class Fp8AllReduce:
         peers = self._group.size()
         padding = -tensor.numel() % (peers * _BLOCK)
         sent = encode(torch.nn.functional.pad(tensor.flatten(), (0, padding)).view(-1, _BLOCK))
+        shard = encode(decode(self._exchange(sent)).view(peers, -1, _BLOCK).mean(0))
+        # In Gloo's all-gather, a ring, a crash would leave some survivors waiting for the timeout.
+        mean = decode(self._exchange(shard.repeat(peers, 1))).flatten()
+        tensor.copy_(mean[: tensor.numel()].view_as(tensor))
+
+    def _exchange(self, sent: Tensor) -> Tensor:
+        """Send an equal part of the rows to each peer, and return the parts that they sent here."""
         received = torch.empty_like(sent)
         self._group.alltoall_base(received, sent, [], [], AllToAllOptions()).wait()
-        shard = encode(decode(received).view(peers, -1, _BLOCK).mean(0))
-        shards = [torch.empty_like(shard) for _ in range(peers)]
-        self._group.allgather([shards], [shard], AllgatherOptions()).wait()
-        mean = decode(torch.cat(shards)).flatten()
-        tensor.copy_(mean[: tensor.numel()].view_as(tensor))
+        return received
