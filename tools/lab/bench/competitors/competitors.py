@@ -73,6 +73,7 @@ RECIPES = {
     (BASE, HIVEMIND): (Recipe(0.02, 4, 16), Recipe(0.02, 4, 8), Recipe(0.028, 4, 16)),
     (TIGHT, OURS): (Recipe(0.015, 4, 8), Recipe(0.015, 4, 12), Recipe(0.013, 4, 16)),
     (TIGHT, TORCHFT): (
+        _retune(12, 5, bits=8),
         _retune(10, 4, bits=8),
         _retune(16, 7),
         _retune(16, 7, local_share=0.0),
