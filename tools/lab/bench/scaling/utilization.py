@@ -22,7 +22,7 @@ import click
 
 from lab.bench.figures import Figure, print_figures, seed_option
 from lab.bench.report import check_option
-from lab.bench.scaling.whole_nodes import TINY_MODELS, measure_whole_nodes
+from lab.bench.scaling.whole_nodes import PREDICT_NS, TINY_MODELS, measure_whole_nodes
 from lab.no_samples import NoSamples
 from lab.sim.network import LinkModel
 from lab.sim.peer import SimPeer
@@ -57,7 +57,9 @@ _REQUIRED_SHARE = 0.9
 """A cell must reach this share of its speedup in `CELLS`."""
 _MAX_SETTLING_PERCENT = 5
 _MAX_PREDICTION_ERROR = 0.15
-_CONFIRMED_GAP_PERCENT = 5
+_CONFIRMED_GAP_PERCENT = 4
+_LEAST_PERCENT = {("605M", 8): 86, ("605M", 16): 86, ("605M", 32): 86}
+"""The utilization that a model needs with so many peers."""
 # The host's nanoseconds per parameter, measured on one core. More threads get no credit here.
 _CLIP_NS = 1.6
 _STORE_NS = 2.0
@@ -156,10 +158,11 @@ def make_planner(job: Job, peers: int, link_mbit: float = UPLINK_MBIT) -> Planne
 
 
 class _Peer(SimPeer):
-    """A peer that takes time to store its update, to audit, and to validate its downloads."""
+    """A peer that takes time to predict, to store its update, to audit, and to validate."""
 
     def training_ms(self, train: Train) -> int:
-        host_ns = (_CLIP_NS + _STORE_NS) * self.world.schedule.parameters
+        predict_ns = 0.0 if train.opened.lookahead is None else PREDICT_NS
+        host_ns = (predict_ns + _CLIP_NS + _STORE_NS) * self.world.schedule.parameters
         return super().training_ms(train) + round(host_ns / 1e6)
 
     def finish_round(self, train: Train, takes_ms: int) -> None:
@@ -269,7 +272,7 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     assert efficiency is not None, "both models are large enough"
     speedup = peers * utilization * efficiency
     figures = (
-        Figure("utilization", percent, "%"),
+        Figure("utilization", percent, "%", least=_LEAST_PERCENT.get((cell.model, peers))),
         Figure("predicted", predicted, "%", least=percent - error, most=percent + error),
         Figure("tokens per step", config.run.total_tokens / steps / 1e6, "million"),
         Figure("rounds", round(rounds)),

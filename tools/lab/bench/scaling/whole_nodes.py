@@ -19,7 +19,7 @@ TINY_MODELS = {
 """For each number of peers, the changes to `EVEN_MODEL` that keep its shards about equal."""
 _REPLAY_FACTOR = 1.6
 """A replay is not compiled."""
-_PREDICT_NS = 11.6
+PREDICT_NS = 11.6
 """For each parameter, on one core: predicting the weights, and copying early steps to the host."""
 _SETTLING_ROUNDS = 3
 """Early steps begin in the fourth round."""
@@ -68,7 +68,7 @@ def measure_whole_nodes(
             machine.device.step_s = measured.step_s
             machine.device.replay_factor = _REPLAY_FACTOR
             machine.device.weights_s = measured.apply_s
-            machine.device.predict_s = _PREDICT_NS * parameters / 1e9
+            machine.device.predict_s = PREDICT_NS * parameters / 1e9
             # The held-out set does not shrink with the batch.
             machine.device.evaluation_share *= tiny.round_tokens / config.round_tokens
         if has_archive:
