@@ -77,7 +77,8 @@ def choose_size(
         # as busy with e / (e + 2) exchanges as waiting trainers are with e.
         needed /= waiting_exchanges + 2
     elif rules.may_overlap and is_slow:
-        least = min(needed, _LEAST_SHARE * limit)
+        # A round of one local step cannot take any early.
+        least = min(needed, max(_LEAST_SHARE * limit, 2 / rules.local_steps))
         needed = max(least, _OVERLAPPING_EXCHANGES * growth_per_exchange)
         early_ms = min(round(_EARLY_MARGIN * exchange.total_ms), rules.max_round_ms)
     # A size that is about right stays, so that noise does not change it in every round.

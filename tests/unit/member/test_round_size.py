@@ -39,6 +39,11 @@ def test_size_at_which_a_run_settles(exchange: Exchange, growth: int, early_step
     assert predict_size(RULES, lambda each: each * SECOND_MS, exchange) == (growth, early_steps)
 
 
+def test_round_of_one_local_step_grows_to_take_an_early_one() -> None:
+    rules = replace(RULES, local_steps=1, max_growth=4)
+    assert predict_size(rules, lambda each: each * SECOND_MS, Exchange(400, 300)) == (2, 1)
+
+
 def test_run_without_overlap_trains_for_six_exchanges() -> None:
     waiting = replace(RULES, may_overlap=False)
     assert choose_size(waiting, 1, SECOND_MS, Exchange(2000, 1500)) == RoundSize(12)

@@ -113,7 +113,7 @@ def test_fast_link_keeps_all_bits() -> None:
 @pytest.mark.nightly
 @pytest.mark.parametrize(("apply_ms", "steps"), [(0, 8), (PRETRAINING.apply_ms, 16)])
 def test_rounds_shrink_when_the_link_recovers(apply_ms: int, steps: int) -> None:
-    """With a realistic time to apply updates, 8 local steps miss the utilization aim of 85%."""
+    """With a realistic time to apply updates, 8 local steps are less than six exchanges."""
     slow = replace(connect(replace(PRETRAINING, rounds=256, apply_ms=apply_ms), 100), uplinks=())
     world = World(slow)
 
@@ -122,7 +122,7 @@ def test_rounds_shrink_when_the_link_recovers(apply_ms: int, steps: int) -> None
 
     world.loop.call_at(600_000, restore_bandwidth)
     sizes = finish(world).sizes
-    assert sizes[10] == (2.0, 4 * 1024, 32)
+    assert sizes[10] == (2.0, 3 * 1024, 24), "about two exchanges"
     assert sizes[-1][2] == steps
 
 
@@ -167,6 +167,7 @@ def test_stragglers_and_false_reports_do_not_change_the_size(optimizer: str, ste
     ("cell", "is_slower"),
     [
         (grid.Cell("muloco", "1B, 0.4 s", (5, 1), 1000), False),
+        (grid.Cell("muloco", "1B, 0.4 s", (16, 4, 1), 1000), False),
         (grid.Cell("adamw", "1B, 0.4 s", (16, 4, 1), 1000), False),
         (grid.Cell("adamw", "1B, 0.4 s", (5, 1), 20), True),
     ],

@@ -272,7 +272,7 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     assert efficiency is not None, "both models are large enough"
     speedup = peers * utilization * efficiency
     figures = (
-        Figure("utilization", percent, "%", least=_LEAST_PERCENT.get((cell.model, peers))),
+        Figure("utilization", percent, "%", least=_LEAST_PERCENT.get((cell.model, peers), -math.inf)),
         Figure("predicted", predicted, "%", least=percent - error, most=percent + error),
         Figure("tokens per step", config.run.total_tokens / steps / 1e6, "million"),
         Figure("rounds", round(rounds)),

@@ -19,8 +19,12 @@ TINY_MODELS = {
 """For each number of peers, the changes to `EVEN_MODEL` that keep its shards about equal."""
 _REPLAY_FACTOR = 1.6
 """A replay is not compiled."""
-PREDICT_NS = 11.6
-"""For each parameter, on one core: predicting the weights, and copying early steps to the host."""
+PREDICT_NS = 4.5 + 16 / 12
+"""The GPU's idle time for each parameter in a round with early steps.
+
+One core predicts the weights, as measured. Loading them, and moving the early steps to the host and
+back, takes 16 bytes at an estimated 12 GB/s.
+"""
 _SETTLING_ROUNDS = 3
 """Early steps begin in the fourth round."""
 _STEADY_ROUNDS = 4
