@@ -41,10 +41,10 @@ _FILE_BYTES = 4096
 """A blob's manifest takes a block of the disk, which is negligible only at the real size."""
 
 
-def test_the_default_budget_is_within_200_gb_and_25_for_an_audit() -> None:
+def test_the_default_budget_is_within_200_gb_and_30_for_an_audit() -> None:
     assert count_parameters(LLAMA_1B.model) > 1.23e9
     assert choose_store_bytes(LLAMA_1B) - count_spilled_bytes(LLAMA_1B) <= 200e9
-    assert count_spilled_bytes(LLAMA_1B) <= 25e9
+    assert count_spilled_bytes(LLAMA_1B) <= 30e9
 
 
 def download(store: BlobStore, size_bytes: float, seed: int) -> BlobHash:
@@ -84,4 +84,4 @@ def test_a_full_store_keeps_every_point_and_auditable_round(tmp_path: Path, peer
         first = find_point(state, find_first_auditable(state) - 1).round
         assert all(map(store.has, rounds[first:]))
     assert not store.has(rounds[0]), "the store has filled"
-    assert store.measure_bytes() * _SCALE <= 225e9
+    assert store.measure_bytes() * _SCALE <= 230e9

@@ -68,7 +68,8 @@ def test_the_hardware_table_is_current() -> None:
     daily_gb = round(predicted.round_bytes * _DAY_S / predicted.round_s / 1e9, -1)
     trainer = compute_footprint(config, PeerOptions())
     witness = compute_footprint(config, PeerOptions(tier=None))
-    recount_bytes = estimate_ram_bytes(config, _FULL) + memory.count_working_bytes(config)
+    recount_bytes = estimate_node_bytes(config) + memory.estimate_process_bytes(config.model)
+    recount_bytes += memory.estimate_replica_bytes(config) + memory.count_working_bytes(config)
     require_in_guide(f"""\
 | Kind of peer | GPU memory | RAM | Disk, at most |
 |---|---|---|---|

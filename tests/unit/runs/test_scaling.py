@@ -15,6 +15,7 @@ from psyche_p2p.config.load import shipped_names, with_changes
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.planner import find_max_growth
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.runs.creation.efficiency import estimate_efficiency
 from psyche_p2p.runs.creation.measure import Measurement
 from psyche_p2p.runs.creation.plan import Planner
 from psyche_p2p.runs.creation.summary import summarize
@@ -83,7 +84,7 @@ def test_growth_keeps_32_local_steps_of_8m_tokens_and_64_rounds(
 
 @pytest.mark.parametrize(
     ("model", "peers", "growth"),
-    [("124M", 8, 32), ("124M", 12, 32), ("605M", 8, 64), ("605M", 16, 64), ("605M", 32, 128)],
+    [("124M", 8, 24), ("124M", 16, 32), ("605M", 8, 28), ("605M", 16, 40), ("605M", 32, 80)],
 )
 def test_batch_limit_has_the_best_speedup(model: str, peers: int, growth: int) -> None:
     planner = make_planner(JOBS[model], peers)
@@ -92,17 +93,50 @@ def test_batch_limit_has_the_best_speedup(model: str, peers: int, growth: int) -
         assert predict_speedup(given(planner, {GROWTH_KEY: other})) < predict_speedup(planner)
 
 
+@pytest.mark.parametrize(("peers", "least"), [(8, 4.8), (16, 7.0), (32, 7.9)])
+def test_overlap_raises_the_estimated_speedup_of_605m_despite_its_staleness(
+    peers: int, least: float
+) -> None:
+    planner = make_planner(JOBS["605M"], peers)
+    config = planner.plan_preset()
+    predicted = planner.predict(config)
+    assert predicted.early_steps == 24
+    assert predicted.speedup is not None
+    assert predicted.speedup >= least
+    fresh = estimate_efficiency(config.model, predicted.speeds, predicted.rounds, 32, early_steps=0)
+    assert fresh is not None
+    assert predicted.speedup < 0.95 * fresh * predicted.token_speedup
+
+
+def test_run_without_overlap_gets_no_early_steps_and_a_larger_limit() -> None:
+    planner = given(make_planner(JOBS["605M"], 16), {"optimizer.overlap": False})
+    config = planner.plan_preset()
+    assert config.rounds.max_batch_growth == 64
+    assert planner.predict(config).speedup == pytest.approx(5.6, abs=0.1)
+    assert "previous round" not in describe(planner)
+
+
+def test_speed_of_the_creating_machine_changes_only_the_limit_and_the_plan_says_so() -> None:
+    planner = make_planner(JOBS["605M"], 16)
+    slower = replace(planner, measured=planner.measured.scale(2, 1))
+    config = planner.plan_preset()
+    other = slower.plan_preset()
+    assert other != config
+    assert with_changes(other, {GROWTH_KEY: config.rounds.max_batch_growth}) == config
+    assert f"{GROWTH_KEY}=40, chosen for the best speedup at this machine's" in describe(planner)
+
+
 @pytest.mark.slow
 def test_budget_in_minutes_is_kept_with_the_chosen_batch_limit() -> None:
     planner = given(make_planner(JOBS["124M"], 8), {"members.init_min_members": 8})
     planner = with_budget(planner, minutes=400)
     config = planner.plan_preset()
-    assert config.rounds.max_batch_growth == 32
+    assert config.rounds.max_batch_growth == 24
     assert planner.estimate_duration_s(config) == pytest.approx(400 * 60, rel=0.01)
 
 
 def test_machines_that_need_no_large_batch_leave_the_default_limit_to_later_ones() -> None:
-    planner = make_planner(JOBS["124M"], 4, link_mbit=100)
+    planner = make_planner(JOBS["124M"], 4, link_mbit=1000)
     config = planner.plan_preset()
     assert planner.predict(config).growth < 16
     assert rules_of(config).max_growth == rules_of(planner.config).max_growth
@@ -115,7 +149,7 @@ def test_given_batch_limit_wins(growth: int) -> None:
     assert "chosen for the best speedup" not in describe(planner)
 
 
-@pytest.mark.parametrize(("in_file", "planned"), [(0, 32), (64, 64)])
+@pytest.mark.parametrize(("in_file", "planned"), [(0, 24), (64, 64)])
 def test_run_file_keeps_its_batch_limit_and_weight_decay(in_file: int, planned: int) -> None:
     planner = make_planner(JOBS["124M"], 8)
     values = {GROWTH_KEY: in_file, "optimizer.weight_decay": 0.9}
@@ -187,12 +221,13 @@ def test_timeout_follows_the_update_unless_it_is_given(
 
 def test_large_pretraining_gets_an_upper_estimate_at_equal_loss() -> None:
     text = describe(make_planner(JOBS["124M"], 8))
-    assert re.search(r"rounds: about 150, each of \d+ min and 32 local steps of 2,048", text)
-    assert "a step grows to at most 2.1M tokens" in text
+    assert re.search(r"rounds: about 199, each of \d+ \w+ and 32 local steps of 1,536", text)
+    assert "a step grows to at most 1.6M tokens" in text
+    assert "they take 24 of the steps while the previous round is exchanged" in text
     (percent,) = re.findall(r"compute (\d+)% of the time", text)
     (speedup,) = re.findall(r"up to (\S+) times as fast .* at equal loss \(an upper estimate", text)
-    # The formula gives 4.5 for eight machines that never wait.
-    assert float(speedup) == pytest.approx(4.5 * int(percent) / 100, rel=0.05)
+    # The formula gives 4.3 for eight machines that never wait, with these rounds and early steps.
+    assert float(speedup) == pytest.approx(4.3 * int(percent) / 100, rel=0.05)
     assert "warning" not in text
 
 
@@ -249,7 +284,7 @@ def test_plan_offers_groups_of_two_only_where_they_help() -> None:
     )
     advised = given(planner, {key: int(size)})
     gain = predict_speedup(advised) / predict_speedup(planner)
-    assert gain == pytest.approx(1 + int(percent) / 100, rel=0.07)
+    assert gain == pytest.approx(1 + int(percent) / 100, abs=0.01)
     assert key not in describe(advised)
     assert key not in describe(make_planner(JOBS["124M"], 3))
 

@@ -115,7 +115,8 @@ def test_gpu_waits_only_for_a_slower_host_and_for_the_work_between_gradients(
         (3, {"rounds.max_batch_growth": 16, "run.total_tokens": 128 * 48 * 1024}, 2, 2, 1),
         (25, {"optimizer.bits": 8, "optimizer.overlap": False}, 8, 1, 48 / (24 + 44)),
         (1000, MULOCO, 4, 1, 2 * 0.98),
-        (13, MULOCO, 2, 6, 2 * 144 / (144 + 22)),
+        (13, MULOCO | {"optimizer.overlap": False}, 2, 6, 2 * 144 / (144 + 22)),
+        (13, MULOCO, 2, 6, 2),
     ],
 )
 def test_slow_link_gets_fewer_bits_and_then_larger_rounds(

@@ -78,7 +78,7 @@ def test_only_cuda_keeps_the_replica_out_of_its_memory(config: RunConfig) -> Non
     devices = (BF16_GPU, Device("mps", is_bfloat16=True))
     cuda, mps = (estimate_bytes(config, Tier(0), 0, device) for device in devices)
     libraries = estimates.estimate_process_bytes(config.model) - estimates._CUDA_BYTES
-    assert mps - cuda == (8 + 2) * count_parameters(config.model) + libraries
+    assert mps - cuda == (8 + 2 + 4) * count_parameters(config.model) + libraries
 
 
 def test_activations_in_bf16_take_less(config: RunConfig) -> None:
@@ -92,10 +92,7 @@ def test_local_steps_need_a_momentum_more_and_one_moment_less(
 ) -> None:
     muloco, adamw = (
         estimate_bytes(run, Tier(0), 1, Device(kind))
-        for run in (
-            config,
-            with_changes(config, {"optimizer.name": "adamw", "optimizer.overlap": False}),
-        )
+        for run in (config, with_changes(config, {"optimizer.name": "adamw"}))
     )
     assert (muloco - adamw) / count_parameters(config.model) == pytest.approx(more, abs=0.01)
 
@@ -172,7 +169,7 @@ def llama_1b(config: RunConfig) -> RunConfig:
         (15, 32, None, "momentum in RAM"),
         (13, 32, Helper(50), "this device has 13.0 GB"),
         (11, 32, Helper(25), "this device has 11.0 GB"),
-        (15, 14, Helper(50), "the host has 14.0 GB"),
+        (15, 19, Helper(50), "the host has 19.0 GB"),
     ],
 )
 def test_peer_chooses_the_most_of_1b_parameters_that_fits(
@@ -211,7 +208,7 @@ def test_community_run_fits_a_small_card_beside_16_gb_of_ram(
     [
         (9.5, 32, False, r"about 1\d\.\d GB, this device has 9\.5 GB; use --tier 2"),
         (13, 32, True, "use --tier 1"),
-        (24, 10, False, r"at least 13\.\d GB of host memory.*; use --tier 1"),
+        (24, 14, False, r"at least 18\.\d GB of host memory.*; use --tier 1"),
         (4, 32, False, "psyche-peer witness"),
         (24, 4, False, "psyche-peer witness"),
     ],
