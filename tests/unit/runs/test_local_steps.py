@@ -67,7 +67,7 @@ def test_local_steps_keep_the_tokens_and_steps_of_adamw(steps: int, link_mbit: f
 
 @pytest.mark.parametrize("link_mbit", [20, 1000])
 def test_early_steps_are_no_reason_for_fewer_local_steps(link_mbit: float) -> None:
-    """With six local steps, overlap would hide the exchange too, but four of them would be stale."""
+    """Overlap would also hide the exchange of a few local steps, but most would be stale."""
     planner = make_planner(256, link_mbit=link_mbit)
     config = plan(planner)
     assert count_rounds(config) == 8
