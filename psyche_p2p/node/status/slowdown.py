@@ -7,6 +7,7 @@ from dataclasses import replace
 from psyche_p2p.common.events import Slowdown, SpeedsCapped
 from psyche_p2p.common.ids import short_id
 from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.assignment import count_early_steps
 from psyche_p2p.coordinator.shares import (
     NOTABLE_CAP_COST,
     SharePlan,
@@ -44,9 +45,7 @@ def _find_cause(state: State, timing: RoundTiming, alone_ms: int) -> tuple[str, 
     """Return the largest cause of the loss, and its remedy."""
     rules = state.rules
     larger = f"create a run with a larger batch (--batch-size; {BATCH_COST})"
-    spans_two_rounds = rules.may_overlap and not rules.has_local_steps
-    turnaround_ms = 2 * timing.round_ms if spans_two_rounds else timing.round_ms
-    if 2 * timing.transfer_ms >= turnaround_ms - timing.planned_ms:
+    if _is_link_to_blame(state, timing):
         cause = f"updates take {_show(timing.transfer_ms)} to arrive"
         return cause, f"use a faster connection, train fewer parameters, or {larger}"
     if rules.has_equal_batches:
@@ -60,6 +59,17 @@ def _find_cause(state: State, timing: RoundTiming, alone_ms: int) -> tuple[str, 
         "overhead of encoding, agreeing on and applying updates"
     )
     return cause, f"free some CPU cores on every machine, reduce the network latency, or {larger}"
+
+
+def _is_link_to_blame(state: State, timing: RoundTiming) -> bool:
+    """Return True if updates in transit account for half of what a round adds to its training."""
+    rules = state.rules
+    if rules.may_overlap and not rules.has_local_steps:  # a gradient's way spans two rounds
+        return 2 * timing.transfer_ms >= 2 * timing.round_ms - timing.planned_ms
+    steps = rules.count_local_steps(rules.batch_size * timing.growth)
+    early_steps = count_early_steps(rules, steps, timing.planned_ms, state.sizing.early_ms)
+    hidden_ms = timing.planned_ms * early_steps // steps
+    return 2 * (timing.transfer_ms - hidden_ms) >= timing.round_ms - timing.planned_ms
 
 
 def explain_speed_cap(state: State) -> SpeedsCapped | None:

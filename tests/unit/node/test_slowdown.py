@@ -39,6 +39,19 @@ def test_cause_has_its_remedy(
     assert remedy in told.remedy
 
 
+@pytest.mark.parametrize(
+    ("early_ms", "cause"), [(0, "updates take 0.40 s"), (480, "other machines are too slow")]
+)
+def test_a_transfer_that_early_steps_hide_is_not_blamed(early_ms: int, cause: str) -> None:
+    state = start().world.state
+    rules = replace(state.rules, has_local_steps=True, local_steps=8, may_overlap=True)
+    sizing = replace(state.sizing, early_ms=early_ms)
+    timing = RoundTiming(round_ms=1100, planned_ms=950, transfer_ms=400, alone_ms=1000)
+    told = explain_slowdown(replace(state, rules=rules, sizing=sizing, slowdown=timing))
+    assert told is not None
+    assert cause in told.cause
+
+
 @pytest.mark.slow
 def test_status_and_dashboard_show_a_slowdown_once_the_size_has_settled() -> None:
     run = start(bit_ms=4000)
