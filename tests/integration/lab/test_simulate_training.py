@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import torch
@@ -13,9 +14,11 @@ from lab.bench.speedup.contest import make_config
 from lab.bench.training.synergy import FULL, HALVES, HELPERS, SLICES, Experiment
 from lab.simulate_training import Setting, Simulation, simulate_training
 from lab.text import DICTIONARY, make_samples
+from lab.trainer import audited_run
 
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.training.ipc.messages import Apply
 from tests.support.model.configs import tiny_config
 
 
@@ -25,6 +28,7 @@ from tests.support.model.configs import tiny_config
     [
         "--tiers 0,1,2 --set optimizer.local_steps=2",
         "--tiers 0,1 --batch-size 4 --batch-size 1 --groups 2 --set optimizer.local_steps=2",
+        "--early-steps 1 --set optimizer.local_steps=2",
         "--set optimizer.name=adamw --set schedule.learning_rate=0.003",
         "--dense muon --set optimizer.local_steps=2",
     ],
@@ -92,6 +96,26 @@ def test_with_overlap_a_lone_trainer_looks_ahead_to_the_exact_weights() -> None:
         return Simulation(Setting(config, samples, (4,))).run().output_weight
 
     assert torch.equal(train(overlap=True), train(overlap=False))
+
+
+def test_early_steps_end_at_the_weights_of_real_trainers(tmp_path: Path) -> None:
+    constant = {"schedule.kind": "constant", "schedule.warmup_tokens": 0, "optimizer.bits": 8}
+    config = with_changes(audited_run.make_config("muloco"), constant)
+    config = with_changes(config, {"run.total_tokens": 3 * 16 * config.data.sequence_length})
+    machines = (audited_run.Participant(), audited_run.Participant(tier=1))
+    run = audited_run.AuditedRun(tmp_path, config, machines, bits=8, early_steps=2)
+    run.play(3)
+    for closed in run.closed[1:]:
+        run.trainers[0].apply(Apply(closed))
+    state = run.states[0]
+
+    def measure_distance(early_steps: int) -> float:
+        setting = Setting(config, state.samples, (8, 8), tiers=(0, 1), momentum_permille=600)
+        model = Simulation(replace(setting, early_steps=early_steps)).run()
+        gaps = (each.detach() - state.masters[name] for name, each in model.named_parameters())
+        return float(torch.cat([gap.flatten() for gap in gaps]).norm())
+
+    assert measure_distance(2) < measure_distance(0) / 100
 
 
 def test_planned_rounds_train_the_whole_budget_in_the_ratio_of_the_speeds() -> None:

@@ -14,6 +14,7 @@ from psyche_p2p.blobs import BlobStore, SealedBlob, check_blob
 from psyche_p2p.codec import Quantized
 from psyche_p2p.common.errors import StorageError
 from psyche_p2p.common.ids import BlobHash
+from psyche_p2p.config import RunConfig
 from psyche_p2p.training import replicator, step
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.dispatcher import CommandDispatcher
@@ -22,6 +23,7 @@ from psyche_p2p.training.ipc.messages import (
     Evaluate,
     Evaluated,
     Failed,
+    Paused,
     Previous,
     RoundApplied,
     Snapshot,
@@ -40,8 +42,15 @@ SECOND = make_command(CONFIG, 1, previous=Previous(None, BITS))
 class SlowDisk:
     """A trainer behind its dispatcher, whose first write waits for `release`."""
 
-    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch, *, is_full: bool) -> None:
-        trainer = open_trainer(folder, CONFIG)
+    def __init__(
+        self,
+        folder: Path,
+        monkeypatch: pytest.MonkeyPatch,
+        *,
+        is_full: bool,
+        config: RunConfig = CONFIG,
+    ) -> None:
+        trainer = open_trainer(folder, config)
         self.store = trainer._state.store
         self.release = threading.Event()
         self._is_full = is_full
@@ -77,6 +86,29 @@ def test_next_update_is_computed_from_memory_before_the_last_is_stored(
     # An auditor has only the blob, and must get the same weights from it.
     from_blob = replace(SECOND, previous=Previous(second.previous, BITS))
     assert open_trainer(tmp_path, CONFIG).train(from_blob).commitment == second.commitment
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_early_steps_begin_before_the_last_update_is_stored_and_its_loss_costs_no_round(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_full: bool
+) -> None:
+    config = make_config("muloco")
+    first = make_command(config, 0)
+    second = make_command(config, 1, previous=Previous(None, BITS))
+    trainer = SlowDisk(tmp_path, monkeypatch, is_full=is_full, config=config)
+    trainer.submit(first)
+    assert isinstance(trainer.receive(), Computed)
+    trainer.submit(second)
+    trainer.release.set()
+    stored = trainer.receive()
+    assert (type(stored), trainer.receive()) == (Failed if is_full else UpdateStored, Paused())
+
+    published = None if is_full else stored.commitment.blob_hash
+    trainer.submit(close_round(first) if is_full else close_round(first, stored))
+    trainer.submit(replace(second, previous=published and Previous(published, BITS)))
+    responses = [trainer.receive() for _ in range(3)]
+    assert [type(each) for each in responses] == [RoundApplied, Computed, UpdateStored]
+    assert responses[-1].previous == published
 
 
 def test_full_disk_drops_an_update_and_the_one_that_looked_ahead_by_it(

@@ -18,7 +18,7 @@ from psyche_p2p.blobs import read_layout
 from psyche_p2p.codec import VectorLayout
 from psyche_p2p.common.ids import BlobHash, Helper, RoundIndex
 from psyche_p2p.coordinator import learning_rate_from_bits
-from  import INVITED_TOLERANCE
+from psyche_p2p.coordinator.state.rules import MACHINE_TOLERANCE
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.spec import memory
 from psyche_p2p.model.spec.schema import parameter_shapes
@@ -219,8 +219,8 @@ def test_honest_bf16_passes_and_false_early_steps_do_not(tmp_path: Path, early_s
     }
     for name, blob in forgeries.items():
         assert run.audit(0, blob).outcome == "fail", name
-    # An invited trainer is convicted only beyond a wider tolerance, and is otherwise reported.
-    assert run.audit(0, skipped, tolerance=INVITED_TOLERANCE).outcome in ("differ", "fail")
+    # By default a trainer is convicted only beyond a wider tolerance, and is otherwise reported.
+    assert run.audit(0, skipped, tolerance=MACHINE_TOLERANCE).outcome in ("differ", "fail")
 
     # All steps from the true weights are legal, but not under a header that claims early ones.
     trainer = run.trainers[0]
@@ -230,7 +230,7 @@ def test_honest_bf16_passes_and_false_early_steps_do_not(tmp_path: Path, early_s
     published = read_update(config, run.states[0].store, late.commitment.blob_hash)
     parts = [part for _, part in published]
     claim = trainer.store_update(run.commands[0], parts, late.tokens, late.loss, param_round=1)
-    assert run.audit(0, claim.blob_hash, tolerance=INVITED_TOLERANCE).outcome in ("differ", "fail")
+    assert run.audit(0, claim.blob_hash, tolerance=MACHINE_TOLERANCE).outcome in ("differ", "fail")
 
 
 @pytest.mark.parametrize("shard_count", [1, 2])
@@ -277,7 +277,7 @@ def test_trainer_cannot_choose_its_early_steps_or_its_prediction(tmp_path: Path)
         claim = replace(command, previous=replace(command.previous, blob=blob))
         forged = run.train_again(0, claim)
         assert read_header(run, forged).previous == blob
-        assert run.audit(0, forged, tolerance=INVITED_TOLERANCE).outcome == "fail"
+        assert run.audit(0, forged, tolerance=MACHINE_TOLERANCE).outcome == "fail"
 
 
 def test_rebase_shortens_an_update_but_the_bound_admits_one_without(tmp_path: Path) -> None:
