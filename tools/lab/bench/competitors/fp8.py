@@ -14,6 +14,8 @@ import torch
 from torch import Tensor
 from torch.distributed.distributed_c10d import AllToAllOptions
 
+from lab.trainer.patch import Wrapper
+
 _BLOCK = 128
 _FP8 = torch.float8_e4m3fn
 
@@ -47,7 +49,7 @@ class Fp8AllReduce:
         # One thread, so that all peers issue their collectives in the same order.
         self._thread = ThreadPoolExecutor(1)
 
-    def __call__(self, tensor: Tensor, **_options: Any) -> _Work:
+    def __call__(self, _original: Wrapper, tensor: Tensor, **_options: Any) -> _Work:
         self._manager.wait_quorum()
         return _Work(self._thread.submit(self._average_or_report, tensor))
 

@@ -96,7 +96,7 @@ def open_torchft(
         init_sync=False,  # all begin with the same weights
     )
     if streaming.bits == 8:
-        manager.allreduce = Fp8AllReduce(manager, group)
+        wrap(manager, "allreduce", Fp8AllReduce(manager, group))
     else:
         wrap(manager, "allreduce", _all_reduce_in_fp16)
     embedding = torch.nn.ParameterList()
