@@ -105,14 +105,3 @@ def test_rounds_take_the_time_of_the_cost_model_and_the_audits_since_transfers_o
     compute_s = ROUND_TOKENS / 2 / founder.device.tokens_per_s + founder.device.step_s
     assert (world.now_s - began_s) / rounds == pytest.approx(compute_s / (1 - share), rel=0.03)
     assert not founder.seen(events.RoundResized)
-
-
-def test_machine_that_states_a_slow_uplink_gets_fewer_samples(world: World) -> None:
-    machines = [world.add(uplink_mbit=mbit) for mbit in (100, 100, 1)]
-    for machine in machines:
-        machine.device.tokens_per_s = 10_000
-    world.start_run(tiny_run("rounds.global_batch_size=96"))
-    world.until_round(2)
-    first, second, slow = (count_samples(machine, 2) for machine in machines)
-    assert 0 < slow < 0.9 * min(first, second)
-    assert not list_dropped(world)

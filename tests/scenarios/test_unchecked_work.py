@@ -45,7 +45,9 @@ def name_with_share(world: World, machine: Machine) -> str:
         for trained in trainer.seen(events.Trained):
             if trainer.id in world.rounds[trained.round].trainers:
                 samples[trainer.id] += trained.batch_end - trained.batch_start
-    return f"{machine} ({samples[machine.id] / samples.total():.1%} of the samples)"
+    # A last round may add spare samples, which are no part of the budget.
+    budget_samples = world.rounds[world.last_round].tokens // 32
+    return f"{machine} ({samples[machine.id] / budget_samples:.1%} of the samples)"
 
 
 def boast_once_audited(liar: Machine) -> None:

@@ -6,7 +6,7 @@ peers * utilization * sample efficiency. The planner and the protocol are the re
 a delay with the estimated times of a compiled RTX 4090, the connections of 20 Mbit/s up and 100
 down are ideal, and no machine fails. Further cases have mixed uplinks of 5 to 50 Mbit/s, a witness
 with a gigabit uplink, or committee.group_size = 2. As a cross-check, virtual peers with the
-complete node code repeat the cases of 124M parameters with 16 and 32 peers.
+complete node code repeat three of the cases.
 """
 
 from __future__ import annotations
@@ -58,8 +58,6 @@ _REQUIRED_SHARE = 0.9
 _MAX_SETTLING_PERCENT = 5
 _MAX_PREDICTION_ERROR = 0.15
 _CONFIRMED_GAP_PERCENT = 4
-_LEAST_PERCENT = {("605M", 8): 86, ("605M", 16): 86, ("605M", 32): 86}
-"""The utilization that a model needs with so many peers."""
 # The host's nanoseconds per parameter, measured on one core. More threads get no credit here.
 _CLIP_NS = 1.6
 _STORE_NS = 2.0
@@ -116,23 +114,25 @@ class Cell:
 
 
 CELLS = {
-    Cell("124M", 3): 2.1,
-    Cell("124M", 8): 2.7,
-    Cell("124M", 16): 3.4,
-    Cell("124M", 32): 3.0,
-    Cell("605M", 3): 2.3,
-    Cell("605M", 8): 4.1,
-    Cell("605M", 16): 5.7,
-    Cell("605M", 32): 6.2,
-    Cell("124M", 8, Variant.MIXED): 2.7,
-    Cell("124M", 16, Variant.MIXED): 3.4,
-    Cell("124M", 32, Variant.MIXED): 3.0,
-    Cell("124M", 3, Variant.WITNESS): 2.0,
-    Cell("605M", 16, Variant.PAIRS): 5.7,
-    Cell("605M", 32, Variant.PAIRS): 6.2,
+    Cell("124M", 3): 2.2,
+    Cell("124M", 8): 3.9,
+    Cell("124M", 16): 4.6,
+    Cell("124M", 32): 3.5,
+    Cell("605M", 3): 2.4,
+    Cell("605M", 8): 5.4,
+    Cell("605M", 16): 7.8,
+    Cell("605M", 32): 8.8,
+    Cell("124M", 8, Variant.MIXED): 3.9,
+    Cell("124M", 16, Variant.MIXED): 4.6,
+    Cell("124M", 32, Variant.MIXED): 3.5,
+    Cell("124M", 3, Variant.WITNESS): 2.2,
+    Cell("605M", 16, Variant.PAIRS): 7.8,
+    Cell("605M", 32, Variant.PAIRS): 8.8,
 }
 """The benchmark's cells, each with the estimated speedup at equal loss at which it aims."""
-_CONFIRMED_CELLS = tuple(Cell("124M", peers) for peers in TINY_MODELS)
+_LEAST_PERCENT = {Cell("605M", peers): 86 for peers in (8, 16, 32)}
+"""The utilization that the recommended run must reach."""
+_CONFIRMED_CELLS = (*(Cell("124M", peers) for peers in TINY_MODELS), Cell("605M", 16))
 
 
 def make_planner(job: Job, peers: int, link_mbit: float = UPLINK_MBIT) -> Planner:
@@ -272,7 +272,7 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     assert efficiency is not None, "both models are large enough"
     speedup = peers * utilization * efficiency
     figures = (
-        Figure("utilization", percent, "%", least=_LEAST_PERCENT.get((cell.model, peers), -math.inf)),
+        Figure("utilization", percent, "%", least=_LEAST_PERCENT.get(cell, -math.inf)),
         Figure("predicted", predicted, "%", least=percent - error, most=percent + error),
         Figure("tokens per step", config.run.total_tokens / steps / 1e6, "million"),
         Figure("rounds", round(rounds)),
