@@ -81,7 +81,7 @@ def test_the_hardware_table_is_current() -> None:
 Each of sixteen peers sends and receives {daily_gb:.0f} GB of updates per day, \
 and {show(predicted.rounds * predicted.round_bytes)} in all. \
 Every trainer also downloads {show(trainer.data_bytes)} of tokens over the run, \
-and {show(trainer.weights_bytes)} of weights and optimizer state if it joins late.""")
+and {show(trainer.weights_bytes)} of weights and optimizer state if it joins mid-run.""")
 
 
 def test_the_size_of_the_archive_is_current() -> None:

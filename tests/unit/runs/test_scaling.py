@@ -112,7 +112,7 @@ def test_run_without_overlap_gets_no_early_steps_and_a_larger_limit() -> None:
     planner = given(make_planner(JOBS["605M"], 16), {"optimizer.overlap": False})
     config = planner.plan_preset()
     assert config.rounds.max_batch_growth == 64
-    assert planner.predict(config).speedup == pytest.approx(5.6, abs=0.1)
+    assert planner.predict(config).speedup == pytest.approx(5.7, abs=0.1)
     assert "previous round" not in describe(planner)
 
 
@@ -222,7 +222,7 @@ def test_timeout_follows_the_update_unless_it_is_given(
 def test_large_pretraining_gets_an_upper_estimate_at_equal_loss() -> None:
     text = describe(make_planner(JOBS["124M"], 8))
     assert re.search(r"rounds: about 199, each of \d+ \w+ and 32 local steps of 1,536", text)
-    assert "a step grows to at most 1.6M tokens" in text
+    assert "a step grows to at most 1.57M tokens" in text
     assert "they take 24 of the steps while the previous round is exchanged" in text
     (percent,) = re.findall(r"compute (\d+)% of the time", text)
     (speedup,) = re.findall(r"up to (\S+) times as fast .* at equal loss \(an upper estimate", text)
