@@ -10,7 +10,6 @@ from lab.virtual.scenes import (
     ROUND_TOKENS,
     list_dropped,
     start_run,
-    tiny_run,
 )
 from lab.virtual.world import World
 

@@ -122,10 +122,10 @@ def _plot_scaling(results: Results) -> LineChart:
         "Speedup against the number of peers: pre-training with 20 Mbit/s uplinks",
         "Estimated: simulated GPU utilization times a sample efficiency fitted to published runs.",
         Axis("Peers, with one GPU each (log scale)", (1, *PEERS), is_logarithmic=True),
-        Axis("Speedup at equal loss (log scale)", (1, 2, 4, 8), is_logarithmic=True),
+        Axis("Speedup at equal loss (log scale)", (1, 2, 4, 8, 16), is_logarithmic=True),
     )
     legend_top = 290  # below the curves
-    chart.add_line({1: 1, 8: 8}, GREY, is_dashed=True)
+    chart.add_line({1: 1, 16: 16}, GREY, is_dashed=True)
     # The curves begin close together, so one has its labels below it and the other above.
     for model, colour, shift in zip(MODELS, COLOURS, (0.9, 1.11), strict=False):
         curve = {1.0: 1.0}
