@@ -104,7 +104,7 @@ def test_the_hours_are_those_of_the_benchmark() -> None:
             case = f"utilization.{model}, {peers} peers"
             hours = results.get_value(f"{case}: run time")
             speedup = results.get_value(f"{case}: estimated speedup")
-            line += f" {hours:.0f} hours, speedup {speedup:.1f} |"
+            line += f" {hours:.2g} hours, speedup {speedup:.1f} |"
         lines.append(line)
     require_in_guide("\n".join(lines))
 
