@@ -4,10 +4,10 @@ Sixteen peers train a Llama of 29k parameters on the State of the Union addresse
 with the package's model, optimizer and codec. The losses are measured, and the times are estimated:
 the run is as long as 353 exchanges, as `fineweb-600m` is at 20 Mbit/s, and audits take 5% of it.
 
-A round has eight steps. Overlap gets the better of two sizes of round, and waiting the best of
-three, on the same seeds. Figures are the mean of two seeds.
+With overlap, half of a round's eight steps are early. The waiting run has the best of three sizes
+of round, on the same seeds. Figures are the mean of two seeds.
 
-This takes about 10 CPU minutes. --quick trains for an eighth of the time, on one seed, and has no
+This takes about 8 CPU minutes. --quick trains for an eighth of the time, on one seed, and has no
 bound: so few rounds suffer more from staleness.
 """
 
@@ -72,10 +72,7 @@ class Arm:
         return max(late + _EXCHANGE_TIME, self.batch / (1 - _AUDIT_FRACTION))
 
 
-OVERLAP = (
-    Arm("overlap19", batch=19, learning_rate=0.028, early_steps=4),
-    Arm("overlap24", batch=24, learning_rate=0.03, early_steps=3),
-)
+OVERLAP = Arm("overlap", batch=19, learning_rate=0.028, early_steps=4)
 WAITING = (
     Arm("waiting24", batch=24, learning_rate=0.03),
     Arm("waiting32", batch=32, learning_rate=0.032),
@@ -106,12 +103,12 @@ def train(folder: Path, arm: Arm, run_time: int, seed: int) -> float:
 
 
 def compare(folder: Path, run_time: int, seeds: Sequence[int]) -> Iterator[Figure]:
-    """Yield each arm's loss, and how far the best with overlap ends below the best without."""
+    """Yield each arm's loss, and how far overlap ends below the best waiting run."""
     losses = {}
-    for arm in (*OVERLAP, *WAITING):
+    for arm in (OVERLAP, *WAITING):
         losses[arm] = fmean(train(folder, arm, run_time, seed) for seed in seeds)
         yield Figure(f"{arm.name}.loss", losses[arm], "nats")
-    gain = min(losses[arm] for arm in WAITING) - min(losses[arm] for arm in OVERLAP)
+    gain = min(losses[arm] for arm in WAITING) - losses[OVERLAP]
     if run_time == _RUN_TIME:
         yield Figure("gain", gain, "nats", least=_LEAST_GAIN)
     else:
