@@ -5,7 +5,8 @@ with the package's model, optimizer and codec. The losses are measured, and the 
 the run is as long as 353 exchanges, as `fineweb-600m` is at 20 Mbit/s, and audits take 5% of it.
 
 With overlap, half of a round's eight steps are early. The waiting run has the best of three sizes
-of round, on the same seeds. Figures are the mean of two seeds.
+of round, on the same seeds. Figures are the mean of two seeds. The settings of both sides were
+chosen on the default seeds.
 
 This takes about 8 CPU minutes. --quick trains for an eighth of the time, on one seed, and has no
 bound: so few rounds suffer more from staleness.
@@ -72,7 +73,7 @@ class Arm:
         return max(late + _EXCHANGE_TIME, self.batch / (1 - _AUDIT_FRACTION))
 
 
-OVERLAP = Arm("overlap", batch=19, learning_rate=0.028, early_steps=4)
+OVERLAP = Arm("overlap", batch=19, learning_rate=0.018, early_steps=4)
 WAITING = (
     Arm("waiting24", batch=24, learning_rate=0.03),
     Arm("waiting32", batch=32, learning_rate=0.032),
