@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import ADAMW, tiny_run
+from lab.virtual.scenes import ADAMW, order, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
@@ -19,6 +19,7 @@ from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.runs.creation.create import pin_initial_weights
+from psyche_p2p.wire.messages import Amendment, OwnerAction
 
 BATCHES = 256
 BATCH_TOKENS = 16 * 2
@@ -117,7 +118,8 @@ def test_friend_that_cannot_catch_up_says_so_and_frees_the_uplink(world: World) 
     assert founder.seen(events.RoundResized)[-1].bits == 4
     founder.link.mbit = 100
     friend.link.mbit = 100
-    world.join(world.add(None))  # which ends the epoch
+    amendment = Amendment(learning_rate=0.001)
+    order(world, OwnerAction.AMEND, amendment=amendment)  # which ends the epoch
     world.until_training(friend)
 
 
