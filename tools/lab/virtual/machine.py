@@ -128,7 +128,7 @@ class Machine:
 
     @property
     def training_left_s(self) -> float:
-        """The time until the trainer completes its current round's update."""
+        """The time until the trainer completes its current round's update, or its early steps."""
         until_s = 0.0 if self._trainer is None else self._trainer.trains_until_s
         return max(0.0, until_s - self.port.loop.time())
 
