@@ -33,6 +33,7 @@ class Update:
     authors: frozenset[PeerId]
     """Its trainer, and its teacher if it had one."""
     samples: int
+    local_steps: int
     step_length: float
     """Its share of the round's step, times that step's learning rate and its own local steps.
 
@@ -67,8 +68,9 @@ def _list_alone(logged: LoggedRound) -> list[Update]:
     for blob, slot in logged.list_updates():
         authors = frozenset({slot.trainer, slot.teacher or slot.trainer})
         samples = blob.batch.size
-        length = rate * min(closed.local_steps, samples) * samples / round_samples
-        updates.append(Update(blob.blob_hash, closed.round, authors, samples, length))
+        steps = min(closed.local_steps, samples)
+        length = rate * steps * samples / round_samples
+        updates.append(Update(blob.blob_hash, closed.round, authors, samples, steps, length))
     return updates
 
 
@@ -82,13 +84,10 @@ def draw(updates: Sequence[Update], count: int, rng: Random) -> list[Update]:
 
 
 def count_affordable(
-    updates: Sequence[Update], seconds: float, estimate_s: Callable[[float], float]
+    updates: Sequence[Update], seconds: float, estimate_s: Callable[[Update], float]
 ) -> int:
-    """Return the largest `count` whose draw is expected to take at most `seconds`.
-
-    `estimate_s` gives the time of a replay from its samples.
-    """
-    if sum(estimate_s(update.samples) for update in updates) <= seconds:
+    """Return the largest `count` whose draw is expected to take at most `seconds`."""
+    if sum(map(estimate_s, updates)) <= seconds:
         return len(updates)
     count = 0
     update_s = estimate_drawn_s(updates, estimate_s)
@@ -97,14 +96,14 @@ def count_affordable(
     return count
 
 
-def estimate_drawn_s(updates: Sequence[Update], estimate_s: Callable[[float], float]) -> float:
+def estimate_drawn_s(updates: Sequence[Update], estimate_s: Callable[[Update], float]) -> float:
     """Return the mean time of a replay, if updates are drawn by their samples.
 
     The count must follow from this mean. If it followed from the updates that were drawn, large
     updates would be re-executed less often than their share.
     """
-    squares = sum(update.samples**2 for update in updates)
-    return estimate_s(squares / sum(update.samples for update in updates))
+    weighted_s = sum(update.samples * estimate_s(update) for update in updates)
+    return weighted_s / sum(update.samples for update in updates)
 
 
 def count_drawn(count: int) -> int:

@@ -25,6 +25,7 @@ from psyche_p2p.common.text import show_duration
 from psyche_p2p.config import ModelConfig, canonical_bytes
 from psyche_p2p.data.hosts import find_hub
 from psyche_p2p.model.checkpoint.reader import Checkpoint
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.founding import is_announced
 from psyche_p2p.node.options import PeerOptions
@@ -56,6 +57,8 @@ from psyche_p2p.wire import Phase
 Verdict: TypeAlias = Literal["verified", "spot-checked", "tainted", "incomplete", "refuted"]
 _USUAL_S = 60.0
 _LONGEST_S = 1800.0
+_HOST_S_PER_PARAMETER = 3e-8
+"""The time in which one CPU core loads a replay's weights, and compares its result."""
 _ALWAYS_OPEN = (
     "an update that is forged within the tolerance of an audit, such as a subtle backdoor",
     "harmful data or settings, and valid updates that the run's members have left out",
@@ -377,10 +380,10 @@ class _Verifier:
         state = self._replayer.open(setup)
         speed = Trainer(state, lambda _: None).measure()
         sample_s = state.config.data.sequence_length / speed.tokens_per_s
-        steps_s = state.config.optimizer.steps_per_round * speed.step_s
+        host_s = count_parameters(state.config.model) * _HOST_S_PER_PARAMETER
 
-        def estimate_s(samples: float) -> float:
-            return samples * sample_s + steps_s
+        def estimate_s(update: sample.Update) -> float:
+            return update.samples * sample_s + update.local_steps * speed.step_s + host_s
 
         if count := sample.count_affordable(updates, _USUAL_S, estimate_s):
             return count
