@@ -266,7 +266,7 @@ def wait_for_the_hub(community: Community) -> None:
 
 
 def verify_as_outsider(community: Community) -> None:
-    """The model is verified, or refuted only by updates of the cheater, which are named."""
+    """The model passes, and is tainted if any of the cheater's updates stayed, which are named."""
     outsider = community.machines["outsider"]
     shutil.copytree(community.organizer.home / "commons/model", outsider.home / "commons")
     shutil.copytree(community.organizer.home / "archive", outsider.home / "commons-archive")
@@ -284,10 +284,8 @@ def verify_as_outsider(community: Community) -> None:
     stayed = [i for i in run.accepted if cheater in run.accepted[i] and i not in run.undone_rounds]
     listed = re.findall(rf"^convicted +{cheater}, whose work of rounds (.*) stayed", report, re.M)
     assert re.findall(r"\d+", " ".join(listed)) == list(map(str, stayed)), report
-    faults = re.findall("^FALSE +(.*)", report, re.MULTILINE)
-    assert all(f"the update of {cheater} is false" in fault for fault in faults), report
-    assert faults or run.undone_rounds, "only a rollback removes a forged update"
-    assert exit_code == (ExitCode.INVALID if faults else ExitCode.OK), report
+    assert stayed or run.undone_rounds, "only a rollback removes a forged update"
+    assert exit_code == (ExitCode.TAINTED if stayed else ExitCode.OK), report
 
 
 @pytest.mark.nightly

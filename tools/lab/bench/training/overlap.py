@@ -6,7 +6,7 @@ the run is as long as 353 exchanges, as `fineweb-600m` is at 20 Mbit/s, and audi
 
 With overlap, half of a round's eight steps are early. The waiting run has the best of three sizes
 of round, on the same seeds. Figures are the mean of two seeds. The settings of both sides were
-chosen on the default seeds.
+chosen on seeds 1 and 2.
 
 This takes about 8 CPU minutes. --quick trains for an eighth of the time, on one seed, and has no
 bound: so few rounds suffer more from staleness.
@@ -118,7 +118,7 @@ def compare(folder: Path, run_time: int, seeds: Sequence[int]) -> Iterator[Figur
 
 @click.command(help=__doc__, epilog="Example: tools/bench overlap --quick")
 @click.option(
-    "--seed", type=click.IntRange(0), default=1, show_default=True, help="The first of two seeds."
+    "--seed", type=click.IntRange(0), default=3, show_default=True, help="The first of two seeds."
 )
 @shared_options
 def bench(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
