@@ -37,7 +37,14 @@ from lab.bench.competitors.job import (
     Streaming,
 )
 from lab.bench.competitors.race import Outcome, recall_or_run
-from lab.bench.figures import Figure, Result, print_figures, remember, shared_options
+from lab.bench.figures import (
+    Figure,
+    RegressionBaseline,
+    Result,
+    print_figures,
+    remember,
+    shared_options,
+)
 from lab.bench.network import bench_folder
 from lab.bench.plots import SEEDS, Line, Results, redraw
 from lab.bench.report import report
@@ -84,6 +91,8 @@ RECIPES = {
 _MIN_SPEEDUP = 2.05
 _MAX_PAUSE_S = 4.0
 """The bounds on our peers in the first case."""
+_MIN_SPEEDUP_RATIOS = {TORCHFT: RegressionBaseline(0.884).least, HIVEMIND: 1.0}
+"""Our speedup as a fraction of each competitor's."""
 _PART = "competitors"
 _BASELINE_LENGTHS = (3 / 8, 5 / 8, 1.0)
 """The single machine's runs, as fractions of the peers' samples. Each has a whole schedule."""
@@ -168,7 +177,7 @@ def compare(values: Mapping[str, float], case: str) -> Iterator[Figure]:
     yield Figure(f"{case}.pause", pause_s, "s", most=_MAX_PAUSE_S if case == BASE else math.inf)
     audits = min(_select(values, case, OURS, "passed_audits"))
     yield Figure(f"{case}.passed_audits", audits, least=1)
-    for system, least in ((TORCHFT, -math.inf), (HIVEMIND, 1.0)):
+    for system, least in _MIN_SPEEDUP_RATIOS.items():
         if system in speedups:
             relative = speedups[OURS] / speedups[system]
             yield Figure(f"{case}.speedup_over_{system}", relative, least=least)
