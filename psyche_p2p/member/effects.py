@@ -159,11 +159,6 @@ class AuditAtOnce:
     """
     last_rounds: tuple[RoundIndex, ...] = ()
     """The rounds from which a last audit draws, ascending."""
-    due_round: int | None = 0
-    """The round from which the audit runs at full speed; None for never."""
-
-    def is_due(self, index: RoundIndex) -> bool:
-        return self.due_round is not None and index >= self.due_round
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from psyche_p2p.common.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex
+from psyche_p2p.common.ids import (
+    BlobHash,
+    BlockHash,
+    EpochIndex,
+    Height,
+    ParamRoot,
+    PeerId,
+    RoundIndex,
+)
 from psyche_p2p.coordinator import UNHELD, State
 from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.coordinator.state.ledger import Ledger
@@ -44,6 +52,7 @@ class RoundHistory:
         """`first_sample` and `tokens` of `AgreedRoots`, by closed rounds."""
         self._epochs: dict[RoundIndex, EpochIndex] = {}
         self._slots: dict[RoundIndex, tuple[Slot, ...]] = {}
+        self._seeds: dict[RoundIndex, BlobHash] = {}
         self._growths: dict[RoundIndex, int] = {}
         self.intervals = LONGEST
         self.known_round = RoundIndex(0)
@@ -180,6 +189,10 @@ class RoundHistory:
         """Return the slots of an open or recent round; empty for any other."""
         return self._slots.get(index, ())
 
+    def find_seed(self, first: RoundIndex) -> BlobHash | None:
+        """Return the seed of the earliest recent round from `first` on; None until one opens."""
+        return next((seed for index, seed in self._seeds.items() if index >= first), None)
+
     def epoch_of(self, index: RoundIndex) -> EpochIndex | None:
         """Return the epoch in which a round opened, or None if it was pruned."""
         return self._epochs.get(index)
@@ -223,8 +236,10 @@ class RoundHistory:
         for opened in state.open_rounds:
             self._epochs[opened.round] = state.epoch
             self._slots[opened.round] = opened.slots
+            self._seeds[opened.round] = opened.seed
             self._growths[opened.round] = max(1, opened.samples // state.rules.batch_size)
         _keep_last(self._slots, LONGEST.kept_rounds)
+        _keep_last(self._seeds, LONGEST.kept_rounds)
         _keep_last(self._growths)
         _keep_last(self._progress)
         _keep_last(self._epochs)

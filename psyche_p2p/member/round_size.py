@@ -2,7 +2,8 @@
 
 A round's *exchange* is the time from a finished update to the weights that include it. Rounds grow
 until they train for a fixed number of exchanges, at the speeds of the present members. On slow
-connections, early steps then hide the exchange (docs/concepts/round.md, "The size of a round").
+connections, an audit's turn and early steps then hide the exchange (docs/concepts/round.md, "The
+size of a round").
 
 The exchange does not depend on the round's size, and includes no wait for a late trainer. So a
 straggler cannot lengthen it, and a larger round does not call for a still larger one.
@@ -22,6 +23,7 @@ from psyche_p2p.coordinator.shares import list_sharing
 from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.coordinator.timing import is_alone
 from psyche_p2p.wire.messages import RoundSize
+from psyche_p2p.wire.records import WHOLE_PERMILLE
 
 _WAITING_EXCHANGES = 6
 """The exchanges for which a round trains if its trainers then wait: they are busy 86% of the time.
@@ -36,7 +38,9 @@ _LEAST_SHARE = 1 / 4
 In very short rounds, a peer that catches up and shares the connections makes updates miss them.
 """
 _EARLY_MARGIN = 1.2
-"""Early steps last this many exchanges, since an exchange varies, and storing an update adds to it.
+"""The exchanges that an audit's turn and the early steps last together.
+
+An exchange varies, and storing an update adds to it.
 """
 _NEGLIGIBLE_EXCHANGE = 1 / 8
 """An exchange below this share of the training time is not worth the cost of early steps."""
@@ -55,6 +59,11 @@ class Exchange:
     """The part of it in which updates are downloaded."""
 
 
+def compute_turn_ms(rules: Rules, training_ms: float) -> float:
+    """Return the time for which every trainer audits after an update that took `training_ms`."""
+    return training_ms * rules.audit_permille / (WHOLE_PERMILLE - rules.audit_permille)
+
+
 def choose_size(
     rules: Rules,
     growth: int,
@@ -71,7 +80,7 @@ def choose_size(
         and growth_per_exchange >= _NEGLIGIBLE_EXCHANGE
     )
     needed = waiting_exchanges * growth_per_exchange
-    early_ms = 0
+    hidden_ms = 0.0
     if rules.may_overlap and not rules.has_local_steps:
         # Two rounds are in flight, so a round lasts (training + exchange) / 2. Trainers are then
         # as busy with e / (e + 2) exchanges as waiting trainers are with e.
@@ -80,13 +89,15 @@ def choose_size(
         # A round of one local step cannot take any early.
         least = min(needed, max(_LEAST_SHARE * limit, 2 / rules.local_steps))
         needed = max(least, _OVERLAPPING_EXCHANGES * growth_per_exchange)
-        early_ms = min(round(_EARLY_MARGIN * exchange.total_ms), rules.max_round_ms)
+        hidden_ms = _EARLY_MARGIN * exchange.total_ms
     # A size that is about right stays, so that noise does not change it in every round.
     if not 15 / 16 * needed <= growth <= math.ceil(9 / 8 * needed):
         growth = math.ceil(needed)
     # A round without early steps must meet its deadline too, such as a period's first.
     fitting = int((rules.max_planned_ms - exchange.total_ms) / configured_ms)
-    return RoundSize(max(1, min(growth, fitting, limit)), early_ms)
+    growth = max(1, min(growth, fitting, limit))
+    early_ms = round(hidden_ms - compute_turn_ms(rules, growth * configured_ms))
+    return RoundSize(growth, max(0, min(early_ms, rules.max_round_ms)))
 
 
 def predict_size(

@@ -253,7 +253,7 @@ def test_an_auditor_passes_an_earlier_round_to_shorten_the_rollback(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There is a rewind point every 8 rounds, and no routine audit draws the cheater."""
-    monkeypatch.setattr(Auditor, "on_round", lambda *_: None)
+    monkeypatch.setattr(Auditor, "_run_routine", lambda auditor: auditor.turns.wait())
     founder, cheater = start_with_attacker(world, (0, 0), OFTEN, "rounds.max_round_train_s=400")
     world.until_round(15)
     cheater.attack(Attack.CONSTANT_PUSH)

@@ -1,0 +1,105 @@
+"""When an audit may use the trainer's device, and for how long.
+
+After each of its updates, a peer gives its audit one *turn*, while that update is exchanged. The
+turn's length follows from the log, so all peers finish together and none waits for another's audit.
+A turn that is not used lapses. A *hurried* audit gets longer turns, and all the time in which no
+round is open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from psyche_p2p.coordinator import State
+from psyche_p2p.member.member import MemberCore
+from psyche_p2p.member.round_size import compute_turn_ms
+
+_LEAST_HURRIED_S = 0.1
+"""The shortest hurried turn, for runs whose rounds are very short."""
+_UNINTERRUPTED_TURNS = 16
+"""While no round is open, a turn is this fraction of a round.
+
+Within one, a round may open, or another member may pass the work. Shorter turns would spend more
+time on moving the suspended replay to the host.
+"""
+_MAX_CHARGED_TURNS = 4
+"""The most time that a turn can count for, as a multiple of the longest turn."""
+
+
+def find_longest_turn_s(state: State) -> float:
+    """Return the longest turn after which this peer's next update is still in time."""
+    longest_ms = state.usual_round_ms // 2  # the grace period is two rounds
+    if state.head_round is not None:
+        spare_ms = state.rules.max_round_ms - state.head_round.planned_ms
+        longest_ms = min(longest_ms, spare_ms // 2)
+    return max(_LEAST_HURRIED_S, longest_ms / 1000)
+
+
+def _find_training_ms(state: State) -> int:
+    """Return the time for which the oldest open round trains, as far as the log knows it."""
+    planned_ms = 0 if state.head_round is None else state.head_round.planned_ms
+    return planned_ms or state.usual_round_ms
+
+
+def _find_turn_s(state: State) -> float:
+    turn_s = compute_turn_ms(state.rules, _find_training_ms(state)) / 1000
+    return min(turn_s, find_longest_turn_s(state))
+
+
+def _find_hurried_turn_s(state: State) -> float:
+    if state.head_round is None:
+        turn_s = state.usual_round_ms / 1000 / _UNINTERRUPTED_TURNS
+    else:
+        # By the usual round alone, a slow machine's turns would keep that long, and so themselves.
+        half_s = min(_find_training_ms(state) / 1000 / 2, find_longest_turn_s(state))
+        turn_s = max(half_s, _find_turn_s(state))
+    return max(_LEAST_HURRIED_S, turn_s)
+
+
+class AuditTurns:
+    """Shares the trainer's device between the peer's own rounds and its audit."""
+
+    def __init__(self, member: MemberCore) -> None:
+        self._member = member
+        self.device = asyncio.Lock()
+        """The lock on the trainer's device, held by one of the peer's rounds or an audit's turn."""
+        self._is_offered = False
+        """True from `offer` until that turn is taken."""
+        self._allowed_s = 0.0
+        """The length of the offered turn, less the time by which earlier turns have overrun.
+
+        A replay stops only between micro-batches, which may outlast the turns of short rounds.
+        """
+        self._changed = asyncio.Event()
+
+    def offer(self) -> None:
+        """Offer a round's turn. If that round's work holds the device, the turn follows it."""
+        self._allowed_s = min(self._allowed_s, 0.0) + _find_turn_s(self._member.state)
+        self._is_offered = True
+        self.wake()
+
+    def wake(self) -> None:
+        """End `wait`, since something has changed that may give an audit a turn."""
+        self._changed.set()
+
+    async def wait(self) -> None:
+        """Wait for the next `wake`."""
+        self._changed.clear()
+        await self._changed.wait()
+
+    def is_due(self, *, is_hurried: bool) -> bool:
+        """Return True if an audit may take a turn as soon as it has the device."""
+        if is_hurried:
+            return self._is_offered or self._member.state.head_round is None
+        return self._is_offered and self._allowed_s > 0
+
+    def take(self, *, is_hurried: bool) -> float:
+        """Use up the turn that is due, and return its length in seconds."""
+        self._is_offered = False
+        return _find_hurried_turn_s(self._member.state) if is_hurried else self._allowed_s
+
+    def charge(self, seconds: float) -> None:
+        """Count time that an audit has spent without hurrying."""
+        # The charge is capped: a process that was stopped during its turn must not owe that time.
+        most_s = _MAX_CHARGED_TURNS * find_longest_turn_s(self._member.state)
+        self._allowed_s -= min(seconds, most_s)
