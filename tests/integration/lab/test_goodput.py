@@ -2,39 +2,58 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from itertools import pairwise
 
 import pytest
+from lab.bench.goodput.account import Return, Use, count_kept_tokens, find_median_wait_s
 from lab.bench.goodput.churn import Act, draw_churn
-from lab.bench.goodput.night import Use, count_kept_tokens, open_night, shrink_preset
+from lab.bench.goodput.night import CASES, open_night
 
 from psyche_p2p.common import events
 
 
 def test_every_online_second_has_one_use() -> None:
-    share = 0.005
+    case = replace(CASES["124M-8"], speeds=(1,) * 4)
+    tokens = 80e6
     # Two of four voters are suspended for 100 s. Later one crashes while it trains, for good.
     acts = [
         *(Act(100, machine, "is suspended") for machine in (1, 2)),
         *(Act(200, machine, "returns") for machine in (1, 2)),
         Act(420, 3, "crashes"),
     ]
-    with open_night(shrink_preset(share, owner_decides=False), 4, 0, acts) as night:
+    with open_night(case, case.make_planner().plan_preset(), tokens, 0, acts) as night:
         account = night.finish()
     gpu_s = account.gpu_s
     # The volunteers' peers may exit a little before the organizer's.
-    assert sum(gpu_s.values()) == pytest.approx(3 * account.run_s - 2 * 100 + 420, rel=0.02)
-    assert gpu_s[Use.GOODPUT] == pytest.approx(share * 10e9 / 85_000, rel=0.01)
+    assert sum(gpu_s.values()) == pytest.approx(3 * account.night_s - 2 * 100 + 420, rel=0.02)
+    assert gpu_s[Use.GOODPUT] == pytest.approx(tokens / 85_000, rel=0.01)
     assert account.halts_s == [pytest.approx(100, abs=4)]
-    assert gpu_s[Use.HALT] == pytest.approx(2 * 100, abs=8)
-    assert 20 < gpu_s[Use.LOST] < 150, "what the crashed machine had trained of one round"
+    assert gpu_s[Use.HALT] == pytest.approx(2 * 100, abs=20)
+    assert gpu_s[Use.LOST] > 20, "what the crashed machine had trained of one round"
+    assert [each.is_accepted for each in account.returns] == [True, True]
+    assert not [line for line in account.mishaps if "machine-3" in line], "it was not online"
+
+
+def test_a_returner_that_never_trains_raises_the_median_wait() -> None:
+    quick, slow = (Return(3600, waited_s, is_accepted=True) for waited_s in (600, 1200))
+    never, gone_at_once = (Return(3600, waited_s, is_accepted=False) for waited_s in (9000, 60))
+    assert find_median_wait_s([quick, slow, gone_at_once]) == 900
+    assert find_median_wait_s([quick, slow, never]) == 1200
+    assert find_median_wait_s([never]) == math.inf
+
+
+def test_bedtimes_do_not_coincide() -> None:
+    for seed in range(20):
+        times_s = [act.at_s for act in draw_churn(seed, machines=16)]
+        assert len(set(times_s)) == len(times_s)
 
 
 def test_a_void_shard_is_no_goodput() -> None:
     whole = events.RoundClosed(0, 1, accepted=8, slots=8, trainers=(), missed=(), tokens=100)
     halved = replace(whole, round=1, tokens=300, shards=2, void_shards=(1,))
-    assert count_kept_tokens([halved, whole]) == 200
+    assert count_kept_tokens([halved, whole]) == {0: 100, 1: 100}
 
 
 def test_volunteers_leave_and_return_in_turns() -> None:

@@ -34,6 +34,8 @@ class Link:
     """Maps an RPC's name, request and response size to the bytes of bulk data that the response
     stands for; None for an ordinary message.
     """
+    bulk_segment_bytes: int = 1 << 19
+    """Scaled bulk data takes turns on the links with other such data, in parts of this size."""
     queue_s: float = 0.05
     """The delay of every message while scaled bulk data fills the uplink's buffer (bufferbloat)."""
     hub: Link | None = None

@@ -132,6 +132,11 @@ class Machine:
         until_s = 0.0 if self._trainer is None else self._trainer.trains_until_s
         return max(0.0, until_s - self.port.loop.time())
 
+    @property
+    def is_replaying(self) -> bool:
+        """True while the trainer replays another's work for an audit."""
+        return self._trainer is not None and self._trainer.replays_until_s > self.port.loop.time()
+
     def open_home(self) -> Home:
         """Return the home directory, with this machine's key in it."""
         home = Home(self.options.home)

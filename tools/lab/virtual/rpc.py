@@ -26,7 +26,6 @@ from psyche_p2p.wire.requests import Service
 _KINDS = ("unary_unary", "unary_stream", "stream_unary")
 _SEGMENT_BYTES = 1 << 14
 """A long message takes turns on its links with other traffic, in parts of this size."""
-_BULK_SEGMENT_BYTES = 1 << 19
 _ITEM_COSTS_S = {"Fetch": CHUNK_S, "Pull": MESSAGE_S}
 """The CPU time that a caller pays for each item of these methods' responses."""
 
@@ -204,7 +203,7 @@ class _Context:
             bulk_bytes = link.scale_bulk(name, self.requests[0], len(sent))
         is_bulk = bulk_bytes is not None
         total_bytes = bulk_bytes or len(sent)
-        segment_bytes = _BULK_SEGMENT_BYTES if is_bulk else _SEGMENT_BYTES
+        segment_bytes = link.bulk_segment_bytes if is_bulk else _SEGMENT_BYTES
         for start in range(0, total_bytes, segment_bytes):
             self._require_connection()
             size_bytes = min(segment_bytes, total_bytes - start)

@@ -10,26 +10,32 @@ a blob has about as many as the large model's would, and each takes the time of 
 
 from __future__ import annotations
 
+import asyncio
 import functools
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
 from lab.virtual.links import Link
 from lab.virtual.machine import Machine
 from lab.virtual.world import World
-from psyche_p2p.blobs import CHUNK_BYTES, BlobView, manifest, partial, read_layout
+from psyche_p2p.blobs import CHUNK_BYTES, BlobStore, BlobView, manifest, partial, read_layout
 from psyche_p2p.blobs import check as blob_check
 from psyche_p2p.blobs.folders import StoreFolders
-from psyche_p2p.common.ids import BlobHash
+from psyche_p2p.common.ids import BlobHash, PeerId
 from psyche_p2p.config import RunConfig
 from psyche_p2p.member import voting
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.net.bulk import chunks
+from psyche_p2p.net.bulk import chunks, client, server
 from psyche_p2p.net.bulk.client import Contact
-from psyche_p2p.net.download import swarm
+from psyche_p2p.net.download import parameters as snapshots
+from psyche_p2p.net.download import swarm, swarm_plan
+from psyche_p2p.net.tasks import Watchdog
 from psyche_p2p.node.endpoints import bulk_endpoint
+from psyche_p2p.node.jobs import parameter_source
 from psyche_p2p.wire import BlobKind, decode
 from psyche_p2p.wire.requests import ChunkRequest
 
@@ -66,6 +72,8 @@ _HOUSEKEEPING = frozenset(
 )
 """The tasks that would take most CPU time in a long round. No round waits for one of them."""
 _HOUSEKEEPING_S = 300.0
+_NOTICE_S = 20.0
+"""With simplified transfers, a download notices within this time that its source is gone."""
 _ALERT_S = 40.0
 """For this long before its update is ready a machine calls the others at the shipped rate.
 
@@ -79,7 +87,7 @@ class Scaled:
 
     def __init__(self, world: World, parameters: float, factor: float) -> None:
         self._world = world
-        self._parameters = parameters
+        self.parameters = parameters
         self.factor = factor
         """The number of simulated parameters for each real one."""
         self._blob_factors: dict[BlobHash, float] = {}
@@ -98,7 +106,7 @@ class Scaled:
         machine.link = Link(up_mbit, down_mbit=down_mbit, scale_bulk=self._scale_bulk)
         machine.stretch = lambda task, delay_s: _stretch(machine, task, delay_s)
         machine.device.tokens_per_s = tokens_per_s
-        machine.device.weights_s = _WEIGHTS_S_PER_PARAMETER * self._parameters
+        machine.device.weights_s = _WEIGHTS_S_PER_PARAMETER * self.parameters
         machine.device.start_s = _START_S
         return machine
 
@@ -187,3 +195,95 @@ def scale_up(
         make_swarm = functools.partial(_ScaledSwarm, scaled)
         patches.enter_context(patch.object(bulk_endpoint, "Swarm", make_swarm))
         yield scaled
+
+
+class _DirectSwarm(_ScaledSwarm):
+    """Fetches an update, a piece or a sum in one call, from the holder that is least busy."""
+
+    def __init__(self, holders: _Holders, slowness: float, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._holders = holders
+        self._rules = replace(self._rules, stall_s=slowness * self._rules.stall_s)
+        holders.register(self.store)
+
+    def _find_exchanged_bytes(self, blob_hash: BlobHash) -> int | None:
+        """Return a blob's promised size; None for a snapshot, which takes the shipped download."""
+        size_bytes = max((size or 0 for size in self._waiting.get(blob_hash, ())), default=0)
+        is_exchanged = 0 < size_bytes * self._scaled.factor < 2 * self._scaled.parameters
+        return size_bytes if is_exchanged else None
+
+    async def _ask_hedged(self, contacts: Sequence[Contact], blob_hash: BlobHash) -> Any:
+        if self._find_exchanged_bytes(blob_hash) is None:
+            return await super()._ask_hedged(contacts, blob_hash)
+        source = self._holders.choose(contacts, blob_hash)
+        if source is None:
+            return None
+        self._holders.uploads[source.peer] += 1
+        asking = asyncio.create_task(self._ask(source, blob_hash, is_first=True))
+        try:
+            while not asking.done() and self._holders.is_running(source.peer):
+                await asyncio.wait([asking], timeout=_NOTICE_S)
+            return asking.result() if asking.done() else None
+        finally:
+            asking.cancel()
+            self._holders.uploads[source.peer] -= 1
+
+    async def _fetch_at_once(
+        self, source: Contact, blob_hash: BlobHash, *, is_first: bool
+    ) -> list[bytes]:
+        size_bytes = self._find_exchanged_bytes(blob_hash)
+        if size_bytes is None:
+            return await super()._fetch_at_once(source, blob_hash, is_first=is_first)
+        return await self._fetch_chunks(source, blob_hash, size_bytes)
+
+
+class _Holders:
+    """What real peers must find out by polls and timeouts: who has a blob, and who is there."""
+
+    def __init__(self, world: World) -> None:
+        self.uploads = Counter[PeerId]()
+        self._world = world
+        self._stores: dict[PeerId, tuple[Machine, BlobStore]] = {}
+
+    def register(self, store: BlobStore) -> None:
+        """Note the store of the machine whose code is running."""
+        for machine in self._world.machines:
+            if machine.process is not None and machine.port.loop.is_running():
+                self._stores[machine.id] = machine, store
+
+    def is_running(self, peer: PeerId) -> bool:
+        return peer in self._stores and self._stores[peer][0].is_running
+
+    def choose(self, contacts: Sequence[Contact], blob_hash: BlobHash) -> Contact | None:
+        for contact in sorted(contacts, key=lambda contact: self.uploads[contact.peer]):
+            if self.is_running(contact.peer) and self._stores[contact.peer][1].has(blob_hash):
+                return contact
+        return None
+
+
+@contextmanager
+def simplify_transfers(world: World, scaled: Scaled, chunk_mib: float) -> Iterator[None]:
+    """Save most of the transfers' CPU time, in a world that was scaled up with such large chunks.
+
+    All bytes still pass the shipped client and server, and queue on both links. But a round's blobs
+    need no search for sources, no hedging and no plan. Timeouts grow with the chunks.
+    """
+
+    def make_watchdog(limit_s: float) -> Watchdog:
+        return Watchdog(2 * chunk_mib * limit_s)
+
+    for machine in world.machines:
+        machine.link.bulk_segment_bytes *= 4
+    longest_stall_s = chunk_mib * swarm_plan.LONGEST_STALL_S
+    make_swarm = functools.partial(_DirectSwarm, _Holders(world), chunk_mib, scaled)
+    make_fetcher = functools.partial(snapshots.ParameterFetcher, stall_s=longest_stall_s)
+    with (
+        patch.multiple(bulk_endpoint, Swarm=make_swarm, FETCH_DEADLINE_S=2 * longest_stall_s),
+        patch.multiple(swarm, Watchdog=make_watchdog, LONGEST_STALL_S=longest_stall_s),
+        patch.object(swarm, "REFRESH_S", _NOTICE_S),
+        patch.object(swarm_plan, "LONGEST_STALL_S", longest_stall_s),
+        patch.object(client, "Watchdog", make_watchdog),
+        patch.object(server, "Watchdog", make_watchdog),
+        patch.object(parameter_source, "ParameterFetcher", make_fetcher),
+    ):
+        yield

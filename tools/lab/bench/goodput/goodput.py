@@ -1,17 +1,21 @@
 """Simulate a community's run through a night, and measure its goodput.
 
 Goodput is the accepted samples in the final model, divided by what the online GPUs could compute
-from the start to the export. Virtual peers train a third of the budget of fineweb-124m, while
-volunteers come and go and nobody intervenes. The peers run the complete node code on a tiny model.
-Compute is a delay with the estimated speed of a compiled RTX 4090, a replay takes 1.6 times as
-long, and connections have 20 Mbit/s up and 100 down. The initial download of the data is left out.
+from the start to the export. The net speed also deducts the estimated quality cost of large batches
+and of early steps. The runs are those that `run create` plans: fineweb-124m on 8 and on 12 equal
+GPUs, and the first 11.5 hours of fineweb-600m on 16 GPUs with relative speeds of 1 to 0.25. The
+latter's budget is cut so that it ends soon after, which gives the length of its end.
+
+Virtual peers run the complete node code on a tiny model. Compute is a delay with the estimated
+speed of a compiled RTX 4090, a replay takes 1.6 times as long, and connections have 20 Mbit/s up
+and 100 down. Transfers are simplified: a round's blobs come in one call from their least busy
+holder. The initial download of the data is left out.
 
 A volunteer stays for four hours on average, and then leaves for about an hour, silently in half of
 the cases. A machine restarts about every eight hours, and every second volunteer sleeps for nine
-hours from the run's first hour on. The organizer's machine stays on. A round has up to 131,072
-samples.
+hours from the run's first hour on. The organizer's machine stays on, and nobody intervenes.
 
-Each run prints where the rest of the time went. --check bounds the median over the seeds.
+Each run prints where the rest of the time went. --check bounds the medians over the seeds.
 """
 
 from __future__ import annotations
@@ -21,94 +25,162 @@ import multiprocessing
 import os
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor, as_completed
-from dataclasses import dataclass
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import click
 
 from lab.bench.figures import Figure, print_figures
-from lab.bench.goodput.churn import HOUR_S, draw_churn
-from lab.bench.goodput.night import BUDGET_SHARE, Account, Use, open_night, shrink_preset
+from lab.bench.goodput.account import Account, Use, find_median_wait_s
+from lab.bench.goodput.cheater import CHEATER, CHEATS, catch_cheater
+from lab.bench.goodput.churn import HOUR_S, RESTART_S, draw_churn, sum_online_s
+from lab.bench.goodput.night import CASES, SAMPLE_SCALE, open_night
 from lab.bench.report import check_option
+from lab.bench.scaling.utilization import JOBS
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.config import RunConfig
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.runs.creation.efficiency import estimate_efficiency
 
-LEAST_PERCENT = {8: 62, 12: 50}
-"""The required median goodput, by the number of peers."""
-MODES = ("quorum", "owner-decides")
 SEEDS = (0, 1, 2)
+_LEAST = {
+    "124M-8": {"goodput": 75, "net speed": 55},
+    "124M-12": {"goodput": 69},
+    "605M-16": {"goodput": 56},
+}
+_MOST = {
+    "124M-8": {"audits": 12, "end": 5},
+    "124M-12": {"audits": 12},
+    "605M-16": {"length of the end": 60, "first update after a return": 40},
+}
+"""The bounds on the medians over the seeds."""
+_STALENESS_COST = 0.28
+"""The further tokens that a run would need if all its steps were early, as a fraction.
+
+For runs of these lengths, this line lies above the planner's estimate in `efficiency.py`.
+"""
+_NIGHT_GOODPUT = 0.75
+"""A long run's budget is cut to what its night would train at this goodput."""
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
-    """A size of the run, and who decides its blocks."""
+class Trial:
+    """One run of a case, with the command's options."""
 
-    peers: int
-    mode: str
+    case: str
+    seed: int
+    budget_share: float
+    audit_fraction: float | None
+    cheat: str | None
+    cheat_from: int
+    is_simplified: bool
+    logs: Path | None
 
     def __str__(self) -> str:
-        return f"{self.peers} peers, {self.mode}"
+        return f"{self.case}, seed {self.seed}"
 
 
-def play(case: Case, seed: int, logs: Path | None) -> Account:
-    """Play one run to its end."""
+def play(trial: Trial) -> list[Figure]:
+    """Play one run, and return its figures."""
     # Audits collect garbage. Spare them torch's objects, and those of earlier runs.
     gc.collect()
     gc.freeze()
     gc.set_threshold(100_000)  # peers make many objects, and few cycles
-    config = shrink_preset(BUDGET_SHARE, owner_decides=case.mode == "owner-decides")
-    with open_night(config, case.peers, seed, draw_churn(seed, case.peers)) as night:
+    case = CASES[trial.case]
+    planner = case.make_planner()
+    if trial.audit_fraction is not None:
+        changes = {"committee.audit_fraction": trial.audit_fraction}
+        planner = replace(planner, config=with_changes(planner.config, changes))
+    planned = planner.plan_preset()
+    cheater = None if trial.cheat is None else CHEATER
+    acts = [act for act in draw_churn(trial.seed, len(case.speeds)) if act.machine != cheater]
+    tokens = trial.budget_share * planned.run.total_tokens
+    if case.night_s is not None:
+        online_s = sum_online_s(acts, case.speeds, case.night_s)
+        tokens = min(tokens, _NIGHT_GOODPUT * online_s * JOBS[case.model].tokens_per_s)
+    with open_night(
+        case, planned, tokens, trial.seed, acts, cheater=cheater, is_simplified=trial.is_simplified
+    ) as night:
         try:
-            return night.finish()
+            if trial.cheat is not None:
+                return list(catch_cheater(night, trial.cheat, trial.cheat_from))
+            account = night.finish()
         finally:
-            if logs is not None:
-                logs.mkdir(parents=True, exist_ok=True)
-                path = logs / f"{case.peers}-{case.mode}-{seed}.log"
+            if trial.logs is not None:
+                trial.logs.mkdir(parents=True, exist_ok=True)
+                path = trial.logs / f"{trial.case}-{trial.seed}.log"
                 path.write_text(night.world.merge_logs())
+    for mishap in account.mishaps:
+        click.echo(f"{trial}: {mishap}", err=True)
+    return list(_list_figures(account, planned))
 
 
-def _play_all(
-    runs: Sequence[tuple[Case, int]], jobs: int, logs: Path | None
-) -> Iterator[tuple[Case, int, Account]]:
-    """Yield each run's case, seed and account as soon as it has ended."""
-    if min(jobs, len(runs)) == 1:
-        for case, seed in runs:
-            yield case, seed, play(case, seed, logs)
+def estimate_net_percent(account: Account, planned: RunConfig) -> float:
+    """Return the goodput at equal loss, if the whole run had this night's batch and early steps."""
+    step_tokens = account.step_samples * SAMPLE_SCALE * planned.data.sequence_length
+    steps = planned.run.total_tokens / step_tokens
+    # One machine without early steps leaves only the cost of the batch.
+    by_batch = estimate_efficiency(planned.model, (1.0,), steps, local_steps=1, early_steps=0)
+    assert by_batch is not None, "both models are large enough"
+    by_staleness = 1 / (1 + _STALENESS_COST * account.early_share)
+    return account.compute_percent(Use.GOODPUT) * by_batch * by_staleness
+
+
+def _list_figures(account: Account, planned: RunConfig) -> Iterator[Figure]:
+    for use in Use:
+        yield Figure(use.value, account.compute_percent(use), "%")
+    yield Figure("net speed", estimate_net_percent(account, planned), "%")
+    step_tokens = account.step_samples * SAMPLE_SCALE * planned.data.sequence_length
+    yield Figure("tokens per step", step_tokens / 1e6, "million")
+    yield Figure("early steps", 100 * account.early_share, "%")
+    yield Figure("rounds", account.rounds)
+    yield Figure("completed audits", account.audits)
+    yield Figure("length of the night", account.night_s / HOUR_S, "h")
+    yield Figure("length of the end", account.end_s / 60, "min")
+    yield Figure("longest halt", max(account.halts_s, default=0) / 60, "min")
+    yield Figure("returns", len(account.returns))
+    yield Figure("first update after a return", find_median_wait_s(account.returns) / 60, "min")
+    absences = [each for each in account.returns if each.away_s > 2 * RESTART_S]
+    yield Figure("the same without restarts", find_median_wait_s(absences) / 60, "min")
+    yield Figure("lost updates of online peers", account.lost_updates, most=0)
+    yield Figure("dropped online peers", account.dropped_peers, most=0)
+
+
+def _play_all(trials: Sequence[Trial], jobs: int) -> Iterator[list[Figure]]:
+    if min(jobs, len(trials)) == 1:
+        yield from map(play, trials)
         return
     with ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn")) as pool:
-        playing = {pool.submit(play, case, seed, logs): (case, seed) for case, seed in runs}
-        for future in as_completed(playing):
-            yield *playing[future], future.result()
+        yield from pool.map(play, trials)
 
 
-def _list_figures(name: str, account: Account) -> Iterator[Figure]:
-    for use, seconds in account.gpu_s.items():
-        yield Figure(f"{name}: {use.value}", round(account.compute_percent(seconds), 1), "%")
-    audited = round(account.compute_percent(account.audited_s), 1)
-    yield Figure(f"{name}: audits", audited, "%, within the waits")
-    per_update = round(100 * account.audits / account.updates, 1)
-    yield Figure(f"{name}: completed audits", per_update, "per 100 accepted updates")
-    yield Figure(f"{name}: time to the model", round(account.run_s / HOUR_S, 2), "h")
-    for number, halt_s in enumerate(account.halts_s, 1):
-        yield Figure(f"{name}: halt {number}", round(halt_s / 60, 1), "min")
+def _list_all(trials: Sequence[Trial], jobs: int) -> Iterator[Figure]:
+    """Yield each run's figures, and then the medians that have a bound."""
+    by_name = defaultdict[tuple[str, str], list[Figure]](list)
+    for trial, figures in zip(trials, _play_all(trials, jobs), strict=True):
+        for figure in figures:
+            by_name[trial.case, figure.name].append(figure)
+            yield replace(figure, name=f"{trial}: {figure.name}", value=round(figure.value, 2))
+    for (case, name), figures in by_name.items():
+        value = round(median(figure.value for figure in figures), 2)
+        middle = Figure(f"{case}, median: {name}", value, figures[0].unit)
+        if name in _LEAST[case]:
+            yield replace(middle, least=_LEAST[case][name])
+        elif name in _MOST[case]:
+            yield replace(middle, most=_MOST[case][name])
 
 
-@click.command(help=__doc__, epilog="Example: tools/bench goodput --peers 8 --seed 0")
+@click.command(help=__doc__, epilog="Example: tools/bench goodput --case 124M-8 --seed 0")
 @click.option(
-    "--peers",
-    "counts",
-    type=click.Choice(tuple(LEAST_PERCENT)),
+    "--case",
+    "cases",
+    type=click.Choice(tuple(CASES)),
     multiple=True,
-    help="Simulate only this number of peers. Repeatable.",
-)
-@click.option(
-    "--mode",
-    "modes",
-    type=click.Choice(MODES),
-    multiple=True,
-    help="Simulate only runs whose blocks are decided in this way. Repeatable.",
+    help="Simulate only this model and number of peers. Repeatable.",
 )
 @click.option(
     "--seed",
@@ -120,30 +192,53 @@ def _list_figures(name: str, account: Account) -> Iterator[Figure]:
     help="The seed of the churn. Repeatable.",
 )
 @click.option(
+    "--budget-share",
+    type=click.FloatRange(0, 1, min_open=True),
+    default=1.0,
+    help="End the run after this fraction of its budget. Its rounds stay those of the whole.",
+)
+@click.option(
+    "--audit-fraction",
+    type=click.FloatRange(0, 1),
+    help="Replace the preset's committee.audit_fraction.",
+)
+@click.option(
+    "--cheater",
+    "cheat",
+    type=click.Choice(tuple(CHEATS)),
+    help="Measure instead how a volunteer is caught who negates its updates, trains on other text, "
+    "or negates those of the last two rounds. The run stops soon after an ejection.",
+)
+@click.option(
+    "--cheat-from",
+    type=click.IntRange(1),
+    default=20,
+    show_default=True,
+    help="The round from which that volunteer cheats, unless it waits for the last two.",
+)
+@click.option(
+    "--shipped-transfers",
+    is_flag=True,
+    help="Do not simplify transfers. This takes several times as long.",
+)
+@click.option(
     "--jobs", type=click.IntRange(1), help="The number of processes.  [default: one per core]"
 )
 @click.option("--logs", type=PATH, help="Save the peers' logs of each run in this directory.")
 @click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON.")
 @check_option
 def bench(
-    counts: tuple[int, ...],
-    modes: tuple[str, ...],
+    cases: tuple[str, ...],
     seeds: tuple[int, ...],
+    shipped_transfers: bool,
     jobs: int | None,
-    logs: Path | None,
     as_json: bool,
     check: bool,
+    **options: Any,
 ) -> ExitCode:
-    cases = [Case(peers, mode) for peers in counts or LEAST_PERCENT for mode in modes or MODES]
-    runs = [(case, seed) for case in cases for seed in seeds]
-
-    def list_all() -> Iterator[Figure]:
-        percents = defaultdict[Case, list[float]](list)
-        for case, seed, account in _play_all(runs, jobs or os.cpu_count() or 1, logs):
-            percents[case].append(account.compute_percent(account.gpu_s[Use.GOODPUT]))
-            yield from _list_figures(f"{case}, seed {seed}", account)
-        for case in cases:
-            least = LEAST_PERCENT[case.peers]
-            yield Figure(f"{case}: median goodput", median(percents[case]), "%", least=least)
-
-    return print_figures("goodput", list_all(), as_json, check)
+    trials = [
+        Trial(case, seed, is_simplified=not shipped_transfers, **options)
+        for case in cases or CASES
+        for seed in seeds
+    ]
+    return print_figures("goodput", _list_all(trials, jobs or os.cpu_count() or 1), as_json, check)

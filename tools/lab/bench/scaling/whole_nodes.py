@@ -5,6 +5,7 @@ from __future__ import annotations
 from lab.bench.figures import Result
 from lab.virtual.scaled import ENTROPY_RATIO, EVEN_MODEL, scale_up
 from lab.virtual.scenes import tiny_run
+from lab.virtual.trainer import Device
 from lab.virtual.world import World, open_world
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
@@ -46,6 +47,15 @@ def _shrink(config: RunConfig, peers: int) -> RunConfig:
     return with_changes(alike, sizes)
 
 
+def fit_device(device: Device, config: RunConfig, measured: Measurement, scale: float) -> None:
+    """Give a virtual GPU the times of a measured one, in a run that has `scale` times less data."""
+    device.step_s = measured.step_s
+    device.replay_factor = _REPLAY_FACTOR
+    device.weights_s = measured.apply_s
+    device.predict_s = PREDICT_NS * count_parameters(config.model) / 1e9
+    device.evaluation_share /= scale  # the held-out set does not shrink with the batch
+
+
 def _count_unarchived(world: World) -> int:
     """Count the closed rounds of which the world's archive lacks an update."""
     (run,) = read_lineage(world.folder / "archive", None)
@@ -69,12 +79,7 @@ def measure_whole_nodes(
     with open_world(seed) as world, scale_up(world, tiny, ENTROPY_RATIO * parameters) as scaled:
         machines = [scaled.add(tokens_per_s=tokens_per_s) for _ in range(peers)]
         for machine in machines:
-            machine.device.step_s = measured.step_s
-            machine.device.replay_factor = _REPLAY_FACTOR
-            machine.device.weights_s = measured.apply_s
-            machine.device.predict_s = PREDICT_NS * parameters / 1e9
-            # The held-out set does not shrink with the batch.
-            machine.device.evaluation_share *= tiny.round_tokens / config.round_tokens
+            fit_device(machine.device, config, measured, config.round_tokens / tiny.round_tokens)
         if has_archive:
             scaled.add(None, tokens_per_s=tokens_per_s, archive=world.folder / "archive")
         world.start_run(tiny)
