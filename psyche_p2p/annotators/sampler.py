@@ -11,7 +11,7 @@ Shape suffixes: b rollout, t position, n token, d hidden, v vocabulary.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from inspect import signature
@@ -99,11 +99,13 @@ class CachedSampler:
     """Batched generation with transformers' KV cache, on the modules of the model in training.
 
     A prompt is computed once for all its rollouts, and a finished rollout leaves the batch. On a
-    GPU the cache is static: a dynamic one is copied for every token.
+    GPU the cache is static: a dynamic one is copied for every token. `check` is called before each
+    token, and may raise to end the sampling.
     """
 
-    def __init__(self, model: Transformer) -> None:
+    def __init__(self, model: Transformer, check: Callable[[], None] = lambda: None) -> None:
         self._model = model
+        self._check = check
 
     @cached_property
     def _decoder(self) -> Any:
@@ -130,6 +132,7 @@ class CachedSampler:
         # The cache row that each live rollout continues. At first, a prompt's rollouts share a row.
         rows = [row for row, prompt in enumerate(prompts) for _ in range(prompt.count)]
         while True:
+            self._check()
             positions_bt = (mask_bt.cumsum(1) - 1).clamp(min=0)[:, -feed_bt.shape[1] :]
             out = decoder(
                 input_ids=feed_bt,

@@ -148,6 +148,13 @@ class MakeTargets:
 
 
 @dataclass(frozen=True, slots=True)
+class CancelRound:
+    """Stop the `Train` and `MakeTargets` of this round and of earlier ones: they cannot count."""
+
+    round: RoundIndex
+
+
+@dataclass(frozen=True, slots=True)
 class AuditAtOnce:
     """Audit a trainer before the next routine audit, beside our own rounds: `AuditEnded`."""
 
@@ -253,6 +260,7 @@ Effect: TypeAlias = (
     | ForgetRounds
     | Train
     | MakeTargets
+    | CancelRound
     | AuditAtOnce
     | ApplyRounds
     | ReplaceParameters

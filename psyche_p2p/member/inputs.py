@@ -217,6 +217,15 @@ class Speed:
 
 
 @dataclass(frozen=True, slots=True)
+class TrainingSlowed:
+    """Our trainer computes this round's update far more slowly than the round was planned."""
+
+    round: RoundIndex
+    left_ms: int | None
+    """The time that it still needs; None if it is fast again."""
+
+
+@dataclass(frozen=True, slots=True)
 class PeersRelayed:
     """The peers that this peer now reaches only through a hub."""
 
@@ -266,6 +275,7 @@ Input: TypeAlias = (
     | ParametersRecounted
     | HeldoutMeasured
     | Speed
+    | TrainingSlowed
     | PeersRelayed
     | ClockStepped
     | TimerFired

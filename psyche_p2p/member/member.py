@@ -81,6 +81,7 @@ from psyche_p2p.member.inputs import (
     SumsChecked,
     TargetsMade,
     TimerFired,
+    TrainingSlowed,
     UpdateTrained,
 )
 from psyche_p2p.member.last_audits import LastAudits
@@ -104,6 +105,7 @@ _TrainerInput: TypeAlias = (
     | ParametersRecounted
     | ParametersMissing
     | Speed
+    | TrainingSlowed
     | HeldoutMeasured
     | AuditEnded
     | DifferenceFound
@@ -440,6 +442,9 @@ class MemberCore:
                 self._actions.publish(share)
             case Speed():
                 self._membership.on_speed(event, self.state)
+            case TrainingSlowed():
+                self._rounds.on_slowed(event)
+                self._membership.on_slowed(self.state)
             case ParametersRecounted():  # computed in a copy of the weights
                 self._membership.publish_recount(self.state, event)
             case ParametersMissing(rounds):

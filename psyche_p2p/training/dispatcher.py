@@ -2,8 +2,8 @@
 
 A batch reads the master weights at its start. After that they can be updated, hashed, stored
 and saved while the device computes, each of which takes seconds for a large model. So can the last
-update be stored (`pipeline.py`), and an audit's weights be rebuilt. All other commands run in the
-order received.
+update be stored (`pipeline.py`), and an audit's weights be rebuilt. A `Cancel` takes effect at
+once. All other commands run in the order received.
 
 Local steps read the master weights again at their end. Only the step of their own round can have
 changed those by then, and the node commits to no update of a round that is closed.
@@ -24,8 +24,11 @@ import torch
 from psyche_p2p.common.errors import PsycheError, ResourceError
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.training.audits.replay import AuditExecutor
+from psyche_p2p.training.cancellation import RoundCancelled
 from psyche_p2p.training.ipc.messages import (
     Apply,
+    Cancel,
+    Cancelled,
     ComputeUpdate,
     Evaluate,
     Failed,
@@ -52,6 +55,7 @@ class CommandDispatcher:
         self._trainer = trainer
         self._audits = audits
         self._send = send
+        self._ordering = _open_lane("ordering")
         self._training = _open_lane("training")
         self._masters = _open_lane("masters")
         self._rebuilding = _open_lane("rebuilding")
@@ -61,12 +65,17 @@ class CommandDispatcher:
         """
 
     def submit(self, command: object) -> None:
-        """Schedule a command, blocking until the commands that it depends on allow that."""
+        """Accept a command without blocking, so that the caller can read a `Cancel` behind it."""
+        if isinstance(command, Cancel):
+            self._trainer.cancel(command)
+        else:
+            self._ordering.submit(self._schedule, command).add_done_callback(_end_if_broken)
+
+    def _schedule(self, command: object) -> None:
+        """Give a command to its lane, once the commands that it depends on allow that."""
         if isinstance(command, Rebuild):  # it has a replica of its own, so nothing waits for it
             self._rebuilding.submit(self._rebuild, command).add_done_callback(_end_if_broken)
             return
-        if isinstance(command, Evaluate) and command.ends_training:
-            self._trainer.end_training()
         if isinstance(command, MASTER_WEIGHT_COMMANDS):
             self._trainer.has_begun.wait()  # an earlier command may still be reading the weights
             lane = self._masters
@@ -100,6 +109,8 @@ def respond(execute: Callable[[Any], object], command: object) -> object:
     """Return a command's response, which is `Failed` for an expected error."""
     try:
         return execute(command)
+    except RoundCancelled:
+        return Cancelled(type(command).__name__)
     except PsycheError as error:
         return Failed.by(type(command).__name__, error)
 

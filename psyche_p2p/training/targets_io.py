@@ -95,6 +95,7 @@ def _score_with_own_model(
             state.config.distillation,
             micro_batch=gradients.micro_batch,
             precision=gradients.precision,
+            pause=lambda _: state.cancellation.check(),
         )
 
     return gradients.fit_memory(command.round, attempt)

@@ -20,7 +20,6 @@ from psyche_p2p.common.errors import (
     ModelError,
     PsycheError,
     ResourceError,
-    Unavailable,
 )
 from psyche_p2p.common.ids import BlobHash, Tier
 from psyche_p2p.config import Quantization
@@ -34,6 +33,7 @@ from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.optimizer import split_samples
 from psyche_p2p.training.audits.precision import PrecisionTest
 from psyche_p2p.training.batches import RoundBatch, open_batch_maker
+from psyche_p2p.training.cancellation import RoundCancelled
 from psyche_p2p.training.devices.health import require_sound_device
 from psyche_p2p.training.devices.memory import (
     available_bytes,
@@ -45,6 +45,7 @@ from psyche_p2p.training.devices.select import describe_devices, describe_enviro
 from psyche_p2p.training.forgetting import measure_general_loss, read_canary
 from psyche_p2p.training.gradients import Emit, GradientAccumulator
 from psyche_p2p.training.ipc.messages import (
+    Cancel,
     ComputeUpdate,
     Evaluate,
     Evaluated,
@@ -126,7 +127,8 @@ class Trainer(Replicator):
         self.has_begun = threading.Event()
         """Set once the current command has read the master weights, which may then change."""
         self.has_begun.set()
-        self._is_training_ended = False
+        if isinstance(state.model, ShardedModel):
+            state.model.team.rank.is_cancelled = state.cancellation.is_requested
 
     def ready(self, seconds: float) -> Ready:
         state = self._state
@@ -183,6 +185,9 @@ class Trainer(Replicator):
             state.working.release()
             require_sound_device(state.device, state.config.model.vocab_size)
             raise
+        except RoundCancelled:
+            state.working.release()
+            raise
         except ResourceError:
             state.working.release()
             return_freed_memory(state.device)
@@ -206,6 +211,10 @@ class Trainer(Replicator):
 
     def compute(self, command: ComputeUpdate) -> Unstored | Paused:
         """Take the training step, or only its early part. Storing its update needs no device."""
+        with self._state.cancellation.working_on(command.round):
+            return self._compute(command)
+
+    def _compute(self, command: ComputeUpdate) -> Unstored | Paused:
         state = self._state
         current = self._find_round(command)
         start = current.start
@@ -260,18 +269,21 @@ class Trainer(Replicator):
 
         return Unstored(start, finish)
 
-    def end_training(self) -> None:
-        """Fail the batch in training after its current micro-batch. Any thread may call this."""
-        # Several ranks finish their batch: the others would wait in a collective for this one.
-        self._is_training_ended = not isinstance(self.gradients, ShardedAccumulator)
+    def cancel(self, command: Cancel) -> None:
+        """Have a round's work end after its current micro-batch. Any thread may call this."""
+        self._state.cancellation.cancel_through(command.round)
+        paused = self._paused
+        if paused is not None and paused.start.command.round <= command.round:
+            self._paused = None
 
     def make_targets(self, command: MakeTargets) -> TargetsStored:
         """Compute teacher targets for a student's batch, and put them into the store."""
         state = self._state
         param_round = state.replica.rounds
-        state.model.load_weights(state.masters)
-        self.has_begun.set()
-        return teach(state, command, self.gradients, param_round)
+        with state.cancellation.working_on(command.round):
+            state.model.load_weights(state.masters)
+            self.has_begun.set()
+            return teach(state, command, self.gradients, param_round)
 
     def evaluate(self, command: Evaluate) -> Evaluated:
         """Compute the held-out loss of the master weights, not of the working copy."""
@@ -382,8 +394,9 @@ class Trainer(Replicator):
         return batch
 
     def _on_micro_batch(self, _samples: int) -> None:
-        if self._is_training_ended:
-            raise Unavailable("this trainer takes no more batches")
+        # Several ranks must stop together, so they decide among themselves (`ranks/rank.py`).
+        if not isinstance(self.gradients, ShardedAccumulator):
+            self._state.cancellation.check()
         current = self._on_device
         if current is not None and (progress := next(current.milestones, None)) is not None:
             self._emit(progress)

@@ -20,10 +20,14 @@ from psyche_p2p.common.log import get_logger
 from psyche_p2p.member.inputs import Speed
 from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerFailed, TrainerLost
 from psyche_p2p.node.options import RUN_FILE, SPEED_FILE
-from psyche_p2p.training.ipc.messages import Measure, Measured, Ready, Setup
+from psyche_p2p.training.ipc.messages import Measure, Measured, Progressed, Ready, Setup
 
 _WINDOW = 3
 """The number of rounds whose median is the speed, so that one slow round costs no samples."""
+_SLOWED = 1.5
+"""A batch is slowed if its present speed would need this many times the round's planned time."""
+_STRETCH_S = 10.0
+"""The least time over which that speed is measured."""
 _LARGEST = (1 << 32) - 1
 """The largest speed or step time that a join can state, in its fields of 32 bits."""
 _log = get_logger(__name__)
@@ -84,6 +88,12 @@ class SpeedRecord:
         self._recent.clear()
         return self._adopt(measured)
 
+    def on_slowdown(self, tokens_per_s: float) -> Speed:
+        """Lower the estimate at once to the speed of a slowed batch, and return it."""
+        known = self.current or Speed(_LARGEST, 0)
+        slowed = Measured(min(tokens_per_s, known.tokens_per_s), known.step_ms / 1000)
+        return self.on_benchmark(slowed)
+
     def _adopt(self, measured: Measured) -> Speed:
         speed = _round_speed(measured)
         self.current = speed
@@ -100,6 +110,37 @@ class SpeedRecord:
             _write_speeds(self._path, self._stored)
         except StorageError as error:
             _log.warning("the measured speed is not saved", cause=str(error))
+
+
+class SlowdownWatch:
+    """Notices from a batch's progress that the device has slowed down, as when a game starts.
+
+    That takes two slow stretches in a row, since one may hold a suspend or a wait for data.
+    """
+
+    def __init__(self, planned_ms: int) -> None:
+        self._planned_s = planned_ms / 1000
+        self._stretch: tuple[float, int] | None = None
+        """The time and the number of trained samples at which the current stretch began."""
+        self._last_sample_s = 0.0
+        self.slowed_sample_s: float | None = None
+        """The time that a sample takes, for as long as the batch is slowed."""
+
+    def on_progress(self, progress: Progressed, now_s: float) -> bool:
+        """Return True if this ends a stretch, and so updates `slowed_sample_s`."""
+        if self._stretch is None:
+            self._stretch = now_s, progress.done
+        began_s, done_before = self._stretch
+        if now_s - began_s < _STRETCH_S or progress.done <= done_before:
+            return False
+        sample_s = (now_s - began_s) / (progress.done - done_before)
+        least_s = min(sample_s, self._last_sample_s)
+        # A round is planned for 0 s if speeds are unknown or ignored.
+        is_slowed = 0 < _SLOWED * self._planned_s < least_s * progress.total
+        self.slowed_sample_s = least_s if is_slowed else None
+        self._last_sample_s = sample_s
+        self._stretch = now_s, progress.done
+        return True
 
 
 def _round_speed(measured: Measured) -> Speed:

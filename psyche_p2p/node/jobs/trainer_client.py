@@ -9,7 +9,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias
 
 from typing_extensions import Self
 
@@ -28,6 +28,7 @@ from psyche_p2p.common.files import has_changed
 from psyche_p2p.common.log import Activity, activity, get_logger
 from psyche_p2p.training.ipc.messages import (
     COMMAND_OF_RESPONSE,
+    Cancelled,
     Computed,
     ComputeUpdate,
     Failed,
@@ -69,6 +70,8 @@ _ACTIVITIES = {
     "Load": "loading the weights",
 }
 """The activity that the terminal shows for each command."""
+OnProgress: TypeAlias = Callable[[Progressed | Computed], None]
+"""Receives what a `ComputeUpdate` reports before its response."""
 _log = get_logger(__name__)
 
 
@@ -240,7 +243,7 @@ class TrainerClient:
         """A crash that no caller has seen yet, or an error that prevents a restart."""
         self._training: Activity | None = None
         """The terminal's line for the last `ComputeUpdate`, to which `Progressed` events belong."""
-        self._on_computed: Callable[[Computed], None] | None = None
+        self._on_progress: OnProgress | None = None
         """Of the last `ComputeUpdate`. The next is sent only once that has left the device."""
         self._deaths = 0
         self._started_at = 0.0
@@ -317,11 +320,9 @@ class TrainerClient:
         return None if self._process is None else self._process.pid
 
     async def ask(
-        self, command: TrainerCommand, on_computed: Callable[[Computed], None] | None = None
+        self, command: TrainerCommand, on_progress: OnProgress | None = None
     ) -> TrainerEvent:
         """Send a command and wait for its response.
-
-        A `ComputeUpdate` may report `on_computed` before.
 
         Raises:
             TrainerFailed: The command failed.
@@ -336,15 +337,19 @@ class TrainerClient:
         name = type(command).__name__
         self._pending[name].append(response)
         if isinstance(command, ComputeUpdate):
-            self._on_computed = on_computed
-        if self._process is not None:  # else a restart is under way, which fails this call
-            with suppress(Unavailable):  # `_listen` will detect the crash
-                await self._process.send(command)
+            self._on_progress = on_progress
+        await self.tell(command)
         with activity(_ACTIVITIES.get(name, "computing"), unit="samples") as running:
             if isinstance(command, ComputeUpdate):
                 running.total = command.batch.size
                 self._training = running
             return await response
+
+    async def tell(self, command: TrainerCommand) -> None:
+        """Send a command without waiting for a response."""
+        if self._process is not None:  # else a restart is under way, which fails all calls
+            with suppress(Unavailable):  # `_listen` will detect the crash
+                await self._process.send(command)
 
     async def _listen(self) -> None:
         """Route responses to their callers, and restart the trainer whenever it dies."""
@@ -390,13 +395,14 @@ class TrainerClient:
             self._fail_pending(error)
 
     def _on_event(self, event: TrainerEvent) -> None:
-        if isinstance(event, Progressed):
-            if self._training is not None:
+        if isinstance(event, Progressed | Computed):
+            if isinstance(event, Progressed) and self._training is not None:
                 self._training.done = event.done
                 self._training.total = event.total
-        elif isinstance(event, Computed):
-            if self._on_computed is not None:
-                self._on_computed(event)
+            if self._on_progress is not None:
+                self._on_progress(event)
+        elif isinstance(event, Cancelled):
+            self._resolve(event.command, event)
         elif isinstance(event, Warned):
             _log.warning(event.text)
         elif isinstance(event, Starved):

@@ -32,6 +32,7 @@ from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.objectives.gradients import accumulate_gradients, share_of
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.working import EarlySteps, WorkingCopy
+from psyche_p2p.training.cancellation import RoundCancelled
 from psyche_p2p.training.devices.memory import (
     cap_gpu_memory,
     choose_recomputation,
@@ -106,6 +107,8 @@ class Rank:
         """The owned tensors' early steps, which wait in this rank's host memory."""
         self.pause: Callable[[int], None] = lambda _: None
         """Called after each micro-batch, with its size."""
+        self.is_cancelled: Callable[[], bool] = lambda: False
+        """On rank 0, whether all ranks are to stop after the current micro-batch."""
 
     def load_weights(self) -> None:
         """Make `masters` the working weights, and begin a round."""
@@ -145,20 +148,28 @@ class Rank:
 
     def compute_gradients(
         self, batch: Batch, gate: SuffixGate | None, micro_batch: int, is_warm_up: bool
-    ) -> dict[str, float]:
-        """Fill `gradients`, and return this rank's share of the objective's terms."""
+    ) -> dict[str, float] | None:
+        """Fill `gradients`, and return this rank's share of the objective's terms.
+
+        Returns None on all ranks if rank 0 cancels the round.
+        """
         self.gradients = {}  # frees the last ones before the passes
         cap_gpu_memory(self.group.device)
         self.model.suffix_gate = gate
-        with run_layers(self.model, compiles=self._compiles, is_warm_up=is_warm_up):
-            terms = accumulate_gradients(
-                self.model,
-                batch,
-                micro_batch=micro_batch,
-                precision=self.precision,
-                shard=(self.group.rank, self.group.ranks),
-                pause=self.pause,
-            )
+        try:
+            with run_layers(self.model, compiles=self._compiles, is_warm_up=is_warm_up):
+                terms = accumulate_gradients(
+                    self.model,
+                    batch,
+                    micro_batch=micro_batch,
+                    precision=self.precision,
+                    shard=(self.group.rank, self.group.ranks),
+                    pause=self._on_micro_batch,
+                )
+        except RoundCancelled:
+            self._owned.release()
+            self.model.zero_grad(set_to_none=True)
+            return None
         self.gradients = {name: torch.empty_like(whole) for name, whole in self._working.items()}
         rows = {name: shard.grad.to_local() for name, shard in self._shards.items()}
         self._exchange(rows, self.gradients, to_owners=True)
@@ -176,6 +187,12 @@ class Rank:
         """Take a local step."""
         self._owned.descend_scaled(self.gradients, clip_scale, counts_v, learning_rate, gain)
         self._publish()
+
+    def _on_micro_batch(self, samples: int) -> None:
+        # A rank that stopped alone would leave the others waiting in a collective.
+        if self.group.broadcast(self.is_cancelled()):
+            raise RoundCancelled
+        self.pause(samples)
 
     def _recall_start(self) -> None:
         """Tell the working copy that its steps began at `masters`."""

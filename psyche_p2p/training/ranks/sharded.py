@@ -15,6 +15,7 @@ from psyche_p2p.objectives.gradients import add_terms
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.optim.working import EarlySteps, WorkingCopy, compute_clip_scale
+from psyche_p2p.training.cancellation import RoundCancelled
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ranks.leader import Team
 from psyche_p2p.training.ranks.rank import Rank
@@ -74,7 +75,10 @@ class ShardedAccumulator(GradientAccumulator):
     def _accumulate(self, batch: Batch, *, is_warm_up: bool = False) -> dict[str, float]:
         gate = self._model.suffix_gate
         shares = self._team.call(Rank.compute_gradients, batch, gate, self.micro_batch, is_warm_up)
-        return add_terms(shares)
+        finished = [share for share in shares if share is not None]
+        if not finished:
+            raise RoundCancelled
+        return add_terms(finished)
 
 
 class ShardedCopy(WorkingCopy):

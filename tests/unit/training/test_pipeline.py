@@ -20,8 +20,6 @@ from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.dispatcher import CommandDispatcher
 from psyche_p2p.training.ipc.messages import (
     Computed,
-    Evaluate,
-    Evaluated,
     Failed,
     Paused,
     Previous,
@@ -123,30 +121,6 @@ def test_full_disk_drops_an_update_and_the_one_that_looked_ahead_by_it(
     assert list_blobs(trainer.store) == []
     trainer.submit(replace(SECOND, previous=None))
     assert [type(trainer.receive()) for _ in range(2)] == [Computed, UpdateStored]
-
-
-def test_evaluation_of_a_stopping_peer_does_not_wait_for_the_batch(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    trainer = open_trainer(tmp_path, CONFIG)
-    command = Evaluate(2, ends_training=True)
-    undisturbed = trainer.evaluate(command)
-    is_ended, end_training = threading.Event(), trainer.end_training
-
-    def end() -> None:
-        end_training()
-        is_ended.set()
-
-    monkeypatch.setattr(trainer, "end_training", end)
-    # The batch has begun, and goes on only once the dispatcher has the evaluation.
-    monkeypatch.setattr(trainer._precision_test, "run_if_due", lambda _: is_ended.wait(10))
-    responses = queue.SimpleQueue[Any]()
-    submit = CommandDispatcher(trainer, AuditExecutor(trainer._state), responses.put).submit
-    submit(FIRST)
-    submit(command)
-    failed, evaluated = (responses.get(timeout=60) for _ in range(2))
-    assert (type(failed), type(evaluated)) == (Failed, Evaluated)
-    assert evaluated == undisturbed
 
 
 def test_restarted_trainer_does_not_look_ahead_by_an_update_that_it_has_lost(

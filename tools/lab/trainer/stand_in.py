@@ -12,7 +12,10 @@ import math
 import os
 import signal
 import sys
+import threading
 import time
+import traceback
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -74,6 +77,8 @@ class StandIn:
         self._rounds = 0
         self._paused_round: int | None = None
         """The round whose early steps have been slept through."""
+        self._cancelled_through = -1
+        self._cancelling = threading.Condition()
         self._replay_s = 0.0
         """The time that the suspended replay still takes."""
         self.ready = messages.Ready(
@@ -112,17 +117,29 @@ class StandIn:
             case _:
                 raise LocalError(f"the stand-in trainer does not support {type(command).__name__}")
 
-    def _train(self, command: messages.ComputeUpdate) -> messages.UpdateStored | messages.Paused:
+    def cancel(self, command: messages.Cancel) -> None:
+        with self._cancelling:
+            self._cancelled_through = max(self._cancelled_through, command.round)
+            self._cancelling.notify()
+
+    def _sleep_through(self, index: int, seconds: float) -> bool:
+        """Sleep for a round's work; return False if it is cancelled."""
+        with self._cancelling:
+            return not self._cancelling.wait_for(lambda: index <= self._cancelled_through, seconds)
+
+    def _train(self, command: messages.ComputeUpdate) -> messages.TrainerEvent:
         """Sleep and seal an update. Only the sleep counts as training; sealing is overhead."""
         batch, model = command.batch, self._config.model
         seconds = self._compute_training_s(batch.size, command.local_steps)
         early = count_early_steps(command.early_steps, command.local_steps, batch.size)
         early_s = seconds * early / min(command.local_steps, batch.size)
-        if self._rounds < command.round and 0 < command.early_steps < command.local_steps:
-            time.sleep(early_s)
+        is_early = self._rounds < command.round and 0 < command.early_steps < command.local_steps
+        rest_s = seconds - early_s if self._paused_round == command.round else seconds
+        if not self._sleep_through(command.round, early_s if is_early else rest_s):
+            return messages.Cancelled("ComputeUpdate")
+        if is_early:
             self._paused_round = command.round
             return messages.Paused()
-        time.sleep(seconds - early_s if self._paused_round == command.round else seconds)
         tokens = batch.size * self._config.data.sequence_length
         origin = self._origin(command.epoch, command.round)
         draft = draft_header(
@@ -227,5 +244,20 @@ def serve(sample_s: float, step_s: float) -> None:
             return
         stand_in = StandIn(setup, sample_s, step_s)
         pipe.send(stand_in.ready)
+        lane = ThreadPoolExecutor(1)  # this thread stays free to read a cancellation
         while (command := pipe.receive()) is not None:
-            pipe.send(stand_in.respond(command))
+            if isinstance(command, messages.Cancel):
+                stand_in.cancel(command)
+            else:
+                lane.submit(_respond, stand_in, pipe, command)
+    os._exit(0)  # without waiting for the lane
+
+
+def _respond(stand_in: StandIn, pipe: MessagePipe, command: messages.TrainerCommand) -> None:
+    try:
+        pipe.send(stand_in.respond(command))
+    except BrokenPipeError:
+        os._exit(0)
+    except Exception:  # noqa: BLE001 - an executor would swallow it
+        traceback.print_exc()
+        os._exit(1)
