@@ -280,7 +280,7 @@ def simplify_transfers(world: World, scaled: Scaled, chunk_mib: float) -> Iterat
     with (
         patch.multiple(bulk_endpoint, Swarm=make_swarm, FETCH_DEADLINE_S=2 * longest_stall_s),
         patch.multiple(swarm, Watchdog=make_watchdog, LONGEST_STALL_S=longest_stall_s),
-        patch.object(swarm, "REFRESH_S", _NOTICE_S),
+        patch.multiple(swarm, REFRESH_S=_NOTICE_S, _LONGEST_RETRY_S=_NOTICE_S / 2),
         patch.object(swarm_plan, "LONGEST_STALL_S", longest_stall_s),
         patch.object(client, "Watchdog", make_watchdog),
         patch.object(server, "Watchdog", make_watchdog),

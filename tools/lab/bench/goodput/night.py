@@ -28,6 +28,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import State, planner
 from psyche_p2p.data import samples
+from psyche_p2p.member import voting
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.driver import Driver
 from psyche_p2p.optim.muloco import count_early_steps
@@ -39,8 +40,6 @@ SAMPLE_SCALE = 64
 _MICRO_BATCH = 256
 _POLLS_S = {"anti-entropy": 2.0, "directory": 30.0, "successor": 300.0}
 """The least intervals of these tasks. The shipped ones would take most of the CPU time."""
-_CALM_POLL_S = 5.0
-"""The least interval of all of them while no machine comes or goes."""
 _IDLE_POLL_S = 120.0
 """Their interval in a halt that has outlasted every timeout, until the next act nears."""
 _IDLE_AFTER_S = 700.0
@@ -62,6 +61,8 @@ class Case:
     to give whole numbers for all speeds and for the sequence length."""
     chunk_mib: float
     """The size of a chunk with simplified transfers."""
+    poll_s: float
+    """The least interval of a peer's polls while no machine comes or goes."""
     night_s: float | None = None
     """The time that is measured of a run that takes days."""
 
@@ -70,10 +71,13 @@ class Case:
         return replace(equal, choices=replace(equal.choices, speeds=self.speeds))
 
 
+_UNEQUAL = (1, 1, 0.75, 0.75, 0.5, 0.5, 0.25, 0.25) * 2
 CASES = {
-    "124M-8": Case("124M", (1,) * 8, tokens_per_s=13, chunk_mib=10),
-    "124M-12": Case("124M", (1,) * 12, tokens_per_s=13, chunk_mib=10),
-    "605M-16": Case("605M", (1, 1, 0.75, 0.75, 0.5, 0.5, 0.25, 0.25) * 2, 4, 40, 11.5 * HOUR_S),
+    "124M-8": Case("124M", (1,) * 8, tokens_per_s=13, chunk_mib=10, poll_s=5),
+    "124M-12": Case("124M", (1,) * 12, tokens_per_s=13, chunk_mib=10, poll_s=5),
+    "605M-16": Case(
+        "605M", _UNEQUAL, tokens_per_s=4, chunk_mib=40, poll_s=20, night_s=11.5 * HOUR_S
+    ),
 }
 
 
@@ -209,7 +213,7 @@ class Night:
         is_idle = since_s is not None and self.world.now_s > since_s + _IDLE_AFTER_S
         if is_idle and not self._is_act_due(within_s=2 * _IDLE_POLL_S):
             delay_s = max(delay_s, _IDLE_POLL_S)
-        return usual(task, max(delay_s, _CALM_POLL_S, _POLLS_S[task]))
+        return usual(task, max(delay_s, self._case.poll_s, _POLLS_S[task]))
 
 
 def _has_exited(machine: Machine) -> bool:
@@ -242,6 +246,7 @@ def open_night(
         scale_up(world, config, parameters, chunk_mib) as scaled,
         patch.object(planner, "MIN_ROUNDS", 1),  # a part of the budget has the rounds of the whole
         patch.object(step, "LocalWork", _merge_steps),
+        patch.object(voting, "POLL_INTERVAL_MS", round(1000 * case.poll_s)),
         # Shuffling would take a tenth of the CPU time, and no figure depends on the loss.
         patch.object(samples, "Permutation", lambda size, *_: range(size)),
         ExitStack() as stack,
