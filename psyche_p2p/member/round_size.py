@@ -46,6 +46,8 @@ _NEGLIGIBLE_EXCHANGE = 1 / 8
 """An exchange below this share of the training time is not worth the cost of early steps."""
 _MIN_SLOW_TRANSFER_MS = 100
 """With shorter downloads, the exchange is mostly work for the CPU, which training may need too."""
+_MAX_WARMING_MS = 20_000
+"""A first round also opens connections and warms up caches, so a shorter transfer tells nothing."""
 _CLOSING_LEEWAY_MS = 1000
 _MAX_SETTLING_ROUNDS = 8
 
@@ -145,7 +147,7 @@ class RoundSizer:
         plan = plan_round(state, list_sharing(state))
         if is_alone(state) or not plan.planned_ms:
             return RoundSize(growth=1)
-        if self._estimate is None:  # a first round also opens connections and warms up caches
+        if self._estimate is None and transfer_ms < _MAX_WARMING_MS:
             return None
         # The plan is scaled, since the deadline may have cut it.
         training_ms = plan.planned_ms * plan.samples / plan.assigned_samples

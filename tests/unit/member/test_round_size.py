@@ -72,6 +72,11 @@ def test_estimate_ignores_a_slow_start_rises_by_a_quarter_and_falls_halfway() ->
     assert list_early_ms([9000, 1000, 50_000, 250]) == [None, 1200, 1500, 900]
 
 
+def test_a_long_first_transfer_sizes_the_next_round() -> None:
+    (early_ms,) = list_early_ms([40_000])
+    assert early_ms is not None
+
+
 def test_reducers_that_delay_every_close_add_at_most_two_transfers_and_a_second() -> None:
     assert list_early_ms([1000] * 8, closing_ms=10**6)[-1] == 1.2 * 4000
 
