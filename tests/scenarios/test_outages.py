@@ -318,17 +318,18 @@ def start_with_slow_replays(run: LongRun) -> list[Machine]:
     return machines
 
 
-def test_last_audit_of_a_leaver_delays_none_of_the_next_rounds(run: LongRun) -> None:
-    *others, leaver = start_with_slow_replays(run)
+def test_one_member_audits_a_leaver_and_delays_no_round(run: LongRun) -> None:
+    *_, leaver = machines = start_with_slow_replays(run)
     run.time_round()
     leaver.interrupt()
     run.world.until_exit(leaver)
-    run.world.until_round(1)
+    run.world.until_round(2)
+    while not any(each.has_logged("auditing one of a trainer's last rounds") for each in machines):
+        run.time_round()
     for _ in range(4):
         training_s = run.states[-1].open_rounds[0].planned_ms / 1000
         assert run.time_round() <= training_s + MOST_LOST_S
-    run.world.until(lambda: all(each.seen(events.Audited, peer=leaver.id) for each in others))
-    assert run.world.last_round < 10
+    assert sum(each.has_logged("auditing one of a trainer's last rounds") for each in machines) == 1
 
 
 @pytest.mark.nightly

@@ -320,13 +320,18 @@ def test_a_pass_waits_for_the_next_block_except_at_the_runs_end() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("tiers", "needed"), [((0,) * 3, 1), ((0,) * 4, 2), ((0,) * 7, 3), ((0, 0, 1, 1), 1)]
+    ("tiers", "auditors"),
+    [
+        pytest.param((0,) * 7, [JUDGE], id="more than f judges"),
+        pytest.param((0, 0, 0, 1, 1, 1, 1), [FOUNDER], id="the owner's peer"),
+        pytest.param((1, 0, 0, 0, 1, 1, 1), [JUDGE, PEERS[3]], id="all of f judges"),
+    ],
 )
-def test_a_trainer_is_audited_once_more_than_f_members_or_all_its_judges_pass_it(
-    tiers: list[int], needed: int
+def test_a_trainer_is_audited_after_one_pass_unless_its_judges_may_all_collude(
+    tiers: list[int], auditors: list[PeerId]
 ) -> None:
     world = start(tiers)
-    for auditor in [peer for peer in PEERS if peer != CHEAT][:needed]:
+    for auditor in auditors:
         assert CHEAT in list_unaudited(world.state)
         record(world, [auditor], make_verdict(CHEAT, 2))
     assert CHEAT not in list_unaudited(world.state)
@@ -334,14 +339,13 @@ def test_a_trainer_is_audited_once_more_than_f_members_or_all_its_judges_pass_it
 
 @pytest.mark.slow
 def test_a_second_pass_of_one_judge_proves_a_trainer_once_the_other_judge_has_left() -> None:
-    world = start((0, 0, 0, 1))
-    record(world, [FOUNDER], make_verdict(CHEAT, 1))
+    world = start((1, 0, 0, 0, 1, 1, 1))
+    record(world, [JUDGE], make_verdict(CHEAT, 1))
     with pytest.raises(Rejected, match="such a pass"):
-        record(world, [FOUNDER], make_verdict(CHEAT, 2))
-    withdraw(world, identity(3))
-    begin_next_epoch(world)
+        record(world, [JUDGE], make_verdict(CHEAT, 2))
+    withdraw(world, identity(4))
     assert CHEAT in list_unaudited(world.state)
-    record(world, [FOUNDER], make_verdict(CHEAT, 2))
+    record(world, [JUDGE], make_verdict(CHEAT, 2))
     assert CHEAT not in list_unaudited(world.state)
 
 

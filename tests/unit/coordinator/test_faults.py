@@ -243,7 +243,7 @@ CALLERS = {
         "tally._agree_size",
     ),
     "snapshot offers": ("parameters.fetch", "parameters.poll"),
-    "passes": ("audits.count_needed_passes", "audits.can_clear"),
+    "passes": ("audits.count_needed_passes", "audits.can_clear", "last_audits._draw_auditors"),
     "limits on passes": ("audits.", "audits.count_needed_passes"),
     "vouching": ("faults.can_vouch",),
     "the limit on vouching": ("faults.can_vouch",),

@@ -11,7 +11,6 @@ from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import final_attestation
 from psyche_p2p.coordinator.audits import compute_closing_ms, compute_working_ms
-from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.member.effects import AuditAtOnce, Effect, RecountParameters
 from psyche_p2p.member.inputs import AuditEnded, ParametersMissing, ParametersRecounted
 from psyche_p2p.member.last_audits import HEARTBEAT_MS
@@ -23,10 +22,9 @@ from tests.support.coordinator.audits import (
     record,
     sign_order,
     sign_verdict,
-    skip_rounds,
 )
-from tests.support.coordinator.invited import OWNER, close_rounds, withdraw
-from tests.support.coordinator.world import World, identity, make_config, make_join, param_roots
+from tests.support.coordinator.invited import OWNER
+from tests.support.coordinator.world import World, make_config, make_join, param_roots
 from tests.support.member.follower import Follower, of_kind, published
 from tests.unit.coordinator.test_audits import CHEAT, FOUNDER, JUDGE, PEERS, failure
 
@@ -102,7 +100,7 @@ def test_passes_are_published_one_at_a_time_and_a_failure_at_once() -> None:
 @pytest.mark.slow
 def test_the_final_attestation_waits_for_an_audit_of_each_trainer_whatever_its_passes() -> None:
     world = start(Phase.COOLDOWN)
-    record(world, [FOUNDER, JUDGE], make_verdict(CHEAT, 2))
+    record(world, [FOUNDER], make_verdict(CHEAT, 2))
     peer, audited = Follower(world, CONFIG, JUDGE), []
     effects = peer.start()
     while requests := of_kind(AuditAtOnce, effects):
@@ -134,21 +132,28 @@ def start_and_hear_all_passes(peer: Follower) -> list[Effect]:
 
 
 @pytest.mark.slow
-def test_members_begin_with_different_trainers() -> None:
-    world = World.start(CONFIG, 6)
+def test_members_begin_with_different_trainers_of_about_their_own_speed() -> None:
+    speeds = {number: 1000 * number for number in range(1, 9)}
+    config = with_changes(CONFIG, {"rounds.equal_batches": False, "rounds.global_batch_size": 72})
+    world = World.start(config, {n: make_join(tokens_per_s=speed) for n, speed in speeds.items()})
+    world.speeds = dict(zip(PEERS, speeds.values(), strict=False))
     world.run_until(Phase.COOLDOWN)
-    firsts = (of_kind(AuditAtOnce, Follower(world, CONFIG, me).start()) for me in PEERS[:6])
-    assert {request.peer for (request,) in firsts} == set(PEERS[:6])
+    firsts = {}
+    for me in PEERS[:8]:
+        (request,) = of_kind(AuditAtOnce, Follower(world, config, me).start())
+        firsts[me] = request.peer
+    assert set(firsts.values()) == set(firsts)
+    assert all(world.speeds[peer] <= world.speeds[me] + 2000 for me, peer in firsts.items())
 
 
 @pytest.mark.slow
-def test_only_last_audits_of_more_than_f_other_members_excuse_ours() -> None:
+def test_one_last_audit_of_another_member_excuses_ours() -> None:
     world = World.start(CONFIG, 6)
     world.run_until(Phase.COOLDOWN)
     peer = Follower(world, CONFIG, JUDGE)
     (request,) = of_kind(AuditAtOnce, peer.start())
-    colluder, honest, *_ = (other for other in PEERS if other not in (JUDGE, request.peer))
-    for auditor in (colluder, colluder, request.peer, PEERS[9]):
+    honest, *_ = (other for other in PEERS if other not in (JUDGE, request.peer))
+    for auditor in (request.peer, PEERS[9]):
         hear_pass(peer, auditor, request.peer)
     hear_pass(peer, honest, request.peer, last=4)  # replayed, from an earlier absence
     assert peer.member.last_audit == request
@@ -228,26 +233,6 @@ def test_an_open_accusation_holds_up_its_signers_and_the_others_recounts() -> No
     assert of_kind(RecountParameters, bystander.wait(2 * ROUND_MS)) == []
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("has_left", [True, False], ids=["has left", "idles"])
-def test_an_audited_trainer_that_stops_early_has_its_own_last_rounds_audited(
-    has_left: bool,
-) -> None:
-    config = make_config(run={"total_rounds": 100})
-    world = World.start(config, 3)
-    world.run_until(Phase.TRAIN, rounds=20)
-    record(world, [FOUNDER], make_verdict(CHEAT, 19))
-    record(world, [CHEAT], make_verdict(FOUNDER, 19))
-    if has_left:
-        withdraw(world, identity(2))
-        close_rounds(world, 4)
-    else:
-        skip_rounds(world, LONGEST.drawn_rounds // 2)
-    peer = Follower(world, config, JUDGE)
-    (request,) = of_kind(AuditAtOnce, peer.start())
-    assert request.last_rounds == tuple(range(4, 20))
-
-
 def test_an_earlier_cooldown_has_no_audits() -> None:
     world = start(Phase.TRAIN)
     world.wait(1000)
@@ -300,19 +285,6 @@ def test_a_recount_from_before_a_rewind_is_void_and_made_anew() -> None:
     assert request == RecountParameters(old.epoch, Tier(0), RoundIndex(6))
     new = replace(old, rounds=RoundIndex(6), roots=param_roots(0))
     assert [recount.param_round for recount in published(Recount, peer.handle(new))] == [6]
-
-
-@pytest.mark.slow
-def test_after_a_rewind_a_leavers_last_surviving_rounds_are_audited() -> None:
-    config = make_config(run={"total_rounds": 100, "owner": OWNER.peer_id})
-    world = World.start(config, 3)
-    world.run_until(Phase.TRAIN, rounds=40)
-    withdraw(world, identity(2))
-    peer = Follower(world, config, JUDGE)
-    effects = [*peer.start(), *peer.follow(sign_order(world, OwnerAction.REWIND, 32))]
-    (undone,) = of_kind(AuditAtOnce, [*effects, *peer.follow_until(Phase.WARMUP)])
-    (request,) = of_kind(AuditAtOnce, peer.handle(AuditEnded(make_verdict(CHEAT, 39), undone)))
-    assert request.last_rounds == tuple(range(16, 32))
 
 
 @pytest.mark.slow

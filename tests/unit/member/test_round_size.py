@@ -17,6 +17,7 @@ RULES = rules_of(
         optimizer={"name": "muloco"},
         rounds={"max_batch_growth": 32, "max_round_train_s": 300.0},
         run={"total_rounds": 10_000},
+        committee={"audit_fraction": 0.0},
     )
 )
 SECOND_MS = 1000
@@ -44,6 +45,12 @@ def test_round_of_one_local_step_grows_to_take_an_early_one() -> None:
     assert predict_size(rules, lambda each: each * SECOND_MS, Exchange(400, 300)) == (2, 1)
 
 
+@pytest.mark.parametrize(("permille", "early_ms"), [(0, 12_000), (200, 7000), (500, 0)])
+def test_early_steps_cover_what_the_audit_turn_leaves(permille: int, early_ms: int) -> None:
+    rules = replace(RULES, audit_permille=permille)
+    assert choose_size(rules, 20, 20 * SECOND_MS, Exchange(10_000, 8000)) == RoundSize(20, early_ms)
+
+
 def test_run_without_overlap_trains_for_six_exchanges() -> None:
     waiting = replace(RULES, may_overlap=False)
     assert choose_size(waiting, 1, SECOND_MS, Exchange(2000, 1500)) == RoundSize(12)
@@ -59,6 +66,7 @@ def test_size_that_is_about_right_stays(total_ms: int, growth: int) -> None:
 def list_early_ms(transfers_ms: list[int], closing_ms: int = 0) -> list[int | None]:
     """Return the `early_ms` that a witness asks for in each round, which is 1.2 exchanges."""
     state = start("muloco").world.state
+    state = replace(state, rules=replace(state.rules, audit_permille=0))
     sizer = RoundSizer()
     wanted = []
     for transfer_ms in transfers_ms:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from random import Random
@@ -69,6 +69,7 @@ class Harness:
         self.peer, self.entropy, self.restarts = ME, Random(0), 0
         self.replay_s = self.spent_s = self._left_s = 0.0
         """The time that a replay takes, and that all have taken."""
+        self.overrun_s = 0.0
         self.rebuild_s = 0.0
         """The time that rebuilding the first replay's weights still takes."""
         self.result: tuple[float, float] | Exception = 0.01, 0.2
@@ -95,6 +96,18 @@ class Harness:
         assert account is not None
         self.changed = with_accounts(self.state, [replace(account, **changes)])
 
+    def end_run(self) -> None:
+        """Enter the last cooldown, in which no round is open."""
+        spent = self.state.rules.total_samples
+        self.changed = replace(
+            self.state, phase=Phase.COOLDOWN, open_rounds=(), trained_samples=spent
+        )
+        self.auditor.turns.wake()
+
+    def request_last(self, peer: PeerId, rounds: Iterable[int]) -> None:
+        self.last_audit = AuditAtOnce(peer, last_rounds=tuple(map(RoundIndex, rounds)))
+        self.auditor.add(self.last_audit)
+
     @asynccontextmanager
     async def running(self) -> AsyncIterator[asyncio.Task[Verdict]]:
         task = asyncio.create_task(self.auditor.run())
@@ -104,20 +117,20 @@ class Harness:
             if not task.cancel():
                 task.result()
 
-    async def pass_turns(
-        self, count: int, *, closes: int = 0, every_s: float = 4 * ROUND_S
-    ) -> None:
-        """Offer routine turns, each after `closes` more rounds."""
+    async def pass_turns(self, count: int, *, closes: int = 0, every_s: float = ROUND_S) -> None:
+        """Offer turns, each after `closes` more rounds."""
         for _ in range(count):
             self.close_rounds(closes)
-            self.auditor.on_round(RoundIndex(0))
+            self.auditor.turns.offer()
             await asyncio.sleep(every_s)
 
     async def judge(self, work: Verdict) -> list[Verdict | None]:
         """Audit this work at once, and return all verdicts for the member."""
         async with self.running():
             self.auditor.add(AuditAtOnce(work.peer, work))
-            await asyncio.sleep(10 * ROUND_S)
+            await asyncio.sleep(ROUND_S)
+            while self.auditor.is_hurried:
+                await self.pass_turns(1)
         return self.verdicts
 
     @property
@@ -132,7 +145,11 @@ class Harness:
 
     @property
     def state(self) -> State:
-        return self.changed or self.world.state
+        """The log, according to which a round trains and lasts for `ROUND_S`."""
+        state = self.changed or self.world.state
+        round_ms = round(1000 * ROUND_S)
+        rounds = tuple(replace(opened, planned_ms=round_ms) for opened in state.open_rounds)
+        return replace(state, open_rounds=rounds, usual_round_ms=round_ms)
 
     async def _find(self, index: RoundIndex) -> ParameterOffer | None:
         offer = ParameterOffer(Tier(0), RoundIndex(max(0, index - 2)), BlobHash(b"b" * 32), 1)
@@ -159,7 +176,9 @@ class Harness:
         if isinstance(self.result, Exception):
             raise self.result
         left_s = self._left_s if command.is_resumed else self.replay_s
-        seconds = min(left_s, command.seconds + 0.5)  # it stops only between micro-batches
+        seconds = min(
+            left_s, command.seconds + self.overrun_s
+        )  # it stops only between micro-batches
         await asyncio.sleep(seconds)
         self._left_s, self.spent_s = left_s - seconds, self.spent_s + seconds
         if self._left_s:
@@ -174,17 +193,28 @@ def work_of(peer: PeerId, index: int = 4) -> Verdict:
 # Routine audits
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.0, 0.05, 0.25])
-async def test_routine_audits_take_their_share_of_the_time(share: float) -> None:
-    harness, rounds = Harness(share=share), 80
-    harness.replay_s = 3 * ROUND_S
+@pytest.mark.parametrize("overrun_s", [0.0, 2.0], ids=["exact", "long micro-batches"])
+async def test_routine_audits_take_their_share_of_the_time(share: float, overrun_s: float) -> None:
+    harness = Harness(share=share)
+    harness.replay_s = 1000 * ROUND_S
+    harness.overrun_s = overrun_s
     async with harness.running():
-        for index in range(rounds):
-            harness.close_rounds(1)
-            harness.auditor.on_round(RoundIndex(index))
-            await asyncio.sleep(ROUND_S)
-    assert harness.spent_s / (rounds * ROUND_S) == pytest.approx(share, rel=0.1)
+        await harness.pass_turns(80)
+    busy_s = 80 * ROUND_S + harness.spent_s
+    assert harness.spent_s / busy_s == pytest.approx(share, rel=0.05)
+
+
+@pytest.mark.parametrize("is_last", [False, True], ids=["routine", "last"])
+async def test_turns_are_equal_and_neither_saved_nor_taken_in_idle_time(is_last: bool) -> None:
+    harness = Harness(share=0.2)
+    harness.replay_s = 1000 * ROUND_S
+    await harness.pass_turns(5)  # which nothing uses
+    async with harness.running():
+        if is_last:
+            harness.request_last(THIRD, [5])
+        await harness.pass_turns(3, every_s=10 * ROUND_S)
+    assert [command.seconds for command in harness.commands] == 3 * [ROUND_S / 4]
 
 
 async def test_draws_go_by_samples_and_never_to_the_own_work() -> None:
@@ -211,29 +241,25 @@ async def test_draw_covers_all_rounds_since_the_last_one() -> None:
     """Otherwise a cheater would know in which rounds it is safe."""
     harness = Harness(closed=0)
     async with harness.running():
-        await asyncio.sleep(ROUND_S)  # to earn the first turn
         await harness.pass_turns(30, closes=4)
     rounds = [audit.round for audit in harness.audits]
     assert {index // 4 for index in rounds} == set(range(30))
     assert {index % 4 for index in rounds} == {0, 1, 2, 3}
 
 
-async def test_urgent_audit_displaces_a_routine_one_which_then_begins_anew() -> None:
+async def test_urgent_audit_hurries_and_displaces_a_routine_one_which_then_begins_anew() -> None:
     harness = Harness()
     harness.replay_s = ROUND_S
     async with harness.running():
         await harness.pass_turns(3)
         drawn = harness.commands[0].work
-        harness.auditor.add(
-            AuditAtOnce(ME, last_rounds=(RoundIndex(5),))
-        )  # there is nothing to draw
         harness.auditor.add(AuditAtOnce(THIRD, work_of(THIRD, 0)))
-        await asyncio.sleep(1.1 * ROUND_S)
-        assert harness.verdicts == [None, work_of(THIRD, 0)], "at full speed"
+        await harness.pass_turns(2)
+        assert harness.verdicts == [work_of(THIRD, 0)]
         harness.commands.clear()
         await harness.pass_turns(2)
     sent = [(command.work, command.is_resumed) for command in harness.commands]
-    assert sent[:2] == [(drawn, False), (drawn, True)]
+    assert sent == [(drawn, False), (drawn, True)]
 
 
 # Last audits
@@ -246,58 +272,43 @@ async def test_last_audit_draws_any_of_the_last_rounds_that_this_peer_can_replay
 ) -> None:
     harness = Harness()
     harness.first_snapshot = first_snapshot
-    harness.last_audit = AuditAtOnce(THIRD, last_rounds=tuple(map(RoundIndex, range(1, 5))))
     async with harness.running():
         for _ in range(40):
-            harness.auditor.add(harness.last_audit)
-        await asyncio.sleep(ROUND_S)
+            harness.request_last(THIRD, range(1, 5))
+            await harness.pass_turns(1)
     assert set(harness.verdicts) == {work_of(THIRD, index) for index in drawn}
 
 
-@pytest.mark.parametrize(
-    ("share", "is_judging", "verdict"),
-    [(0.05, False, None), (0.15, True, None), (0.15, False, work_of(THIRD, 5))],
-    ids=["no idle time", "an accusation waits", "in idle time"],
-)
-async def test_last_audit_that_others_have_done_is_finished_only_in_idle_time(
-    share: float, is_judging: bool, verdict: Verdict | None
-) -> None:
-    harness = Harness(share=share)
-    harness.replay_s = 5 * ROUND_S
-    harness.last_audit = AuditAtOnce(THIRD, last_rounds=(RoundIndex(5),))
-    async with harness.running():
-        harness.auditor.add(harness.last_audit)
-        await asyncio.sleep(2 * ROUND_S)
-        assert not harness.verdicts
-        harness.last_audit = None
-        if is_judging:
-            harness.auditor.add(AuditAtOnce(SECOND, work_of(SECOND)))
-        await asyncio.sleep(4 * ROUND_S)
-    assert harness.verdicts == [verdict]
-
-
-@pytest.mark.parametrize("later", ["waits", "is due", "is given up", "has an accusation behind it"])
-async def test_last_audit_waits_for_the_routine_one_that_has_begun(later: str) -> None:
-    """Otherwise a peer that left every few rounds would let no routine audit finish."""
-    harness = Harness(share=0.15)
-    harness.replay_s = 5 * ROUND_S
-    due_round = 0 if later == "is due" else None
+async def test_last_audit_displaces_a_routine_one_and_makes_way_for_an_accusation() -> None:
+    harness = Harness(share=0.2)
+    harness.replay_s = ROUND_S
     accused = work_of(FOURTH, 1)
     async with harness.running():
         await harness.pass_turns(2)
         (drawn,) = {command.work.update.trainer for command in harness.commands}
-        harness.last_audit = AuditAtOnce(THIRD, last_rounds=(RoundIndex(0),), due_round=due_round)
-        harness.auditor.add(harness.last_audit)
+        harness.request_last(THIRD, [0])
+        await harness.pass_turns(2)
+        harness.auditor.add(AuditAtOnce(FOURTH, accused))
+        await harness.pass_turns(2 + 4 + 4)
+    assert harness.verdicts == [accused, work_of(THIRD, 0), work_of(drawn, 5)]
+
+
+@pytest.mark.parametrize("is_given_up", [False, True])
+async def test_last_audit_needs_no_turns_at_the_end_and_stops_if_given_up(
+    is_given_up: bool,
+) -> None:
+    harness = Harness()
+    harness.replay_s = 2 * ROUND_S
+    async with harness.running():
+        harness.request_last(THIRD, [5])
+        await harness.pass_turns(1)
+        harness.end_run()
         await asyncio.sleep(ROUND_S)
-        if later == "is given up":
+        if is_given_up:
             harness.last_audit = None
-        elif later == "has an accusation behind it":
-            harness.auditor.add(AuditAtOnce(FOURTH, accused))
-        await asyncio.sleep(11 * ROUND_S)
-    routine = work_of(drawn, 5)
-    last = work_of(THIRD, 0)
-    expected = {"is given up": [routine, None], "has an accusation behind it": [last, accused]}
-    assert harness.verdicts == expected.get(later, [routine, last])
+        await asyncio.sleep(ROUND_S)
+    assert harness.verdicts == [None if is_given_up else work_of(THIRD, 5)]
+    assert harness.spent_s <= (1.2 if is_given_up else 2.01) * ROUND_S
 
 
 # Replays
@@ -314,7 +325,7 @@ async def test_replay_gets_the_rounds_since_its_snapshot_and_the_look_ahead() ->
 async def test_weights_are_rebuilt_while_a_round_has_the_device() -> None:
     harness = Harness()
     harness.rebuild_s = 3 * ROUND_S
-    async with harness.running(), harness.auditor.device:
+    async with harness.running(), harness.auditor.turns.device:
         harness.auditor.add(AuditAtOnce(THIRD, work_of(THIRD)))
         await asyncio.sleep(4 * ROUND_S)
         assert (harness.rebuild_s, harness.commands) == (0, [])
@@ -387,20 +398,24 @@ async def test_failure_is_accused_and_a_stale_one_leads_to_the_newest_round(
     assert await harness.judge(work_of(THIRD, LONGEST.auditable_rounds - age)) == failed
 
 
-async def test_waiting_last_audit_delays_no_accusation(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_accusation_waits_for_one_earlier_audit_and_not_for_a_last_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """If the earlier round fails too, accusing it would leave the judges less time."""
     harness = Harness(share=0.15)
-    harness.replay_s = 5 * ROUND_S
+    harness.replay_s = ROUND_S
     harness.result = 1.3, 0.2
     earlier = [work_of(SECOND, 1)]  # an audit that the accusation must wait for
     monkeypatch.setattr(
         harness.auditor, "_draw_earlier", lambda _: earlier.pop() if earlier else None
     )
     async with harness.running():
-        await harness.pass_turns(2)
-        harness.last_audit = AuditAtOnce(THIRD, last_rounds=(RoundIndex(0),), due_round=None)
-        harness.auditor.add(harness.last_audit)
-        await asyncio.sleep(20 * ROUND_S)
-    assert [verdict.round for verdict in harness.verdicts if verdict] == [1, 5, 0]
+        while not harness.audits:
+            await harness.pass_turns(1)
+        harness.request_last(THIRD, [0])
+        await harness.pass_turns(8)
+    assert [audit.round for audit in harness.audits] == [5, 1, 0]
+    assert [verdict.round for verdict in harness.verdicts if verdict] == [5, 0]
 
 
 async def test_failed_work_that_is_not_in_the_weights_is_accused_too() -> None:
@@ -415,6 +430,7 @@ async def test_failure_that_too_few_can_confirm_ends_the_auditor() -> None:
     harness = Harness(tiers=(0, 0))
     harness.result = 1.3, 0.2
     harness.auditor.add(AuditAtOnce(SECOND, work_of(SECOND)))
+    harness.auditor.turns.offer()
     found = await asyncio.wait_for(harness.auditor.run(), ROUND_S)
     assert found == replace(work_of(SECOND), is_failed=True)
 
@@ -437,7 +453,7 @@ async def test_alarm_during_a_decoys_audit_still_audits_the_round_that_deviated(
     harness.auditor.add(AuditAtOnce(SECOND, work_of(SECOND, closed.round)))
     await harness.auditor.watch(closed)
     async with harness.running():
-        await asyncio.sleep(ROUND_S)
+        await harness.pass_turns(2)
     assert harness.verdicts == [work_of(SECOND, closed.round), work_of(THIRD, closed.round)]
 
 
@@ -458,16 +474,16 @@ async def test_alarm_about_a_student_audits_its_teacher_unless_that_is_named(
     )
     async with harness.running():
         await harness.auditor.watch(closed)
-        await asyncio.sleep(ROUND_S)
-    expected = ["update"] if teachers else ["update", "targets"]
+        expected = ["update"] if teachers else ["update", "targets"]
+        await harness.pass_turns(len(expected))
+    assert not harness.auditor.is_hurried
     assert [audit.work for audit in harness.audits] == expected
 
 
 async def test_teacher_passes_its_last_audit_with_both_its_targets_and_its_update() -> None:
     harness = Harness(tiers=(0, 0, 1, 1), distillation={"enabled": True, "targets_wait_s": 5.0})
-    harness.last_audit = AuditAtOnce(SECOND, last_rounds=tuple(map(RoundIndex, range(6))))
     async with harness.running():
-        harness.auditor.add(harness.last_audit)
-        await asyncio.sleep(ROUND_S)
+        harness.request_last(SECOND, range(6))
+        await harness.pass_turns(2)
     assert [audit.work for audit in harness.audits] == ["targets", "update"]
     assert harness.verdicts == [work_of(SECOND, harness.audits[-1].round)]
