@@ -129,7 +129,7 @@ def test_rounds_keep_their_size_while_shares_follow_a_much_slower_trainer() -> N
 
 @pytest.mark.slow
 def test_muloco_keeps_two_bits_and_trains_for_two_exchanges() -> None:
-    """An exchange takes six rounds of the configured size, and early steps follow an audit's turn."""
+    """An exchange takes six rounds of the configured size, and an audit fills a part of it."""
     run = start("muloco", bit_ms=3 * TRAIN_MS, optimizer={"bits": 2})
     assert run.play(6) == [(2, 1)] + [(2, 12)] * 5
     assert list_early_steps(run) == [18, 18]

@@ -37,6 +37,7 @@ from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.coordinator.state.groups import choose_group_size
 from psyche_p2p.coordinator.state.rules import MAX_AUDITED_STEPS
 from psyche_p2p.member.effects import Train
+from psyche_p2p.member.round_size import compute_turn_ms
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.runs.creation.efficiency import estimate_efficiency
 from psyche_p2p.runs.creation.measure import Measurement
@@ -167,8 +168,7 @@ class _Peer(SimPeer):
 
     def finish_round(self, train: Train, takes_ms: int) -> None:
         super().finish_round(train, takes_ms)
-        audited = self.world.config.committee.audit_fraction
-        self._busy_until_ms += round(self.training_ms(train) * audited / (1 - audited))
+        self._busy_until_ms += round(compute_turn_ms(self.state.rules, self.training_ms(train)))
 
     def download(
         self, blob: Hashable, size: int, origins: Iterable[int], on_done: Callable[[bool], None]
