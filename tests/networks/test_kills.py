@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import os
 import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -41,15 +44,46 @@ def test_founder_goes_on_while_the_other_of_two_sleeps(tmp_path: Path) -> None:
         network.start(laptop)
         expect_progress(peers)
 
-        processes = (laptop.pid, *children(laptop.pid).values())
-        try:
-            for pid in processes:
-                os.kill(pid, signal.SIGSTOP)
+        with suspended(laptop):
             expect_progress([founder])
-        finally:
-            for pid in processes:
-                os.kill(pid, signal.SIGCONT)
         expect_progress(peers)
+
+
+@pytest.mark.nightly
+def test_peer_that_slept_through_a_long_step_trains_the_current_round(tmp_path: Path) -> None:
+    """A round trains for 40 s, of which the sleeper has 35 s left when it wakes."""
+    long_rounds = (
+        "members.init_min_members=2",
+        "rounds.global_batch_size=800",
+        "optimizer.local_steps=32",
+    )
+    with found_network(tmp_path, (0, 0), long_rounds) as network:
+        founder, laptop = peers = network.peers
+        network.start(laptop)
+        tally = laptop.tally
+        wait_until(peers, "round 0 is under way", lambda: tally.has_trained)
+        asleep_s = time.monotonic() + 5
+        wait_until(peers, "the laptop is training", lambda: time.monotonic() > asleep_s)
+        with suspended(laptop):
+            wait_until([founder], "round 0 has closed", lambda: founder.tally.accepted)
+        wait_until(peers, "the laptop has trained", lambda: tally.trained_ms)
+        assert list(tally.trained_ms) == [1]
+        began_s = tally.trained_ms[1] / 1000 - tally.training_s
+        assert began_s - tally.applied_ms[1] / 1000 < 10
+        wait_until(peers, "its update counts", lambda: tally.peer in tally.accepted.get(1, ()))
+
+
+@contextmanager
+def suspended(peer: Peer) -> Iterator[None]:
+    """Stop all processes of a peer, as a system suspend does."""
+    processes = (peer.pid, *children(peer.pid).values())
+    try:
+        for pid in processes:
+            os.kill(pid, signal.SIGSTOP)
+        yield
+    finally:
+        for pid in processes:
+            os.kill(pid, signal.SIGCONT)
 
 
 def kill_child(peer: Peer, kind: str) -> None:

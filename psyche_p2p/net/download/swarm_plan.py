@@ -59,6 +59,8 @@ class SourceBook:
 
     records: dict[PeerId, SourceRecord] = field(default_factory=dict)
     banned: dict[PeerId, str] = field(default_factory=dict)
+    relayed: frozenset[PeerId] = frozenset()
+    """The peers that are reached through a hub."""
     on_ban: Callable[[PeerId, str], None] = lambda _peer, _problem: None
     """Called once for each peer that is banned."""
     on_chunk: Callable[[PeerId], None] = lambda _peer: None
@@ -242,7 +244,7 @@ class SwarmPlan:
         orders: list[Order] = []
         ready = [peer for peer in self._sources if self._book.is_usable(peer, now)]
         for peer in sorted(ready, key=self._speed, reverse=True):
-            if self._orders and now < self._book.of(peer).standby_until:
+            if self._orders and self._is_standby(peer, now):
                 continue
             while len(self._sources[peer].orders) < self._count_orders(peer):
                 chunks = self._choose(peer) or self._choose_endgame(peer, now)
@@ -350,14 +352,25 @@ class SwarmPlan:
             self._copies[chunk] = self._copies.get(chunk, 0) + 1
         return order
 
+    def _is_standby(self, peer: PeerId, now: float) -> bool:
+        """Return whether a source is used only while no other is sending.
+
+        Relayed sources share their hub's uplink. Once that is full, further streams add nothing,
+        and delay every chunk until all of them count as stalled.
+        """
+        is_congested = peer in self._book.relayed and self._is_slow(peer)
+        return is_congested or now < self._book.of(peer).standby_until
+
+    def _is_slow(self, peer: PeerId) -> bool:
+        return 2 * self._chunk_s(peer) > self._rules.stall_s
+
     def _count_orders(self, peer: PeerId) -> int:
         """Return how many orders a source may have at once.
 
         Two orders share the link, which doubles the time of each chunk. A slow source would then
         seem to stall, so it gets one.
         """
-        is_slow = 2 * self._chunk_s(peer) > self._rules.stall_s
-        return 1 if is_slow else self._rules.orders_per_source
+        return 1 if self._is_slow(peer) else self._rules.orders_per_source
 
     def _order_size(self, peer: PeerId) -> int:
         """Return the number of chunks that a source is expected to deliver in `order_s`."""

@@ -179,3 +179,18 @@ def test_sources_that_have_stalled_for_long_send_one_at_a_time_for_a_while() -> 
             plan.close_order(order.number)
     assert len(plan.next_orders(25.0)) == 1
     assert len(plan.next_orders(145.0)) == 2
+
+
+@pytest.mark.parametrize(
+    ("is_relayed", "chunk_s", "used"), [(True, 10.0, 1), (True, 0.5, 3), (False, 10.0, 3)]
+)
+def test_sources_behind_a_congested_hub_take_turns(
+    is_relayed: bool, chunk_s: float, used: int
+) -> None:
+    peers = [PeerId(f"source {number}") for number in range(3)]
+    book = SourceBook(relayed=frozenset(peers if is_relayed else ()))
+    plan = SwarmPlan(1 << 20, range(100), book, PlanRules())
+    for peer in peers:
+        book.note_speed(peer, 1 << 20, chunk_s)
+        plan.add_source(peer)
+    assert len({order.source for order in plan.next_orders(0.0)}) == used

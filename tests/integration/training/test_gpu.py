@@ -8,6 +8,7 @@ from tests.support.training.gpu import expect_pass, needs_simulated_gpu
 from tests.support.training.gpu.checks import BUGS, FAULTS
 
 IN_CI = (
+    "cancelled",
     "retry-smaller",
     "shortage-in-a-pause",
     "nan",

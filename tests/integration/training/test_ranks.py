@@ -13,8 +13,10 @@ from lab.trainer.commands import make_train
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.training import state
-from psyche_p2p.training.ipc.messages import Evaluate, Paused, Previous
+from psyche_p2p.training.cancellation import RoundCancelled
+from psyche_p2p.training.ipc.messages import Cancel, Evaluate, Paused, Previous, Progressed
 from psyche_p2p.training.ranks import leader, rank
+from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire.records import Lookahead
 from tests.support.training.messages import ask_targets, close_round, commit_targets
 from tests.support.training.teams import (
@@ -93,6 +95,27 @@ def test_two_ranks_rebase_as_one_process_does(tmp_path: Path) -> None:
             ours = team.train(command)
             assert ours.commitment.needs_previous
             assert measure_difference(single, ours, single.train(command)) < SAME_UPDATE, index
+
+
+def test_two_ranks_stop_a_cancelled_round_together(tmp_path: Path) -> None:
+    config = make_config("muloco")
+    with (
+        trainer_on("cpu,cpu", tmp_path, config, tier=0, micro_batch=1) as ranks,
+        trainer_on("cpu", tmp_path, config, tier=0) as single,
+    ):
+        reports: list[object] = []
+
+        def cancel_within_the_second_step(report: object) -> None:
+            reports.append(report)
+            if report == Progressed(0, 8, 24):
+                team.cancel(Cancel(0))
+
+        team = Trainer(ranks._state, cancel_within_the_second_step)
+        with pytest.raises(RoundCancelled):
+            team.compute(make_train(0, 0, 24, BITS, local_steps=4, bits=8))
+        assert reports[-1] == Progressed(0, 8, 24)
+        later = make_train(1, 0, 8, BITS, local_steps=4, bits=8)
+        assert measure_difference(single, team.train(later), single.train(later)) < SAME_UPDATE
 
 
 def test_rank_with_another_model_is_refused(

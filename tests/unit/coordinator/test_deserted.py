@@ -8,12 +8,16 @@ from dataclasses import replace
 import pytest
 
 from psyche_p2p.common.errors import Rejected
-from psyche_p2p.coordinator.proposal import make_close_round
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.membership import with_members
+from psyche_p2p.coordinator.mempool import Statements
+from psyche_p2p.coordinator.proposal import due_commands, make_close_round
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import CloseRound
-from tests.support.coordinator.closing import close, commitments_of, head, in_training
+from tests.support.coordinator.closing import close, commitments_of, head, holding, in_training
 from tests.support.coordinator.world import World, make_config
 
 
@@ -87,6 +91,35 @@ def test_trainer_that_attests_and_declines_misses_the_round_unless_it_was_halted
     assert sum(member.missed_rounds for member in state.members) == missed_rounds
 
 
+def close_without(world: World, missing: PeerId) -> State:
+    """Close the head round, whose witnesses have all given up on one trainer."""
+    opened = head(world)
+    updates = [
+        (each.sender, each.message) for each in commitments_of(world) if each.sender != missing
+    ]
+    attestations = []
+    for witness in opened.committee:
+        said = replace(world.attestation(opened, updates, witness), is_deserted=True)
+        attestations.append(world.sign(witness, said))
+    statements = replace(world.statements(), attestations=tuple(attestations))
+    return world.decide(make_close_round(world.state, opened, statements))
+
+
+@pytest.mark.parametrize(("has_waited", "rounds"), [(False, 3), (True, 2)])
+def test_decliner_is_dropped_for_the_first_round_that_was_planned_after_its_miss(
+    has_waited: bool, rounds: int
+) -> None:
+    """One that lets the others wait, instead of declining, is not excused."""
+    world = in_training(4, rounds=3, run={"total_rounds": 40})
+    shirker = head(world).slots[0].trainer
+    for _ in range(rounds):
+        assert shirker in {member.peer for member in world.state.active_members}
+        if has_waited:
+            pass_grace(world)
+        close_without(world, shirker)
+    assert shirker not in {member.peer for member in world.state.active_members}
+
+
 @pytest.mark.parametrize(("sleepers", "is_measured"), [(1, True), (2, False)])
 def test_round_is_not_measured_if_its_quorum_needed_a_sleeper(
     world: World, sleepers: int, is_measured: bool
@@ -104,6 +137,25 @@ def test_round_is_not_measured_if_its_quorum_needed_a_sleeper(
     world.wait(50)
     state = world.decide(make_close_round(world.state, opened, statements))
     assert (state.usual_round_ms > usual_ms) == is_measured
+
+
+def test_proposer_waits_for_the_upload_of_a_trainer_that_has_just_returned(world: World) -> None:
+    opened = head(world)
+    returned, *others = commitments_of(world)
+    member = world.state.find_member(returned.sender)
+    assert member is not None
+    world.state = with_members(world.state, {member.peer: replace(member, silent_rounds=1)})
+    attestations = tuple(holding(world, witness, others) for witness in opened.committee)
+    uploading = replace(world.statements(), attestations=attestations)
+
+    def is_due(statements: Statements) -> bool:
+        return bool(due_commands(world.state, statements, world.clock_ms))
+
+    assert not is_due(uploading)
+    assert is_due(replace(uploading, commitments=tuple(others)))
+    assert is_due(replace(uploading, gone=frozenset({returned.sender})))
+    pass_grace(world)
+    assert is_due(uploading), "one that withholds its update holds the round no longer than this"
 
 
 def test_straggler_shortens_the_grace_and_not_the_wait_for_reducers() -> None:

@@ -13,6 +13,7 @@ from psyche_p2p.common.ids import BatchInterval, BlobHash, EpochIndex, Height, P
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.coordinator.misconduct import make_ejection
 from psyche_p2p.member.effects import (
+    CancelRound,
     Effect,
     FetchUpdate,
     ForgetRounds,
@@ -28,6 +29,7 @@ from psyche_p2p.member.inputs import (
     BlocksReceived,
     CallFailed,
     HeightReported,
+    TrainingSlowed,
     UpdateTrained,
 )
 from psyche_p2p.member.member import REPEAT_MS, PersistedState
@@ -95,6 +97,34 @@ def test_update_of_a_closed_round_is_discarded() -> None:
     effects = bench.member.handle(UpdateTrained(bench.ours))
     assert published(Commitment, effects) == []
     assert of_kind(PersistCommitments, effects) == []
+
+
+@pytest.mark.parametrize("has_committed", [False, True])
+def test_round_that_closes_cancels_our_unfinished_work(has_committed: bool) -> None:
+    bench = Bench()
+    bench.member.start()
+    if has_committed:
+        bench.member.handle(UpdateTrained(bench.ours))
+    cancelled = [effect.round for effect in of_kind(CancelRound, bench.member.follow())]
+    assert cancelled == ([] if has_committed else [0])
+
+
+@pytest.mark.parametrize(("left_ms", "declines"), [(60_000, True), (20_000, False), (None, False)])
+def test_slowed_trainer_declines_once_others_wait_for_it(
+    left_ms: int | None, declines: bool
+) -> None:
+    bench = Bench()
+    bench.member.start()
+    effects = bench.member.handle(TrainingSlowed(bench.opened.round, 600_000))
+    assert published(Commitment, effects) == [], "all machines may be as slow"
+    effects = bench.member.handle(TrainingSlowed(bench.opened.round, left_ms))
+    for signed in bench.theirs:
+        effects += bench.member.receive(signed)
+    assert len(of_kind(CancelRound, effects)) == declines
+    assert len(published(Commitment, effects)) == declines
+    # An update that was finished meanwhile must not become a second commitment.
+    (sent,) = published(Commitment, bench.member.handle(UpdateTrained(bench.ours)))
+    assert sent.is_empty == declines
 
 
 def test_own_update_is_never_fetched() -> None:

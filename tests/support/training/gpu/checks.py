@@ -39,9 +39,11 @@ from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.runs import infer
 from psyche_p2p.training.audits.precision import measure_rounding
+from psyche_p2p.training.cancellation import Cancellation
 from psyche_p2p.training.devices import health, memory
 from psyche_p2p.training.devices.select import find_device_problem
-from psyche_p2p.training.ipc.messages import Evaluate, Generate, Measure, Reexecute, Work
+from psyche_p2p.training.dispatcher import respond
+from psyche_p2p.training.ipc.messages import Cancelled, Evaluate, Generate, Measure, Reexecute, Work
 from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.rollouts import sample_in_batches
 from tests.support.training.gpu.scenes import (
@@ -53,6 +55,7 @@ from tests.support.training.gpu.scenes import (
     close,
     order_training,
     pretrained,
+    rewarded,
 )
 from tests.support.training.offloading import open_offloaded, require_same_work
 from tests.support.training.teams import measure_difference
@@ -133,6 +136,29 @@ def survive_shortage_in_a_pause(stage: Stage) -> None:
         peer.ask(Reexecute(other, 0.0, 2))
     meter.capacity_bytes = capacity
     assert peer.train(train) == work.update
+
+
+def cancel_without_a_trace(stage: Stage) -> None:
+    """Cancel local steps, and the sampling of rollouts, at each point where they can stop."""
+    for run in (built_in("muloco")(stage), rewarded(stage)):
+        peer, meter = Peer(stage, run), stage.meter
+        train = order_training(run[0], 0)
+        usual = peer.train(train)  # the first round also has the precision test
+        with patch.object(Cancellation, "is_requested", return_value=False) as is_requested:
+            peer.train(train)
+        points = is_requested.call_count
+        assert points > 2
+        roots = peer.trainer.roots
+        peer.ask(Evaluate(1))  # which frees the last round's tensors
+        gc.collect()
+        held_bytes = meter.held_bytes
+        for point in sorted({1, 2, points // 2, points - 1}):
+            answers = [False] * point + [True]
+            with patch.object(Cancellation, "is_requested", side_effect=answers):
+                assert respond(peer.ask, train) == Cancelled("ComputeUpdate")
+            assert meter.held_bytes == held_bytes, point
+        assert peer.state.replica.compute_roots(1)[0] == roots
+        assert peer.train(train) == usual
 
 
 def retry_smaller(stage: Stage) -> None:
@@ -510,6 +536,7 @@ FAULTS: dict[str, Callable[[Stage], None]] = {
     "refusals": refuse_what_a_gpu_refuses,
     "shrinking-memory": survive_shrinking_memory,
     "shortage-in-a-pause": survive_shortage_in_a_pause,
+    "cancelled": cancel_without_a_trace,
     "retry-smaller": retry_smaller,
     "spilling": shrink_instead_of_spilling,
     "smaller-cache": sample_in_less_memory,

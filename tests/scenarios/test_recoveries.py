@@ -1,0 +1,179 @@
+"""Overlapping rounds of minutes on home connections: slowdowns and recoveries waste no work."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from itertools import pairwise
+
+import pytest
+from lab.virtual.machine import Machine
+from lab.virtual.scaled import EVEN_MODEL, scale_up
+from lab.virtual.scenes import list_dropped, tiny_run
+from lab.virtual.world import World
+
+from psyche_p2p.common import events
+
+PARAMETERS = 120e6
+SAMPLES = 64
+TOKENS_PER_S = 11
+"""A trainer's samples then take 186 s, about as long as in `fineweb-124m` on RTX 4090s."""
+GAME_S = 900
+NIGHT_S = 1500
+
+
+class Community:
+    """A run of equal trainers with the timeouts of a large preset, and a record of its rounds."""
+
+    def __init__(self, world: World, stack: ExitStack) -> None:
+        self.world = world
+        self._stack = stack
+        self.closed_s: dict[int, float] = {}
+        """The time at which each round closed."""
+        world.listeners.append(self._listen)
+
+    def _listen(self, _machine: Machine, event: events.Event) -> None:
+        if isinstance(event, events.RoundClosed):
+            self.closed_s.setdefault(event.round, self.world.now_s)
+
+    def start(
+        self, peers: int, *, relayed: int = 0, parameters: float = PARAMETERS, chunk_mib: float = 3
+    ) -> list[Machine]:
+        config = tiny_run(
+            *EVEN_MODEL,
+            "optimizer.bits=2",
+            "optimizer.local_steps=4",
+            f"rounds.global_batch_size={SAMPLES * peers}",
+            "rounds.max_batch_growth=1",
+            "rounds.max_round_train_s=600",
+            "rounds.warmup_s=600",
+            "rounds.epoch_s=40000",
+            "committee.audit_fraction=0",
+        )
+        scaled = self._stack.enter_context(scale_up(self.world, config, parameters, chunk_mib))
+        machines = [scaled.add(tokens_per_s=TOKENS_PER_S, micro_batch=256) for _ in range(peers)]
+        for machine in machines:
+            machine.device.evaluation_share = 0.0
+        for machine in machines[peers - relayed :]:
+            machine.link.hub = machines[0].link
+        self.world.start_run(config)
+        return machines
+
+    def list_durations_s(self) -> list[float]:
+        """Return the duration of each round from the second on."""
+        return [later - earlier for earlier, later in pairwise(self.closed_s.values())]
+
+    def list_missed(self, first_round: int = 0) -> list[Machine]:
+        """Return the trainer of each update that is missing from this round on."""
+        by_id = {machine.id: machine for machine in self.world.machines}
+        rounds = (closed for closed in self.world.rounds.values() if closed.round >= first_round)
+        return [by_id[peer] for closed in rounds for peer in closed.missed]
+
+
+@pytest.fixture
+def run(world: World) -> Iterator[Community]:
+    with ExitStack() as stack:
+        yield Community(world, stack)
+
+
+@pytest.mark.ci_cases("50")
+@pytest.mark.parametrize("after_s", [10, 50, 110, 150, 175])
+def test_game_on_one_gpu_lengthens_no_round_by_more_than_a_quarter(
+    run: Community, after_s: int
+) -> None:
+    *_, gamer = run.start(8, parameters=PARAMETERS / 2)
+    world = run.world
+    world.until_round(3)
+    usual_s = run.list_durations_s()[-1]
+    world.wait(after_s)
+    gamer.device.slowdown = 3
+    world.wait(GAME_S)
+    gamer.device.slowdown = 1
+    world.pass_rounds(1)
+    assert max(run.list_durations_s()[3:]) <= 1.25 * usual_s
+    assert run.list_missed() in ([gamer], [gamer, gamer])
+    assert not list_dropped(world)
+
+
+def test_slowdown_of_all_gpus_makes_none_give_up(run: Community) -> None:
+    machines = run.start(3, parameters=PARAMETERS / 10)
+    run.world.until_round(0)
+    for machine in machines:
+        machine.device.slowdown = 1.7
+    run.world.pass_rounds(3)
+    assert not run.list_missed()
+
+
+def test_sleeper_stops_training_the_round_that_has_closed_without_it(run: Community) -> None:
+    *_, sleeper = run.start(3, parameters=PARAMETERS / 10)
+    world = run.world
+    world.wait(100)
+    sleeper.close_lid()
+    world.until_round(0)
+    sleeper.open_lid()
+    world.until_round(1)
+    assert not sleeper.seen(events.Trained, round=0)
+    assert sleeper.id in world.rounds[1].trainers
+
+
+@pytest.mark.nightly
+def test_four_suspensions_within_five_minutes_lose_one_update_at_most(run: Community) -> None:
+    """They halt the run. An update counts as lost if its trainer was awake for all of its round."""
+    sleepers = run.start(8)[1::2]
+    world = run.world
+    world.until_round(1)
+    bedtime_s = world.now_s + world.rng.uniform(0, 200)
+    asleep_s = {machine: bedtime_s + world.rng.uniform(0, 300) for machine in sleepers}
+    sleepers.sort(key=asleep_s.__getitem__)
+    for machine in sleepers:
+        world.wait(asleep_s[machine] - world.now_s)
+        machine.close_lid()
+    dropped_asleep = set()
+    for machine in sleepers:
+        world.wait(asleep_s[machine] + NIGHT_S - world.now_s)
+        if machine in list_dropped(world):
+            dropped_asleep.add(machine)
+        machine.open_lid()
+    world.pass_rounds(4)
+
+    def was_awake(machine: Machine, index: int) -> bool:
+        if machine not in asleep_s or run.closed_s[index] < asleep_s[machine]:
+            return True
+        return run.closed_s[index - 1] > asleep_s[machine] + NIGHT_S
+
+    assert max(run.list_durations_s()) > NIGHT_S / 2, "the run has halted"
+    lost = [
+        (m, i)
+        for i, closed in world.rounds.items()
+        for m in world.machines
+        if m.id in closed.missed and was_awake(m, i)
+    ]
+    assert len(lost) <= 1
+    assert set(list_dropped(world)) == dropped_asleep
+    assert world.rounds[world.last_round].accepted == 8
+
+
+def test_first_round_with_three_relayed_peers_loses_no_update(run: Community) -> None:
+    """No peer has stated yet that it is relayed, so all of them reduce, through one uplink."""
+    run.start(8, relayed=3, chunk_mib=1)
+    run.world.until_round(0)
+    assert not run.list_missed()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("after_s", [20, 230, 320], ids=["training", "uploading", "reducing"])
+def test_reboot_of_the_hub_loses_only_its_own_unfinished_update(
+    run: Community, after_s: int
+) -> None:
+    hub, *_ = run.start(8, relayed=3, chunk_mib=1)
+    world = run.world
+    world.until_round(0)
+    world.wait(after_s)
+    was_training = not hub.seen(events.Trained, round=1)
+    hub.kill()
+    world.wait(180)
+    hub.start()
+    world.until_round(3)
+    assert run.list_missed() == ([hub] if was_training else [])
+    assert not list_dropped(world)
+    assert not any(closed.void_shards for closed in world.rounds.values())
