@@ -22,7 +22,6 @@ from psyche_p2p.coordinator import (
     due_times_ms,
     proposer_order,
 )
-from psyche_p2p.coordinator.proposal import is_block_due
 from psyche_p2p.crypto.identity import verify as verify_signature
 from psyche_p2p.wire import Block
 
@@ -128,7 +127,7 @@ class RunApplication:
 
     def is_due(self, now_ms: int) -> bool:
         """Return True if a block is due, given the local mempool."""
-        return is_block_due(self._state, self._get_statements(), self.wall_ms(now_ms))
+        return bool(due_commands(self._state, self._get_statements(), self.wall_ms(now_ms)))
 
     def next_due_ms(self, now_ms: int) -> int | None:
         """Return the next monotonic time at which a block may become due by timeout."""

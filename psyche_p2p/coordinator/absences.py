@@ -5,7 +5,8 @@ to a halt. So this rule needs no round. Each voter signs what its failure detect
 the log counts the signatures. Only a quorum can shrink the voters, so at most one side of a
 partition does.
 
-An absent member keeps its slot, and has its vote back with its next join (`membership.py`).
+An absent member keeps its open slots, and gets no new ones. Its next join gives it its vote back
+(`membership.py`), and work (`late_slots.py`).
 """
 
 from __future__ import annotations

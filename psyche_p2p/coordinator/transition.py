@@ -27,6 +27,7 @@ from psyche_p2p.coordinator.epochs import (
     seat_new_voters,
 )
 from psyche_p2p.coordinator.full_model import note_full_holders
+from psyche_p2p.coordinator.late_slots import add_late_slots
 from psyche_p2p.coordinator.membership import apply_admit, apply_release, apply_revoke, with_members
 from psyche_p2p.coordinator.misconduct import (
     apply_eject_for_commitments,
@@ -116,7 +117,9 @@ def run_block(state: State, block: Block, commands: Iterable[AnyCommand], verify
     # Each Enter makes room for a larger one, so several could outnumber the voters at once.
     if enter_count > 1:
         raise Rejected(f"{enter_count} Enter commands, a block may have at most one")
-    return _note_passed_over(seat_new_voters(working), proposer_order(state), block)
+    # After all commands, so that a round closes with the slots that it had before the block.
+    extended = seat_new_voters(add_late_slots(state, working))
+    return _note_passed_over(extended, proposer_order(state), block)
 
 
 def _require_root(state: State) -> StateRoot:

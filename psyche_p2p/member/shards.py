@@ -72,7 +72,9 @@ class Shards:
         self._time_scale = compute_time_scale(len(state.voters))
         for opened in state.open_rounds:
             index = opened.round
-            if opened.groups and index not in self._pieces:
+            if index in self._pieces:
+                self._pieces[index].extend(state, opened)
+            elif opened.groups:
                 self._pieces[index] = Pieces(self._me, state, opened, mempool, actions)
                 self._poll_pieces(index, actions.now_ms)
         if self._own.is_behind and all(voter.peer != self._me for voter in state.voters):

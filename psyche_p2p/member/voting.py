@@ -23,7 +23,7 @@ from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.misconduct import make_ejection
 from psyche_p2p.coordinator.proposal import (
     list_skipped_entrants,
-    make_early_enter,
+    make_enter,
 )
 from psyche_p2p.coordinator.rounds import compute_slack_ms, grace_ms
 from psyche_p2p.coordinator.state.committee import find_decider, get_present, select_deciding
@@ -243,19 +243,18 @@ class Voting:
             settled = self._mempool.count(WarmupDone) + len(self._mempool.gone)
             return has_waited or settled >= len(state.entrants)
         if state.phase is Phase.TRAIN and state.head_round is not None:
-            if self._is_crowd_ready():
+            if self._is_entrant_ready():
                 return True
             return is_late or self._is_witnessed(state.head_round, now_ms)
         if state.phase is Phase.COOLDOWN:
             return self._run.wall_ms(now_ms) >= due_times_ms(state)[0]
         return is_late
 
-    def _is_crowd_ready(self) -> bool:
-        """Return True if so many joiners are ready that some enter before the round closes."""
+    def _is_entrant_ready(self) -> bool:
         state = self._run.state
-        if min(len(state.applicants), self._mempool.count(WarmupDone)) < 2:  # the cheap check first
+        if not state.applicants or not self._mempool.count(WarmupDone):  # the cheap check first
             return False
-        return make_early_enter(state, self._mempool.statements()) is not None
+        return make_enter(state, self._mempool.statements()) is not None
 
     def _is_witnessed(self, opened: OpenRound, now_ms: int) -> bool:
         """Return True if a quorum has attested everything, and the rest have had some more time.

@@ -6,6 +6,7 @@ is bounded, so an attacker with many addresses cannot exhaust memory.
 
 from __future__ import annotations
 
+import math
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -13,10 +14,15 @@ from dataclasses import dataclass
 from ipaddress import IPv6Address, IPv6Network, ip_address
 
 from psyche_p2p.common.errors import Unavailable
-from psyche_p2p.common.ids import BlobHash
+from psyche_p2p.common.ids import BlobHash, PeerId
 
 MIB = 1 << 20
 MAX_REMEMBERED_CALLERS = 4096
+YIELDED_CHUNK_S = 8.0
+"""The seconds between a caller's chunks of a snapshot while it yields. Far longer is a stall."""
+_EXCHANGE_GAP_S = 0.5
+"""An exchange is taken to go on so long after its last call, whose bytes may still be in buffers.
+"""
 _IPV6_NETWORK_BITS = 64  # one subscriber's prefix counts as one caller
 
 
@@ -95,16 +101,64 @@ class CallerBuckets:
         return bucket
 
 
-class BlobRateLimiter:
-    """A bandwidth limit on selected blobs, shared by all callers and ports."""
+class SnapshotLimiter:
+    """Limits the upload of snapshots, for all callers and ports together.
 
-    def __init__(self, bytes_per_s: float, covers: Callable[[BlobHash], bool]) -> None:
+    Besides keeping a bandwidth limit, snapshots *yield*: while this peer sends any other blob, each
+    caller gets only enough chunks not to give up. All trainers wait for a round's exchange, and
+    only one for a snapshot. They yield for at most half of each round, since an exchange that
+    overlaps training may never pause.
+    """
+
+    def __init__(self, bytes_per_s: float, is_snapshot: Callable[[BlobHash], bool]) -> None:
         self._bucket = TokenBucket(bytes_per_s, MIB)
-        self._covers = covers
+        self._is_snapshot = is_snapshot
+        self._yielding = CallerBuckets(1 / YIELDED_CHUNK_S, capacity=1)
+        self._exchanging_calls = 0
+        self._exchanged_at = -math.inf
+        self._round: int | None = None
+        self._yield_left_s = 0.0
+        self._yielded_until = -math.inf
+
+    def on_round(self, index: int, round_s: float) -> None:
+        """Note the oldest open round, and how long a round takes."""
+        if index != self._round:
+            self._round = index
+            self._yield_left_s = round_s / 2
+
+    @contextmanager
+    def serve(self, blob_hash: BlobHash, clock: Callable[[], float]) -> Iterator[None]:
+        """Note a call that sends chunks of this blob, for as long as it lasts."""
+        if self._is_snapshot(blob_hash):
+            yield
+            return
+        self._exchanging_calls += 1
+        try:
+            yield
+        finally:
+            self._exchanging_calls -= 1
+            self._exchanged_at = clock()
+
+    def yield_s(self, blob_hash: BlobHash, member: PeerId | None, now: float) -> float:
+        """Return 0 if a chunk may be sent now, or else the delay before asking again.
+
+        Callers that are no members count as one, since their addresses cost nothing.
+        """
+        is_exchanging = self._exchanging_calls > 0 or now < self._exchanged_at + _EXCHANGE_GAP_S
+        has_time = self._yield_left_s >= _EXCHANGE_GAP_S
+        if not (is_exchanging and has_time and self._is_snapshot(blob_hash)):
+            return 0.0
+        if self._yielding.of(member or "").try_take(1, now):
+            return 0.0
+        # Time in which several calls wait counts once, or one caller could use it up with many.
+        until = now + _EXCHANGE_GAP_S
+        self._yield_left_s -= until - max(now, self._yielded_until)
+        self._yielded_until = until
+        return _EXCHANGE_GAP_S
 
     def wait_s(self, blob_hash: BlobHash, size_bytes: int, now: float) -> float:
         """Account for bytes of a blob, and return the delay before they may be sent."""
-        return self._bucket.spend(size_bytes, now) if self._covers(blob_hash) else 0.0
+        return self._bucket.spend(size_bytes, now) if self._is_snapshot(blob_hash) else 0.0
 
 
 class CallLimiter:

@@ -28,6 +28,10 @@ class ShardStatements:
         self.disputes: dict[PeerId, Dispute] = {}
         self.attestations: dict[PeerId, Signed] = {}
 
+    def extend(self, opened: OpenRound) -> None:
+        """Follow the round, which may have gained slots."""
+        self._opened = opened
+
     def take(self, envelope: Envelope) -> bool:
         """Validate and store a statement. Return True if it was accepted and is new."""
         sender = envelope.sender
@@ -63,7 +67,9 @@ class ShardStatements:
     def _take_receipt(self, sender: PeerId, receipt: Receipt) -> bool:
         known = self.receipts.get(sender)
         is_new = known is None or known.time_ms < receipt.time_ms
-        if not is_new or not is_bitmap(receipt.held, len(self._opened.slots)):
+        # A receipt from before the round gained a slot may be a byte shorter.
+        slot_count = min(len(self._opened.slots), 8 * len(receipt.held))
+        if not is_new or not receipt.held or not is_bitmap(receipt.held, slot_count):
             return False
         self.receipts[sender] = receipt
         return True

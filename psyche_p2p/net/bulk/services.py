@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Protocol
@@ -28,7 +29,7 @@ from psyche_p2p.net.bulk.protocol import (
     limit_statements,
 )
 from psyche_p2p.net.bulk.server import Call, CallWrapper
-from psyche_p2p.net.limits import BlobRateLimiter
+from psyche_p2p.net.limits import SnapshotLimiter
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, AntiEntropyDigest, DecidedBlock, decode, encode
 from psyche_p2p.wire.framing import encode_frame
 from psyche_p2p.wire.requests import (
@@ -112,12 +113,12 @@ class BlobMethods:
         reader: ChunkReader,
         is_shown: Callable[[BlobHash], bool],
         cache: ChunkCache | None = None,
-        pace: BlobRateLimiter | None = None,
+        pace: SnapshotLimiter | None = None,
     ) -> None:
         self._reader = reader
         self._is_shown = is_shown
         self._cache = cache or ChunkCache()
-        self._pace = pace
+        self._pace = pace or SnapshotLimiter(math.inf, is_snapshot=lambda _: False)
 
     async def have(self, _: Call, request: bytes) -> bytes:
         hashes = decode(HaveRequest, request).blob_hashes
@@ -142,14 +143,9 @@ class BlobMethods:
         for index in indices:
             blob.require(index)
         try:
-            for index in indices:
-                chunk = await self._read(query.blob_hash, blob, index)
-                if self._pace is not None:
-                    wait_s = self._pace.wait_s(query.blob_hash, len(chunk), call.now)
-                    await call.pause(wait_s)
-                if call.caller.peer is not None:
-                    self._reader.note_served(call.caller.peer, call.now)
-                await call.send(chunk)
+            with self._pace.serve(query.blob_hash, lambda: call.now):
+                for index in indices:
+                    await self._send_chunk(call, query.blob_hash, blob, index)
         except StorageError:
             await asyncio.to_thread(self._reader.recheck, query.blob_hash)
             raise
@@ -159,6 +155,17 @@ class BlobMethods:
         await self._open(query.blob_hash)  # raises unless this service shows the blob
         excerpt = await asyncio.to_thread(self._reader.read_excerpt, query.blob_hash, query.place)
         await _send_in_pieces(call, excerpt)
+
+    async def _send_chunk(
+        self, call: Call, blob_hash: BlobHash, blob: OpenBlob, index: int
+    ) -> None:
+        while delay_s := self._pace.yield_s(blob_hash, call.caller.peer, call.now):
+            await call.pause(delay_s)
+        chunk = await self._read(blob_hash, blob, index)
+        await call.pause(self._pace.wait_s(blob_hash, len(chunk), call.now))
+        if call.caller.peer is not None:
+            self._reader.note_served(call.caller.peer, call.now)
+        await call.send(chunk)
 
     async def _read(self, blob_hash: BlobHash, blob: OpenBlob, index: int) -> bytes:
         chunk = self._cache.get((blob_hash, index))
@@ -290,7 +297,7 @@ def member_service(
     statements: OpenStatements,
     described: DescriptionSource | None = None,
     cache: ChunkCache | None = None,
-    pace: BlobRateLimiter | None = None,
+    pace: SnapshotLimiter | None = None,
 ) -> grpc.GenericRpcHandler:
     """Build the service that members offer each other; `described` is None outside a run."""
     blobs = BlobMethods(reader, is_shown=lambda _: True, cache=cache, pace=pace)

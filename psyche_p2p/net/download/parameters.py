@@ -22,7 +22,6 @@ from dataclasses import dataclass
 from functools import partial
 
 from psyche_p2p.blobs import BlobError
-from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.common.ids import BlobHash, PeerId, Tier, short_id
 from psyche_p2p.common.log import get_logger
@@ -35,8 +34,6 @@ from psyche_p2p.wire.requests import ParameterOffer
 
 KEPT_PER_TIER = 2
 """The number of snapshots of each tier that stay on offer."""
-WANTED_FOR_S = 60.0
-"""The seconds for which a tier counts as in demand, after a peer has asked for a snapshot of it."""
 ASK_AGAIN_S = 10.0
 """The seconds between polls for better offers, while one with at most f backers is downloaded."""
 _REMEMBERED = 64
@@ -80,11 +77,9 @@ class ParameterOffers:
     a download that outlasts one snapshot interval can still finish.
     """
 
-    def __init__(self, clock: Clock, wanted_for_s: float = WANTED_FOR_S) -> None:
-        self._clock = clock
-        self._wanted_for_s = wanted_for_s
+    def __init__(self) -> None:
         self._offers: dict[Tier, tuple[ParameterOffer, ...]] = {}
-        self._asked_at: dict[Tier, float] = {}
+        self._wanted: set[Tier] = set()
         self._snapshots: deque[BlobHash] = deque(maxlen=_REMEMBERED)
 
     def offer(self, new: ParameterOffer, agreed: Container[int] = ()) -> tuple[ParameterOffer, ...]:
@@ -93,6 +88,7 @@ class ParameterOffers:
         `agreed` are the rounds for which the log has a root.
         """
         self.note_snapshot(new.blob_hash)
+        self._wanted.discard(new.tier)
         others = [offer for offer in self._offers.get(new.tier, ()) if offer != new]
         newest_first = sorted([new, *others], key=lambda offer: offer.param_round, reverse=True)
         self._offers[new.tier] = select_kept(newest_first, KEPT_PER_TIER, agreed)
@@ -122,13 +118,12 @@ class ParameterOffers:
         return blob_hash in self._snapshots
 
     def note_wanted(self, tier: Tier) -> None:
-        """Record a request for parameters of a tier."""
-        self._asked_at[tier] = self._clock.monotonic_s()
+        """Record a request for parameters of a tier. It lasts until that tier's next snapshot."""
+        self._wanted.add(tier)
 
     def wanted_tiers(self) -> frozenset[Tier]:
-        """Return the recently requested tiers."""
-        since = self._clock.monotonic_s() - self._wanted_for_s
-        return frozenset(tier for tier, asked_at in self._asked_at.items() if asked_at >= since)
+        """Return the tiers that have been requested since their last snapshots."""
+        return frozenset(self._wanted)
 
 
 @dataclass(frozen=True, slots=True)

@@ -191,13 +191,17 @@ class StatementPool:
 
     def move_to(self, frontier: Frontier) -> None:
         """Advance the frontier, dropping closed sets and opening new ones."""
+        known = {index for _, index in self._frontier.rounds}
+        gained = frontier.assigned - self._frontier.assigned
+        has_late_slot = any(index in known for index, _, _ in gained)
         self._frontier = frontier
         self._sets = {key: self._sets.get(key, _Set()) for key in frontier.open_sets()}
-        # A block can seat a witness or convict a trainer. A member may have refused an attestation
-        # before it had that block, and no peer will send the attestation again.
+        # A block can seat a witness, convict a trainer or add a slot. A member may have refused a
+        # statement before it had that block, and no peer will send the statement again.
+        refusable = (Attestation, Commitment, Receipt) if has_late_slot else (Attestation,)
         for key in sorted(self._sets):
             for opened in self._sets[key].held.values():
-                if isinstance(opened.message, Attestation):
+                if isinstance(opened.message, refusable):
                     self._on_new(opened)
 
     def begin_period(self) -> None:

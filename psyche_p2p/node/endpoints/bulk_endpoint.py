@@ -48,7 +48,7 @@ from psyche_p2p.net.bulk.services import (
 from psyche_p2p.net.download.parameters import ParameterOffers
 from psyche_p2p.net.download.swarm import Swarm, SwarmLimits
 from psyche_p2p.net.gossip.statement_pool import Frontier, StatementPool
-from psyche_p2p.net.limits import BlobRateLimiter, CallLimiter, CallLimits
+from psyche_p2p.net.limits import CallLimiter, CallLimits, SnapshotLimiter
 from psyche_p2p.node.joining.admission import Gatekeeper, make_pass
 from psyche_p2p.node.joining.inviter import Inviter
 from psyche_p2p.node.status.reporting import report_losses
@@ -69,12 +69,17 @@ class ServedRun:
     """The data that this peer serves about its run; most fields are filled in as it syncs."""
 
     def __init__(
-        self, config: RunConfig, store: BlobStore, statements: StatementPool, clock: Clock
+        self,
+        config: RunConfig,
+        store: BlobStore,
+        statements: StatementPool,
+        parameters_bytes_per_s: float = math.inf,
     ) -> None:
         self.config = config
         self.store = store
         self.statements = statements
-        self.offers = ParameterOffers(clock)
+        self.offers = ParameterOffers()
+        self.snapshot_limiter = SnapshotLimiter(parameters_bytes_per_s, self.offers.is_snapshot)
         self.head: LogHead | None = None
         self.log: Log | None = None
         self.height = Height(0)
@@ -97,6 +102,7 @@ class ServedRun:
     def follow(self, state: State, view: View, *, is_recovering: bool) -> None:
         """Move the statement pool's frontier to the state's height and open rounds."""
         self.height = state.height
+        self.snapshot_limiter.on_round(state.closed_count, state.usual_round_ms / 1000)
         self.statements.move_to(Frontier.from_state(state, view, is_recovering=is_recovering))
 
     def data_files(self) -> bytes:
@@ -157,7 +163,6 @@ class BulkEndpoint:
         credentials: Credentials,
         served: ServedRun,
         clock: Clock,
-        parameters_bytes_per_s: float = math.inf,
         inviter: Inviter | None = None,
     ) -> None:
         identity = credentials.identity
@@ -167,7 +172,7 @@ class BulkEndpoint:
         reader = ChunkReader(served.store)
         self.reader = reader
         self.offers = offers
-        pace = BlobRateLimiter(parameters_bytes_per_s, offers.is_snapshot)
+        pace = served.snapshot_limiter
         cache = ChunkCache()  # shared: members may fetch all that joining peers may
         self.gatekeeper = Gatekeeper(rules_of(served.config), identity.peer_id, clock, inviter)
 

@@ -38,7 +38,7 @@ from psyche_p2p.training.ipc import messages
 from psyche_p2p.training.ipc.formats import expect_parameters
 from psyche_p2p.wire.requests import ParameterOffer
 
-_DEMAND_ROUNDS = 4
+_DEMAND_ROUNDS = 2
 """The number of rounds between two snapshots that are taken on other peers' request."""
 _SNAPSHOT_SHARE = 50
 """After any snapshot, periodic ones pause for this multiple of the time that it took."""
@@ -93,7 +93,7 @@ class Snapshots:
         return kept[-1].param_round if kept else None
 
     def wanted_tiers(self) -> frozenset[Tier]:
-        """Return the tiers that peers have requested recently."""
+        """Return the tiers that peers have requested since their last snapshots."""
         return self._offers.wanted_tiers()
 
     def find_last(self, tier: Tier) -> ParameterOffer | None:

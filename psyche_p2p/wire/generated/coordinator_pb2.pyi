@@ -343,7 +343,7 @@ class Applicant(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "was_skipped", "tokens_per_s", "has_voting_rights", "strikes", "allowance")
+    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "was_skipped", "tokens_per_s", "has_voting_rights", "strikes", "allowance", "entered_round")
     PEER_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
@@ -354,6 +354,7 @@ class Member(_message.Message):
     HAS_VOTING_RIGHTS_FIELD_NUMBER: _ClassVar[int]
     STRIKES_FIELD_NUMBER: _ClassVar[int]
     ALLOWANCE_FIELD_NUMBER: _ClassVar[int]
+    ENTERED_ROUND_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     join: _membership_pb2.Join
     status: MemberStatus
@@ -364,7 +365,8 @@ class Member(_message.Message):
     has_voting_rights: bool
     strikes: int
     allowance: Allowance
-    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., was_skipped: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., strikes: _Optional[int] = ..., allowance: _Optional[_Union[Allowance, _Mapping]] = ...) -> None: ...
+    entered_round: int
+    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., was_skipped: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., strikes: _Optional[int] = ..., allowance: _Optional[_Union[Allowance, _Mapping]] = ..., entered_round: _Optional[int] = ...) -> None: ...
 
 class Allowance(_message.Message):
     __slots__ = ("round", "grace_ms", "renewal_ms")

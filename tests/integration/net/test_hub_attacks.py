@@ -54,7 +54,7 @@ async def serve_bulk(scene: Scene, node: Node, folder: Path, *members: Node) -> 
     trust = MemberTrust(clock)
     trust.replace(member.person.pinned for member in members)
     statements = StatementPool(RUN, lambda _: True, NO_FRONTIER, lambda _: None)
-    served = ServedRun(make_config(), open_store(folder), statements, clock)
+    served = ServedRun(make_config(), open_store(folder), statements)
     served.store.add(BLOB)
     credentials = Credentials(person.identity, person.tls, trust)
     await scene.stack.enter_async_context(

@@ -95,7 +95,7 @@ class Donor:
 
     def __init__(self, host: Host) -> None:
         self.host = host
-        self.offers = ParameterOffers(SystemClock())
+        self.offers = ParameterOffers()
         self.contact: Contact = host.contact()
 
     @property

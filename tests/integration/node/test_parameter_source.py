@@ -89,7 +89,7 @@ class Joiner:
         self.store = open_store(folder / "joiner")
         reader, limits = ChunkReader(self.store), SwarmLimits(1 << 30)
         self.swarm = Swarm(self.store, reader, self.client, SystemClock(), limits)
-        self.offers = ParameterOffers(SystemClock())
+        self.offers = ParameterOffers()
         known = Known({host.person.peer: host.contact() for host in self.hosts})
         self.source = ParameterSource(
             CONFIG, Tier(0), self.store, self, known, agreed(), self._emit

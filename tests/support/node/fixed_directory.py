@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import RunConfig
 from psyche_p2p.net.bulk.client import Contact
@@ -32,4 +31,4 @@ class FixedDirectory(PeerDirectory):
 def served_run(config: RunConfig) -> ServedRun:
     """Return a `ServedRun` without a store or statements."""
     nothing: Any = None
-    return ServedRun(config, nothing, nothing, SystemClock())
+    return ServedRun(config, nothing, nothing)

@@ -59,6 +59,7 @@ def test_run_with_equal_batches_lends_its_bits_too() -> None:
     assert keep_joining(run, 4)[-1] == (4, 1)
     assert run.play(1) == [(1, 1)]
     run.world.dead.clear()
+    assert run.world.step(), "it enters"
     run.play(1)
     assert run.world.state.sizing.bits == 4
 

@@ -7,10 +7,9 @@ import pytest
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import compute_quorum, ready_statement
-from psyche_p2p.coordinator.epochs import count_entry_places
 from psyche_p2p.wire import Phase, Role
 from psyche_p2p.wire.commands import Enter, PeerSignature
-from tests.support.coordinator.invited import close_rounds, make_admit
+from tests.support.coordinator.invited import close_rounds, make_admit, withdraw
 from tests.support.coordinator.world import BOTH, World, identity, make_listed_config
 
 CONFIG = make_listed_config(run={"total_rounds": 4000})
@@ -77,11 +76,39 @@ def test_crowd_enters_within_one_round_and_each_block_leaves_the_voters_a_quorum
     while world.step():
         assert before >= compute_quorum(len(world.state.voters))
         before = len(world.state.voters)
-    assert 0 < len(world.state.applicants) <= count_entry_places(world.state)
+    assert not world.state.applicants
     world.busy = set()
     assert world.step()
     assert world.state.closed_count == 2
     assert {slot.trainer for slot in world.state.open_rounds[-1].slots} >= set(joiners)
+
+
+def test_peer_enters_at_once_but_only_once_a_round() -> None:
+    world = start(4)
+    world.busy = {member.peer for member in world.state.members}
+    (joiner,) = join(world, 1)
+    assert world.step()
+    assert world.state.is_voter(joiner)
+    withdraw(world, world.people[joiner])
+    world.dead.clear()
+    world.wait(1)
+    join(world, 1)
+    assert not world.step()
+    with pytest.raises(Rejected, match="not a waiting trainer"):
+        world.decide(make_enter(world, joiner))
+    world.busy = set()
+    close_rounds(world, 1)
+    assert world.step()
+    assert world.state.is_voter(joiner)
+
+
+def test_seat_that_a_voter_gets_just_before_the_close_does_not_count_as_silence() -> None:
+    world = start(2)
+    (joiner,) = join(world, 1)
+    assert joiner in world.decide(make_enter(world, joiner)).open_rounds[0].committee
+    world.dead.add(joiner)
+    close_rounds(world, 1)
+    assert [m.silent_rounds for m in world.state.members if m.peer == joiner] == [0]
 
 
 def test_new_epoch_seats_all_entrants_at_once() -> None:

@@ -182,7 +182,9 @@ def test_returning_trainer_is_awaited_until_it_has_failed(
 
     def is_waited_for_when_back() -> bool:
         world.dead.add(gone)
-        while gone in {slot.trainer for opened in world.state.open_rounds for slot in opened.slots}:
+        while any(member.peer == gone for member in world.state.active_members) or any(
+            slot.trainer == gone for opened in world.state.open_rounds for slot in opened.slots
+        ):
             if not world.step():
                 world.wait(0.5)
         world.dead.clear()
@@ -231,7 +233,7 @@ def test_next_round_to_open_has_a_slot_for_a_mid_epoch_joiner() -> None:
     late = identity(10)
     world.decide(admit(late, make_join(nonce=world.clock_ms), world.run_id))
     before = {opened.round for opened in world.state.open_rounds}
-    assert world.step()
+    world.run_until(Phase.TRAIN, rounds=4)
     (opened,) = (opened for opened in world.state.open_rounds if opened.round not in before)
     assert late.peer_id in {slot.trainer for slot in opened.slots}
 

@@ -237,7 +237,7 @@ CALLERS = {
     "anchors": ("anchors.count_needed",),
     "reserved seats": ("committee.select_committee",),
     "round timing": (
-        "assignment._bound_faulty_trainers",
+        "assignment.bound_faulty_trainers",
         "epochs._grant_allowance",
         "tally._find_transfer_ms",
         "tally._agree_size",

@@ -5,7 +5,6 @@ from __future__ import annotations
 from psyche_p2p.common.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.net.download.parameters import ParameterOffers
 from psyche_p2p.wire.requests import ParameterOffer
-from tests.support.manual_clock import ManualClock
 
 
 def offer(tier: int, param_round: int) -> ParameterOffer:
@@ -14,7 +13,7 @@ def offer(tier: int, param_round: int) -> ParameterOffer:
 
 
 def test_last_two_snapshots_per_tier_are_offered_and_public() -> None:
-    offers = ParameterOffers(ManualClock())
+    offers = ParameterOffers()
     for number in (3, 5):
         assert offers.offer(offer(0, number)) == ()
         assert offers.offer(offer(1, number)) == ()
@@ -25,7 +24,7 @@ def test_last_two_snapshots_per_tier_are_offered_and_public() -> None:
 
 
 def test_repeated_offer_is_deduplicated() -> None:
-    offers = ParameterOffers(ManualClock())
+    offers = ParameterOffers()
     for _ in range(3):
         assert offers.offer(offer(0, 3)) == ()
     assert offers.current() == (offer(0, 3),)
@@ -33,14 +32,14 @@ def test_repeated_offer_is_deduplicated() -> None:
 
 def test_blob_still_on_offer_is_not_released() -> None:
     """Real blobs differ by round, but the bookkeeping does not rely on that."""
-    offers = ParameterOffers(ManualClock())
+    offers = ParameterOffers()
     same = [ParameterOffer(Tier(0), RoundIndex(n), BlobHash(b"s" * 32), 9) for n in (1, 2, 3)]
     assert [offers.offer(repeat) for repeat in same] == [(), (), ()]
     assert offers.is_public(BlobHash(b"s" * 32))
 
 
 def test_snapshot_older_than_those_kept_is_not_offered() -> None:
-    offers = ParameterOffers(ManualClock())
+    offers = ParameterOffers()
     for number in (5, 8):
         offers.offer(offer(0, number))
     assert offers.offer(offer(0, 3)) == (offer(0, 3),)
@@ -48,7 +47,7 @@ def test_snapshot_older_than_those_kept_is_not_offered() -> None:
 
 
 def test_withdrawn_blob_is_no_longer_public() -> None:
-    offers = ParameterOffers(ManualClock())
+    offers = ParameterOffers()
     offers.offer(offer(0, 3))
     offers.offer(offer(1, 3))
     offers.withdraw(offer(0, 3).blob_hash)
@@ -56,21 +55,17 @@ def test_withdrawn_blob_is_no_longer_public() -> None:
     assert not offers.is_public(offer(0, 3).blob_hash)
 
 
-def test_tier_requests_expire() -> None:
-    clock = ManualClock()
-    offers = ParameterOffers(clock, wanted_for_s=10.0)
+def test_request_lasts_until_the_tiers_next_snapshot() -> None:
+    offers = ParameterOffers()
     offers.note_wanted(Tier(1))
-    clock.advance_ms(6_000)
     offers.note_wanted(Tier(2))
     assert offers.wanted_tiers() == {1, 2}
-    clock.advance_ms(5_000)
+    offers.offer(offer(1, 3))
     assert offers.wanted_tiers() == {2}
-    clock.advance_ms(6_000)
-    assert offers.wanted_tiers() == frozenset()
 
 
 def test_newest_snapshot_with_an_agreed_root_outlasts_a_dispute() -> None:
-    offers = ParameterOffers(ManualClock())
+    offers = ParameterOffers()
     for number in range(1, 6):
         offers.offer(offer(0, number), agreed={1, 2})
     assert offers.current() == (offer(0, 5), offer(0, 2))

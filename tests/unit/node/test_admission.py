@@ -59,7 +59,7 @@ async def hosting(
     folder: Path, inviter: Inviter | None = None, *, is_synced: bool = True
 ) -> AsyncIterator[Contact]:
     statements = StatementPool(RUN, lambda _: True, NO_FRONTIER, lambda _: None)
-    served = ServedRun(CONFIG, open_store(folder), statements, CLOCK)
+    served = ServedRun(CONFIG, open_store(folder), statements)
     served.store.add(PARAMETERS)
     served.offers.offer(ParameterOffer(Tier(0), RoundIndex(0), PARAMETERS.blob_hash, 1))
     credentials = Credentials(HOST.identity, HOST.tls, MemberTrust(CLOCK))

@@ -51,11 +51,9 @@ def open_endpoint(
     store, trust = open_store(folder / "member"), MemberTrust(clock)
     trust.replace([ALICE.pinned])
     statements = StatementPool(RUN, lambda _: True, NO_FRONTIER, lambda _: None)
-    served = ServedRun(make_config(), store, statements, clock)
+    served = ServedRun(make_config(), store, statements, parameters_bytes_per_s)
     credentials = Credentials(MEMBER.identity, MEMBER.tls, trust)
-    return BulkEndpoint(
-        StreamRpc(transport), credentials, served, clock, parameters_bytes_per_s
-    ), served
+    return BulkEndpoint(StreamRpc(transport), credentials, served, clock), served
 
 
 @asynccontextmanager

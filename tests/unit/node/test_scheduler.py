@@ -233,8 +233,10 @@ class Harness:
     def prefetch_accepted(self, _: ClosedRound) -> None:
         """Do nothing: `fetch_accepted` decides when updates come."""
 
-    async def fetch(self, _min_round: int) -> ParameterOffer:
+    async def fetch(self, min_round: int = 0) -> ParameterOffer:
         """Return another peer's snapshot."""
+        if not min_round <= self._fetched <= self.history.closed_count:
+            raise Unavailable("no peer has one")
         return ParameterOffer(Tier(0), RoundIndex(self._fetched), BLOB, 1)
 
     def find_fault(self, _offer: ParameterOffer) -> str | None:
@@ -739,9 +741,12 @@ def test_requested_snapshots_are_limited_to_a_share_of_the_time(
 
 
 @pytest.mark.slow
-def test_every_rewind_point_gets_a_snapshot_however_slow_that_is(tmp_path: Path) -> None:
+def test_every_rewind_point_gets_a_snapshot_however_slow_that_is(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     harness = Harness(tmp_path)
     harness.snapshot_s, harness.has_initial = 3600.0, False
+    monkeypatch.setattr(harness.store, "has", lambda _: True)  # so it skips no round
 
     async def act() -> None:
         harness.close_rounds(LONGEST.point_rounds)
@@ -760,14 +765,14 @@ def test_snapshot_is_kept_until_the_log_agrees_on_the_next(tmp_path: Path) -> No
     kept: list[list[int]] = []
 
     async def act() -> None:
-        for rounds, is_disputed in ((6, False), (8, True), (2, False)):
+        for rounds, is_disputed in ((5, False), (9, True), (2, False)):
             harness.close_rounds(rounds, is_disputed=is_disputed)
             harness.scheduler.perform(ApplyRounds())
             await harness.scheduler.drain()
             kept.append([offer.param_round for offer in harness.snapshots])
 
     harness.play(act)
-    assert kept == [[1, 4], [1, 4, 8], [1, 4, 16]], "round 8 can never be verified"
+    assert kept == [[1, 2, 4], [1, 2, 4, 6], [1, 2, 4, 16]], "round 6 can never be verified"
 
 
 @pytest.mark.slow

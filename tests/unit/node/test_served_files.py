@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.manifest import encode_manifest
@@ -49,7 +48,7 @@ def serve(root: Path, *, serve_to_peers: bool, **changes: Any) -> ServedRun:
     unused: Any = None
     footprint = compute_footprint(config, options)
     model = LocalModel(config, options, RunFolder(root), footprint, unused, None, None, unused)
-    served = ServedRun(config, unused, unused, SystemClock())
+    served = ServedRun(config, unused, unused)
     listed = encode_manifest(manifest).decode()
     ready = make_ready(data_files=listed, base=str(files))
     model._serve_files(served, ready)

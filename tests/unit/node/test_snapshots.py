@@ -56,7 +56,6 @@ from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.blobs.builders import make_large, make_tiny_update
 from tests.support.blobs.store import list_pinning_rounds
-from tests.support.manual_clock import ManualClock
 from tests.support.paths import ROOT
 
 CONFIG = load_run_config(ROOT / "configs" / "nano.toml")
@@ -241,9 +240,7 @@ def test_rewind_points_get_half_of_the_store_and_the_initial_one_comes_first(
 ) -> None:
     """Regardless of how many snapshots joining peers request. The log thins out round 32."""
     store = BlobStore.open(tmp_path / "store", store_bytes)
-    snapshots = Snapshots(
-        tmp_path / "snapshots", store, TIER, ParameterOffers(ManualClock()), RoundHistory()
-    )
+    snapshots = Snapshots(tmp_path / "snapshots", store, TIER, ParameterOffers(), RoundHistory())
     blobs = {RoundIndex(index): BlobHash(bytes([index]) * 32) for index in range(0, 112, 4)}
     for index, blob in blobs.items():
         points = [p for p in blobs if p % 32 == 0 and (p != 32 or index < 100)]
@@ -319,7 +316,7 @@ def test_a_trainer_needs_room_for_its_part_of_the_model(tmp_path: Path) -> None:
 def test_small_store_does_not_stall_the_run(tmp_path: Path, update_bytes: int) -> None:
     """A refused update would be missing from its round, and a refused snapshot frees nothing."""
     store = BlobStore.open(tmp_path / "store", 1_000_000)
-    offers = ParameterOffers(ManualClock())
+    offers = ParameterOffers()
     snapshots = Snapshots(tmp_path / "snapshots", store, TIER, offers, RoundHistory())
     for index in range(3 * LONGEST.short_rounds):
         if index % LONGEST.short_rounds == 0:

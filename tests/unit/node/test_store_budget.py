@@ -22,7 +22,6 @@ from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_update
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.blobs.builders import make_large
 from tests.support.coordinator.world import World, make_config
-from tests.support.manual_clock import ManualClock
 
 LLAMA_1B = with_changes(
     load_run_config(Path("llama-100m")),
@@ -62,9 +61,7 @@ def download(store: BlobStore, size_bytes: float, seed: int) -> BlobHash:
 def test_a_full_store_keeps_every_point_and_auditable_round(tmp_path: Path, peers: int) -> None:
     """Seven and eleven peers store the most. An epoch ends with a snapshot every third round."""
     store = BlobStore.open(tmp_path / "store", choose_store_bytes(LLAMA_1B) // _SCALE)
-    snapshots = Snapshots(
-        tmp_path / "snapshots", store, Tier(0), ParameterOffers(ManualClock()), RoundHistory()
-    )
+    snapshots = Snapshots(tmp_path / "snapshots", store, Tier(0), ParameterOffers(), RoundHistory())
     state = replace(World.start(make_config(), 1).state, rules=rules_of(LLAMA_1B))
     # With shards: the peer's own update, the sums, its pieces of the others', and audited work.
     updates = peers if peers < 8 else 2 + (peers - 1) / (peers // 4) + 0.1

@@ -284,6 +284,21 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
     )
     is_muloco = world.schedule.optimizer == "muloco"
     has_early_steps = any(each.lookahead for state in states for each in state.closed_rounds)
+    late_slots = [
+        (opened, slot)
+        for before, after in pairwise(states)
+        for old in before.open_rounds
+        for opened in after.open_rounds
+        if opened.round == old.round
+        for slot in opened.slots[len(old.slots) :]
+    ]
+    accepted = {
+        (closed.round, blob.trainer)
+        for state in states
+        for closed in state.closed_rounds[-1:]
+        for blob in closed.accepted
+    }
+    counted = [opened for opened, slot in late_slots if (opened.round, slot.trainer) in accepted]
     features = {
         "finished": result.is_finished,
         "with an owner that decides": world.schedule.owner_decides,
@@ -308,6 +323,10 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         "with an order of the owner": any(peer.state.owner_nonce for peer in world.peers),
         "with a restart": any(peer.incarnation > 1 for peer in world.peers),
         "with a returning voter seated in an open round": len(committees) > len(dict(committees)),
+        "with a late slot": late_slots,
+        "with a late slot that was accepted": counted,
+        "with such a slot in a sharded round": any(opened.groups for opened in counted),
+        "with a late slot of an attacker": {s.trainer for _, s in late_slots} - monitor.honest,
         "with a wait for the full model": any(state.awaits_full_model for state in states),
         "with a payout": any(peer.state.payouts for peer in world.peers),
     }
