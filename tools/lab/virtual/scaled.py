@@ -29,6 +29,7 @@ from psyche_p2p.common.ids import BlobHash, PeerId
 from psyche_p2p.config import RunConfig
 from psyche_p2p.member import voting
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.net import limits
 from psyche_p2p.net.bulk import chunks, client, server
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.download import parameters as snapshots
@@ -282,6 +283,7 @@ def simplify_transfers(world: World, scaled: Scaled, chunk_mib: float) -> Iterat
         patch.multiple(swarm, Watchdog=make_watchdog, LONGEST_STALL_S=longest_stall_s),
         patch.multiple(swarm, REFRESH_S=_NOTICE_S, _LONGEST_RETRY_S=_NOTICE_S / 2),
         patch.object(swarm_plan, "LONGEST_STALL_S", longest_stall_s),
+        patch.object(limits, "YIELDED_CHUNK_S", chunk_mib * limits.YIELDED_CHUNK_S),
         patch.object(client, "Watchdog", make_watchdog),
         patch.object(server, "Watchdog", make_watchdog),
         patch.object(parameter_source, "ParameterFetcher", make_fetcher),
