@@ -37,6 +37,7 @@ from psyche_p2p.member.inputs import ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.member.pieces import Fetch, Pieces
 from psyche_p2p.wire import Role
 from psyche_p2p.wire.messages import Dispute, Reduction, ShardSum, SumAttestation
+from psyche_p2p.wire.records import MemberStatus
 
 _MIN_FETCH_MS = 60_000
 """The least time, in ms, that an agreed sum gets to arrive before a witness computes it itself."""
@@ -109,6 +110,10 @@ class Sums:
         self._responsive = {
             member.peer for member in state.active_members if not member.silent_rounds
         }
+        self._withdrawn = {
+            member.peer for member in state.members if member.status is MemberStatus.WITHDRAWN
+        }
+        """Those that have signed their departure, so that no attacker has caused their silence."""
         self._shards = [
             _Shard(index, group.seats, count_needed(group), count_needed_signers(group))
             for index, group in enumerate(self._closed.groups)
@@ -261,12 +266,14 @@ class Sums:
         )
 
     def _takes_part(self, seat: PeerId) -> bool:
+        if seat in self._withdrawn:
+            return False
         said = self._statements
         return seat in self._responsive or seat in said.receipts or seat in said.sums
 
     def _may_be_silenced(self, seat: PeerId) -> bool:
         """Return True if a seat has signed no sum, and is silent for less than the patience."""
-        if self._is_impatient or self._statements.sums.get(seat):
+        if self._is_impatient or self._statements.sums.get(seat) or seat in self._withdrawn:
             return False
         return self._takes_part(seat) or self._detector.has_heard_any([seat], self._patience_ms)
 

@@ -16,7 +16,8 @@ from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.member.effects import CheckSums, Effect, FetchPiece, FetchSum, ReduceShard
 from psyche_p2p.member.inputs import CallFailed, PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.wire import Attestation, Join
-from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, ShardSum, SumAttestation
+from psyche_p2p.wire.commands import Release
+from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, ShardSum, SumAttestation, Withdraw
 from tests.support.coordinator.shards import CONFIG, SUMS, attest_sums, make_sum, start_sharded
 from tests.support.coordinator.world import identity, make_commitment, make_join
 from tests.support.member.follower import Follower, of_kind, published
@@ -156,6 +157,19 @@ def test_more_than_f_signers_are_believed_without_a_reducer_that_is_gone() -> No
     witness = lose_seats(TRUE, TRUE, TRUE)
     assert witness.attested == [(SUMS, 0)]
     assert not of_kind(ReduceShard, witness.effects)
+
+
+def test_reducer_that_has_withdrawn_is_not_waited_for() -> None:
+    witness = Witness()
+    world = witness.world
+    leaver = witness.seats[3]
+    digest = BlobHash(hash_parts("receipt"))
+    witness.hear(leaver, Receipt(world.state.epoch, ROUND, bytes(2), digest, 1))
+    witness.wait(1)
+    signed = world.sign(leaver, Withdraw(world.state.epoch, world.clock_ms))
+    witness.serve(witness.follow(Release(leaver, signed.message, signed.signature)))
+    witness.hear_sums(TRUE, TRUE, TRUE)
+    assert [sums for sums, _ in witness.attested] == [SUMS]
 
 
 @pytest.mark.slow
