@@ -166,7 +166,7 @@ def test_reducer_that_has_withdrawn_is_not_waited_for() -> None:
     digest = BlobHash(hash_parts("receipt"))
     witness.hear(leaver, Receipt(world.state.epoch, ROUND, bytes(2), digest, 1))
     witness.wait(1)
-    signed = world.sign(leaver, Withdraw(world.state.epoch, world.clock_ms))
+    signed = world.sign(leaver, Withdraw(world.state.epoch, "", world.clock_ms))
     witness.serve(witness.follow(Release(leaver, signed.message, signed.signature)))
     witness.hear_sums(TRUE, TRUE, TRUE)
     assert [sums for sums, _ in witness.attested] == [SUMS]
