@@ -212,7 +212,7 @@ class MemberCore:
         )
         self._differences = Differences(actions)
         self._catch_up = CatchUp(self.peer, history, self._own, actions)
-        self._voting = Voting(self.peer, self._run, core, self.mempool, actions)
+        self._voting = Voting(self.peer, self._run, core, self.mempool, actions, self._detector)
 
     # Queries
 

@@ -25,10 +25,11 @@ from psyche_p2p.coordinator.proposal import (
     list_skipped_entrants,
     make_early_enter,
 )
-from psyche_p2p.coordinator.rounds import compute_slack_ms, grace_ms
+from psyche_p2p.coordinator.rounds import compute_slack_ms, grace_ms, list_expected
 from psyche_p2p.coordinator.state.committee import find_decider, get_present, select_deciding
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import AppendBlock, AskForBlocks, Report, Send, Stop
+from psyche_p2p.member.failure_detector import FailureDetector
 from psyche_p2p.member.rounds import compute_retry_ms
 from psyche_p2p.wire import Block, DecidedBlock, Envelope, Phase
 from psyche_p2p.wire.envelope import Outcome
@@ -94,13 +95,20 @@ class Voting:
     """Drives one consensus core; each input returns the blocks that it decided, in order."""
 
     def __init__(
-        self, me: PeerId, run: FollowedRun, core: ConsensusCore, mempool: Mempool, actions: Actions
+        self,
+        me: PeerId,
+        run: FollowedRun,
+        core: ConsensusCore,
+        mempool: Mempool,
+        actions: Actions,
+        detector: FailureDetector,
     ) -> None:
         self._me = me
         self._run = run
         self._core = core
         self._mempool = mempool
         self._actions = actions
+        self._detector = detector
         self._poll_ms: int | None = None
         self._due_height = Height(0)
         """The last height for which the core was told that a block is due."""
@@ -287,12 +295,28 @@ class Voting:
             committed = {signed.sender for signed in self._mempool.commitments_of(opened.round)}
             gone |= expected.intersection(slot.trainer for slot in opened.slots) - committed
         lost = sum(not self._mempool.has_attested(peer, opened.round) for peer in gone)
-        if count + lost >= len(expected) and not self._is_witness_behind(opened, quorum):
+        have_all_attested = count + lost >= len(expected) and not self._is_witness_behind(
+            opened, quorum
+        )
+        if have_all_attested and not (is_early and self._is_returner_training(opened)):
             return True
         until_ms = self._run.witnessed_ms + compute_slack_ms(state.usual_round_ms)
         if until_ms > now_ms:
             self._poll_at(until_ms)
         return until_ms <= now_ms
+
+    def _is_returner_training(self, opened: OpenRound) -> bool:
+        """Return True if a trainer that was silent in the last round answers, and may yet commit.
+
+        The round does not expect it, and would close as the others finish, moments before it does.
+        """
+        _, expected = list_expected(self._run.state, opened)
+        unexpected = {slot.trainer for i, slot in enumerate(opened.slots) if i not in expected}
+        active = unexpected.intersection(member.peer for member in self._run.state.active_members)
+        if not active:
+            return False
+        committed = {signed.sender for signed in self._mempool.commitments_of(opened.round)}
+        return any(map(self._detector.is_answering, active - committed))
 
     def _is_witness_behind(self, opened: OpenRound, quorum: int) -> bool:
         """Return True if a witness that does not train has attested only the earlier updates.

@@ -104,12 +104,13 @@ def test_slowdown_of_all_gpus_makes_none_give_up(run: Community) -> None:
     assert not run.list_missed()
 
 
-def test_sleeper_stops_training_the_round_that_has_closed_without_it(run: Community) -> None:
+def test_sleeper_abandons_the_round_that_has_closed_and_counts_in_the_next(run: Community) -> None:
     *_, sleeper = run.start(3, parameters=PARAMETERS / 10)
     world = run.world
     world.wait(100)
     sleeper.close_lid()
     world.until_round(0)
+    world.wait(10)  # so it finishes after the others, and the round does not expect it
     sleeper.open_lid()
     world.until_round(1)
     assert not sleeper.seen(events.Trained, round=0)
