@@ -30,7 +30,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.member import voting
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.net import limits
-from psyche_p2p.net.bulk import chunks, client, server
+from psyche_p2p.net.bulk import chunks, server
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.download import parameters as snapshots
 from psyche_p2p.net.download import swarm, swarm_plan
@@ -104,14 +104,15 @@ class Scaled:
     ) -> Machine:
         """Do as `World.add`. The speed is in tokens of the tiny run."""
         machine = self._world.add(tier, **options)
-        machine.link = Link(up_mbit, down_mbit=down_mbit, scale_bulk=self._scale_bulk)
+        machine.link = Link(up_mbit, down_mbit=down_mbit, scale_bulk=self.scale_bulk)
         machine.stretch = lambda task, delay_s: _stretch(machine, task, delay_s)
         machine.device.tokens_per_s = tokens_per_s
         machine.device.weights_s = _WEIGHTS_S_PER_PARAMETER * self.parameters
         machine.device.start_s = _START_S
         return machine
 
-    def _scale_bulk(self, method: str, request: bytes, size_bytes: int) -> int | None:
+    def scale_bulk(self, method: str, request: bytes, size_bytes: int) -> int | None:
+        """See `Link.scale_bulk`."""
         if method == "Excerpt":
             return _EXCERPT_BYTES
         if method != "Fetch":
@@ -204,8 +205,13 @@ class _DirectSwarm(_ScaledSwarm):
     def __init__(self, holders: _Holders, slowness: float, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._holders = holders
+        self._slowness = slowness
         self._rules = replace(self._rules, stall_s=slowness * self._rules.stall_s)
         holders.register(self.store)
+
+    async def _download(self, wanted: Any, manifest: Any, deadline: float) -> None:
+        patient = replace(wanted, deadline_s=self._slowness * wanted.deadline_s)
+        await super()._download(patient, manifest, deadline + patient.deadline_s)
 
     def _find_exchanged_bytes(self, blob_hash: BlobHash) -> int | None:
         """Return a blob's promised size; None for a snapshot, which takes the shipped download."""
@@ -235,7 +241,9 @@ class _DirectSwarm(_ScaledSwarm):
         size_bytes = self._find_exchanged_bytes(blob_hash)
         if size_bytes is None:
             return await super()._fetch_at_once(source, blob_hash, is_first=is_first)
-        return await self._fetch_chunks(source, blob_hash, size_bytes)
+        indices = range(manifest.count_chunks(size_bytes))
+        incoming = self._client.fetch(source, blob_hash, indices, swarm_plan.LONGEST_STALL_S)
+        return [chunk async for chunk in incoming]
 
 
 class _Holders:
@@ -267,24 +275,29 @@ def simplify_transfers(world: World, scaled: Scaled, chunk_mib: float) -> Iterat
     """Save most of the transfers' CPU time, in a world that was scaled up with such large chunks.
 
     All bytes still pass the shipped client and server, and queue on both links. But a round's blobs
-    need no search for sources, no hedging and no plan. Timeouts grow with the chunks.
+    need no search for sources, no hedging and no plan. The timeouts of chunks grow with them.
     """
 
     def make_watchdog(limit_s: float) -> Watchdog:
         return Watchdog(2 * chunk_mib * limit_s)
 
+    def scale_large(method: str, request: bytes, size_bytes: int) -> int | None:
+        """Spare small responses the queue of large segments."""
+        scaled_bytes = scaled.scale_bulk(method, request, size_bytes)
+        return scaled_bytes if scaled_bytes and scaled_bytes > _EXCERPT_BYTES else None
+
     for machine in world.machines:
         machine.link.bulk_segment_bytes *= 4
+        machine.link.scale_bulk = scale_large
     longest_stall_s = chunk_mib * swarm_plan.LONGEST_STALL_S
     make_swarm = functools.partial(_DirectSwarm, _Holders(world), chunk_mib, scaled)
     make_fetcher = functools.partial(snapshots.ParameterFetcher, stall_s=longest_stall_s)
     with (
-        patch.multiple(bulk_endpoint, Swarm=make_swarm, FETCH_DEADLINE_S=2 * longest_stall_s),
-        patch.multiple(swarm, Watchdog=make_watchdog, LONGEST_STALL_S=longest_stall_s),
+        patch.object(bulk_endpoint, "Swarm", make_swarm),
+        patch.object(swarm, "LONGEST_STALL_S", longest_stall_s),
         patch.multiple(swarm, REFRESH_S=_NOTICE_S, _LONGEST_RETRY_S=_NOTICE_S / 2),
         patch.object(swarm_plan, "LONGEST_STALL_S", longest_stall_s),
         patch.object(limits, "YIELDED_CHUNK_S", chunk_mib * limits.YIELDED_CHUNK_S),
-        patch.object(client, "Watchdog", make_watchdog),
         patch.object(server, "Watchdog", make_watchdog),
         patch.object(parameter_source, "ParameterFetcher", make_fetcher),
     ):
