@@ -159,6 +159,14 @@ class AuditEnded:
 
 
 @dataclass(frozen=True, slots=True)
+class AuditHurried:
+    """The driver is replaying suspect work, for which the run's end should wait."""
+
+    work: Verdict | None
+    """None once it has no such work left."""
+
+
+@dataclass(frozen=True, slots=True)
 class DifferenceFound:
     """An audit of ours has neither passed nor failed; the other members should hear of it."""
 
@@ -269,6 +277,7 @@ Input: TypeAlias = (
     | UpdateTrained
     | TargetsMade
     | AuditEnded
+    | AuditHurried
     | DifferenceFound
     | ParametersMissing
     | ParametersChanged

@@ -56,6 +56,7 @@ from psyche_p2p.member.failure_detector import FailureDetector
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import (
     AuditEnded,
+    AuditHurried,
     BlobHeld,
     BlobMissing,
     BlobRefused,
@@ -108,6 +109,7 @@ _TrainerInput: TypeAlias = (
     | TrainingSlowed
     | HeldoutMeasured
     | AuditEnded
+    | AuditHurried
     | DifferenceFound
 )
 
@@ -451,6 +453,9 @@ class MemberCore:
                 self._membership.on_missing(self.state, rounds)
             case AuditEnded():
                 self._audits.on_ended(event, self.state)
+                self._membership.on_state(self.state)
+            case AuditHurried(work):
+                self._audits.on_hurried(work, self.state)
                 self._membership.on_state(self.state)
             case DifferenceFound(difference):
                 self._actions.publish(difference)

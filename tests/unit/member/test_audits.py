@@ -12,7 +12,12 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import final_attestation
 from psyche_p2p.coordinator.audits import compute_closing_ms, compute_working_ms
 from psyche_p2p.member.effects import AuditAtOnce, Effect, RecountParameters
-from psyche_p2p.member.inputs import AuditEnded, ParametersMissing, ParametersRecounted
+from psyche_p2p.member.inputs import (
+    AuditEnded,
+    AuditHurried,
+    ParametersMissing,
+    ParametersRecounted,
+)
 from psyche_p2p.member.last_audits import HEARTBEAT_MS
 from psyche_p2p.member.membership import RECOUNT_AFTER_MS
 from psyche_p2p.wire import Attestation, Phase, Verdict
@@ -231,6 +236,16 @@ def test_an_open_accusation_holds_up_its_signers_and_the_others_recounts() -> No
     bystander = Follower(world, CONFIG, SMALL)
     assert list_finals(bystander.start()) == [2]
     assert of_kind(RecountParameters, bystander.wait(2 * ROUND_MS)) == []
+
+
+@pytest.mark.slow
+def test_a_suspicion_holds_up_the_final_attestation_although_others_pass_every_trainer() -> None:
+    peer = Follower(start(Phase.COOLDOWN), CONFIG, FOUNDER)
+    effects = [*peer.start(), *peer.handle(AuditHurried(make_verdict(CHEAT, 5)))]
+    for auditor, trainer in product(PEERS[1:4], PEERS[:6]):
+        effects += hear_pass(peer, auditor, trainer)
+    assert list_finals([*effects, *peer.wait(10_000)]) == []
+    assert list_finals(peer.handle(AuditHurried(None))) == [3]
 
 
 def test_an_earlier_cooldown_has_no_audits() -> None:

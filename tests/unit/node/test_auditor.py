@@ -21,7 +21,7 @@ from psyche_p2p.coordinator.membership import with_accounts
 from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.history import RoundHistory
-from psyche_p2p.member.inputs import AuditEnded, Input
+from psyche_p2p.member.inputs import AuditEnded, AuditHurried, Input
 from psyche_p2p.node.jobs.auditor import Auditor
 from psyche_p2p.node.jobs.trainer_client import TrainerFailed, TrainerLost
 from psyche_p2p.training.ipc.messages import (
@@ -334,7 +334,7 @@ async def test_weights_are_rebuilt_while_a_round_has_the_device() -> None:
 async def test_replay_begins_anew_after_a_trainer_restart() -> None:
     harness = Harness()
     harness.replay_s = 5 * ROUND_S
-    asyncio.get_running_loop().call_later(ROUND_S, setattr, harness, "restarts", 1)
+    asyncio.get_running_loop().call_later(3 * ROUND_S, setattr, harness, "restarts", 1)
     assert await harness.judge(work_of(THIRD)) == [work_of(THIRD)]
     assert sum(not command.is_resumed for command in harness.commands) == 2
 
@@ -416,6 +416,15 @@ async def test_accusation_waits_for_one_earlier_audit_and_not_for_a_last_one(
         await harness.pass_turns(8)
     assert [audit.round for audit in harness.audits] == [5, 1, 0]
     assert [verdict.round for verdict in harness.verdicts if verdict] == [5, 0]
+
+
+async def test_member_hears_of_a_suspicion_until_it_has_the_verdict() -> None:
+    harness = Harness()
+    work = work_of(THIRD)
+    await harness.judge(work)
+    told = [each for each in harness.dispatched if isinstance(each, AuditHurried | AuditEnded)]
+    ended = AuditEnded(work, AuditAtOnce(THIRD, work))
+    assert told == [AuditHurried(work), ended, AuditHurried(None)]
 
 
 async def test_failed_work_that_is_not_in_the_weights_is_accused_too() -> None:
