@@ -71,12 +71,14 @@ def test_joiner_that_dies_as_it_enters_gets_no_allowance(world: World) -> None:
     host.device.tokens_per_s /= 4
     world.create_run(run, host)
     host.start()
+    world.until_round(0)
+    began_s = world.now_s
     world.until_round(1)
+    alone_s = world.now_s - began_s
     world.join(joiner)
     world.until(lambda: host.seen(events.MemberChanged, peer=joiner.id, what="admitted"))
     joiner.kill()
-    world.pass_rounds(1)
-    world.until(lambda: list_dropped(world), within_s=30)
+    world.until(lambda: list_dropped(world), within_s=2 * alone_s)
 
 
 def test_first_round_needs_no_measured_pace(world: World) -> None:

@@ -22,6 +22,7 @@ from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.wire import Phase, Role, encode
 from psyche_p2p.wire.records import Slot
 from tests.support.coordinator.audits import make_verdict, record
+from tests.support.coordinator.late_slots import enter, start_timed
 from tests.support.coordinator.world import World, identity, make_config, make_genesis, make_join
 
 PATH = Path(__file__).with_name("vectors.json")
@@ -55,6 +56,7 @@ def compute_vectors() -> dict[str, Any]:
         "schedules": [_schedule(**schedule) for schedule in _SCHEDULES],
         "run": _run(World.start(CONFIG, JOINS)),
         "run_with_a_rewind": _run(World.start(CONFIG, JOINS), cheat=identity(2).peer_id),
+        "late_slots": [_late_slots(after_s) for after_s in (0.0, 3.2, 12.8)],
     }
 
 
@@ -105,6 +107,17 @@ def _round(number: int) -> dict[str, Any]:
         "committee": [_key(peer) for peer in opened.committee],
         "slots": [_slot(slot) for slot in opened.slots],
         "planned_ms": opened.planned_ms,
+    }
+
+
+def _late_slots(after_s: float) -> dict[str, Any]:
+    """The block with which a trainer enters this long after a close, and the slots that it gets."""
+    world = start_timed()
+    enter(world, after_s)
+    return {
+        "state": encode_state(world.past[-1]).hex(),
+        "block": encode(world.blocks[-1]).hex(),
+        "slots": [_slot(opened.slots[-1]) for opened in world.state.open_rounds],
     }
 
 

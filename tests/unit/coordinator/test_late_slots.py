@@ -3,61 +3,23 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
 from psyche_p2p.common.ids import PeerId
-from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.rounds import list_expected
 from psyche_p2p.coordinator.state.budget import count_committed
-from psyche_p2p.wire import Phase
-from psyche_p2p.wire.messages import RoundSize
 from tests.support.coordinator.invited import close_rounds, make_admit, withdraw
-from tests.support.coordinator.world import World, identity, make_listed_config
-
-JOINER = identity(40)
-SAMPLE_MS = 128
-SHARE = 100
-"""The samples of each of four trainers, which take 12.8 s."""
-
-
-def start(*, overlaps: bool = True, rounds: int = 4000, **sections: dict[str, Any]) -> World:
-    """Return a run in which a round has just closed. With overlap, half of its steps are early."""
-    config = make_listed_config(
-        run={"total_rounds": rounds},
-        rounds={"equal_batches": False, "global_batch_size": 4 * SHARE, "max_batch_growth": 1},
-        optimizer={"name": "muloco", "local_steps": 4},
-        **sections,
-    )
-    world = World.start(config, 4)
-    size = RoundSize(growth=1, early_ms=6400 if overlaps else 0)
-    world.wanted_sizes = {member.peer: size for member in world.state.members}
-    world.run_until(Phase.TRAIN)
-    for _ in range(3):
-        world.wait(12.8)
-        assert world.step()
-    return world
-
-
-def enter(world: World, after_s: float = 0.0, **join: Any) -> list[int]:
-    """Let the joiner enter, and return its samples in each open round."""
-    world.busy = {member.peer for member in world.state.members} | {JOINER.peer_id}
-    world.dead.discard(JOINER.peer_id)
-    world.wait(after_s)
-    world.decide(make_admit(world, JOINER, None, **join))
-    assert world.step()
-    assert world.state.is_voter(JOINER.peer_id)
-    world.busy = set()
-    return count_samples(world.state, JOINER.peer_id)
-
-
-def count_samples(state: State, peer: PeerId) -> list[int]:
-    return [
-        sum(slot.batch.size for slot in opened.slots if slot.trainer == peer)
-        for opened in state.open_rounds
-    ]
+from tests.support.coordinator.late_slots import (
+    JOINER,
+    SAMPLE_MS,
+    SHARE,
+    count_samples,
+    enter,
+    start_timed,
+)
+from tests.support.coordinator.world import World, identity
 
 
 def make_absent(world: World, peer: PeerId) -> None:
@@ -82,11 +44,11 @@ def make_absent(world: World, peer: PeerId) -> None:
 def test_entrant_gets_what_it_finishes_with_the_others(
     overlaps: bool, after_s: float, samples: list[int]
 ) -> None:
-    assert enter(start(overlaps=overlaps), after_s) == samples
+    assert enter(start_timed(overlaps=overlaps), after_s) == samples
 
 
 def test_late_slots_are_awaited_count_once_and_change_nothing_else() -> None:
-    world = start()
+    world = start_timed()
     before = world.state
     samples = enter(world)
     assert count_committed(world.state) == count_committed(before) + sum(samples)
@@ -101,20 +63,20 @@ def test_late_slots_are_awaited_count_once_and_change_nothing_else() -> None:
 
 
 def test_peer_enters_while_a_membership_period_ends() -> None:
-    world = start()
+    world = start_timed()
     world.state = replace(world.state, is_ending=True)
     assert enter(world) == [50, 80]
 
 
 def test_false_speed_earns_no_more_than_in_a_new_round() -> None:
-    world = start()
+    world = start_timed()
     late = enter(world, tokens_per_s=10**9)
     assert max(late) <= 5 * (4 * SHARE // 9 + 1), "the cap is five times each of four others"
 
 
 def test_slot_in_a_short_last_round_is_in_proportion() -> None:
     """Else an attacker could withhold a batch, return, and write the last update nearly alone."""
-    world = start()
+    world = start_timed()
     head, last = world.state.open_rounds
     slots = (replace(s, batch=replace(s.batch, end=s.batch.start + 5)) for s in last.slots)
     world.state = replace(world.state, open_rounds=(head, replace(last, slots=tuple(slots))))
@@ -122,11 +84,11 @@ def test_slot_in_a_short_last_round_is_in_proportion() -> None:
 
 
 def test_spent_budget_leaves_no_late_slot() -> None:
-    assert enter(start(rounds=5)) == [0, 0]
+    assert enter(start_timed(rounds=5)) == [0, 0]
 
 
 def test_trainer_that_leaves_and_returns_gets_no_second_slot() -> None:
-    world = start()
+    world = start_timed()
     enter(world, after_s=6.0)
     withdraw(world, JOINER)
     close_rounds(world, 1)
@@ -135,11 +97,11 @@ def test_trainer_that_leaves_and_returns_gets_no_second_slot() -> None:
 
 
 def test_run_with_teachers_has_no_late_slots() -> None:
-    assert not any(enter(start(distillation={"enabled": True, "targets_wait_s": 10.0})))
+    assert not any(enter(start_timed(distillation={"enabled": True, "targets_wait_s": 10.0})))
 
 
 def test_absent_trainer_gets_no_samples_and_is_dropped_as_soon_as_with_them() -> None:
-    world = start(overlaps=False)
+    world = start_timed(overlaps=False)
     sleeper = identity(4).peer_id
     make_absent(world, sleeper)
     close_rounds(world, 1)
@@ -150,7 +112,7 @@ def test_absent_trainer_gets_no_samples_and_is_dropped_as_soon_as_with_them() ->
 
 
 def test_absent_trainer_that_returns_gets_the_steps_after_the_next_close() -> None:
-    world = start(members={"max_missed_rounds": 4})
+    world = start_timed(members={"max_missed_rounds": 4})
     sleeper = identity(4)
     make_absent(world, sleeper.peer_id)
     close_rounds(world, 2)
