@@ -25,6 +25,7 @@ from lab.sim.schedule import (
     collusion_schedule,
     conviction_schedule,
     departure_schedule,
+    entry_schedule,
     large_schedule,
     random_schedule,
     return_schedule,
@@ -47,6 +48,8 @@ _COLLUDING_DIGITS = (2, 5, 8)
 """The last digits of the seeds that are collusions, unless an option chooses the kind or size."""
 _DEPARTING_DIGIT = 7
 """Likewise, the last digit of the seeds whose founder leaves a collusion."""
+_ENTERING_DIGIT = 4
+"""Likewise, the last digit of the seeds whose peers leave and get late slots."""
 _LARGE_ENDINGS = (31, 81)
 """Likewise, the last two digits of the seeds that have 16 or 32 peers."""
 _KINDS = {
@@ -55,6 +58,7 @@ _KINDS = {
     "departures": departure_schedule,
     "shards": sharded_schedule,
     "returns": return_schedule,
+    "entries": entry_schedule,
     "large": large_schedule,
 }
 
@@ -140,6 +144,12 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
     help="With --random: runs of 3 peers, of which one returns as another goes offline.",
 )
 @click.option(
+    "--entries",
+    "kind",
+    flag_value="entries",
+    help="With --random: runs of 3 to 9 peers, of which some leave and enter during rounds.",
+)
+@click.option(
     "--large",
     "kind",
     flag_value="large",
@@ -171,9 +181,10 @@ def simulate(
     The simulation uses a virtual clock, and is deterministic for a given seed.
     With --random, some runs are centralized, and seeds that end in 9 have
     rounds of five minutes if their run has at most 8 peers. Seeds that end in 2, 5 or 8 are those
-    of --collusions, seeds that end in 7 those of --departures, and seeds that end in 31 or 81 those
-    of --large, unless you choose another kind or a size. The exit code is 11 if an invariant is
-    violated or one of several --schedules is stuck, and 0 otherwise.
+    of --collusions, seeds that end in 7 those of --departures, seeds that end in 4 those of
+    --entries, and seeds that end in 31 or 81 those of --large, unless you choose another kind or a
+    size. The exit code is 11 if an invariant is violated or one of several --schedules is stuck,
+    and 0 otherwise.
     """
     exits = click.get_current_context().exit
 
@@ -184,6 +195,8 @@ def simulate(
             return "large"
         if seed % 10 == _DEPARTING_DIGIT:
             return "departures"
+        if seed % 10 == _ENTERING_DIGIT:
+            return "entries"
         return "collusions" if seed % 10 in _COLLUDING_DIGITS else ""
 
     def draw(seed: int) -> Schedule:

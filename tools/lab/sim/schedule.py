@@ -244,6 +244,9 @@ _RETURN_ROUNDS = 28
 _DISPUTE_ROUNDS = 68
 """Enough for a dispute to outlast two rewind points, and to end its epoch."""
 _COMEBACK_ROUNDS = 10
+_ENTRY_ROUNDS = 9
+_ENTRY_SPEED = 400
+"""A round of an `entry_schedule` trains for 2.5 s, so that a peer can enter in the middle of it."""
 _UNTIL_THE_END_MS = 60_000
 """An absence that outlasts a short run, unless the run waits for the absent peer."""
 _LARGE_ROUNDS = 2
@@ -518,6 +521,40 @@ def return_schedule(seed: int, rounds: int = 4) -> Schedule:
         orders=(),
         newcomers=0,
         owner_decides=False,
+        checks_determinism=False,
+    )
+
+
+def entry_schedule(seed: int, rounds: int = 4) -> Schedule:
+    """Draw a schedule whose attackers, and one honest peer, leave and get late slots on returning.
+
+    Runs of seven and nine peers are sharded. In some, the attackers overstate their speed.
+    """
+    rng = random.Random(f"entries {seed}")
+    count = rng.choice((3, 5, 7, 7, 9))
+    drawn = random_schedule(seed, count, max_faulty(count - 1), max(rounds, _ENTRY_ROUNDS))
+    attackers = drawn.byzantine_indices
+    honest = rng.choice(sorted(set(range(count)) - attackers))
+    faults = tuple(
+        Fault(FaultKind.WITHDRAW, first_ms + rng.randint(0, 2000), rng.randint(2500, 5000), (peer,))
+        for peer in (honest, *sorted(attackers))
+        for first_ms in (2000, 11_000)
+    )
+    claim = _FALSE_SPEED if rng.random() < _BRAGGING_SHARE else _ENTRY_SPEED
+    return replace(
+        drawn,
+        links=LinkModel(latency_ms=rng.choice((5, 100, 100)), jitter_ms=5, loss=0.01),
+        faults=faults,
+        optimizer=rng.choice(("adamw", "muloco", "muloco")),
+        speeds=(_ENTRY_SPEED,) * count,
+        claimed_speeds=tuple(claim if i in attackers else _ENTRY_SPEED for i in range(count)),
+        steps_ms=(),
+        samples=8 * count,
+        max_batch_growth=1,
+        group_size=4,
+        is_distilling=False,
+        orders=(),
+        newcomers=0,
         checks_determinism=False,
     )
 
