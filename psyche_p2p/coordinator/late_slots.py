@@ -75,7 +75,9 @@ def _find_time_left_ms(state: State, opened: OpenRound, *, has_weights: bool) ->
     head_age_ms = state.time_ms - state.head_since_ms
     if opened.round == state.closed_count:
         return after_close_ms - head_age_ms if has_weights else 0
-    until_close_ms = max(0, state.usual_round_ms - head_age_ms) if has_weights else 0
+    # A round gets longer than usual at once when a fast trainer leaves.
+    head_ms = max(state.usual_round_ms, state.open_rounds[0].planned_ms)
+    until_close_ms = max(0, head_ms - head_age_ms) if has_weights else 0
     return min(opened.planned_ms, until_close_ms + after_close_ms)
 
 

@@ -185,12 +185,16 @@ class Greedy(Driver):
 
 @pytest.fixture
 def homes(world: World) -> Iterator[list[Machine]]:
-    """Four trainers of 30M parameters at 20 Mbit/s, whose exchange is a third of a round."""
+    """Four trainers of 30M parameters at 20 Mbit/s, whose exchange is a third of a round.
+
+    A fifth machine has not joined yet.
+    """
     config = tiny_run(
         *EVEN_MODEL,
         "optimizer.bits=4",
         "optimizer.overlap=false",
         "rounds.global_batch_size=16",
+        "committee.audit_fraction=0.15",
         "rounds.max_batch_growth=1",
     )
     with scale_up(world, config, parameters=30e6) as scaled:
@@ -201,13 +205,14 @@ def homes(world: World) -> Iterator[list[Machine]]:
         machines[-1].link.down_mbit = 1000
         world.start_run(config)
         world.until_round(1)
+        machines.append(scaled.add(tokens_per_s=4, down_mbit=30))
         yield machines
 
 
 def test_member_that_keeps_asking_for_snapshots_costs_a_bounded_share(
     world: World, homes: list[Machine], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    attacker = homes[-1]
+    *_, attacker, _ = homes
     calm = measure_tokens_per_s(world, rounds=2)
     received_bytes = attacker.link.received_bytes
     monkeypatch.setattr(Greedy, "is_attacking", True)
@@ -215,4 +220,17 @@ def test_member_that_keeps_asking_for_snapshots_costs_a_bounded_share(
     print("RESULT", calm, attacked, attacker.link.received_bytes - received_bytes)
     assert attacker.link.received_bytes - received_bytes > 3 * 8 * 30e6, "three whole snapshots"
     assert attacked > 0.85 * calm
+    assert not any(closed.missed for closed in world.rounds.values())
+
+
+@pytest.mark.nightly
+def test_snapshot_that_yields_to_an_exchange_arrives(world: World, homes: list[Machine]) -> None:
+    joiner = homes[-1]
+    world.until_round(9)
+    world.join(joiner)
+    (download,) = world.until(lambda: joiner.seen(events.Resynced))
+    print("RESULT", download)
+    assert 52 < download.seconds < 120, "longer than a round; its downlink alone takes 64 s"
+    assert not joiner.has_logged("snapshot download failed")
+    world.until_training(joiner)
     assert not any(closed.missed for closed in world.rounds.values())

@@ -238,6 +238,17 @@ def test_attestation_is_reported_again_after_a_block() -> None:
     assert [envelope.raw for envelope in new] == [make_statement(ALICE, 1)]
 
 
+def test_commitment_is_reported_again_once_its_late_slot_is_known() -> None:
+    new: list[Envelope] = []
+    pool = make_pool(on_new=new.append)
+    pool.add(TEMPLATE)
+    new.clear()
+    late = frozenset({(TEMPLATE.message.round, TEMPLATE.message.batch, ALICE.peer_id)})
+    for height in (10, 11):
+        pool.move_to(replace(FRONTIER, height=Height(height), assigned=late))
+    assert new == [TEMPLATE]
+
+
 def test_malformed_statement_raises() -> None:
     good = make_statement(ALICE, 0)
     for raw in (b"", b"junk", good[:-1], bytes([good[0]]) + good[2:], good + b"\0"):

@@ -173,6 +173,7 @@ def test_mempool_refuses_malformed_late_and_misplaced_statements() -> None:
         Dispute(epoch, index, 2, 0),
     ):
         assert not take(bad), bad
+    assert take(replace(receipt, held=b"\xff", time_ms=4)), "from before the ninth slot was added"
     abstention, dispute = replace(reduction, sum=None), Dispute(epoch, index, 1, 1)
     assert all(map(take, (receipt, abstention, reduction, attestation, dispute)))
     for second in (

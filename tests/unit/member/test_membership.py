@@ -140,6 +140,23 @@ def test_mid_epoch_joiner_repeats_a_lost_ready_statement() -> None:
     assert counts == [1, *[0] * (len(counts) - 2), 1]
 
 
+@pytest.mark.slow
+def test_joiner_that_lacks_the_last_round_is_ready_only_once_it_has_kept_up_for_one() -> None:
+    """It would get a slot that it cannot begin. But in very short rounds it always lacks one."""
+    joiner = training(NEWCOMER.peer_id)
+    joiner.start(is_loaded=False)
+    world = joiner.world
+    world.dead.add(NEWCOMER.peer_id)
+    joiner.follow(admit(NEWCOMER, make_join(nonce=world.clock_ms), world.run_id))
+    counts = []
+    for _ in range(2):
+        joiner.follow()
+        agreed = world.state.param_round
+        assert agreed == world.state.closed_count - 1
+        counts.append(len(published(WarmupDone, joiner.have(agreed, param_roots(agreed)))))
+    assert counts == [0, 1]
+
+
 def training_by_speed() -> Follower:
     config = make_listed_config(rounds={"equal_batches": False})
     return Follower(in_training(config, TIERS), config, ME)

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.ids import BlobHash, PeerId
 from psyche_p2p.net.limits import (
     MAX_REMEMBERED_CALLERS,
     CallerBuckets,
     CallLimiter,
     CallLimits,
+    SnapshotLimiter,
     TokenBucket,
     source_key,
 )
@@ -118,3 +122,33 @@ def test_bandwidth_is_limited_per_caller_and_in_total() -> None:
 )
 def test_source_key_groups_ipv6_by_prefix(host: str, key: str) -> None:
     assert source_key(host) == key
+
+
+SNAPSHOT, UPDATE = BlobHash(b"s" * 32), BlobHash(b"u" * 32)
+
+
+def list_sent_s(
+    limiter: SnapshotLimiter, callers: list[PeerId | None], until_s: int
+) -> list[float]:
+    """Let these calls ask for chunks of a snapshot twice a second; return when one got any."""
+    times_s = (tick / 2 for tick in range(2 * until_s))
+    return [now for now in times_s for peer in callers if not limiter.yield_s(SNAPSHOT, peer, now)]
+
+
+@pytest.mark.parametrize("caller", [PeerId("member"), None])
+def test_snapshots_yield_to_updates_however_many_calls_ask(caller: PeerId | None) -> None:
+    limiter = SnapshotLimiter(math.inf, lambda blob: blob == SNAPSHOT)
+    limiter.on_round(0, round_s=60)
+    with limiter.serve(UPDATE, lambda: 20.0):
+        assert list_sent_s(limiter, [caller] * 16, until_s=20) == [0, 8, 16]
+        assert not limiter.yield_s(UPDATE, caller, 20.0)
+    assert not limiter.yield_s(SNAPSHOT, caller, 21.0)
+
+
+def test_snapshots_yield_for_half_of_each_round_if_the_exchange_never_pauses() -> None:
+    limiter = SnapshotLimiter(math.inf, lambda blob: blob == SNAPSHOT)
+    limiter.on_round(0, round_s=10)
+    with limiter.serve(UPDATE, lambda: 20.0):
+        assert list_sent_s(limiter, [None], until_s=7) == [0, 5.5, 6, 6.5]
+        limiter.on_round(1, round_s=10)
+        assert limiter.yield_s(SNAPSHOT, None, 7.0)
