@@ -221,6 +221,7 @@ def test_the_owner_undoes_an_accused_trainer_as_the_summary_advises(world: World
     for machine, attack in ((cheater, Attack.OTHER_TEXT), (colluder, Attack.FALSE_PASS)):
         machine.turn_byzantine()
         machine.attack(attack)
+    colluder.device.replay_factor = 3.0  # an earlier pass would end the last audit: a known limit
     world.start_run(tiny_run(OFTEN, lasting(4)))
     owner = Terminal(world, founder)
     outputs = read_outputs(owner)
