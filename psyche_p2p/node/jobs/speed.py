@@ -16,6 +16,7 @@ from statistics import median
 
 from psyche_p2p.common.errors import StorageError
 from psyche_p2p.common.files import write_atomically
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.member.inputs import Speed
 from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerFailed, TrainerLost
@@ -115,10 +116,12 @@ class SpeedRecord:
 class SlowdownWatch:
     """Notices from a batch's progress that the device has slowed down, as when a game starts.
 
-    That takes two slow stretches in a row, since one may hold a suspend or a wait for data.
+    That takes two slow stretches in a row, since one may hold a suspend, or the wait after the
+    early steps.
     """
 
-    def __init__(self, planned_ms: int) -> None:
+    def __init__(self, index: RoundIndex, planned_ms: int) -> None:
+        self.round = index
         self._planned_s = planned_ms / 1000
         self._stretch: tuple[float, int] | None = None
         """The time and the number of trained samples at which the current stretch began."""
@@ -128,10 +131,10 @@ class SlowdownWatch:
 
     def on_progress(self, progress: Progressed, now_s: float) -> bool:
         """Return True if this ends a stretch, and so updates `slowed_sample_s`."""
-        if self._stretch is None:
+        if self._stretch is None or progress.done < self._stretch[1]:  # the batch may begin again
             self._stretch = now_s, progress.done
         began_s, done_before = self._stretch
-        if now_s - began_s < _STRETCH_S or progress.done <= done_before:
+        if now_s - began_s < _STRETCH_S or progress.done == done_before:
             return False
         sample_s = (now_s - began_s) / (progress.done - done_before)
         least_s = min(sample_s, self._last_sample_s)

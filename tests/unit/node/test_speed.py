@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.member.inputs import Speed
 from psyche_p2p.node.jobs.speed import SlowdownWatch, SpeedRecord, record_created_speed
 from psyche_p2p.node.jobs.trainer_client import TrainerLost
@@ -109,7 +110,7 @@ def test_failed_benchmark_leaves_the_speed_unknown(tmp_path: Path) -> None:
 def test_slowdown_must_be_large_and_lasting(
     samples_s: tuple[int, ...], slowed_sample_s: int | None
 ) -> None:
-    watch = SlowdownWatch(planned_ms=100_000)
+    watch = SlowdownWatch(RoundIndex(0), planned_ms=100_000)
     for done in range(1, len(samples_s) + 1):
         watch.on_progress(Progressed(0, done, 10), now_s=sum(samples_s[:done]))
     assert watch.slowed_sample_s == slowed_sample_s
