@@ -217,8 +217,8 @@ class Speed:
 
 
 @dataclass(frozen=True, slots=True)
-class TrainingSlowed:
-    """Our trainer computes this round's update far more slowly than the round was planned."""
+class TrainingLate:
+    """Our update may be far too late: the trainer has slowed down, or began after an absence."""
 
     round: RoundIndex
     left_ms: int | None
@@ -275,7 +275,7 @@ Input: TypeAlias = (
     | ParametersRecounted
     | HeldoutMeasured
     | Speed
-    | TrainingSlowed
+    | TrainingLate
     | PeersRelayed
     | ClockStepped
     | TimerFired

@@ -81,7 +81,7 @@ from psyche_p2p.member.inputs import (
     SumsChecked,
     TargetsMade,
     TimerFired,
-    TrainingSlowed,
+    TrainingLate,
     UpdateTrained,
 )
 from psyche_p2p.member.last_audits import LastAudits
@@ -105,7 +105,7 @@ _TrainerInput: TypeAlias = (
     | ParametersRecounted
     | ParametersMissing
     | Speed
-    | TrainingSlowed
+    | TrainingLate
     | HeldoutMeasured
     | AuditEnded
     | DifferenceFound
@@ -442,9 +442,9 @@ class MemberCore:
                 self._actions.publish(share)
             case Speed():
                 self._membership.on_speed(event, self.state)
-            case TrainingSlowed():
-                self._rounds.on_slowed(event)
-                self._membership.on_slowed(self.state)
+            case TrainingLate():
+                self._rounds.on_late(event)
+                self._membership.on_late(self.state)
             case ParametersRecounted():  # computed in a copy of the weights
                 self._membership.publish_recount(self.state, event)
             case ParametersMissing(rounds):

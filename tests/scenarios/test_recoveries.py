@@ -117,6 +117,23 @@ def test_sleeper_abandons_the_round_that_has_closed_and_counts_in_the_next(run: 
     assert sleeper.id in world.rounds[1].trainers
 
 
+def test_nobody_waits_for_a_trainer_whose_early_steps_were_lost_with_its_update(
+    run: Community,
+) -> None:
+    *_, unlucky = run.start(5)
+    world = run.world
+    world.until_round(3)
+    usual_s = run.list_durations_s()[-1]
+    world.until(lambda: unlucky.seen(events.Trained, round=4))
+    world.partition(unlucky)
+    world.until_round(4)
+    world.partition()
+    world.until_round(6)
+    assert max(run.list_durations_s()[4:]) <= 1.25 * usual_s
+    assert run.list_missed() == [unlucky, unlucky]
+    assert not list_dropped(world)
+
+
 @pytest.mark.nightly
 def test_four_suspensions_within_five_minutes_lose_one_update_at_most(run: Community) -> None:
     """They halt the run. An update counts as lost if its trainer was awake for all of its round."""

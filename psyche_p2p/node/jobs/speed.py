@@ -125,23 +125,25 @@ class SlowdownWatch:
         self._planned_s = planned_ms / 1000
         self._stretch: tuple[float, int] | None = None
         """The time and the number of trained samples at which the current stretch began."""
-        self._last_sample_s = 0.0
-        self.slowed_sample_s: float | None = None
-        """The time that a sample takes, for as long as the batch is slowed."""
+        self._recent_s = deque[float](maxlen=2)
+        """The time of a sample in the last stretches."""
+        self.is_slowed = False
+
+    @property
+    def sample_s(self) -> float:
+        return min(self._recent_s)
 
     def on_progress(self, progress: Progressed, now_s: float) -> bool:
-        """Return True if this ends a stretch, and so updates `slowed_sample_s`."""
+        """Return True if this ends a stretch, and so updates `sample_s` and `is_slowed`."""
         if self._stretch is None or progress.done < self._stretch[1]:  # the batch may begin again
             self._stretch = now_s, progress.done
         began_s, done_before = self._stretch
         if now_s - began_s < _STRETCH_S or progress.done == done_before:
             return False
-        sample_s = (now_s - began_s) / (progress.done - done_before)
-        least_s = min(sample_s, self._last_sample_s)
+        self._recent_s.append((now_s - began_s) / (progress.done - done_before))
         # A round is planned for 0 s if speeds are unknown or ignored.
-        is_slowed = 0 < _SLOWED * self._planned_s < least_s * progress.total
-        self.slowed_sample_s = least_s if is_slowed else None
-        self._last_sample_s = sample_s
+        is_slow = 0 < _SLOWED * self._planned_s < self.sample_s * progress.total
+        self.is_slowed = is_slow and len(self._recent_s) > 1
         self._stretch = now_s, progress.done
         return True
 

@@ -29,7 +29,7 @@ from psyche_p2p.member.inputs import (
     BlocksReceived,
     CallFailed,
     HeightReported,
-    TrainingSlowed,
+    TrainingLate,
     UpdateTrained,
 )
 from psyche_p2p.member.member import REPEAT_MS, PersistedState
@@ -115,9 +115,9 @@ def test_slowed_trainer_declines_once_others_wait_for_it(
 ) -> None:
     bench = Bench()
     bench.member.start()
-    effects = bench.member.handle(TrainingSlowed(bench.opened.round, 600_000))
+    effects = bench.member.handle(TrainingLate(bench.opened.round, 600_000))
     assert published(Commitment, effects) == [], "all machines may be as slow"
-    effects = bench.member.handle(TrainingSlowed(bench.opened.round, left_ms))
+    effects = bench.member.handle(TrainingLate(bench.opened.round, left_ms))
     for signed in bench.theirs:
         effects += bench.member.receive(signed)
     assert len(of_kind(CancelRound, effects)) == declines

@@ -113,4 +113,4 @@ def test_slowdown_must_be_large_and_lasting(
     watch = SlowdownWatch(RoundIndex(0), planned_ms=100_000)
     for done in range(1, len(samples_s) + 1):
         watch.on_progress(Progressed(0, done, 10), now_s=sum(samples_s[:done]))
-    assert watch.slowed_sample_s == slowed_sample_s
+    assert (watch.sample_s if watch.is_slowed else None) == slowed_sample_s
