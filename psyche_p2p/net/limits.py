@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from ipaddress import IPv6Address, IPv6Network, ip_address
@@ -19,7 +19,7 @@ from psyche_p2p.common.ids import BlobHash, PeerId
 MIB = 1 << 20
 MAX_REMEMBERED_CALLERS = 4096
 YIELDED_CHUNK_S = 8.0
-"""The seconds between a caller's chunks of a snapshot while it yields. Far longer is a stall."""
+"""The seconds between two chunks of a download that yields. Far longer is a stall."""
 _EXCHANGE_GAP_S = 0.5
 """An exchange is taken to go on so long after its last call, whose bytes may still be in buffers.
 """
@@ -101,12 +101,12 @@ class CallerBuckets:
         return bucket
 
 
-class SnapshotLimiter:
-    """Limits the upload of snapshots, for all callers and ports together.
+class SyncLimiter:
+    """Limits the uploads with which other peers catch up, for all callers and ports together.
 
-    Besides keeping a bandwidth limit, snapshots *yield*: while this peer sends any other blob, each
-    caller gets only enough chunks not to give up. All trainers wait for a round's exchange, and
-    only one for a snapshot. They yield for at most half of each round, since an exchange that
+    Snapshots have a bandwidth limit. They also *yield*, as does any blob for a peer that the run
+    does not wait for: while this peer sends updates to members, those callers get only enough
+    chunks not to give up. They yield for at most half of each round, since an exchange that
     overlaps training may never pause.
     """
 
@@ -114,22 +114,29 @@ class SnapshotLimiter:
         self._bucket = TokenBucket(bytes_per_s, MIB)
         self._is_snapshot = is_snapshot
         self._yielding = CallerBuckets(1 / YIELDED_CHUNK_S, capacity=1)
+        self._members: Container[PeerId] = ()
         self._exchanging_calls = 0
         self._exchanged_at = -math.inf
         self._round: int | None = None
         self._yield_left_s = 0.0
         self._yielded_until = -math.inf
 
-    def on_round(self, index: int, round_s: float) -> None:
-        """Note the oldest open round, and how long a round takes."""
+    def follow(self, members: Container[PeerId], index: int, round_s: float) -> None:
+        """Note the peers that the run waits for, its oldest open round, and a round's duration."""
+        self._members = members
         if index != self._round:
             self._round = index
             self._yield_left_s = round_s / 2
 
+    def _is_exchange(self, blob_hash: BlobHash, peer: PeerId | None) -> bool:
+        return peer in self._members and not self._is_snapshot(blob_hash)
+
     @contextmanager
-    def serve(self, blob_hash: BlobHash, clock: Callable[[], float]) -> Iterator[None]:
+    def serve(
+        self, blob_hash: BlobHash, peer: PeerId | None, clock: Callable[[], float]
+    ) -> Iterator[None]:
         """Note a call that sends chunks of this blob, for as long as it lasts."""
-        if self._is_snapshot(blob_hash):
+        if not self._is_exchange(blob_hash, peer):
             yield
             return
         self._exchanging_calls += 1
@@ -139,16 +146,18 @@ class SnapshotLimiter:
             self._exchanging_calls -= 1
             self._exchanged_at = clock()
 
-    def yield_s(self, blob_hash: BlobHash, member: PeerId | None, now: float) -> float:
+    def yield_s(self, blob_hash: BlobHash, peer: PeerId | None, now: float) -> float:
         """Return 0 if a chunk may be sent now, or else the delay before asking again.
 
-        Callers that are no members count as one, since their addresses cost nothing.
+        Callers without a peer id count as one, since their addresses cost nothing.
         """
         is_exchanging = self._exchanging_calls > 0 or now < self._exchanged_at + _EXCHANGE_GAP_S
         has_time = self._yield_left_s >= _EXCHANGE_GAP_S
-        if not (is_exchanging and has_time and self._is_snapshot(blob_hash)):
+        if not is_exchanging or not has_time or self._is_exchange(blob_hash, peer):
             return 0.0
-        if self._yielding.of(member or "").try_take(1, now):
+        # A peer downloads many updates at once, and each download fails without progress.
+        download = "snapshot" if self._is_snapshot(blob_hash) else blob_hash.hex()
+        if self._yielding.of(f"{peer} {download}").try_take(1, now):
             return 0.0
         # Time in which several calls wait counts once, or one caller could use it up with many.
         until = now + _EXCHANGE_GAP_S

@@ -194,7 +194,8 @@ def homes(world: World) -> Iterator[list[Machine]]:
         "optimizer.bits=4",
         "optimizer.overlap=false",
         "rounds.global_batch_size=16",
-        "committee.audit_fraction=0.15",
+        "rounds.max_round_train_s=300",
+        "committee.audit_fraction=0.15",  # so there is a snapshot every fourth round
         "rounds.max_batch_growth=1",
     )
     with scale_up(world, config, parameters=30e6) as scaled:

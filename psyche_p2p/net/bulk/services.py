@@ -29,7 +29,7 @@ from psyche_p2p.net.bulk.protocol import (
     limit_statements,
 )
 from psyche_p2p.net.bulk.server import Call, CallWrapper
-from psyche_p2p.net.limits import SnapshotLimiter
+from psyche_p2p.net.limits import SyncLimiter
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, AntiEntropyDigest, DecidedBlock, decode, encode
 from psyche_p2p.wire.framing import encode_frame
 from psyche_p2p.wire.requests import (
@@ -113,12 +113,12 @@ class BlobMethods:
         reader: ChunkReader,
         is_shown: Callable[[BlobHash], bool],
         cache: ChunkCache | None = None,
-        pace: SnapshotLimiter | None = None,
+        pace: SyncLimiter | None = None,
     ) -> None:
         self._reader = reader
         self._is_shown = is_shown
         self._cache = cache or ChunkCache()
-        self._pace = pace or SnapshotLimiter(math.inf, is_snapshot=lambda _: False)
+        self._pace = pace or SyncLimiter(math.inf, is_snapshot=lambda _: False)
 
     async def have(self, _: Call, request: bytes) -> bytes:
         hashes = decode(HaveRequest, request).blob_hashes
@@ -143,7 +143,7 @@ class BlobMethods:
         for index in indices:
             blob.require(index)
         try:
-            with self._pace.serve(query.blob_hash, lambda: call.now):
+            with self._pace.serve(query.blob_hash, call.caller.peer, lambda: call.now):
                 for index in indices:
                     await self._send_chunk(call, query.blob_hash, blob, index)
         except StorageError:
@@ -297,7 +297,7 @@ def member_service(
     statements: OpenStatements,
     described: DescriptionSource | None = None,
     cache: ChunkCache | None = None,
-    pace: SnapshotLimiter | None = None,
+    pace: SyncLimiter | None = None,
 ) -> grpc.GenericRpcHandler:
     """Build the service that members offer each other; `described` is None outside a run."""
     blobs = BlobMethods(reader, is_shown=lambda _: True, cache=cache, pace=pace)

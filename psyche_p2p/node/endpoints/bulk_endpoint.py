@@ -48,7 +48,7 @@ from psyche_p2p.net.bulk.services import (
 from psyche_p2p.net.download.parameters import ParameterOffers
 from psyche_p2p.net.download.swarm import Swarm, SwarmLimits
 from psyche_p2p.net.gossip.statement_pool import Frontier, StatementPool
-from psyche_p2p.net.limits import CallLimiter, CallLimits, SnapshotLimiter
+from psyche_p2p.net.limits import CallLimiter, CallLimits, SyncLimiter
 from psyche_p2p.node.joining.admission import Gatekeeper, make_pass
 from psyche_p2p.node.joining.inviter import Inviter
 from psyche_p2p.node.status.reporting import report_losses
@@ -79,7 +79,7 @@ class ServedRun:
         self.store = store
         self.statements = statements
         self.offers = ParameterOffers()
-        self.snapshot_limiter = SnapshotLimiter(parameters_bytes_per_s, self.offers.is_snapshot)
+        self.sync_limiter = SyncLimiter(parameters_bytes_per_s, self.offers.is_snapshot)
         self.head: LogHead | None = None
         self.log: Log | None = None
         self.height = Height(0)
@@ -102,7 +102,8 @@ class ServedRun:
     def follow(self, state: State, view: View, *, is_recovering: bool) -> None:
         """Move the statement pool's frontier to the state's height and open rounds."""
         self.height = state.height
-        self.snapshot_limiter.on_round(state.closed_count, state.usual_round_ms / 1000)
+        awaited = {member.peer for member in state.participants}
+        self.sync_limiter.follow(awaited, state.closed_count, state.usual_round_ms / 1000)
         self.statements.move_to(Frontier.from_state(state, view, is_recovering=is_recovering))
 
     def data_files(self) -> bytes:
@@ -172,7 +173,7 @@ class BulkEndpoint:
         reader = ChunkReader(served.store)
         self.reader = reader
         self.offers = offers
-        pace = served.snapshot_limiter
+        pace = served.sync_limiter
         cache = ChunkCache()  # shared: members may fetch all that joining peers may
         self.gatekeeper = Gatekeeper(rules_of(served.config), identity.peer_id, clock, inviter)
 

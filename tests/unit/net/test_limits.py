@@ -15,7 +15,7 @@ from psyche_p2p.net.limits import (
     CallerBuckets,
     CallLimiter,
     CallLimits,
-    SnapshotLimiter,
+    SyncLimiter,
     TokenBucket,
     source_key,
 )
@@ -125,30 +125,38 @@ def test_source_key_groups_ipv6_by_prefix(host: str, key: str) -> None:
 
 
 SNAPSHOT, UPDATE = BlobHash(b"s" * 32), BlobHash(b"u" * 32)
+MEMBER, JOINER = PeerId("member"), PeerId("joiner")
 
 
-def list_sent_s(
-    limiter: SnapshotLimiter, callers: list[PeerId | None], until_s: int
-) -> list[float]:
+def list_sent_s(limiter: SyncLimiter, callers: list[PeerId | None], until_s: int) -> list[float]:
     """Let these calls ask for chunks of a snapshot twice a second; return when one got any."""
     times_s = (tick / 2 for tick in range(2 * until_s))
     return [now for now in times_s for peer in callers if not limiter.yield_s(SNAPSHOT, peer, now)]
 
 
-@pytest.mark.parametrize("caller", [PeerId("member"), None])
+@pytest.mark.parametrize("caller", [MEMBER, None])
 def test_snapshots_yield_to_updates_however_many_calls_ask(caller: PeerId | None) -> None:
-    limiter = SnapshotLimiter(math.inf, lambda blob: blob == SNAPSHOT)
-    limiter.on_round(0, round_s=60)
-    with limiter.serve(UPDATE, lambda: 20.0):
+    limiter = SyncLimiter(math.inf, lambda blob: blob == SNAPSHOT)
+    limiter.follow({MEMBER}, 0, round_s=60)
+    with limiter.serve(UPDATE, MEMBER, lambda: 20.0):
         assert list_sent_s(limiter, [caller] * 16, until_s=20) == [0, 8, 16]
-        assert not limiter.yield_s(UPDATE, caller, 20.0)
+        assert not limiter.yield_s(UPDATE, MEMBER, 20.0)
     assert not limiter.yield_s(SNAPSHOT, caller, 21.0)
 
 
+def test_updates_for_a_joiner_yield_too_and_are_no_exchange() -> None:
+    limiter = SyncLimiter(math.inf, lambda blob: blob == SNAPSHOT)
+    limiter.follow({MEMBER}, 0, round_s=60)
+    with limiter.serve(UPDATE, JOINER, lambda: 0.0):
+        assert len(list_sent_s(limiter, [None], until_s=2)) == 4
+        with limiter.serve(UPDATE, MEMBER, lambda: 2.0):
+            assert [bool(limiter.yield_s(UPDATE, JOINER, 2.0)) for _ in range(2)] == [False, True]
+
+
 def test_snapshots_yield_for_half_of_each_round_if_the_exchange_never_pauses() -> None:
-    limiter = SnapshotLimiter(math.inf, lambda blob: blob == SNAPSHOT)
-    limiter.on_round(0, round_s=10)
-    with limiter.serve(UPDATE, lambda: 20.0):
+    limiter = SyncLimiter(math.inf, lambda blob: blob == SNAPSHOT)
+    limiter.follow({MEMBER}, 0, round_s=10)
+    with limiter.serve(UPDATE, MEMBER, lambda: 20.0):
         assert list_sent_s(limiter, [None], until_s=7) == [0, 5.5, 6, 6.5]
-        limiter.on_round(1, round_s=10)
+        limiter.follow({MEMBER}, 1, round_s=10)
         assert limiter.yield_s(SNAPSHOT, None, 7.0)
