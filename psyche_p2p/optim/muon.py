@@ -46,6 +46,12 @@ _UNIT_FLOOR = 0.1
 """The term that `_balance` adds to each neuron's norm, as a fraction of the RMS of these norms. It
 limits how much a dead neuron, whose gradient may be only rounding error, is scaled up.
 """
+_GATED_UNIT_FLOOR = 1e-3
+"""The same term in a run with a suffix gate.
+
+While the gate is closed, only the prefix grows. A SwiGLU neuron's gradient is quadratic in its
+weights, so `_UNIT_FLOOR` would take the whole suffix for dead, and it would never catch up.
+"""
 _EPSILON = 1e-12
 _AT_ONCE = 1 << 24
 """The most parameters in one GPU batch of matrices, which needs several times their memory.
@@ -58,7 +64,10 @@ _IN_CACHE = 1 << 18
 
 
 def muon_step_(
-    momentum: Mapping[str, Tensor], token_counts_v: Tensor, dtype: torch.dtype | None = None
+    momentum: Mapping[str, Tensor],
+    token_counts_v: Tensor,
+    dtype: torch.dtype | None = None,
+    has_suffix_gate: bool = False,
 ) -> None:
     """Overwrite each tensor's momentum with its step, in units of the learning rate.
 
@@ -77,13 +86,14 @@ def muon_step_(
             # a router's bias moves more slowly the better its experts are balanced
             floor = BALANCE_SIZE if name.endswith(ROUTER_BIAS) else _EPSILON
             tensor.mul_(size * tensor.numel() ** 0.5 / (_compute_norm(tensor) + floor))
+    unit_floor = _GATED_UNIT_FLOOR if has_suffix_gate else _UNIT_FLOOR
     for (rows, columns), tensors in alike.items():
         at_once = max(1, (_IN_CACHE if tensors[0].is_cpu else _AT_ONCE) // (rows * columns))
         for first in range(0, len(tensors), at_once):
             part = tensors[first : first + at_once]
             stacked = torch.stack(part)
             # A view, so the steps arrive in `stacked`. Wide matrices have the smaller X X^T.
-            wide_nrc = _balance(stacked if rows < columns else stacked.mT)
+            wide_nrc = _balance(stacked if rows < columns else stacked.mT, unit_floor)
             with emulate_if_slow(dtype, stacked.device):
                 orthogonalize(wide_nrc, dtype, MATRIX_SIZE * max(rows, columns) ** 0.5)
             torch._foreach_copy_(part, stacked.unbind())
@@ -117,10 +127,10 @@ def choose_dtype(tensors: Collection[Tensor]) -> torch.dtype:
     return torch.bfloat16 if is_faster else torch.float32
 
 
-def _balance(matrices_nrc: Tensor) -> Tensor:
+def _balance(matrices_nrc: Tensor, floor: float) -> Tensor:
     """Scale all columns to about the same norm, in place."""
     squares_n1c = matrices_nrc.square().sum(1, keepdim=True)
-    floor_n11 = _UNIT_FLOOR * squares_n1c.mean(2, keepdim=True).sqrt()
+    floor_n11 = floor * squares_n1c.mean(2, keepdim=True).sqrt()
     return matrices_nrc.mul_(1 / (squares_n1c.sqrt() + floor_n11 + _EPSILON))
 
 

@@ -60,9 +60,16 @@ class EarlySteps:
 class WorkingCopy:
     """A model's parameters, which each round overwrites with the replicated weights."""
 
-    def __init__(self, parameters: Mapping[str, Tensor], max_grad_norm: float) -> None:
+    def __init__(
+        self,
+        parameters: Mapping[str, Tensor],
+        max_grad_norm: float,
+        *,
+        has_suffix_gate: bool = False,
+    ) -> None:
         self._parameters = parameters
         self._max_grad_norm = max_grad_norm
+        self._has_suffix_gate = has_suffix_gate
         self._large = {name for name, p in parameters.items() if is_large_matrix(name, p.shape)}
         self._momentum: dict[str, Tensor] = {}
         self._sums: dict[str, Tensor] = {}
@@ -140,7 +147,7 @@ class WorkingCopy:
             _blend_(small_steps, [self._momentum[name] for name in small], scale)
         for name, step in large.items():  # one at a time, since each may need a copy in fp32
             _blend_stored_(step, self._momentum[name], scale)
-        muon_step_(steps, counts_v, dtype)
+        muon_step_(steps, counts_v, dtype, self._has_suffix_gate)
         if small:
             torch._foreach_mul_(small_steps, gain)
             torch._foreach_add_([self._sums[name] for name in small], small_steps)

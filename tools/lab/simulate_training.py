@@ -240,7 +240,8 @@ class Simulation:
             )
             working: WorkingCopy = HelperCopy(model, clip, lambda _: neurons)
         else:
-            working = WorkingCopy(parameters, clip)
+            is_gated = config.distillation.suffix_gate.enabled
+            working = WorkingCopy(parameters, clip, has_suffix_gate=is_gated)
         width = tier_width(config.model, tier)
         true = _as_tensors(self._replica.weights)
         working.load(slice_state(true if predicted is None else predicted, width))

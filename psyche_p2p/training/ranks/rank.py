@@ -94,7 +94,11 @@ class Rank:
             for name, shape in self.layout.shapes.items()
             if self._owners[name] == group.rank
         }
-        self._owned = WorkingCopy(self._working, config.optimizer.max_grad_norm)
+        self._owned = WorkingCopy(
+            self._working,
+            config.optimizer.max_grad_norm,
+            has_suffix_gate=config.distillation.suffix_gate.enabled,
+        )
         self._owned.dtype = self.precision.dtype
         self.masters: Mapping[str, Tensor] = {}
         """On rank 0, the tensors of the whole model that the next call uses: the weights at which

@@ -26,6 +26,7 @@ from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
+from psyche_p2p.model.spec.tiers import matformer_prefix_dim
 from psyche_p2p.objectives.distillation import DistillationStats
 from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.gradients import accumulate_gradients
@@ -48,6 +49,7 @@ BITS = learning_rate_to_bits(2e-3)
 TEACHER, STUDENT = (Identity.from_seed(seed * 32).peer_id for seed in (b"t", b"s"))
 OPTIMIZERS = {"adamw": 1, "muloco": 2}
 """The local steps that the tests take with each optimizer."""
+_UP = "model.layers.0.mlp.up_proj.weight"
 ROUND, START, END = 5, 8, 12
 BATCH = BatchInterval(START, END)
 SMALL: dict[str, dict[str, Any]] = {
@@ -319,6 +321,27 @@ def test_closed_gate_leaves_the_suffix_unchanged(tmp_path: Path, optimizer: str)
     assert not torch.equal(after[name][:128], before[name][:128])
     # the guard against subnormal numbers may round a small weight once
     torch.testing.assert_close(after[name][128:], before[name][128:], rtol=0, atol=2.0**-35)
+
+
+def shrink_suffix(trainer: Trainer) -> None:
+    """Make the suffix as much smaller than the prefix as a long phase A leaves it."""
+    for name, weight in trainer._state.masters.items():
+        if (dimension := matformer_prefix_dim(name)) is not None:
+            weight.chunk(2, dimension)[1].mul_(0.05)
+
+
+@pytest.mark.slow
+def test_suffix_that_the_gate_has_kept_small_takes_steps_like_the_prefix(tmp_path: Path) -> None:
+    trainer = trainer_in(tmp_path, 0, gated_config())
+    for round_index in range(7):  # the last has an open gate
+        if round_index == 6:
+            shrink_suffix(trainer)
+        command = make_train(round_index, 4 * round_index, 4 * round_index + 4, BITS)
+        before_fd = trainer._state.masters[_UP].clone()
+        trained = trainer.train(command)
+        trainer.apply(close_round(command, trained))
+    prefix, suffix = (trainer._state.masters[_UP] - before_fd).chunk(2)
+    assert suffix.norm() > 0.6 * prefix.norm()
 
 
 @pytest.mark.slow
