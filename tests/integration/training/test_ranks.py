@@ -29,6 +29,7 @@ from tests.unit.training.test_distillation import (
     OPTIMIZERS,
     TEACHER,
     config_with,
+    gated_config,
     stats_of,
     trainer_in,
 )
@@ -67,6 +68,17 @@ def test_two_ranks_produce_the_update_of_one_process(tmp_path: Path, optimizer: 
         tokens_bt = torch.arange(24).view(3, 8)
         with torch.no_grad():
             torch.testing.assert_close(*(each._state.model(tokens_bt) for each in (team, single)))
+
+
+@pytest.mark.nightly
+def test_two_ranks_step_behind_a_gate_as_one_process_does(tmp_path: Path) -> None:
+    config = gated_config()
+    with (
+        trainer_on("cpu,cpu", tmp_path, config, tier=0) as team,
+        trainer_on("cpu", tmp_path, config, tier=0) as single,
+    ):
+        commands = [make_train(index, 8, 12, BITS, bits=8) for index in range(4)]
+        compare_rounds(team, single, commands)
 
 
 def test_two_ranks_rebase_as_one_process_does(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ import click
 
 from lab.attacks.catalogue import Attack
 from lab.localnet.cheater import ATTACKS, require_convictable
-from lab.localnet.demo import DEMO_RUN, prepare_demo
+from lab.localnet.demo import DEMO_RUN, lacks_data, prepare_demo, supply_speeches
 from lab.localnet.display import make_display
 from lab.localnet.network import LocalNetwork, Supervisor
 from lab.localnet.options import (
@@ -124,7 +124,12 @@ _PROMPT = "The people of the"
     type=click.IntRange(1),
     help="Rounds over which the suffix gate and distillation ramp up after phase A.",
 )
-@click.option("--data-dir", type=PATH, help="The directory of the run's token files.")
+@click.option(
+    "--data-dir",
+    type=PATH,
+    help="The directory of the run's token files.  [default: for a preset without data, the "
+    "built-in speeches]",
+)
 @click.option(
     "--checkpoint", type=PATH, help="The initial weights of a run created with `run create --from`."
 )
@@ -141,7 +146,9 @@ _PROMPT = "The people of the"
     "--exit-after-s is given]",
 )
 @click.option(
-    "--exit-after-s", type=SECONDS, help="Stop after this many seconds, including start-up."
+    "--exit-after-s",
+    type=SECONDS,
+    help="Stop after this many seconds of training, but complete at least one round.",
 )
 @click.option(
     "--give-up-after-s",
@@ -207,11 +214,9 @@ def localnet(
     changes = (*synergy, *changes)  # --set comes last, so it can switch one of the two off again
     require_tiers(plan.tiers, base)
     if exit_after_rounds is None and plan.exit_after_s is None:
-        if is_demo:
-            exit_after_rounds = base.run.total_tokens // base.round_tokens
-        else:
-            exit_after_rounds = -(-DEFAULT_STEPS // base.optimizer.steps_per_round)
+        exit_after_rounds = _count_default_rounds(base, is_demo=is_demo)
     config = make_run_config(base, plan, exit_after_rounds, changes)
+    has_own_tokens = is_demo or lacks_data(config)
     require_helpers(plan, config)
     require_convictable(plan, config)
     _warn_of_long_schedule(config)
@@ -220,6 +225,9 @@ def localnet(
         click.echo(f"{_describe_peers(plan)}\nstate directories: {work.path}")
         if is_demo:
             plan, config = prepare_demo(plan, config, work.path)
+        elif has_own_tokens:
+            click.echo("without --data-dir, the run trains on the built-in speeches")
+            plan, config = supply_speeches(plan, config, work.path)
         display = make_display(headless, config.run.total_tokens)
         archiving = {0: ("--archive", str(work.path / "archive"))}
         network = LocalNetwork(plan, config, work.path, links, arguments=archiving)
@@ -235,8 +243,8 @@ def localnet(
         if model is not None and keep is None:
             model = _keep(model, "model", work.path)
             archive = _keep(work.path / "archive", "archive", work.path)
-            if is_demo:
-                plan = replace(plan, data_dir=_keep(work.path / "tokens", "tokens", work.path))
+            if has_own_tokens and plan.data_dir is not None:
+                plan = replace(plan, data_dir=_keep(plan.data_dir, "tokens", work.path))
     lines = [
         *describe_training(outcome),
         *describe_distillation(network.honest, config.distillation),
@@ -251,6 +259,12 @@ def localnet(
     if model is not None and archive is not None:
         lines.append(_advise_verifying(model, archive, config, plan, is_demo=is_demo))
     return conclude(outcome, lines, json_path)
+
+
+def _count_default_rounds(base: RunConfig, *, is_demo: bool) -> int:
+    if is_demo:
+        return base.run.total_tokens // base.round_tokens
+    return -(-DEFAULT_STEPS // base.optimizer.steps_per_round)
 
 
 def _warn_of_long_schedule(config: RunConfig) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import replace
+from fnmatch import fnmatch
 from pathlib import Path
 
 import numpy as np
@@ -27,31 +28,45 @@ from psyche_p2p.model.spec.tokenizer_files import describe_tokenizer_files, make
 
 DEMO_RUN = Path(__file__).with_name("demo.toml")
 TOKENS_FILE = Path("tokens", "speeches.bin")
-"""The run's tokens, as uint16, relative to the network's directory."""
+"""The run's tokens, relative to the network's directory."""
 
 
 def prepare_demo(plan: Plan, config: RunConfig, folder: Path) -> tuple[Plan, RunConfig]:
     """Write the run's tokens and initial checkpoint; return a plan and a run that use them."""
     data_dir = folder / TOKENS_FILE.parent
     checkpoint = folder / "checkpoint"
-    make_folder(data_dir)
-    tokenizer = _write_tokens(config.model.vocab_size, folder / TOKENS_FILE)
+    tokenizer = _write_tokens(config, folder / TOKENS_FILE)
     config = pin_data(config, load_samples(config, data_dir))
     config = _write_initial_checkpoint(config, tokenizer, checkpoint)
     return replace(plan, data_dir=data_dir, checkpoint=checkpoint), config
 
 
-def _write_tokens(vocab_size: int, path: Path) -> Tokenizer:
+def lacks_data(config: RunConfig) -> bool:
+    """Return True for a preset that leaves its token files to the user, if none were pinned."""
+    data = config.data
+    takes_any_file = any(fnmatch(TOKENS_FILE.name, pattern) for pattern in data.files)
+    return takes_any_file and not (data.manifest or data.mirrors)
+
+
+def supply_speeches(plan: Plan, config: RunConfig, folder: Path) -> tuple[Plan, RunConfig]:
+    """Write the corpus as the tokens of a preset; return a plan and a run that use them."""
+    data_dir = folder / TOKENS_FILE.parent
+    _write_tokens(config, folder / TOKENS_FILE)
+    return replace(plan, data_dir=data_dir), pin_data(config, load_samples(config, data_dir))
+
+
+def _write_tokens(config: RunConfig, path: Path) -> Tokenizer:
     """Train a tokenizer on a quarter of the corpus, and write all of the corpus in its tokens."""
     # After it has used threads, the library prints a warning whenever this process forks.
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
     lines = read_builtin_text().decode().splitlines(keepends=True)
     paragraphs = [line for line in lines if line.strip()]
-    tokenizer = train_tokenizer(paragraphs[::4], vocab_size)
+    tokenizer = train_tokenizer(paragraphs[::4], config.model.vocab_size)
     # Otherwise every line and every prompt would gain a leading space.
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokens = np.concatenate([line.ids for line in tokenizer.encode_batch_fast(lines)])
-    write_atomically(path, tokens.astype("<u2").tobytes())
+    make_folder(path.parent)
+    write_atomically(path, tokens.astype(f"<u{config.data.token_bytes}").tobytes())
     return tokenizer
 
 

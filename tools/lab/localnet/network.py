@@ -173,6 +173,7 @@ class Supervisor:
         self._random = random.Random(network.plan.seed)
         self._problems: list[str] = []
         self._began_s = self._progressed_s = self._next_kill_s = 0.0
+        self._training_since_s: float | None = None
         self._progress: tuple[int, ...] = ()
         self._victim: Peer | None = None
         """The peer that was killed last."""
@@ -207,10 +208,21 @@ class Supervisor:
     def _is_over(self) -> bool:
         if self._problems:
             return True
-        limit_s = self._plan.exit_after_s
-        if limit_s is not None and time.monotonic() - self._began_s >= limit_s:
+        if self._is_time_up():
             return True
         return all(peer.exit_code == 0 or peer.is_stranded for peer in self._network.honest)
+
+    def _is_time_up(self) -> bool:
+        """Apply the time limit, which spares the start and the first round.
+
+        `_check_progress` ends a network that hangs in either.
+        """
+        limit_s = self._plan.exit_after_s
+        if limit_s is None or self._training_since_s is None:
+            return False
+        trainers = [peer.tally for peer in self._network.honest if peer.tally.role == "trainer"]
+        is_late = time.monotonic() >= self._training_since_s + limit_s
+        return is_late and all(tally.roots for tally in trainers)
 
     def _poll(self) -> None:
         ended = [peer for peer in self._network.peers if peer.update()]
@@ -220,6 +232,9 @@ class Supervisor:
             for peer in self._network.peers:
                 if not peer.is_up and peer.exit_code is None:
                     self._network.start(peer)
+        has_begun = any(peer.tally.has_trained for peer in self._network.honest)
+        if has_begun and self._training_since_s is None:
+            self._training_since_s = time.monotonic()
         self._check_progress()
         self._kill_one_if_due()
         self._release_victim()

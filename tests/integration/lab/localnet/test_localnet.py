@@ -245,6 +245,14 @@ def test_time_limit_is_not_a_failure(tmp_path: Path) -> None:
     assert (outcome["ok"], outcome["rounds"]) == (True, 3)
 
 
+@pytest.mark.nightly
+def test_time_limit_waits_for_a_start_until_the_network_counts_as_stalled(tmp_path: Path) -> None:
+    arguments = ["--exit-after-s", "0.1", "--give-up-after-s", "8"]
+    result, outcome = localnet(tmp_path, *arguments, misfortunes={"0": {"never_start": True}})
+    assert result.returncode == 11
+    assert outcome["problems"][0].startswith("no progress for 8 s: ")
+
+
 @contextmanager
 def endless_network(
     folder: Path, misfortunes: dict[str, Any]
