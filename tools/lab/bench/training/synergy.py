@@ -5,10 +5,13 @@ package's model, optimizer and codec. It sees 51 tokens per parameter, so its wi
 `pretrained` continues such a model on the State of the Union addresses.
 
 A share is the part of the gain in held-out loss that the same peers would give as full peers.
-Figures are the mean of three seeds, except that distillation and equal FLOPs get only the first.
-Learning rates were chosen on seed 0.
+Figures are the mean of three seeds, except that the further arms of the mix `halves` get only the
+first. Learning rates were chosen on seed 0.
 
-This takes about 65 CPU minutes, and needs Debian's package dict-gcide. --quick runs only the
+The mix `majority` has three full peers and one slice, and half as many tokens. It measures what the
+suffix gate and distillation between tiers give to each tier.
+
+This takes about 75 CPU minutes, and needs Debian's package dict-gcide. --quick runs only the
 pretrained mix, on one seed.
 """
 
@@ -35,6 +38,7 @@ from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.model.checkpoint.pretrained import sort_ffn_by_importance
+from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 
 _LENGTH = 32
@@ -64,16 +68,20 @@ class Arm:
     work: Literal["nothing", "full", "slice", "helper"]
     has_equal_flops: bool = False
     """Whether they spend the FLOPs that they save on more samples."""
-    is_taught: bool = False
-    """Whether the run has the suffix gate and distillation."""
+    beta: float = 0.0
+    """The weight of distillation between tiers."""
+    has_gate: bool = False
+    """Whether the run has the suffix gate, which opens together with distillation."""
 
 
 ALONE = Arm("alone", "nothing")
 FULL = Arm("full", "full")
 SLICES = Arm("slices", "slice")
 HELPERS = Arm("helpers", "helper")
+GATED = Arm("gated", "slice", beta=0.2, has_gate=True)
+DISTILLED = Arm("distilled", "slice", beta=1.0)
 _FURTHER_ARMS = (
-    Arm("slices_taught", "slice", is_taught=True),
+    GATED,
     Arm("slices_equal_flops", "slice", has_equal_flops=True),
     Arm("helpers_equal_flops", "helper", has_equal_flops=True),
 )
@@ -88,7 +96,7 @@ class Mix:
     """For each peer, how often the FFN must be halved to fit it."""
     batch: int
     """Each peer's samples in a round."""
-    least_share: float
+    least_share: float = 0.0
     """The aim for helpers."""
     arms: tuple[Arm, ...] = (SLICES, HELPERS)
     rounds: int = 128
@@ -110,7 +118,8 @@ PRETRAINED = Mix(
     alone_rate=0.015,
     is_pretrained=True,
 )
-MIXES = (HALVES, QUARTERS, PRETRAINED)
+MAJORITY = Mix("majority", (0, 0, 0, 1), 64)
+MIXES = {mix.name: mix for mix in (HALVES, QUARTERS, PRETRAINED, MAJORITY)}
 
 
 @dataclass(frozen=True)
@@ -121,12 +130,13 @@ class Experiment:
     seed: int
 
     def train(self, mix: Mix, arm: Arm) -> Result:
-        """Return the held-out losses of the full model and of its first half."""
+        """Return the held-out losses of both tiers, and how large the suffix has grown."""
 
         def compute() -> Result:
             setting = self.make_setting(mix, arm)
-            losses = setting.measure(Simulation(setting).run(), _HELDOUT_SAMPLES)
-            return {"loss": losses[0], "tier1_loss": losses[1]}
+            model = Simulation(setting).run()
+            losses = setting.measure(model, _HELDOUT_SAMPLES)
+            return {"loss": losses[0], "tier1_loss": losses[1], "suffix": _measure_suffix(model)}
 
         return remember(self.folder, f"synergy-{mix.name}-{arm.name}-{self.seed}", compute)
 
@@ -140,9 +150,10 @@ class Experiment:
         changes: dict[str, Any] = {
             "schedule.learning_rate": mix.alone_rate if arm is ALONE else mix.learning_rate
         }
-        if arm.is_taught:
+        if arm.beta:
+            changes |= {"distillation.enabled": True, "distillation.beta_max": arm.beta}
+        if arm.has_gate:
             changes |= {
-                "distillation.enabled": True,
                 "distillation.suffix_gate.enabled": True,
                 "distillation.synergy.phase_a_rounds": round(mix.rounds * _PHASE_A_SHARE),
                 "distillation.synergy.ramp_rounds": round(mix.rounds * _RAMP_SHARE),
@@ -194,8 +205,37 @@ def _list_peers(mix: Mix, arm: Arm) -> list[tuple[Tier, Helper | None]]:
     return peers
 
 
+def _measure_suffix(model: Transformer) -> float:
+    """Return the mean norm of the suffix's neurons, divided by that of the prefix's."""
+    inputs = [weight for name, weight in model.state_dict().items() if "up_proj" in name]
+    prefix, suffix = torch.stack(inputs).norm(dim=2).chunk(2, dim=1)
+    return round(float(suffix.mean() / prefix.mean()), 4)
+
+
+def compare_teaching(experiments: Sequence[Experiment]) -> Iterator[Figure]:
+    """Yield what the gate and distillation change in the mix whose majority are full peers."""
+
+    def average(arm: Arm, key: str) -> float:
+        return fmean(each.train(MAJORITY, arm)[key] for each in experiments)
+
+    for arm in (SLICES, GATED, DISTILLED):
+        name = f"{MAJORITY.name}.{arm.name}"
+        yield Figure(f"{name}.loss", average(arm, "loss"), "nats")
+        yield Figure(f"{name}.tier1_loss", average(arm, "tier1_loss"), "nats")
+        yield Figure(f"{name}.suffix", average(arm, "suffix"), least=0.6)
+    lead = average(GATED, "tier1_loss") - average(GATED, "loss")
+    gain = average(SLICES, "tier1_loss") - average(DISTILLED, "tier1_loss")
+    cost = average(DISTILLED, "loss") - average(SLICES, "loss")
+    yield Figure(f"{MAJORITY.name}.gated.tier0_lead", lead, "nats", least=0.04)
+    yield Figure(f"{MAJORITY.name}.distilled.tier1_gain", gain, "nats", least=0.01)
+    yield Figure(f"{MAJORITY.name}.distilled.tier0_cost", cost, "nats", most=0.02)
+
+
 def compare_arms(experiments: Sequence[Experiment], mix: Mix) -> Iterator[Figure]:
     """Yield each arm's loss, and its share of the gain from full peers."""
+    if mix is MAJORITY:
+        yield from compare_teaching(experiments)
+        return
 
     def average(arm: Arm, seeds: Sequence[Experiment]) -> float:
         return fmean(each.train(mix, arm)["loss"] for each in seeds)
@@ -217,11 +257,18 @@ def compare_arms(experiments: Sequence[Experiment], mix: Mix) -> Iterator[Figure
 @click.option(
     "--seed", type=click.IntRange(0), default=1, show_default=True, help="The first of three seeds."
 )
+@click.option(
+    "--mix", "names", type=click.Choice(MIXES), multiple=True, help="Run only this mix. Repeatable."
+)
 @shared_options
-def bench(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
+def bench(
+    seed: int, names: tuple[str, ...], quick: bool, keep: Path | None, as_json: bool, check: bool
+) -> ExitCode:
     torch.set_num_threads(1)
     with bench_folder(keep) as folder:
         experiments = [Experiment(folder, seed + each) for each in range(1 if quick else _SEEDS)]
-        mixes = (PRETRAINED,) if quick else MIXES
+        if not names:
+            names = (PRETRAINED.name,) if quick else tuple(MIXES)
+        mixes = [MIXES[name] for name in names]
         figures = (figure for mix in mixes for figure in compare_arms(experiments, mix))
         return print_figures("synergy", figures, as_json, check)
