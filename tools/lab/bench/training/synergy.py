@@ -5,11 +5,11 @@ package's model, optimizer and codec. It sees 51 tokens per parameter, so its wi
 `pretrained` continues such a model on the State of the Union addresses.
 
 A share is the part of the gain in held-out loss that the same peers would give as full peers.
-Figures are the mean of three seeds, except that the further arms of the mix `halves` get only the
-first. Learning rates were chosen on seed 0.
+Figures are the mean of three seeds, except that equal FLOPs get only the first. Learning rates were
+chosen on seed 0.
 
-The mix `majority` has three full peers and one slice, and half as many tokens. It measures what the
-suffix gate and distillation between tiers give to each tier.
+The mixes `majority` and `minority`, named after their full peers, train on half as many tokens.
+They measure what the suffix gate and distillation between tiers give to each tier.
 
 This takes about 75 CPU minutes, and needs Debian's package dict-gcide. --quick runs only the
 pretrained mix, on one seed.
@@ -17,6 +17,7 @@ pretrained mix, on one seed.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -81,7 +82,6 @@ HELPERS = Arm("helpers", "helper")
 GATED = Arm("gated", "slice", beta=0.2, has_gate=True)
 DISTILLED = Arm("distilled", "slice", beta=1.0)
 _FURTHER_ARMS = (
-    GATED,
     Arm("slices_equal_flops", "slice", has_equal_flops=True),
     Arm("helpers_equal_flops", "helper", has_equal_flops=True),
 )
@@ -119,7 +119,8 @@ PRETRAINED = Mix(
     is_pretrained=True,
 )
 MAJORITY = Mix("majority", (0, 0, 0, 1), 64)
-MIXES = {mix.name: mix for mix in (HALVES, QUARTERS, PRETRAINED, MAJORITY)}
+MINORITY = Mix("minority", HALVES.halvings, 64)
+MIXES = {mix.name: mix for mix in (HALVES, QUARTERS, PRETRAINED, MAJORITY, MINORITY)}
 
 
 @dataclass(frozen=True)
@@ -212,29 +213,30 @@ def _measure_suffix(model: Transformer) -> float:
     return round(float(suffix.mean() / prefix.mean()), 4)
 
 
-def compare_teaching(experiments: Sequence[Experiment]) -> Iterator[Figure]:
-    """Yield what the gate and distillation change in the mix whose majority are full peers."""
+def compare_teaching(experiments: Sequence[Experiment], mix: Mix) -> Iterator[Figure]:
+    """Yield what the gate and distillation change at each tier."""
 
     def average(arm: Arm, key: str) -> float:
-        return fmean(each.train(MAJORITY, arm)[key] for each in experiments)
+        return fmean(each.train(mix, arm)[key] for each in experiments)
 
     for arm in (SLICES, GATED, DISTILLED):
-        name = f"{MAJORITY.name}.{arm.name}"
-        yield Figure(f"{name}.loss", average(arm, "loss"), "nats")
-        yield Figure(f"{name}.tier1_loss", average(arm, "tier1_loss"), "nats")
-        yield Figure(f"{name}.suffix", average(arm, "suffix"), least=0.6)
-    lead = average(GATED, "tier1_loss") - average(GATED, "loss")
-    gain = average(SLICES, "tier1_loss") - average(DISTILLED, "tier1_loss")
-    cost = average(DISTILLED, "loss") - average(SLICES, "loss")
-    yield Figure(f"{MAJORITY.name}.gated.tier0_lead", lead, "nats", least=0.04)
-    yield Figure(f"{MAJORITY.name}.distilled.tier1_gain", gain, "nats", least=0.01)
-    yield Figure(f"{MAJORITY.name}.distilled.tier0_cost", cost, "nats", most=0.02)
+        yield Figure(f"{mix.name}.{arm.name}.loss", average(arm, "loss"), "nats")
+        yield Figure(f"{mix.name}.{arm.name}.tier1_loss", average(arm, "tier1_loss"), "nats")
+        least = 0.6 if mix is MAJORITY else -math.inf
+        yield Figure(f"{mix.name}.{arm.name}.suffix", average(arm, "suffix"), least=least)
+    if mix is MAJORITY:
+        lead = average(GATED, "tier1_loss") - average(GATED, "loss")
+        gain = average(SLICES, "tier1_loss") - average(DISTILLED, "tier1_loss")
+        cost = average(DISTILLED, "loss") - average(SLICES, "loss")
+        yield Figure(f"{mix.name}.gated.tier0_lead", lead, "nats", least=0.04)
+        yield Figure(f"{mix.name}.distilled.tier1_gain", gain, "nats", least=0.01)
+        yield Figure(f"{mix.name}.distilled.tier0_cost", cost, "nats", most=0.02)
 
 
 def compare_arms(experiments: Sequence[Experiment], mix: Mix) -> Iterator[Figure]:
     """Yield each arm's loss, and its share of the gain from full peers."""
-    if mix is MAJORITY:
-        yield from compare_teaching(experiments)
+    if mix in (MAJORITY, MINORITY):
+        yield from compare_teaching(experiments, mix)
         return
 
     def average(arm: Arm, seeds: Sequence[Experiment]) -> float:
