@@ -43,6 +43,7 @@ _MODULE = str(ROOT / "psyche_p2p" / "common" / "child.py")
 
 TOOLS = {
     "bench": ("dev", _MODULE, "lab.bench"),
+    "compare": ("run", _MODULE, "lab.compare"),
     "experiments": ("dev", _MODULE, "lab.experiments"),
     "generate": ("dev", str(ROOT / "tools" / "_generate.py")),
     "inspect-blob": ("run", _MODULE, "psyche_p2p.cli", "inspect", "blob"),

@@ -70,7 +70,8 @@ def make_optimizer(kind: str, model: Transformer, samples: SampleSource) -> torc
     if kind == "adamw":
         return torch.optim.AdamW(model.parameters(), lr=0.0, betas=(0.9, 0.95), weight_decay=0.0)
     muon = ScaledTablesMuon if kind == RIVAL_MUON else Muon
-    return muon(model.named_parameters(), count_frequencies(samples, model.config.vocab_size))
+    counts_v = count_frequencies(samples, model.config.vocab_size)
+    return muon(model.named_parameters(), counts_v.to(model.output_weight.device))
 
 
 def compute_gradients(model: Transformer, tokens_bt: Tensor) -> None:

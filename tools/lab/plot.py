@@ -20,7 +20,8 @@ _TOP = 60
 _BOTTOM = 372
 _LEGEND_LEFT = 490
 _BAR_HEIGHT = 13
-_TICKS = 5
+_TICKS = 8
+_CHARACTER_WIDTH = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,11 +59,11 @@ class _Chart:
             self._draw_path(f"M{self._x(tick):.1f} {_BOTTOM}v4", GREY)
             self._write(self._x(tick), _BOTTOM + 18, f"{tick:g}", "middle")
 
-    def add_legend(self, name: str, colour: str, top: int = _TOP) -> None:
+    def add_legend(self, name: str, colour: str, top: int = _TOP, left: int = _LEGEND_LEFT) -> None:
         self._legend_rows += 1
         y = top + 18 * self._legend_rows
-        self._draw_path(f"M{_LEGEND_LEFT} {y - 4}h18", colour, width=5)
-        self._write(_LEGEND_LEFT + 24, y, name)
+        self._draw_path(f"M{left} {y - 4}h18", colour, width=5)
+        self._write(left + 24, y, name)
 
     def render(self) -> Iterator[str]:
         """Yield the lines of the SVG file."""
@@ -159,21 +160,28 @@ def plot_lines(curves: Mapping[str, Sequence[Curve]], x_label: str, y_label: str
     y_axis = _fit_axis(y_label, [y for curve in every for y in curve.values()])
     subtitle = "Lines are means over the seeds, and bands show their range."
     chart = LineChart(y_label.capitalize(), subtitle, x_axis, y_axis)
+    longest = max(map(len, curves), default=0)
+    left = min(_LEGEND_LEFT, _RIGHT - 24 - _CHARACTER_WIDTH * longest)
     for number, (name, seeds) in enumerate(curves.items()):
         colour = COLOURS[number % len(COLOURS)]
         chart.add_band(_fold(seeds, max), _fold(seeds, min), colour)
         chart.add_line(_fold(seeds, fmean), colour)
-        chart.add_legend(name, colour)
+        chart.add_legend(name, colour, left=left)
     return chart.render()
 
 
 def _fit_axis(label: str, values: Sequence[float]) -> Axis:
-    """Return an axis with whole-numbered ticks that holds all finite values."""
+    """Return an axis with round ticks that holds all finite values."""
     finite = [value for value in values if math.isfinite(value)]
-    low = math.floor(min(finite, default=0))
-    high = max(math.ceil(max(finite, default=0)), low + 1)
-    step = math.ceil((high - low) / _TICKS)
-    return Axis(label, range(low, high + step, step))
+    low = min(finite, default=0)
+    high = max(finite, default=0)
+    least_step = (high - low or 1) / _TICKS
+    power = 10.0 ** math.floor(math.log10(least_step))
+    step = next(factor * power for factor in (1, 2, 5, 10, 20) if factor * power >= least_step)
+    # The margin keeps a value on a tick inside the axis, however the products are rounded.
+    first = math.floor(low / step - 1e-6) if low else 0
+    last = math.ceil(high / step + 1e-6)
+    return Axis(label, [step * number for number in range(first, last + 1)])
 
 
 def _fold(curves: Sequence[Curve], fold: Callable[[list[float]], float]) -> dict[float, float]:

@@ -1,48 +1,39 @@
-"""`tools/bench simulate-training`: train peers of all tiers in one process, without a network.
+"""Train peers of all tiers in one process, without a network.
 
 The optimizer, the codec and the aggregation are the package's. Trainers keep nothing between
 rounds, so one replica and one model for each tier serve all peers. No time is measured.
-
-The defaults are nano, on the built-in corpus. With --dense, one model trains on all peers' batches,
-as in a data centre: this is the baseline.
+`tools/compare` and the benchmarks of training build on this.
 """
 
 from __future__ import annotations
 
-import json
+import math
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cache, partial
-from pathlib import Path
+from functools import cache
 from statistics import fmean
 from typing import Any
 
-import click
 import numpy as np
 import torch
 from torch import Tensor
 
 from lab.dense import make_optimizer, take_step
-from lab.localnet.options import config_option, parse_tiers
-from lab.localnet.plan import require_tiers
 from psyche_p2p.annotators.targets import make_targets
-from psyche_p2p.cli.exit_codes import run_command
-from psyche_p2p.cli.options import PATH, changes_option
-from psyche_p2p.codec import BLOCK, Stripe
+from psyche_p2p.codec import BLOCK
 from psyche_p2p.common.ids import BatchInterval, Helper, Tier
-from psyche_p2p.config import RunConfig, load_run_config
-from psyche_p2p.config.load import parse_changes, with_changes
+from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.schedule import (
     compute_distillation_beta,
     compute_learning_rate,
     compute_momentum_permille,
 )
-from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.lora import adapted_model
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
-from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import (
     UNIVERSAL,
     Neurons,
@@ -55,7 +46,7 @@ from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.objective import Batch, make_objective
 from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.muloco import take_early_steps
-from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors, Vector
+from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors
 from psyche_p2p.optim.replica import Means, Replica
 from psyche_p2p.optim.working import HelperCopy, WorkingCopy, compute_clip_scale
 from psyche_p2p.training.gradients import GradientAccumulator
@@ -90,6 +81,9 @@ class Setting:
     """A constant outer momentum, in place of the protocol's."""
     early_steps: int = 0
     """The local steps of MuLoCo that precede the rebase. AdamW follows `optimizer.overlap`."""
+    device: str = "cpu"
+    """Where the models compute. The replicated state stays on the host, as on a real peer."""
+    micro_batch: int = sys.maxsize
 
     @property
     def rounds(self) -> int:
@@ -128,24 +122,30 @@ class Setting:
         """Return each peer's samples of a round, which follow each other as in a run."""
         size = sum(self.batches)
         samples_bt = self.samples.train_samples(BatchInterval(index * size, (index + 1) * size))
-        return torch.from_numpy(samples_bt).split(list(self.list_batches(index)))  # type: ignore[no-any-return,no-untyped-call]
+        tokens_bt = torch.from_numpy(samples_bt).to(self.device)
+        return torch.split(tokens_bt, list(self.list_batches(index)))
 
     def make_model(self, tier: Tier = UNIVERSAL) -> Transformer:
         """Build a model at the initial weights."""
         model = self.config.model
         state = initial_state(model, self.config.run.seed)
         if self.pretrained is not None and model.lora.rank:
-            return adapted_model(model, state, self.pretrained.__getitem__)
+            return adapted_model(model, state, self.pretrained.__getitem__).to(self.device)
         state |= {name: value.clone() for name, value in (self.pretrained or {}).items()}
-        return model_from_state(model, slice_state(state, tier_width(model, tier)), tier)
+        state = slice_state(state, tier_width(model, tier))
+        return model_from_state(model, state, tier).to(self.device)
 
-    def measure(self, model: Transformer, samples: int = 256) -> list[float]:
-        """Return a full model's held-out loss at each tier."""
+    def measure(
+        self, model: Transformer, samples: int = 256, done: int | None = None
+    ) -> list[float]:
+        """Return a full model's held-out loss at each tier; only tier 0's if rounds are left."""
         config = self.config
-        model.suffix_gate = compute_gate(config, self.rounds)
-        tokens_bt = torch.from_numpy(self.samples.heldout_samples(0, samples))
+        done = done or self.rounds
+        tiers = () if done == self.rounds else (UNIVERSAL,)
+        model.suffix_gate = compute_gate(config, done)
+        tokens_bt = torch.from_numpy(self.samples.heldout_samples(0, samples)).to(self.device)
         parts = torch.split(tokens_bt, max(1, _TOKENS_AT_ONCE // config.data.sequence_length))
-        return [round(result.loss, 4) for result in evaluate(model, parts)]
+        return [round(result.loss, 4) for result in evaluate(model, parts, tiers=tiers)]
 
 
 class Simulation:
@@ -167,11 +167,11 @@ class Simulation:
             config.optimizer, config.model, UNIVERSAL, sequence_length=config.data.sequence_length
         )
         for name, parameter in self._models[UNIVERSAL, None].named_parameters():
-            self._replica.weights[name][...] = parameter.detach().numpy()
+            self._replica.weights[name][...] = parameter.detach().cpu().numpy()
         self._stripes = list_stripes(config.model, setting.groups)
         self._bits = config.optimizer.bits or DEFAULT_BITS[config.optimizer.name]
         self._count_tokens = cache(
-            partial(count_frequencies, setting.samples, config.model.vocab_size)
+            lambda: count_frequencies(setting.samples, config.model.vocab_size).to(setting.device)
         )
         self._round_losses: list[float] = []
         self.sent_bytes: list[int] = []
@@ -209,18 +209,19 @@ class Simulation:
                 predictions = [self._predict(index, update) for update in updates]
             if not is_delayed or index + 1 == setting.rounds:
                 self._apply(index, updates)
-            yield fmean(self._round_losses)
+            yield fmean(self._round_losses or [math.nan])  # a researcher's rule may train nothing
 
     def _predict(self, index: int, own: PeerUpdate) -> Tensors:
         """Return the weights that one peer expects after a round's step, by its own update."""
-
-        def expand(stripe: Stripe) -> tuple[Stripe, Vector]:
-            values_bk = np.zeros((stripe.count_blocks(UNIVERSAL), BLOCK), np.float32)
-            values_bk[: stripe.count_blocks(own.tier)] = own.decode(stripe).expand()
-            return stripe, stripe.unpack(values_bk, UNIVERSAL)
-
         step = self._setting.predict_step(index)
-        return _as_tensors(self._replica.look_ahead(map(expand, self._stripes), step))
+        return _as_tensors(self._replica.look_ahead(self._widen(own), step))
+
+    def _widen(self, update: PeerUpdate) -> Means:
+        """Yield an update's values in the full model's shapes, with zeros beyond its tier."""
+        for stripe in self._stripes:
+            values_bk = np.zeros((stripe.count_blocks(UNIVERSAL), BLOCK), np.float32)
+            values_bk[: stripe.count_blocks(update.tier)] = update.decode(stripe).expand()
+            yield stripe, stripe.unpack(values_bk, UNIVERSAL)
 
     def _apply(self, index: int, updates: Sequence[PeerUpdate]) -> None:
         setting = self._setting
@@ -229,7 +230,20 @@ class Simulation:
     def _train(
         self, peer: int, index: int, predicted: Tensors | None, tokens_bt: Tensor, step: Step
     ) -> PeerUpdate:
-        """Train a peer's round; its early steps, if any, begin at the predicted weights."""
+        working, work, neurons = self._begin(peer, index, predicted, tokens_bt, step)
+        update = working.complete(self._replica.optimizer.local(working, work))
+        return self._publish(update, self._tiers[peer], step, tokens_bt, neurons)
+
+    def _begin(
+        self,
+        peer: int,
+        index: int,
+        predicted: Tensors | None,
+        tokens_bt: Tensor,
+        step: Step,
+        precision: Precision | None = None,
+    ) -> tuple[WorkingCopy, LocalWork, Neurons]:
+        """Load a peer's weights, and take its early steps, if any, from the predicted ones."""
         config, tier = self._setting.config, self._tiers[peer]
         helper = self._helpers[peer]
         model, clip = self._models[tier, helper], config.optimizer.max_grad_norm
@@ -245,7 +259,9 @@ class Simulation:
         width = tier_width(config.model, tier)
         true = _as_tensors(self._replica.weights)
         working.load(slice_state(true if predicted is None else predicted, width))
-        gradients = GradientAccumulator(config, model, len(tokens_bt), print)
+        working.dtype = None if precision is None else precision.dtype
+        micro_batch = min(len(tokens_bt), self._setting.micro_batch)
+        gradients = GradientAccumulator(config, model, micro_batch, print, precision)
 
         def backpropagate(part: slice) -> Tensors:
             batch = Batch(self._objective, tokens_bt[part])
@@ -266,8 +282,7 @@ class Simulation:
             early = working.pause(step.learning_rate)
             working.load(slice_state(true, width))
             working.rebase(early, step.learning_rate)
-        update = working.complete(self._replica.optimizer.local(working, work))
-        return self._publish(update, tier, step, tokens_bt, neurons)
+        return working, work, neurons
 
     def _publish(
         self, update: Tensors, tier: Tier, step: Step, tokens_bt: Tensor, neurons: Neurons
@@ -318,73 +333,3 @@ def train_dense(setting: Setting, kind: str = "muon") -> Transformer:
 
 def _as_tensors(arrays: Mapping[str, Any]) -> Tensors:
     return {name: torch.from_numpy(array) for name, array in arrays.items()}
-
-
-@click.command(help=__doc__, epilog="Example: tools/bench simulate-training --tiers 0,1,1 --seed 3")
-@config_option("nano")
-@click.option("--data-dir", type=PATH, help="Where the token files of --config are.")
-@click.option("--tiers", default="0,0,0", show_default=True, callback=parse_tiers)
-@click.option("--rounds", type=click.IntRange(1), default=32, show_default=True)
-@click.option(
-    "--batch-size",
-    "sizes",
-    type=click.IntRange(1),
-    multiple=True,
-    default=(4,),
-    show_default=True,
-    help="Samples per step of a peer. Repeat it for each peer, if their speeds differ.",
-)
-@click.option(
-    "--groups",
-    type=click.IntRange(1, 64),
-    default=1,
-    show_default=True,
-    help="Groups of reducers; with more than one, aggregation is sharded and sums are quantized.",
-)
-@click.option(
-    "--dense",
-    type=click.Choice(["muon", "adamw"]),
-    help="Baseline: train one model on all peers' batches with this optimizer.",
-)
-@click.option(
-    "--early-steps",
-    type=click.IntRange(0),
-    default=0,
-    show_default=True,
-    help="Local steps of MuLoCo that overlap the exchange, and begin at predicted weights.",
-)
-@changes_option
-@click.option("--seed", type=click.IntRange(0), default=0, show_default=True)
-def simulate_training(
-    path: Path, tiers: tuple[int, ...], sizes: tuple[int, ...], dense: str | None, **options: Any
-) -> None:
-    if len(sizes) not in (1, len(tiers)):
-        raise click.BadParameter("give one size, or one for each peer", param_hint="--batch-size")
-    torch.set_num_threads(1)
-    changes, sizes = parse_changes(options["changes"]), sizes * (len(tiers) // len(sizes))
-    config = with_changes(load_run_config(path), changes)
-    require_tiers(tiers, config)
-    steps = config.optimizer.steps_per_round
-    tokens = options["rounds"] * steps * sum(sizes) * config.data.sequence_length
-    planned = {"run.total_tokens": tokens, "schedule.warmup_tokens": tokens // 16}
-    planned |= dict.fromkeys(("run.seed", "data.shuffle_seed"), options["seed"])
-    config = with_changes(config, planned | changes)
-    samples = load_samples(config, options["data_dir"])
-    if dense:
-        setting = Setting(config, samples, sizes)
-        click.echo(json.dumps({"heldout": setting.measure(train_dense(setting, dense))}))
-        return
-    batches = tuple(steps * size for size in sizes)
-    if options["early_steps"] >= steps:
-        raise click.BadParameter(f"a round has only {steps} steps", param_hint="--early-steps")
-    setting = Setting(
-        config, samples, batches, tiers, options["groups"], early_steps=options["early_steps"]
-    )
-    simulation = Simulation(setting)
-    heldout = setting.measure(simulation.run())
-    bits = 8 * fmean(simulation.sent_bytes) / count_parameters(config.model)
-    click.echo(json.dumps({"heldout": heldout, "bits_per_parameter": round(bits, 2)}))
-
-
-if __name__ == "__main__":
-    run_command(simulate_training)

@@ -72,9 +72,8 @@ def test_page_of_results_has_every_benchmark_and_only_commands_that_exist() -> N
         own_words = shlex.split(line.partition(" -- ")[0])
         assert {word for word in own_words if word.startswith("--")} <= options, line
         quoted.add(part)
-    # The two harnesses serve other commands, and have no result of their own.
-    harnesses = ("tools/bench wan", "tools/bench simulate-training")
-    assert {part for part in parts if not part.startswith(harnesses)} - quoted == set()
+    # This harness serves other commands, and has no result of its own.
+    assert {part for part in parts if not part.startswith("tools/bench wan")} - quoted == set()
 
 
 def test_missed_bound_is_named_and_fails_a_check(capsys: pytest.CaptureFixture[str]) -> None:

@@ -60,10 +60,6 @@ _MODULES = {
     "large": "training.large",
 }
 _HARNESSES = {
-    "simulate-training": LazyCommand(
-        "lab.simulate_training:simulate_training",
-        "Train several peers in one process.",
-    ),
     "soak": LazyCommand("lab.soak.__main__:soak", "Run a local network under random faults."),
     "wan": LazyCommand("lab.wan.__main__:wan", "Run any command on an emulated WAN."),
 }
