@@ -21,7 +21,7 @@ _BOTTOM = 372
 _LEGEND_LEFT = 490
 _BAR_HEIGHT = 13
 _TICKS = 8
-_CHARACTER_WIDTH = 6
+_CHARACTER_WIDTH = 7
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,12 +161,13 @@ def plot_lines(curves: Mapping[str, Sequence[Curve]], x_label: str, y_label: str
     subtitle = "Lines are means over the seeds, and bands show their range."
     chart = LineChart(y_label.capitalize(), subtitle, x_axis, y_axis)
     longest = max(map(len, curves), default=0)
-    left = min(_LEGEND_LEFT, _RIGHT - 24 - _CHARACTER_WIDTH * longest)
+    left = min(_LEGEND_LEFT, _RIGHT - 48 - _CHARACTER_WIDTH * longest)
     for number, (name, seeds) in enumerate(curves.items()):
         colour = COLOURS[number % len(COLOURS)]
         chart.add_band(_fold(seeds, max), _fold(seeds, min), colour)
-        chart.add_line(_fold(seeds, fmean), colour)
-        chart.add_legend(name, colour, left=left)
+        is_dashed = number >= len(COLOURS)
+        chart.add_line(_fold(seeds, fmean), colour, is_dashed=is_dashed)
+        chart.add_legend(f"{name} (dashed)" if is_dashed else name, colour, left=left)
     return chart.render()
 
 

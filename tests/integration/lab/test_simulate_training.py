@@ -1,18 +1,16 @@
-"""`tools/bench simulate-training`: the optimizers train peers of all tiers in one process."""
+"""The optimizers train peers of all tiers in one process."""
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
-from click.testing import CliRunner
 from lab.bench.recipe.rounds import PlannedRounds
 from lab.bench.speedup.contest import make_config
 from lab.bench.training.synergy import FULL, HALVES, HELPERS, SLICES, Experiment
-from lab.simulate_training import Setting, Simulation, simulate_training
+from lab.simulate_training import Setting, Simulation
 from lab.text import DICTIONARY, make_samples
 from lab.trainer import audited_run
 
@@ -20,32 +18,6 @@ from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.training.ipc.messages import Apply
 from tests.support.model.configs import tiny_config
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        "--tiers 0,1,2 --set optimizer.local_steps=2",
-        "--tiers 0,1 --batch-size 4 --batch-size 1 --groups 2 --set optimizer.local_steps=2",
-        "--early-steps 1 --set optimizer.local_steps=2",
-        "--set optimizer.name=adamw --set schedule.learning_rate=0.003",
-        "--dense muon --set optimizer.local_steps=2",
-    ],
-)
-def test_a_few_rounds_lower_the_loss(arguments: str) -> None:
-    words = f"--rounds 3 --set model.num_layers=1 --set data.sequence_length=8 {arguments}".split()
-    result = CliRunner().invoke(simulate_training, words, catch_exceptions=False)
-    assert result.exit_code == 0, result.output
-    assert all(loss < 5.4 for loss in json.loads(result.stdout)["heldout"])  # ln 256 is 5.545
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("arguments", ["--tiers 0,x", "--batch-size 4 --batch-size 1"])
-def test_invalid_options_are_refused(arguments: str) -> None:
-    result = CliRunner().invoke(simulate_training, arguments.split())
-    assert result.exit_code == 2
-    assert "Invalid value for" in result.output
 
 
 @pytest.fixture(scope="module")

@@ -15,6 +15,7 @@ IN_CI = (
     "full-device",
     "quantizing",
     "momentum",
+    "compare",
 )
 PLAYED = (
     *FAULTS,
@@ -24,6 +25,7 @@ PLAYED = (
     "momentum",
     "offloading",
     "attention-memory",
+    "compare",
 )
 NIGHTLY = tuple(name for name in PLAYED if name not in IN_CI)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import inspect
 import sys
 import traceback
 from collections.abc import Iterator, Mapping
@@ -11,7 +12,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
-from lab.compare.rule import HOOKS, Rule, Shipped
+from lab.compare.rule import HOOKS, Rule, Shipped, replaces
 from psyche_p2p.common.errors import ConfigError, PsycheError
 
 SHIPPED = "shipped"
@@ -34,6 +35,7 @@ class Entry:
             self._codes = self._compile()
             self.rule = self._combine(self._run_files())
             """The class, for what it declares. `make` builds the instances."""
+        self._validate()
 
     def make(self, shipped: Shipped, shapes: Mapping[str, tuple[int, ...]]) -> Rule:
         """Run the files again for a new instance, which thus shares no globals with the others."""
@@ -45,9 +47,15 @@ class Entry:
             each.__init__(rule)
         return rule
 
+    @property
+    def attackers(self) -> int:
+        if self.rule.attackers is not None:
+            return self.rule.attackers
+        return 1 if replaces(self.rule, "attack") else 0
+
     def locate(self, hook: str) -> str:
         """Name a hook and the line that defines it, for an error message."""
-        code = getattr(self.rule, hook).__code__
+        code = inspect.unwrap(getattr(self.rule, hook)).__code__
         return f"{code.co_filename}, line {code.co_firstlineno}: {hook}"
 
     @contextmanager
@@ -95,12 +103,24 @@ class Entry:
             settings |= each.settings
         settings |= {key: value for key, value in self._changes.items() if "." in key}
         numbers = {key: value for key, value in self._changes.items() if key in _NUMBERS}
-        rule = type("Combined", tuple(classes), {"settings": settings, **numbers})
+        return type("Combined", tuple(classes), {"settings": settings, **numbers})
+
+    def _validate(self) -> None:
         for name in _NUMBERS:
-            value = getattr(rule, name) or 0
-            if not isinstance(value, int) or value < 0:
+            value = getattr(self.rule, name)
+            if value is not None and (not isinstance(value, int) or value < 0):
                 raise ConfigError(f"{self.name}: {name} is {value!r}", "give a whole number")
-        return rule
+        if self.rule.attackers is not None and not replaces(self.rule, "attack"):
+            remedy = "define it, or add a file such as +examples/rules/sign_flip.py"
+            raise ConfigError(f"{self.name} has attackers, but no hook attack", remedy)
+        # A call with the wrong arguments would fail in our line, and not in the researcher's.
+        for hook in HOOKS:
+            wanted = inspect.signature(getattr(Rule, hook)).parameters
+            try:
+                inspect.signature(getattr(self.rule, hook)).bind(*wanted)
+            except TypeError as error:
+                cause = f"{self.locate(hook)} must take the arguments ({', '.join(wanted)})"
+                raise ConfigError(cause) from error
 
 
 def _parse_change(text: str) -> tuple[str, Any]:

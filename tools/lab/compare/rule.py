@@ -68,8 +68,8 @@ class Rule:
 
     settings: ClassVar[Mapping[str, Any]] = {}
     """Changes to the run's configuration, such as `{"schedule.learning_rate": 0.01}`."""
-    attackers = 1
-    """If the rule defines `attack`: how many of the last trainers are attackers."""
+    attackers: int | None = None
+    """How many of the last trainers are attackers; None for one if the rule defines `attack`."""
     early_steps: int | None = None
     """The local steps that overlap the exchange; None for `--early-steps`."""
     shapes: Mapping[str, tuple[int, ...]]

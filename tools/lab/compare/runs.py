@@ -92,7 +92,7 @@ def _configure(entry: Entry, conditions: Conditions) -> RunConfig:
     needs_more = config.resume.param_root or config.model.lora.rank or config.distillation.teachers
     if needs_more or config.objective != type(config.objective)():
         raise ConfigError("only pre-training from scratch can be compared", "choose a preset")
-    if replaces(entry.rule, "attack") and entry.rule.attackers >= len(conditions.tiers):
+    if entry.attackers >= len(conditions.tiers):
         raise ConfigError(f"{entry.name} leaves no honest trainer", "list more --tiers")
     return with_changes(config, _WITHOUT_TIERS) if entry.is_single else config
 

@@ -48,8 +48,7 @@ class Trial(Simulation):
         steps = setting.config.optimizer.steps_per_round
         bound = self._replica.optimizer.compute_norm_bound(steps)
         self._norm_bound = math.inf if self._has_own_steps else bound
-        attackers = entry.rule.attackers if replaces(entry.rule, "attack") else 0
-        self._honest_count = len(self._tiers) - attackers
+        self._honest_count = len(self._tiers) - entry.attackers
         self._trainers = [self._make(tier) for tier in self._tiers]
         self._receivers = [self._make(tier) for tier in self._tiers]
         self._aggregator = self._make(UNIVERSAL)
@@ -73,7 +72,7 @@ class Trial(Simulation):
         if peer >= self._honest_count:
             forged = rule.attack(update, list(self._seen.values()))
             update = self._check("attack", forged, rule.shapes)
-        elif self._honest_count < len(self._tiers):
+        elif self._entry.attackers:
             self._seen[peer] = update
         message = self._encode(peer, index, rule, update)
         sent = self._serialize(message)
@@ -179,10 +178,11 @@ class Trial(Simulation):
         for tier in tiers:
             holds_p = tiers_p <= tier
             is_held_n = smallest_n == tier
-            row = self._aggregator.aggregate(updates_pn[holds_p][:, is_held_n], tokens_p[holds_p])
-            shapes = {"the result": (int(is_held_n.sum()),)}
-            (row,) = self._check("aggregate", {"the result": row}, shapes).values()
-            result_n[is_held_n] = row * (tokens_p[holds_p].sum() / tokens_p.sum()).sqrt()
+            held_pn = updates_pn[holds_p][:, is_held_n]
+            label = f"updates of shape {tuple(held_pn.shape)}"
+            row_n = self._aggregator.aggregate(held_pn, tokens_p[holds_p])
+            row_n = self._check("aggregate", {label: row_n}, {label: (held_pn.shape[1],)})[label]
+            result_n[is_held_n] = row_n * (tokens_p[holds_p].sum() / tokens_p.sum()).sqrt()
         return result_n
 
     def _check(self, hook: str, result: Any, shapes: Mapping[str, tuple[int, ...]]) -> Tensors:
@@ -197,10 +197,9 @@ class Trial(Simulation):
             if found != shapes[name]:
                 remedy = f"return a tensor of shape {shapes[name]}"
                 raise ConfigError(f"{place} returns {found} for {name}", remedy)
-        copy = {name: value.detach().to(torch.float32, copy=True) for name, value in result.items()}
-        if not torch.stack([value.isfinite().all() for value in copy.values()]).all():
-            raise LossDiverged(f"{hook} returned values that are not finite")
-        return copy
+            if not value.isfinite().all():
+                raise LossDiverged(f"{hook} returned NaN or infinity for {name}")
+        return {name: value.detach().to(torch.float32, copy=True) for name, value in result.items()}
 
     def _serialize(self, message: Any) -> bytes:
         """Return a message's payload. Its structure and its keys count as known to receivers."""

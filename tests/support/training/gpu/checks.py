@@ -44,6 +44,7 @@ from psyche_p2p.training.devices.select import find_device_problem
 from psyche_p2p.training.ipc.messages import Evaluate, Generate, Measure, Reexecute, Work
 from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.rollouts import sample_in_batches
+from tests.support.lab.compare import EXAMPLES, GUESSING_LOSS, compare_briefly
 from tests.support.training.gpu.scenes import (
     DISTILLATION,
     SCENES,
@@ -494,6 +495,13 @@ def _mutate(function: Any, right: str, wrong: str) -> Iterator[None]:
         function.__code__ = original
 
 
+def compare_the_examples(stage: Stage) -> None:
+    runs = compare_briefly(stage.folder, *map(str, EXAMPLES), "--device", stage.kind)
+    assert [name for name, run in runs.items() if not run["tier_losses"][0] < GUESSING_LOSS] == []
+    assert runs["demo"]["auditable"] == "no: private state"
+    assert runs["shipped"]["auditable"] == "yes"
+
+
 def _catch_bug(function: Any, right: str, wrong: str, symptom: str, stage: Stage) -> None:
     with _mutate(function, right, wrong), pytest.raises(Exception, match=symptom):
         SCENES["distillation"].play(stage)
@@ -531,5 +539,6 @@ USES: dict[str, Callable[[Stage], None]] = {
     "offloading": offload_the_base,
     "inference": generate_from_a_checkpoint,
     "doctor": pass_the_doctor,
+    "compare": compare_the_examples,
 }
 CHECKS = FAULTS | USES | {name: partial(_catch_bug, *bug) for name, bug in BUGS.items()}

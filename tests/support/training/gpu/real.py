@@ -24,6 +24,7 @@ def list_scenes(kind: str) -> dict[str, Callable[[Stage], object]]:
     scenes: dict[str, Callable[[Stage], object]] = {
         **{name: scene.play for name, scene in SCENES.items()},
         "inference": USES["inference"],
+        "compare": USES["compare"],
         **{f"offloaded-{name}": partial(_offload, name) for name in ("lora", "lora-qwen3_moe")},
         "localnet": _run_localnet,
     }
