@@ -22,7 +22,7 @@ TOP_K = 32
 
 class DeMo(Rule):
     # With adamw, a round has one step, and its update is the gradient. `outer` replaces the rest.
-    settings = {"optimizer.name": "adamw", "schedule.learning_rate": 0.016}
+    settings = {"optimizer.name": "adamw", "schedule.learning_rate": 0.008}
 
     def __init__(self):
         self.momentum = dict.fromkeys(self.shapes, 0.0)

@@ -10,7 +10,7 @@ KEEP_MOMENTS = True
 
 
 class LocalAdamW(Rule):
-    settings = {"schedule.learning_rate": 0.006}
+    settings = {"schedule.learning_rate": 0.0015}
 
     def __init__(self):
         self.optimizer = None
