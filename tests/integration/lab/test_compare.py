@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import runpy
+import subprocess
 import textwrap
 import xml.etree.ElementTree as ET
 from pathlib import Path
@@ -235,6 +236,19 @@ def test_rule_of_the_tutorial_runs(tmp_path: Path) -> None:
     (source,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     (path := tmp_path / "mine.py").write_text(source)
     assert compare_briefly(tmp_path, str(path))["mine"]["tier_losses"][0] < GUESSING_LOSS
+
+
+@pytest.mark.nightly
+def test_comparisons_for_the_first_gpu_run_at_a_small_size(tmp_path: Path) -> None:
+    page = (ROOT / "docs" / "how-to" / "check-gpu.md").read_text()
+    script = "".join(re.findall(r"```sh\n((?:train preset|compare).*?)```", page, re.DOTALL))
+    script = script.replace("train preset", "true").replace("tools/compare", "echo")
+    script = re.sub(r"--(config|device|batch-size|heldout-samples|out) \S+", "", script)
+    commands = subprocess.check_output(["bash", "-c", script], text=True).splitlines()
+    larger = ("--set=optimizer.local_steps=8", "--set=run.total_tokens=8192")
+    recipe, staleness = (compare_briefly(tmp_path, *line.split(), *larger) for line in commands)
+    assert len({run["tier_losses"][0] for run in recipe.values()}) == 8
+    assert [run["early_steps"] for run in staleness.values()] == [2, 4, 6, 4, 0, 0]
 
 
 def test_run_of_real_peers_cannot_name_a_rule() -> None:

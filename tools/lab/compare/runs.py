@@ -196,12 +196,13 @@ def _train_single(setting: Setting, model: Transformer) -> Iterator[float]:
 
 
 def _estimate_exchange_s(config: RunConfig, update_bytes: float, conditions: Conditions) -> float:
-    """Estimate a trainer's upload, with the measured bits per parameter, and the consensus."""
+    """Estimate a trainer's upload, scaled to a model of `parameters`, and the consensus."""
     peers = len(conditions.tiers)
     groups = conditions.groups
-    update_bits = 8 * update_bytes / count_parameters(config.model) * conditions.parameters
+    scale = conditions.parameters / count_parameters(conditions.config.model)
+    update_bits = 8 * update_bytes * scale
     # Each piece of an update goes to one group, and that group's sum to all other groups.
     bits = config.optimizer.bits or DEFAULT_BITS[config.optimizer.name]
-    sum_bits = estimate_encoded_bits(int(conditions.parameters), choose_sum_bits(bits))
+    sum_bits = scale * estimate_encoded_bits(count_parameters(config.model), choose_sum_bits(bits))
     sent_bits = (update_bits * (peers - 1) + sum_bits * (groups - 1)) / groups
     return sent_bits / (1e6 * conditions.link_mbit) + _CONSENSUS_S
