@@ -9,7 +9,9 @@ shipped:early_steps=0                  a variant of a baseline, `shipped` or `si
 
 Losses and bytes are measured. Minutes are estimated for a model of --parameters, without the time
 of audits. In the table, ± is the standard error over the seeds, `early` is the number of early
-steps, and `bytes/round` is the size of a round's largest update.
+steps, and `bytes/round` is the size of a round's largest update. `auditable` is the worst finding of
+replaying one round for each tier. It is unclear if rounding to bf16 moves an update further than
+audits allow, or if other samples do not.
 """
 
 from __future__ import annotations
