@@ -245,7 +245,8 @@ def test_comparisons_for_the_first_gpu_run_at_a_small_size(tmp_path: Path) -> No
     script = script.replace("train preset", "true").replace("tools/compare", "echo")
     script = re.sub(r"--(config|device|batch-size|heldout-samples|out) \S+", "", script)
     commands = subprocess.check_output(["bash", "-c", script], text=True).splitlines()
-    larger = ("--set=optimizer.local_steps=8", "--set=run.total_tokens=8192")
+    keys = ("optimizer.local_steps=8", "optimizer.weight_decay=0.15", "run.total_tokens=8192")
+    larger = [f"--set={key}" for key in keys]
     recipe, staleness = (compare_briefly(tmp_path, *line.split(), *larger) for line in commands)
     assert len({run["tier_losses"][0] for run in recipe.values()}) == 8
     assert [run["early_steps"] for run in staleness.values()] == [2, 4, 6, 4, 0, 0]
