@@ -147,6 +147,14 @@ def test_every_example_learns_on_the_same_samples(tmp_path: Path) -> None:
     assert all(any(replaces(Entry(str(p)).rule, hook) for p in EXAMPLES) for hook in HOOKS)
 
 
+def test_rounds_with_teachers_and_a_gate_take_no_early_steps(tmp_path: Path) -> None:
+    keys = ("enabled=true", "suffix_gate.enabled=true", "synergy.ramp_rounds=2")
+    taught = [f"--set=distillation.{key}" for key in keys]
+    runs = compare_briefly(tmp_path, str(RULES / "demo.py"), *taught)
+    assert [run["divergence"] for run in runs.values()] == [None] * 3
+    assert (runs["shipped"]["early_steps"], runs["shipped"]["auditable"]) == (0, "yes")
+
+
 def test_demo_sends_the_largest_cosines_of_each_chunk() -> None:
     demo = runpy.run_path(str(RULES / "demo.py"))
     centres = (np.arange(64) + 0.5) * np.pi / 64

@@ -29,7 +29,6 @@ from psyche_p2p.training.gradients import GradientAccumulator
 
 _POINTS = 8
 _CONSENSUS_S = 0.25
-_WITHOUT_TIERS = {"distillation.enabled": False, "distillation.suffix_gate.enabled": False}
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +93,8 @@ def _configure(entry: Entry, conditions: Conditions) -> RunConfig:
         raise ConfigError("only pre-training from scratch can be compared", "choose a preset")
     if entry.attackers >= len(conditions.tiers):
         raise ConfigError(f"{entry.name} leaves no honest trainer", "list more --tiers")
-    return with_changes(config, _WITHOUT_TIERS) if entry.is_single else config
+    # A single machine has no tiers, and so neither a teacher nor a gate.
+    return with_changes(config, {"distillation": {}}) if entry.is_single else config
 
 
 def _count_early_steps(entry: Entry, config: RunConfig, conditions: Conditions) -> int:
