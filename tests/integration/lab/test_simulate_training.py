@@ -9,12 +9,21 @@ import pytest
 import torch
 from lab.bench.recipe.rounds import PlannedRounds
 from lab.bench.speedup.contest import make_config
-from lab.bench.training.synergy import FULL, HALVES, HELPERS, SLICES, Experiment
+from lab.bench.training.synergy import (
+    DISTILLED,
+    FULL,
+    HALVES,
+    HELPERS,
+    MAJORITY,
+    SLICES,
+    Arm,
+    Experiment,
+)
 from lab.simulate_training import Setting, Simulation
 from lab.text import DICTIONARY, make_samples
 from lab.trainer import audited_run
 
-from psyche_p2p.common.ids import BatchInterval
+from psyche_p2p.common.ids import BatchInterval, Tier
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.training.ipc.messages import Apply
 from tests.support.model.configs import tiny_config
@@ -51,12 +60,18 @@ def test_a_round_of_a_helper_moves_its_share_of_the_neurons(experiment: Experime
 
 
 @pytest.mark.nightly
-def test_distillation_changes_what_students_learn(experiment: Experiment) -> None:
-    mix = replace(HALVES, halvings=(0, 1), batch=8, rounds=8)
-    taught = experiment.make_setting(mix, replace(SLICES, is_taught=True))
-    untaught = with_changes(taught.config, {"distillation.enabled": False})
-    settings = (taught, replace(taught, config=untaught))
-    assert len({setting.measure(Simulation(setting).run(), 16)[1] for setting in settings}) > 1
+def test_distillation_brings_the_slice_closer_to_the_full_model(
+    experiment: Experiment,
+) -> None:
+    def measure_divergence(arm: Arm) -> float:
+        setting = experiment.make_setting(replace(MAJORITY, batch=16, rounds=32), arm)
+        model = Simulation(setting).run()
+        tokens_bt = torch.from_numpy(setting.samples.heldout_samples(0, 64))[:, :-1]
+        with torch.no_grad():
+            full, narrow = (model(tokens_bt, model.view_at(Tier(tier))) for tier in (0, 1))
+        return float((full.softmax(2) * (full.log_softmax(2) - narrow.log_softmax(2))).sum())
+
+    assert measure_divergence(DISTILLED) < 0.8 * measure_divergence(SLICES)
 
 
 @pytest.mark.nightly
