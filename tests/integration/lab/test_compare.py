@@ -148,7 +148,12 @@ def test_every_example_learns_on_the_same_samples(tmp_path: Path) -> None:
 
 
 def test_rounds_with_teachers_and_a_gate_take_no_early_steps(tmp_path: Path) -> None:
-    keys = ("enabled=true", "suffix_gate.enabled=true", "synergy.ramp_rounds=2")
+    keys = (
+        "enabled=true",
+        "suffix_gate.enabled=true",
+        "synergy.phase_a_rounds=1",
+        "synergy.ramp_rounds=2",
+    )
     taught = [f"--set=distillation.{key}" for key in keys]
     runs = compare_briefly(tmp_path, str(RULES / "demo.py"), *taught)
     assert [run["divergence"] for run in runs.values()] == [None] * 3
