@@ -16,6 +16,7 @@ IN_CI = (
     "full-device",
     "quantizing",
     "momentum",
+    "compare",
 )
 PLAYED = (
     *FAULTS,
@@ -25,6 +26,7 @@ PLAYED = (
     "momentum",
     "offloading",
     "attention-memory",
+    "compare",
 )
 NIGHTLY = tuple(name for name in PLAYED if name not in IN_CI)
 
