@@ -43,6 +43,12 @@ def without_prediction(tokens: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
     return ~tokens
 
 
+def decode_masks(stored: npt.NDArray[np.integer]) -> npt.NDArray[np.int64]:
+    """Convert a file's masked tokens, which have their top bit set (READ_ONLY), to `~token`."""
+    tokens = stored.astype(np.int64, copy=False)
+    return np.where(tokens < READ_ONLY, tokens, without_prediction(tokens - READ_ONLY))
+
+
 def count_heldout(count: int, fraction: float) -> int:
     """Return how many of `count` samples or rows are held out."""
     return max(1, int(count * fraction)) if fraction > 0 else 0
@@ -165,9 +171,7 @@ class TokenSamples(SlotSamples):
         tokens = np.stack([self._tokens[span] for span in spans]).astype(np.int64)
         if self._bos_token_id:
             tokens[:, 0] = self._bos_token_id  # the first position is never a target
-        # A file marks a masked token by setting its top bit (READ_ONLY). A sample marks it by
-        # holding its complement, `~token`.
-        return np.where(tokens < READ_ONLY, tokens, without_prediction(tokens - READ_ONLY))
+        return decode_masks(tokens)
 
 
 @dataclass(frozen=True, slots=True)

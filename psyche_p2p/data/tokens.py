@@ -16,6 +16,7 @@ token, bits 24 to 29 hold the token's weight in the loss (`model/spec/packing.py
     manifest.txt             the manifest that peers agree on
     about.json               token counts, the tokenizer's digest, and how the rows were packed
     tokenizer.json           a copy of the tokenizer, if there was one
+    metadata.jsonl           for packed conversations, the other columns of each one's row
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Random access to the conversations written by `psyche-peer data prepare --format synth`.
+"""Random access to the conversations that `psyche-peer data prepare` wrote: chats or SYNTH's rows.
 
 The loss mask has two encodings. A file sets the top bit (`READ_ONLY`) of a masked token, whereas
 the arrays returned here hold its complement, `~token`, which is negative.
@@ -7,63 +7,91 @@ the arrays returned here hold its complement, `~token`, which is negative.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
+import numpy.typing as npt
 
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.data.manifest import Manifest
-from psyche_p2p.data.prepare.encoders import Ids
-from psyche_p2p.data.prepare.harmony import VOCAB_SIZE, Dialect, HarmonyEncoder, gpt_oss_dialect
-from psyche_p2p.data.samples import PADDING, without_prediction
+from psyche_p2p.data.prepare.encoders import Ids, load_tokenizer
+from psyche_p2p.data.prepare.harmony import Dialect, HarmonyEncoder, gpt_oss_dialect, label_spans
+from psyche_p2p.data.prepare.metadata import METADATA, find_starts, trim_conversation
+from psyche_p2p.data.samples import decode_masks
 from psyche_p2p.data.tokens import (
-    READ_ONLY,
+    SHARDS,
+    TOKENIZER,
     JoinedTokens,
-    ids_of,
     open_token_files,
     read_dataset_info,
 )
 
-_TOKEN_BYTES = 4
-"""The width of a stored token. Only tokens of 4 bytes have room for the loss-mask bit."""
-_TOKENS_AT_ONCE = 16 << 20
-_PADDING = without_prediction(np.array([PADDING]))[0] | READ_ONLY
-"""`PADDING` in the encoding of a file. It precedes a conversation that would otherwise span two
-samples.
-"""
+_END_OF_THINKING = "</think>"
+"""The token with which Qwen3, DeepSeek-R1 and SmolLM3 end their reasoning."""
+_SURVEYED = 1000
 
 
+@dataclass(frozen=True, slots=True)
 class Conversations:
-    """Tokenized conversations; each ends with <|return|> and has its prompt masked as `~token`."""
+    """The conversations of a prepared directory, in the order of its tokens.
 
-    def __init__(self, manifest: Manifest, tokens: JoinedTokens, dialect: Dialect) -> None:
-        self.manifest = manifest
-        self.dialect = dialect
-        self.tokens = tokens
-        ends = [
-            start + np.flatnonzero(tokens[start : start + _TOKENS_AT_ONCE] == dialect.stop) + 1
-            for start in range(0, len(tokens), _TOKENS_AT_ONCE)
-        ]
-        self.starts = np.concatenate([[0], *ends])
-        """The token offset of each conversation, followed by the end of the last."""
+    Each begins with a prompt, which is masked as `~token`, and may have further turns. It ends with
+    the last token that counts in the loss.
+    """
+
+    folder: Path
+    manifest: Manifest
+    tokens: JoinedTokens
+    starts: Ids
+    """The token offset of each conversation, followed by the number of all tokens."""
+    answer_token: int
+    """The token that ends a reply's reasoning and begins its answer; 0 if there is no reasoning."""
+    dialect: Dialect | None
+    """The control tokens of SYNTH's conversations; None for other chats."""
 
     def __len__(self) -> int:
         return len(self.starts) - 1
 
     def __getitem__(self, number: int) -> Ids:
-        stored = self.tokens[slice(self.starts[number], self.starts[number + 1])]
-        stored = stored[np.argmax(stored != _PADDING) :]  # from the first token that is no padding
-        ids = ids_of(stored).astype(np.int64)
-        # A stored token below READ_ONLY lacks the mask bit, so it is a target and stays as it is.
-        return np.where(stored < READ_ONLY, ids, without_prediction(ids))
+        stored = self.tokens[self.starts[number] : self.starts[number + 1]]
+        return trim_conversation(decode_masks(stored))
+
+    def spans_of(self, conversation: Ids) -> npt.NDArray[np.uint8]:
+        """Return the span of each token: READ, REASONING or ANSWER. A whole sample will do too."""
+        return label_spans(conversation, self.answer_token)
 
 
 def open_conversations(
     folder: Path, on_progress: Callable[[int], None] = lambda _: None
 ) -> Conversations:
     """Open and validate the conversations of a prepared directory."""
-    if read_dataset_info(folder).encoder != HarmonyEncoder().digest.hex():
-        remedy = "create it with psyche-peer data prepare --format synth"
-        raise DataError(f"{str(folder)!r} does not contain tokenized SYNTH conversations", remedy)
-    manifest, tokens = open_token_files(folder, ("*.bin",), _TOKEN_BYTES, VOCAB_SIZE, on_progress)
-    return Conversations(manifest, tokens, gpt_oss_dialect())
+    info = read_dataset_info(folder)
+    # Preference pairs look like conversations too, but have no metadata.
+    if not (folder / METADATA).exists():
+        remedy = (
+            "create it from chats with psyche-peer data prepare --tokenizer MODEL "
+            "--sample-tokens N, or from SYNTH with --format synth"
+        )
+        raise DataError(f"{str(folder)!r} does not contain packed conversations", remedy)
+    manifest, tokens = open_token_files(
+        folder, (SHARDS,), info.token_bytes, info.vocab_size, on_progress
+    )
+    chats = Conversations(folder, manifest, tokens, find_starts(tokens), 0, None)
+    if info.encoder == HarmonyEncoder().digest.hex():
+        dialect = gpt_oss_dialect()
+        return replace(chats, answer_token=dialect.answer_token, dialect=dialect)
+    return replace(chats, answer_token=_find_answer_token(chats))
+
+
+def _find_answer_token(chats: Conversations) -> int:
+    """Return the token that ends the reasoning, if most replies have one, and else 0.
+
+    A reply without the token counts as reasoning, so a few answers would get half of the loss.
+    """
+    token = load_tokenizer(chats.folder / TOKENIZER).token_to_id(_END_OF_THINKING)
+    if token is None:
+        return 0
+    surveyed = min(len(chats), _SURVEYED)  # packed chats are shuffled
+    reasoned = sum(token in chats[number] for number in range(surveyed))
+    return int(token) if 2 * reasoned > surveyed else 0

@@ -18,13 +18,14 @@ import os
 import sys
 import zlib
 from codecs import BOM_UTF8
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache
 from gzip import BadGzipFile
 from itertools import islice
 from pathlib import Path, PurePosixPath
+from types import MappingProxyType
 from typing import Any, BinaryIO, NamedTuple
 from zipfile import BadZipFile
 
@@ -56,6 +57,7 @@ from psyche_p2p.data.prepare.records import (
     Content,
     Example,
     choose_keys,
+    read_metadata,
     read_record,
 )
 from psyche_p2p.data.prepare.splits import (
@@ -132,6 +134,8 @@ class Piece(NamedTuple):
     content: Content = Content.TEXT
     place: str = ""
     """The piece's file and position, for error messages. Empty for pieces of plain text."""
+    metadata: Mapping[str, Any] = MappingProxyType({})
+    """The other columns of a chat's row."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -250,11 +254,14 @@ def name_sources(sources: Sequence[InputFile]) -> list[str]:
     return [make_printable(os.path.relpath(path, shared)) for path in paths]
 
 
-def read_pieces(sources: Sequence[InputFile], start: Cursor, field: str | None) -> Iterator[Piece]:
+def read_pieces(
+    sources: Sequence[InputFile], start: Cursor, field: str | None, *, with_metadata: bool = False
+) -> Iterator[Piece]:
     """Yield all pieces from a cursor on; `field` is the key or column of the text.
 
     A record without the default field may be a chat or a pair. With a `field` of None, each record
-    is a prompt, and keeps all its columns.
+    is a prompt, and keeps all its columns. Otherwise a parquet file's other columns, which can be
+    large, are read only `with_metadata`.
     """
     for number in range(start.input, len(sources)):
         source = sources[number]
@@ -262,7 +269,12 @@ def read_pieces(sources: Sequence[InputFile], start: Cursor, field: str | None) 
         if source.is_past_end(position):
             continue
         with _reading(source), source.open() as file:
-            for piece in _file_pieces(file, source, Cursor(number, position), field):
+            cursor = Cursor(number, position)
+            if source.suffix == _PARQUET:
+                pieces = _parquet_pieces(file, source.name, cursor, field, with_metadata)
+            else:
+                pieces = _file_pieces(file, source, cursor, field)
+            for piece in pieces:
                 yield piece
                 if piece.after is not None and source.is_past_end(piece.after.position):
                     break
@@ -553,8 +565,6 @@ def _seek(file: BinaryIO, position: int) -> int:
 def _file_pieces(
     file: BinaryIO, source: InputFile, start: Cursor, field: str | None
 ) -> Iterator[Piece]:
-    if source.suffix == _PARQUET:
-        return _parquet_pieces(file, source.name, start, field)
     if source.suffix in _RECORD_READERS:
         return _record_pieces(_as_utf8(source, file), source, start, field)
     if source.suffix in _JSON_LINES:
@@ -611,6 +621,7 @@ def _read_records(file: BinaryIO, source: InputFile) -> Records:
 
 def _to_pieces(record: Any, field: str | None, place: str, after: Cursor) -> Iterator[Piece]:
     """Yield a record as one piece of JSON, or as the pieces of its document."""
+    metadata = {}
     if field is None:
         value = record
         content = Content.PROMPT
@@ -620,11 +631,16 @@ def _to_pieces(record: Any, field: str | None, place: str, after: Cursor) -> Ite
             yield from _document_pieces(value.encode(errors="surrogatepass"), after)
             return
         content = Content.PAIR if len(value.replies) > 1 else Content.CHAT
+        metadata = read_metadata(record, field)
     data = json.dumps(value, default=str).encode()  # parquet also has dates and decimals
-    yield Piece(data, ends_document=True, after=after, content=content, place=place)
+    yield Piece(
+        data, ends_document=True, after=after, content=content, place=place, metadata=metadata
+    )
 
 
-def _parquet_pieces(file: BinaryIO, name: str, start: Cursor, field: str | None) -> Iterator[Piece]:
+def _parquet_pieces(
+    file: BinaryIO, name: str, start: Cursor, field: str | None, with_metadata: bool
+) -> Iterator[Piece]:
     def choose(schema: Any) -> list[str]:
         if field is None:
             return list(schema.names)
@@ -635,7 +651,10 @@ def _parquet_pieces(file: BinaryIO, name: str, start: Cursor, field: str | None)
             raise InputError(
                 f"{name} has no column {field!r} of text; found {listed}"[:300], NO_FIELD
             )
-        return [column for column in schema.names if column in (*keys, *EXTRA_COLUMNS)]
+        wanted = {*keys, *EXTRA_COLUMNS}
+        if with_metadata:
+            wanted |= {column.name for column in schema if not column.type.num_fields}  # no lists
+        return [column for column in schema.names if column in wanted]
 
     for row, record in read_parquet_rows(file, name, start.position, choose):
         yield from _to_pieces(record, field, f"{name} row {row}", Cursor(start.input, row + 1))

@@ -108,6 +108,21 @@ def join_conversation(question: Ids, reasoning: Ids, answer: Ids) -> Ids:
     )
 
 
+def label_spans(ids: Ids, answer_token: int) -> npt.NDArray[np.uint8]:
+    """Return the span of each token: READ, REASONING or ANSWER.
+
+    An answer runs from `answer_token` to the next masked token. With 0, whole replies are answers.
+    """
+    spans = np.where(ids < 0, READ, ANSWER).astype(np.uint8)
+    if answer_token:
+        # For each position, the latest place of an answer token and of a masked one, or -1.
+        places = np.arange(len(ids))
+        answered = np.maximum.accumulate(np.where(ids == answer_token, places, -1))
+        asked = np.maximum.accumulate(np.where(ids < 0, places, -1))
+        spans[(ids >= 0) & (answered <= asked)] = REASONING
+    return spans
+
+
 @dataclass(frozen=True, slots=True)
 class Dialect:
     """The Harmony control sequences, in GPT-OSS's token ids or those of a reduced vocabulary."""
@@ -126,18 +141,6 @@ class Dialect:
         """The token with which an answer begins: a predicted <|start|>."""
         return int(self.conclude[1])
 
-    def spans_of(self, conversation: Ids) -> npt.NDArray[np.uint8]:
-        """Return the span of each token: READ, REASONING or ANSWER."""
-        spans = np.where(conversation < 0, READ, REASONING).astype(np.uint8)
-        spans[np.cumsum(conversation == self.answer_token) > 0] = ANSWER
-        return spans
-
-    def prompt_of(self, conversation: Ids, mode: Mode) -> Ids:
-        """Return a conversation's prompt as plain token ids, set to the reasoning effort `mode`."""
-        prompt = ~conversation[conversation < 0]
-        prompt[self.mode_place] = self.modes[mode]
-        return prompt
-
     def find_thirds(self, conversations: Iterable[Ids]) -> Thirds:
         """Return the tertiles of reasoning length, which separate `low`, `medium` and `high`."""
         lengths = [self._measure(conversation) for conversation in conversations]
@@ -153,7 +156,7 @@ class Dialect:
 
     def _measure(self, conversation: Ids) -> int:
         """Return the length of a conversation's reasoning."""
-        return int(np.count_nonzero(self.spans_of(conversation) == REASONING))
+        return int(np.count_nonzero(label_spans(conversation, self.answer_token) == REASONING))
 
 
 @cache

@@ -36,12 +36,11 @@ OnDone = Callable[[int], None]
 def write_megatron(conversations: Conversations, folder: Path, on_done: OnDone) -> None:
     """Write the token and span datasets to a new directory, atomically."""
     numbers = range(len(conversations))
-    spans_of = conversations.dialect.spans_of
     with new_folder(folder) as partial:
         rows = (conversations[at] for at in numbers)
         ids = (np.where(row < 0, without_prediction(row), row) for row in rows)
         _write(partial / "conversations_tokens", _IDS, ids, on_done)
-        spans = (spans_of(conversations[at]) for at in numbers)
+        spans = (conversations.spans_of(conversations[at]) for at in numbers)
         _write(partial / "conversations_spans", _SPANS, spans, lambda _: None)
 
 

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from itertools import accumulate, islice
 from pathlib import Path
 
@@ -45,6 +46,7 @@ from psyche_p2p.data.prepare.documents import (
 from psyche_p2p.data.prepare.encoders import Encoder, Ids, TokenizerEncoder
 from psyche_p2p.data.prepare.first_fit import (
     OPEN_SAMPLES,
+    draw_order,
     measure_row,
     pack_first_fit,
     pad,
@@ -52,11 +54,12 @@ from psyche_p2p.data.prepare.first_fit import (
     truncate_chats,
 )
 from psyche_p2p.data.prepare.formats import InputError
+from psyche_p2p.data.prepare.metadata import METADATA, METADATA_SPOOL, make_records, write_metadata
 from psyche_p2p.data.prepare.prompts import read_prompts
 from psyche_p2p.data.prepare.records import TEXT_FIELD, Content
 from psyche_p2p.data.prepare.slices import slice_rows
 from psyche_p2p.data.prepare.splits import Selection
-from psyche_p2p.data.prepare.writers import AGAIN, SPOOL, ChatSpool, SpoolEnd, TokenFileWriter
+from psyche_p2p.data.prepare.writers import AGAIN, SPOOL, Spool, SpoolEnd, TokenFileWriter
 from psyche_p2p.data.samples import PADDING, count_heldout, without_prediction
 from psyche_p2p.data.tokens import (
     BIN_TYPES,
@@ -88,7 +91,10 @@ _BATCH_BYTES = 2 << 20
 every machine, because `Preparation.enough_tokens` ends the output after a whole batch.
 """
 _SAMPLES_PER_WRITE = 64
-_WORK_FILES = (PREPARE_CHECKPOINT, SPOOL)
+_SPOOLED_TOKEN = np.dtype("<i4")
+"""Signed, because a token that is masked from the loss is negative."""
+_WORK_FILES = (PREPARE_CHECKPOINT, SPOOL, METADATA_SPOOL)
+_INFO_FILES = (DATASET_INFO, TOKENIZER, METADATA)
 _TOKEN_FILES = ("shard-*.bin", "shard-*.bin.part", "shard-*.bin.blocks")
 _START_OVER = f"choose another --out, or {AGAIN}"
 _OBJECTIVES = {
@@ -163,6 +169,15 @@ class Preparation:
     """The share of rows to hold out if the template splits rows; None chooses it by their size."""
     context_tokens: int | None = None
     """The context length of the run's model; None outside a run."""
+    keeps_metadata: bool = False
+    """Whether to write metadata.jsonl. Each array of a batch must then be one row's chats."""
+
+    def pack_with_metadata(self, sample_tokens: int) -> Preparation:
+        """Return the plan that packs these chats, and keeps the other columns of their rows."""
+        read = partial(read_pieces, with_metadata=True)
+        return dataclasses.replace(
+            self, sample_tokens=sample_tokens, read=read, keeps_metadata=True
+        )
 
     @property
     def is_shuffled(self) -> bool:
@@ -223,6 +238,8 @@ class Preparation:
         # of all reasoning lengths that the row falls into.
         if self.make_batches:
             settings.append(b"thirds")
+        if self.keeps_metadata:
+            settings.append(b"metadata")
         return hash_parts("data preparation", *settings, *files).hex()
 
 
@@ -278,6 +295,7 @@ class PrepareCheckpoint:
     open_samples: list[Ids] = field(default_factory=list)
     """The samples that may still take a chat, oldest first. They are not written or counted yet."""
     spool_end: SpoolEnd = field(default_factory=SpoolEnd)
+    metadata_end: SpoolEnd = field(default_factory=SpoolEnd)
     has_split_rows: bool = False
     """Whether the chat template has made several chats of any row."""
     longest_row: int = 0
@@ -300,7 +318,7 @@ def prepare(
     """
     with _locked(folder):
         if again or _is_too_short(plan, folder):
-            _remove(folder, (MANIFEST, *_WORK_FILES, DATASET_INFO, TOKENIZER, *_TOKEN_FILES))
+            _remove(folder, (MANIFEST, *_WORK_FILES, *_INFO_FILES, *_TOKEN_FILES))
         if (folder / MANIFEST).exists():
             return _read_finished(plan, folder)
         progress = _read_checkpoint(folder, plan.fingerprint)
@@ -345,14 +363,20 @@ def _write_all(
     # `before[i]` is the total size in bytes of the inputs before input number i.
     before = [0, *accumulate(source.selected_bytes for source in plan.sources)]
     names = name_sources(plan.sources) if plan.is_shuffled else []
-    spool = ChatSpool(folder, progress.spool_end)
+    spool = Spool(folder / SPOOL, progress.spool_end)
+    metadata = Spool(folder / METADATA_SPOOL, progress.metadata_end)
     if plan.is_shuffled:
         spool.resume()
+    if plan.keeps_metadata:
+        metadata.resume()
     saved_s = clock.monotonic_s()
     on_done(_count_done_bytes(plan, before, progress.cursor))
     for batch in _encoded(plan, progress.cursor, progress.encoded_tokens):
+        if plan.keeps_metadata:
+            metadata.append(make_records(batch.pieces, batch.tokens))
+            progress.metadata_end = metadata.end
         if plan.is_shuffled:
-            spool.append(batch.tokens)
+            spool.append(row.astype(_SPOOLED_TOKEN).tobytes() for row in batch.tokens)
             progress.spool_end = spool.end
             _count_rows(batch, names, progress)
         elif plan.sample_tokens:
@@ -377,11 +401,7 @@ def _write_all(
     if plan.is_shuffled:
         _save(folder, progress, writer)
         _remove(folder, _TOKEN_FILES)  # left by a second pass that was interrupted
-        rows = spool.read_shuffled(plan.shuffle_seed)
-        if progress.has_split_rows:
-            _write_split_rows(plan, rows, progress, writer)
-        else:
-            _write_packed(plan, rows, progress, writer)
+        _write_shuffled(plan, spool, progress, writer)
     _close_samples(plan, progress, writer)
     if plan.sample_tokens and progress.tokens:
         # A sample is read together with the token that follows it, so the last needs one more.
@@ -398,6 +418,17 @@ def _count_rows(batch: EncodingBatch, names: list[str], progress: PrepareCheckpo
         if piece.content is Content.CHAT:  # DPO's loss is a mean over pairs, not over tokens
             name = names[piece.after.input]
             progress.loss_tokens[name] = progress.loss_tokens.get(name, 0) + int((row >= 0).sum())
+
+
+def _write_shuffled(
+    plan: Preparation, spool: Spool, progress: PrepareCheckpoint, writer: TokenFileWriter
+) -> None:
+    records = spool.read(partial(draw_order, seed=plan.shuffle_seed))
+    rows = (np.frombuffer(record, _SPOOLED_TOKEN).astype(np.int64) for record in records)
+    if progress.has_split_rows:
+        _write_split_rows(plan, rows, progress, writer)
+    else:
+        _write_packed(plan, rows, progress, writer)
 
 
 def _write_split_rows(
@@ -616,6 +647,8 @@ def _finish(
     )
     if plan.encoder.source:
         write_atomically(folder / TOKENIZER, plan.encoder.source)
+    if plan.keeps_metadata:
+        write_metadata(folder, entries, Spool(folder / METADATA_SPOOL, progress.metadata_end))
     write_corpus(folder, manifest, info)
     _remove(folder, _WORK_FILES)
     return manifest
@@ -645,6 +678,7 @@ def _read_checkpoint(folder: Path, fingerprint: str) -> PrepareCheckpoint:
         progress = PrepareCheckpoint(**values)
         progress.cursor = Cursor(*progress.cursor)
         progress.spool_end = SpoolEnd(*progress.spool_end)
+        progress.metadata_end = SpoolEnd(*progress.metadata_end)
         progress.files = [
             (str(name), int(size), str(digest)) for name, size, digest in progress.files
         ]

@@ -40,6 +40,7 @@ _LAYOUTS = (_PAIR, *_CHATS, *_INSTRUCTIONS, _COMPLETION, *_QUESTIONS)
 """The known sets of columns. If a record has several of them, the first in this order is used."""
 _SPEAKERS = {"human": "user"} | dict.fromkeys(("gpt", "chatgpt", "bing", "bard"), "assistant")
 """The roles of ShareGPT's speakers."""
+_MAX_METADATA_CHARACTERS = 200
 Messages = list[dict[str, Any]]
 
 
@@ -101,6 +102,18 @@ def read_record(record: Any, place: str, field: str) -> str | Example:
     if example is None:
         raise InputError(f"{place}: {' or '.join(map(repr, keys))} is not text", NO_FIELD)
     return example
+
+
+def read_metadata(record: Mapping[str, Any], field: str) -> dict[str, Any]:
+    """Return the numbers and short texts beside a record's content, such as an id or a language."""
+    content = choose_keys(record, field)
+    return {
+        key: value
+        for key, value in record.items()
+        if key not in content
+        and isinstance(value, str | int | float)
+        and len(str(value)) <= _MAX_METADATA_CHARACTERS
+    }
 
 
 def _make_example(record: Mapping[str, Any], keys: tuple[str, ...], values: Any) -> Example | None:

@@ -41,6 +41,7 @@ from psyche_p2p.model.spec.packing import mark_begin
 _TEXTS = ("query", "synthetic_reasoning", "synthetic_answer")
 _KIND = "exercise"
 _SOURCES = "constraints"
+_METADATA = ("synth_id", "language", _KIND)
 _BLANK = "without a question, a reasoning or an answer"
 
 
@@ -60,6 +61,7 @@ def plan_synth(
         read=read_synth,
         left_out=listing.left_out,
         make_batches=_make_batches,
+        keeps_metadata=True,
     )
 
 
@@ -76,8 +78,13 @@ def read_synth(sources: Sequence[InputFile], start: Cursor, _field: str | None) 
             if values[_KIND] == "rag" and values[_SOURCES]:
                 texts[0] += f"\n\n{values[_SOURCES]}"
             data = json.dumps(texts, ensure_ascii=False).encode(errors="replace")
-            after = Cursor(number, row + 1)
-            yield Piece(data if is_whole else b"", ends_document=is_whole, after=after)
+            yield Piece(
+                data if is_whole else b"",
+                ends_document=is_whole,
+                after=Cursor(number, row + 1),
+                place=f"{source.name} row {row}",
+                metadata={column: values[column] for column in _METADATA if column in values},
+            )
 
 
 def _make_batches(plan: Preparation, start: Cursor) -> Iterator[EncodingBatch]:
@@ -110,13 +117,8 @@ def _make_batch(plan: Preparation, rows: Sequence[Piece], after: Cursor) -> Enco
         pieces=[row for row, _ in fitting],
         tokens=[ids for _, ids in fitting],
         after=after,
-        skipped=[(reason, _place_of(row, plan)) for reason, row in skipped],
+        skipped=[(reason, row.place) for reason, row in skipped],
     )
-
-
-def _place_of(row: Piece, plan: Preparation) -> str:
-    assert row.after is not None, "every row can be read alone"
-    return f"{plan.sources[row.after.input].name} row {row.after.position - 1}"
 
 
 def _rows(source: InputFile, first: int) -> Iterator[tuple[int, Mapping[str, Any]]]:
@@ -128,7 +130,7 @@ def _rows(source: InputFile, first: int) -> Iterator[tuple[int, Mapping[str, Any
             cause = f"{source.name} has no column {min(missing)!r}, which SYNTH rows need"
             remedy = "give SYNTH's own files, or replace --format synth by --tokenizer or --bytes"
             raise DataError(cause, remedy)
-        return columns
+        return [column for column in schema.names if column in (*columns, *_METADATA)]
 
     with parquet_errors(source.name), source.open() as file:
         yield from read_parquet_rows(file, source.name, first, choose)

@@ -1,4 +1,4 @@
-"""The files to which a preparation appends: token files, and chats that wait to be shuffled.
+"""The files to which a preparation appends: token files, and records that wait to be reordered.
 
 Both resume in the same way. A checkpoint records the length that is safely on disk, and a restart
 truncates the file to that length.
@@ -9,12 +9,10 @@ from __future__ import annotations
 import os
 import zlib
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
-
-import numpy as np
 
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.files import (
@@ -24,15 +22,11 @@ from psyche_p2p.common.files import (
     write_atomically,
 )
 from psyche_p2p.data.manifest import BLOCKS_SUFFIX, BlockHasher, ManifestEntry, digest_of_blocks
-from psyche_p2p.data.prepare.encoders import Ids
-from psyche_p2p.data.prepare.first_fit import draw_order
 
 SPOOL = "chats.spool"
 AGAIN = "start over: delete the --out of `run create`, or use `data prepare --again`"
 _READ_BYTES = 4 << 20
 _HEADER_BYTES = 4
-_SPOOLED_TOKEN = np.dtype("<i4")
-"""Signed, because a token that is masked from the loss is negative."""
 
 
 class TokenFileWriter:
@@ -133,15 +127,15 @@ class SpoolEnd(NamedTuple):
     checksum: int = 0
 
 
-class ChatSpool:
-    """A temporary file of tokenized rows, each preceded by its size in bytes.
+class Spool:
+    """A temporary file of records, such as tokenized rows, each preceded by its size in bytes.
 
     With the chats on disk, a dataset of any size is shuffled as a whole. Shuffling within windows
     would leave a large sorted file sorted, and could put appended rows in a window of their own.
     """
 
-    def __init__(self, folder: Path, end: SpoolEnd) -> None:
-        self._path = folder / SPOOL
+    def __init__(self, path: Path, end: SpoolEnd) -> None:
+        self._path = path
         self.end = end
 
     def resume(self) -> None:
@@ -155,28 +149,26 @@ class ChatSpool:
         if checksum != self.end.checksum:
             raise DataError(f"{str(self._path)!r} is damaged", AGAIN)
 
-    def append(self, chats: Sequence[Ids]) -> None:
-        """Append chats and fsync the file, so that `end` can be checkpointed."""
+    def append(self, records: Iterable[bytes]) -> None:
+        """Append records and fsync the file, so that `end` can be checkpointed."""
         data = bytearray()
-        for chat in chats:
-            tokens = chat.astype(_SPOOLED_TOKEN).tobytes()
-            data += len(tokens).to_bytes(_HEADER_BYTES, "little") + tokens
+        for record in records:
+            data += len(record).to_bytes(_HEADER_BYTES, "little") + record
         with self._open() as file:
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
         self.end = SpoolEnd(self.end.size_bytes + len(data), zlib.crc32(data, self.end.checksum))
 
-    def read_shuffled(self, seed: int) -> Iterator[Ids]:
-        """Yield every row once, in the order that the seed determines."""
+    def read(self, arrange: Callable[[int], Iterable[int]]) -> Iterator[bytes]:
+        """Yield the records in the order that `arrange` returns for their count."""
         with self._open() as file:
             offsets = array("q", [file.seek(0)])
             while header := file.read(_HEADER_BYTES):
                 offsets.append(file.seek(int.from_bytes(header, "little"), os.SEEK_CUR))
-            for index in draw_order(len(offsets) - 1, seed):
+            for index in arrange(len(offsets) - 1):
                 start = offsets[index] + _HEADER_BYTES
-                data = os.pread(file.fileno(), offsets[index + 1] - start, start)
-                yield np.frombuffer(data, _SPOOLED_TOKEN).astype(np.int64)
+                yield os.pread(file.fileno(), offsets[index + 1] - start, start)
 
     @contextmanager
     def _open(self) -> Iterator[BinaryIO]:

@@ -162,14 +162,17 @@ def prepare_until_crash(plan: Preparation, out: Path, syncs: int) -> bool:
     return False
 
 
-@pytest.mark.parametrize("enough_tokens", [None, 300])
+@pytest.mark.parametrize(("enough_tokens", "keeps_metadata"), [(None, True), (300, False)])
 def test_crash_after_any_write_changes_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, enough_tokens: int | None
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, enough_tokens: int | None, keeps_metadata: bool
 ) -> None:
     monkeypatch.setattr(preparation, "_BATCH_BYTES", 1000)
     rows = [make_chat(number, answer_tokens=1 + number % 7) for number in range(80)]
     plan = replace(
-        plan_rows(tmp_path, rows, length=9), file_bytes=1200, enough_tokens=enough_tokens
+        plan_rows(tmp_path, rows, length=9),
+        file_bytes=1200,
+        enough_tokens=enough_tokens,
+        keeps_metadata=keeps_metadata,
     )
     assert len(prepare(plan, tmp_path / "whole").entries) > 1
     expected = read_files(tmp_path / "whole")

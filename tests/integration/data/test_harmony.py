@@ -12,9 +12,11 @@ from psyche_p2p.data.prepare.harmony import (
     MODES,
     READ,
     REASONING,
+    START,
     TEXT_TOKENS,
     HarmonyEncoder,
     gpt_oss_dialect,
+    label_spans,
     load_vocabulary,
 )
 from tests.support.data.hostile_rows import digest_of, make_rows
@@ -30,15 +32,13 @@ def piece(*texts: str) -> Piece:
 def test_tokens_and_spans_are_those_of_openai_harmony() -> None:
     encoder = HarmonyEncoder()
     conversations = [encoder.encode([piece(*row)]) for row in make_rows()]
-    encoded = [
-        (np.where(ids < 0, ~ids, ids), gpt_oss_dialect().spans_of(ids)) for ids in conversations
-    ]
+    encoded = [(np.where(ids < 0, ~ids, ids), label_spans(ids, START)) for ids in conversations]
     assert digest_of(encoded) == OPENAI_HARMONY
 
 
 def test_conversation_token_by_token() -> None:
     ids = HarmonyEncoder().encode([piece("What is 2 + 2?", "Two and two make four.", "4")])
-    spans = gpt_oss_dialect().spans_of(ids)
+    spans = label_spans(ids, START)
     assert ids[spans == READ].max() < 0
     reasoning = [200005, 35644, 200008, 13866, 326, 1920, 1520, 4242, 13, 200007]
     assert ids[spans == REASONING].tolist() == reasoning
@@ -57,5 +57,6 @@ def test_text_never_becomes_a_control_token() -> None:
 def test_prompt_states_the_reasoning_effort() -> None:
     dialect, conversation = gpt_oss_dialect(), HarmonyEncoder().encode([piece("a", "b", "c")])
     for mode in MODES:
-        prompt = load_vocabulary().decode(dialect.prompt_of(conversation, mode).tolist())
+        conversation[dialect.mode_place] = ~dialect.modes[mode]
+        prompt = load_vocabulary().decode((~conversation[conversation < 0]).tolist())
         assert f"Reasoning: {mode}\n" in prompt

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import struct
 from dataclasses import replace
 from pathlib import Path
@@ -32,11 +33,12 @@ from psyche_p2p.data.prepare.harmony import (
     load_vocabulary,
 )
 from psyche_p2p.data.prepare.megatron import write_megatron
+from psyche_p2p.data.prepare.metadata import METADATA
 from psyche_p2p.data.prepare.preparation import Preparation, prepare
 from psyche_p2p.data.prepare.synth import plan_synth, read_synth
 from psyche_p2p.data.samples import TokenSamples
 from psyche_p2p.data.tokens import open_token_files, read_dataset_info
-from psyche_p2p.model.spec.packing import mark_begin
+from psyche_p2p.model.spec.packing import mark_begin, to_ids
 from tests.support.data.prepare_worker import FastForwardClock
 from tests.support.data.synth_rows import ROWS, write_synth
 
@@ -57,10 +59,7 @@ def test_whole_chatsbecome_conversations(rows: Path, tmp_path: Path) -> None:
     manifest = prepare(plan_of(rows), tmp_path / "out")
     conversations = open_conversations(tmp_path / "out")
     assert (len(conversations), conversations.manifest) == (12, manifest)
-    tokenizer, dialect = load_vocabulary(), gpt_oss_dialect()
-    texts = [
-        tokenizer.decode(dialect.prompt_of(conversations[at], "low").tolist()) for at in range(3)
-    ]
+    texts = [load_vocabulary().decode(to_ids(conversations[at]).tolist()) for at in range(3)]
     assert "What is 2 + 2?" in texts[0]
     assert "Who won?\n\n<source_1>Ada won.</source_1>" in texts[1]
     assert "<|end|><|start|>system" in texts[2]
@@ -117,15 +116,29 @@ def test_row_that_is_longer_than_a_sample_is_skipped(tmp_path: Path) -> None:
     assert (count, first) == (2, "synth_001.parquet row 6")
 
 
+def test_each_conversation_has_the_metadata_of_its_row(tmp_path: Path) -> None:
+    lengths = (20, 1, 300, 30, 2, 300, 1, 9)
+    rows = [(f"Why {n}?", "so " * size, "yes", "math", "") for n, size in enumerate(lengths)]
+    write_synth(tmp_path / "synth_001.parquet", rows)
+    prepare(replace(plan_of(tmp_path), sample_tokens=160), tmp_path / "out")
+    conversations = open_conversations(tmp_path / "out")
+    lines = [json.loads(line) for line in (tmp_path / "out" / METADATA).read_text().splitlines()]
+    assert len(lines) == len(conversations) == 6
+    numbers = [int(line["synth_id"]) for line in lines]
+    assert numbers != sorted(numbers), "packing has moved a short row forward"
+    for at, number in enumerate(numbers):
+        assert f"Why {number}?" in load_vocabulary().decode(to_ids(conversations[at]).tolist())
+    place = "synth_001.parquet row 0"
+    assert lines[0] == {"synth_id": "0", "language": "en", "exercise": "math", "read_from": place}
+
+
 def test_reasoning_effort_follows_the_reasoning_length(tmp_path: Path) -> None:
     lengths = (9, 1, 300, 5, 2, 300, 8, 300, 3, 6, 7, 4)
     rows = [("Why?", "so " * length, "yes", "memorization", "") for length in lengths]
     write_synth(tmp_path / "synth_001.parquet", rows)
     prepare(replace(plan_of(tmp_path), sample_tokens=128), tmp_path / "out")
     conversations = open_conversations(tmp_path / "out")
-    efforts = [
-        ~conversations[at][conversations.dialect.mode_place] for at in range(len(conversations))
-    ]
+    efforts = [~conversations[at][gpt_oss_dialect().mode_place] for at in range(len(conversations))]
     low, medium, high = MODES.values()
     assert efforts == [high, low, medium, low, high, low, medium, high, medium]
 
@@ -146,7 +159,7 @@ def test_megatron_gets_tokens_and_spans(rows: Path, tmp_path: Path) -> None:
             conversation, row = conversations[at], data[start : start + length]
             ids, spans = (
                 np.where(conversation < 0, ~conversation, conversation),
-                conversations.dialect.spans_of(conversation),
+                conversations.spans_of(conversation),
             )
             assert np.array_equal(row, ids if name == "tokens" else spans)
 
@@ -174,6 +187,7 @@ def test_interrupted_preparation_resumes_with_the_same_result(
             pass
     assert again == whole
     assert read_dataset_info(tmp_path / "out") == read_dataset_info(tmp_path / "whole")
+    assert (tmp_path / "out" / METADATA).read_text() == (tmp_path / "whole" / METADATA).read_text()
 
 
 def test_reading_resumes_after_any_row(rows: Path) -> None:
@@ -191,9 +205,7 @@ def test_plain_text_tokens_are_refused_as_conversations(rows: Path, tmp_path: Pa
     prepare(
         Preparation(find_sources([tmp_path / "a.txt"]).sources, "text", encoder), tmp_path / "text"
     )
-    with pytest.raises(
-        DataError, match="not contain tokenized SYNTH conversations; create it with"
-    ):
+    with pytest.raises(DataError, match="not contain packed conversations; create it from"):
         open_conversations(tmp_path / "text")
     with pytest.raises(DataError, match=r"has no about\.json; create it with"):
         open_conversations(tmp_path)

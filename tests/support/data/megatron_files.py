@@ -52,7 +52,7 @@ def _print_digests(folder: Path) -> None:
     conversations = make_conversations(folder)
     rows = [conversations[number] for number in range(len(conversations))]
     tokens = [np.where(row < 0, ~row, row) for row in rows]
-    spans = [conversations.dialect.spans_of(row) for row in rows]
+    spans = [conversations.spans_of(row) for row in rows]
     out = folder / "megatron"
     out.mkdir()
     _build(megatron, out / "conversations_tokens", np.int32, tokens)

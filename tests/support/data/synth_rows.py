@@ -21,6 +21,8 @@ ROWS = [
 def write_synth(path: Path, rows: list[Any] = ROWS) -> Path:
     pyarrow = pytest.importorskip("pyarrow")
     columns = dict(zip(COLUMNS, map(list, zip(*rows, strict=True)), strict=True))
-    table = pyarrow.table({**columns, "words": list(range(len(rows)))})
+    numbers = list(range(len(rows)))
+    metadata = {"synth_id": list(map(str, numbers)), "language": ["en"] * len(rows)}
+    table = pyarrow.table({**columns, **metadata, "words": numbers})
     pytest.importorskip("pyarrow.parquet").write_table(table, path, row_group_size=2)
     return path
