@@ -25,7 +25,7 @@ _LEAVE_S = 60.0
 
 def train_stages(
     plan: StagedPlan,
-    student: Path,
+    student: str,
     options: PeerOptions,
     teacher_flags: Sequence[str],
     progress: Progress = SILENT,
@@ -59,7 +59,7 @@ def train_stages(
                     raise LocalError(f"stage {stage} has stopped", "the same command resumes it")
             (run / _FINISHED).touch()
             yield run / MODEL_FOLDER
-        student = run / MODEL_FOLDER  # the next stage begins from this one's model
+        student = str(run / MODEL_FOLDER)  # the next stage begins from this one's model
 
 
 def _require_none_begun(runs: Sequence[Path], earlier: str) -> None:

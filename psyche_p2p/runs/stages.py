@@ -23,13 +23,16 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.config.fields import MAX_INTEGER
 from psyche_p2p.config.load import apply_changes, check_run_config, with_changes
 from psyche_p2p.data.load import describe_tokens
+from psyche_p2p.data.prepare.conversations import Conversations
 from psyche_p2p.data.prepare.harmony import Dialect
 from psyche_p2p.data.tokens import read_dataset_info
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.node.run_directory import write_run_file
 from psyche_p2p.runs.creation.create import CreatedRun, make_run
+from psyche_p2p.runs.creation.defaults import choose_rate
 from psyche_p2p.runs.creation.plan import CHECKPOINTS
-from psyche_p2p.runs.creation.request import BATCH_KEY, Request, RunFile
+from psyche_p2p.runs.creation.request import BATCH_KEY, RATE_KEY, Request, RunFile
+from psyche_p2p.runs.infer import find_checkpoint
 from psyche_p2p.runs.progress import SILENT, Progress
 
 RESCORED = "rescored"
@@ -63,9 +66,8 @@ ends, and the phase's mix of reasoning efforts.
 class StagedPlan:
     """The data and the budgets of the three runs."""
 
-    data: Path
-    """Conversations that were prepared for samples of one length."""
-    dialect: Dialect
+    conversations: Conversations
+    """The data, which was prepared for samples of one length."""
     out: Path
     tokens: Mapping[str, int]
     """The budget of each stage, in tokens."""
@@ -77,13 +79,20 @@ class StagedPlan:
     keys to every stage.
     """
 
+    @property
+    def data(self) -> Path:
+        """The directory of the prepared conversations."""
+        return self.conversations.folder
+
     def find_data(self, stage: str) -> Path:
         """Return the directory of a stage's token files."""
         return self.out / f"{RESCORED}-tokens" if stage == RESCORED else self.data
 
 
-def configure_stage(plan: StagedPlan, stage: str, student: Path, teacher: str) -> RunConfig:
+def configure_stage(plan: StagedPlan, stage: str, student: str, teacher: str) -> RunConfig:
     """Return a stage's configuration; `teacher` is the id of the teacher's peer.
+
+    `student` is a model's directory or Hub id.
 
     Raises:
         ConfigError: A change or a budget is invalid.
@@ -91,13 +100,13 @@ def configure_stage(plan: StagedPlan, stage: str, student: Path, teacher: str) -
         ModelError: The student has another vocabulary than the data.
     """
     dataset = read_dataset_info(plan.data)
-    model = open_checkpoint(student).config
+    model = open_checkpoint(find_checkpoint(student).folder).config
     if not dataset.sample_tokens:
         cause = f"the samples of {str(plan.data)!r} do not begin with a prompt"
         raise DataError(
             cause, "repeat its `data prepare` with --again --sample-tokens N, such as 4096"
         )
-    if model.vocab_size != dataset.vocab_size:
+    if model.vocab_size < dataset.vocab_size:  # it may have padding rows
         cause = f"the student has {model.vocab_size} tokens, the data {dataset.vocab_size}"
         raise ModelError(cause, "teacher and student need the same vocabulary")
     data = describe_tokens(
@@ -106,7 +115,7 @@ def configure_stage(plan: StagedPlan, stage: str, student: Path, teacher: str) -
     values = {
         "run": {"name": stage, "total_tokens": MAX_INTEGER},
         "model": model.model_dump() | {"max_tier": 0},
-        "data": data | {"answer_token_id": plan.dialect.answer_token},
+        "data": data | {"answer_token_id": plan.conversations.answer_token},
     }
     given = plan.changes.items()
     common = {key: value for key, value in given if not key.startswith(_DISTILLATION)}
@@ -117,17 +126,21 @@ def configure_stage(plan: StagedPlan, stage: str, student: Path, teacher: str) -
         "schedule.warmup_tokens": min(_WARMUP_ROUNDS, rounds // 10) * config.round_tokens,
         "checkpoint.every_rounds": math.ceil(rounds / CHECKPOINTS),
     }
+    if plan.conversations.dialect is None:
+        # The plan's rate is for a student that has yet to learn SYNTH, and harms a pretrained one.
+        planned[RATE_KEY] = choose_rate(config, is_pretrained=True)
     if stage == RESCORED:
         planned |= _mix(plan.scored_share, dataset.heldout_tail)
     if stage == ON_POLICY:
-        planned |= _teach(plan.dialect, rounds, teacher)
+        assert plan.conversations.dialect is not None
+        planned |= _teach(plan.conversations.dialect, rounds, teacher)
         # These are valid only together with the teacher.
         planned |= {key: value for key, value in given if key.startswith(_DISTILLATION)}
     return with_changes(config, {key: planned[key] for key in planned if key not in common})
 
 
 def create_stage(
-    plan: StagedPlan, config: RunConfig, student: Path, progress: Progress = SILENT
+    plan: StagedPlan, config: RunConfig, student: str, progress: Progress = SILENT
 ) -> CreatedRun:
     """Create the run directory of a configured stage, and the token files that it needs."""
     stage = config.run.name
@@ -141,7 +154,7 @@ def create_stage(
                 link_or_copy(file, partial / file.name)
     with TemporaryDirectory() as folder:
         source = RunFile(write_run_file(Path(folder), config), data_dir)
-        request = Request(out=plan.out / stage, source=source, pretrained=str(student))
+        request = Request(out=plan.out / stage, source=source, pretrained=student)
         return make_run(request, progress)
 
 
@@ -149,13 +162,14 @@ def _mix(scored_share: float, heldout_tail: int) -> dict[str, Any]:
     """Return the keys that mix the plain tokens with their weighted copy."""
     part = {"provider": "tokens", "token_bytes": 4, "heldout_tail": heldout_tail}
     scored = min(99, round(100 * scored_share))  # the plain part supplies the held-out samples
+    weighted = {"files": (_WEIGHTED,), "heldout": False, "has_token_weights": True}
     return {
         "data.provider": "mixture",
         "data.files": (),
         "data.heldout_tail": 0,
         "data.parts": (
             part | {"name": "plain", "weight": 100 - scored, "files": (_TOKEN_FILES,)},
-            part | {"name": "scored", "weight": scored, "files": (_WEIGHTED,), "heldout": False},
+            part | {"name": "scored", "weight": scored} | weighted,
         ),
     }
 

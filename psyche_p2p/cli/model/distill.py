@@ -29,7 +29,9 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
     "--teacher http://gpu:8000 --tokens 50e6 100e6 400e6 --out distilled",
 )
 @click.argument("data", metavar="DATA", type=PATH)
-@click.option("--student", type=PATH, required=True, help="The student's initial checkpoint.")
+@click.option(
+    "--student", metavar="MODEL", required=True, help="The student's directory or Hub id."
+)
 @click.option(
     "--scores",
     type=PATH,
@@ -85,7 +87,7 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
 @click.option("--out", type=PATH, required=True, help="The directory for the three runs.")
 def distill(
     data: Path,
-    student: Path,
+    student: str,
     scores: Path | None,
     teacher: str | None,
     api: str,
@@ -100,10 +102,10 @@ def distill(
 ) -> None:
     """Distill a large teacher into a small student, in three stages that are separate runs.
 
-    DATA is a directory from psyche-peer data prepare --format synth --sample-tokens N. Stage 1
-    trains on it with cross-entropy, stage 2 weights its tokens by the teacher's logprobs, and stage
-    3 is on-policy distillation on the student's rollouts. The command prints the path of each
-    stage's model. After an interruption, the same command resumes.
+    DATA is a directory from psyche-peer data prepare --sample-tokens N, of chats or of SYNTH's
+    rows. Stage 1 trains on it with cross-entropy, stage 2 weights its tokens by the teacher's
+    logprobs, and stage 3 is on-policy distillation on the student's rollouts. The command prints
+    the path of each stage's model. After an interruption, the same command resumes.
     """
     _, scored_tokens, on_policy_tokens = tokens
     if scored_tokens and scores is None:
@@ -113,8 +115,7 @@ def distill(
     with show_reading() as on_progress:
         conversations = open_conversations(data, on_progress)
     plan = StagedPlan(
-        data=data,
-        dialect=conversations.dialect,
+        conversations=conversations,
         out=out,
         tokens=dict(zip(STAGES, map(round, tokens), strict=True)),
         scores=open_scores(scores, conversations) if scores else None,

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import click
 
-from psyche_p2p.annotators.scores import Scores, Scoring, score_conversations
+from psyche_p2p.annotators.scores import EXAMPLES, Scores, Scoring, score_conversations
 from psyche_p2p.annotators.teachers import Api
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.cli.terminal import show_progress, show_reading
 from psyche_p2p.data.prepare.conversations import open_conversations
-from psyche_p2p.data.prepare.harmony import VOCAB_SIZE
 from psyche_p2p.data.prepare.megatron import write_megatron_scores
 from psyche_p2p.data.prepare.preparation import MEGATRON
+from psyche_p2p.data.tokens import read_dataset_info
 from psyche_p2p.training.devices.select import DEVICE_HELP
 from psyche_p2p.training.teacher import open_teacher
 
@@ -72,30 +72,33 @@ def score(
 ) -> None:
     """Store a teacher's log-probability of every token of the conversations in DATA.
 
-    DATA is a directory from psyche-peer data prepare --format synth. After an interruption or a
-    kill, the same command resumes. It stops if the teacher is unavailable or its response is
-    invalid.
+    DATA is a directory of chats from psyche-peer data prepare --sample-tokens N, or of SYNTH's
+    rows. The command prints the mean and the deciles of the reasoning and of the answers, and
+    writes each conversation's metadata and means to OUT/examples.jsonl.
+
+    After an interruption or a kill, the same command resumes. It stops if the teacher is
+    unavailable or its response is invalid.
     """
     with show_reading() as on_progress:
         conversations = open_conversations(data, on_progress)
     scoring = Scoring(
         teacher=place,
-        mode="medium",  # the reasoning effort with the best signal for its cost
+        mode="medium" if conversations.dialect else None,  # the best signal for its cost
         data=conversations.manifest.digest.hex(),
         conversations=max(1, round(share * len(conversations))),
         longest=longest,
     )
-    scorer = open_teacher(place, api, device, VOCAB_SIZE)
+    scorer = open_teacher(place, api, device, read_dataset_info(data).vocab_size)
     size_bytes = _SCORE_BYTES * int(conversations.starts[scoring.conversations])
     with show_progress("scoring", size_bytes) as on_done:
         scores = score_conversations(conversations, scorer, scoring, out, on_done)
     if for_megatron and not (out / MEGATRON).exists():
         _copy_for_megatron(scores, out / MEGATRON)
     scoring = scores.scoring
-    click.echo(
-        f"{scoring.conversations} conversations; mean log-probability of reasoning "
-        f"{scoring.reasoning_mean:.3f}, of answers {scoring.answer_mean:.3f}"
-    )
+    click.echo(f"{scoring.conversations} conversations, listed in {out / EXAMPLES}")
+    for span, mean in scoring.means.items():
+        deciles = " ".join(f"{decile:.2f}" for decile in scoring.deciles[span])
+        click.echo(f"{span}: mean log-probability {mean:.3f}, deciles {deciles}")
 
 
 def _copy_for_megatron(scores: Scores, folder: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -10,7 +11,13 @@ import numpy as np
 import pytest
 
 from psyche_p2p.annotators import scores as rescoring
-from psyche_p2p.annotators.scores import Scoring, open_scores, score_conversations, write_weighted
+from psyche_p2p.annotators.scores import (
+    EXAMPLES,
+    Scoring,
+    open_scores,
+    score_conversations,
+    write_weighted,
+)
 from psyche_p2p.annotators.teachers import Logprobs, Reply
 from psyche_p2p.common.errors import DataError, Unavailable
 from psyche_p2p.common.ids import BatchInterval
@@ -73,7 +80,7 @@ def test_resumed_scoring_gives_identical_files(
             file.write(b"half of")
     again = score_conversations(conversations, Teacher(), scoring, out)
     assert again.scoring == whole.scoring
-    for name in ("scores.bin", "scores.json"):
+    for name in ("scores.bin", "scores.json", "examples.jsonl"):
         assert (out / name).read_bytes() == (tmp_path / "whole" / name).read_bytes()
 
 
@@ -82,14 +89,24 @@ def test_every_unmasked_token_has_a_score(conversations: Conversations, tmp_path
     answers = []
     for number in range(10):
         tokens, logprobs = conversations[number], scores[number]
-        is_learned = conversations.dialect.spans_of(tokens) != READ
+        is_learned = conversations.spans_of(tokens) != READ
         if len(tokens) > 200:
             assert np.isnan(logprobs).all()
             continue
         assert np.array_equal(np.isfinite(logprobs), is_learned)
         assert np.array_equal(logprobs[is_learned], -(tokens[is_learned] % 7))
-        answers += logprobs[conversations.dialect.spans_of(tokens) == ANSWER].tolist()
-    assert scores.scoring.answer_mean == pytest.approx(np.mean(answers), abs=1e-6)
+        answers += logprobs[conversations.spans_of(tokens) == ANSWER].tolist()
+    assert scores.scoring.means["answer"] == pytest.approx(np.mean(answers), abs=1e-6)
+    deciles = -np.quantile(np.abs(answers), np.arange(9, 0, -1) / 10, method="inverted_cdf")
+    assert scores.scoring.deciles["answer"] == deciles.tolist()
+
+    examples = [json.loads(line) for line in (tmp_path / EXAMPLES).read_text().splitlines()]
+    assert len(examples) == 10
+    for number, example in enumerate(examples):
+        tokens = conversations[number]
+        is_long = example["synth_id"] in ("6", "13", "20")
+        mean = None if is_long else pytest.approx(-np.mean(tokens[tokens >= 0] % 7))
+        assert example.get("mean_logprob") == mean
 
 
 def test_scores_of_another_job_are_refused(conversations: Conversations, tmp_path: Path) -> None:
@@ -147,8 +164,8 @@ def test_weighted_samples_have_the_teachers_weights_and_none_is_held_out(tmp_pat
     assert weighted.train_count == plain.train_count == 15
     unmarked_bt = np.where(marked_bt < 0, marked_bt, marked_bt & ~WEIGHT_MASK)
     assert sorted(unmarked_bt.tolist()) == sorted(trained_bt.tolist())
-    means = np.array([0, scores.scoring.reasoning_mean, scores.scoring.answer_mean])
+    means = np.array([0, scores.scoring.means["reasoning"], scores.scoring.means["answer"]])
     for marked_t, plain_t in zip(marked_bt, unmarked_bt, strict=True):
-        excess_t = -(to_ids(marked_t) % 7) - means[conversations.dialect.spans_of(plain_t)]
+        excess_t = -(to_ids(marked_t) % 7) - means[conversations.spans_of(plain_t)]
         expected_t = np.exp(excess_t).clip(0.25, 4) * (plain_t >= 0)
         np.testing.assert_allclose(read_weights(marked_t), expected_t, rtol=0.025)

@@ -16,7 +16,8 @@ from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.load import load_samples
-from psyche_p2p.data.prepare.harmony import VOCAB_SIZE, gpt_oss_dialect
+from psyche_p2p.data.prepare.conversations import open_conversations
+from psyche_p2p.data.prepare.harmony import VOCAB_SIZE
 from psyche_p2p.model.spec.packing import read_weights
 from psyche_p2p.observe.event_log import read_events
 from psyche_p2p.runs.creation.request import BATCH_KEY
@@ -97,13 +98,12 @@ def test_three_runs_leave_three_models(folder: Path, capsys: pytest.CaptureFixtu
 def test_last_stage_has_the_curriculum_an_anchor_and_overlap(folder: Path) -> None:
     tokens = dict.fromkeys(STAGES, 1000 * 64 * LENGTH)
     plan = StagedPlan(
-        data=folder / "tokens",
-        dialect=gpt_oss_dialect(),
+        conversations=open_conversations(folder / "tokens"),
         out=folder / "out",
         tokens=tokens,
         changes={"distillation.top_k": 1},
     )
-    first, _, last = (configure_stage(plan, stage, folder / "small", TEACHER) for stage in STAGES)
+    first, _, last = (configure_stage(plan, stage, "small", TEACHER) for stage in STAGES)
     assert not first.distillation.enabled
     assert (last.distillation.top_k, last.optimizer.overlap) == (1, True)
     assert 0.1 <= 1 / last.distillation.on_policy.anchor_every <= 0.2

@@ -23,7 +23,7 @@ def test_a_server_scores_prepared_data(tmp_path: Path, capsys: pytest.CaptureFix
     command = ["data", "score", tokens, "--share", "1", "--out", str(tmp_path / "scores")]
     with serve(np.broadcast_to(uniform, (VOCAB_SIZE, VOCAB_SIZE))) as address:
         assert _exit_code(cli, [*command, "--teacher", address]) == ExitCode.OK
-    assert "3 conversations; mean log-probability of reasoning -12.211" in capsys.readouterr().out
+    assert "reasoning: mean log-probability -12.211, deciles -12.21" in capsys.readouterr().out
 
 
 def test_megatron_scores_align_with_its_tokens(
