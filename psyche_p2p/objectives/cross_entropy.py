@@ -17,7 +17,7 @@ from torch import Tensor
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.model.spec.packing import read_weights, to_ids
-from psyche_p2p.objectives.objective import LOSS, Batch, Columns, Objective, Policy, Terms
+from psyche_p2p.objectives.objective import LOSS, SHARE, Batch, Columns, Objective, Policy, Terms
 
 WEIGHTS = "weights"
 
@@ -42,7 +42,28 @@ class CrossEntropy(Objective):
         return {LOSS: policy.cross_entropy(batch.tokens_bt, batch.columns[WEIGHTS])}
 
     def for_evaluation(self) -> Objective:
-        return CrossEntropy()
+        return LossBySpan(self.answer_token_id) if self.answer_token_id else CrossEntropy()
+
+
+@dataclass(frozen=True)
+class LossBySpan(Objective):
+    """One mean over all tokens, which also reports the reasoning and the answers apart."""
+
+    answer_token_id: int
+
+    def weigh(self, batch: Batch) -> Columns:
+        return CrossEntropy().weigh(batch)
+
+    def compute(self, policy: Policy, batch: Batch) -> Terms:
+        weights_bt = batch.columns[WEIGHTS]
+        losses_bt = -policy.logprobs(batch.tokens_bt) * weights_bt
+        spans_bt = find_spans(batch.tokens_bt, self.answer_token_id)[:, 1:]
+        terms = {LOSS: losses_bt.sum()}
+        for span, name in enumerate(("reasoning", "answer"), start=1):
+            key = f"span_loss/span={name}"
+            terms[key] = losses_bt[spans_bt == span].sum()
+            terms[SHARE + key] = weights_bt[spans_bt == span].sum()
+        return terms
 
 
 def make(config: RunConfig) -> CrossEntropy:

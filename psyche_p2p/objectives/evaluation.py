@@ -6,6 +6,7 @@ Shape suffixes: b sample, t token.
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -20,7 +21,7 @@ from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.objectives.cross_entropy import CrossEntropy
 from psyche_p2p.objectives.gradients import add_terms
-from psyche_p2p.objectives.objective import Batch, Objective, Policy
+from psyche_p2p.objectives.objective import SHARE, Batch, Objective, Policy
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,10 +35,24 @@ class TierLoss:
     loss: float
     token_count: int
     metrics: dict[str, float] = field(default_factory=dict)
+    shares: dict[str, float] = field(default_factory=dict)
+    """The fraction of the tokens that each metric is a mean over; 1 if it is not listed."""
 
     @property
     def perplexity(self) -> float:
         return math.exp(self.loss) if self.loss < 700 else math.inf  # exp overflows at 710
+
+
+def average_metrics(results: Sequence[TierLoss]) -> dict[str, float]:
+    """Return the mean of each metric over all the tokens that it covers in these results."""
+    sums = defaultdict[str, float](float)
+    counts = defaultdict[str, float](float)
+    for result in results:
+        for key, mean in result.metrics.items():
+            count = result.token_count * result.shares.get(key, 1.0)
+            sums[key] += mean * count
+            counts[key] += count
+    return {key: sums[key] / counts[key] for key in sums}
 
 
 def held_tiers(model: Transformer) -> list[Tier]:
@@ -119,5 +134,17 @@ def _evaluate(
     results = []
     for tier, found in parts.items():
         loss, metrics = objective.report({k: v / total for k, v in add_terms(found).items()})
-        results.append(TierLoss(tier, loss, total, metrics))
+        results.append(TierLoss(tier, loss, total, *_divide_by_shares(metrics)))
     return results
+
+
+def _divide_by_shares(metrics: Mapping[str, float]) -> tuple[dict[str, float], dict[str, float]]:
+    """Return the metrics as means over their own tokens, and their shares; see `SHARE`."""
+    means = {}
+    shares = {}
+    for key, value in metrics.items():
+        share = metrics.get(SHARE + key, 1.0)
+        if share and not key.startswith(SHARE):
+            means[key] = value / share
+            shares[key] = share
+    return means, shares

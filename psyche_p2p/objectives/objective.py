@@ -28,6 +28,8 @@ from psyche_p2p.model.nn.loss import (
 from psyche_p2p.model.nn.transformer import Transformer
 
 LOSS = "loss"
+SHARE = "share of "
+"""If a term sums over only some of the units, the term `SHARE + name` is their fraction of all."""
 Columns = Mapping[str, Tensor]
 """Tensors whose first axis is the sample."""
 Terms = dict[str, Tensor]

@@ -21,6 +21,8 @@ HELP: Mapping[str, str] = {
     "psyche_remaining_seconds": "Estimated time until the run ends.",
     "psyche_loss": "Training loss of the last round, median over trainers. GRPO: 1 minus reward.",
     "psyche_heldout_loss": "Latest held-out loss, by tier. GRPO: 1 minus reward.",
+    "psyche_heldout_span_loss": "Loss of reasoning and of answers, on a trainer's held-out share.",
+    "psyche_general_loss": "Latest loss on --canary, or on the built-in general text.",
     "psyche_trainers": "Trainers whose updates the last round accepted.",
     "psyche_members": "Members of the run.",
     "psyche_member_tokens_per_second": "Training throughput of a member.",

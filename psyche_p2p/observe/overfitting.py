@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from psyche_p2p.observe.run_history import Point, RunHistory
 
@@ -13,14 +14,22 @@ the fraction `_HELDOUT_SHARE`.
 """
 _GENERAL_NATS = 0.2
 """The rise of the loss on general text, in nats, that counts as forgetting: 22% in perplexity."""
+_OVERFITTING = "the model overfits, or the learning rate is too high"
+# Weighted cross-entropy is minimized by the data's distribution times the weights.
+_BIAS = (
+    "the teacher's weights favour likely tokens, so they make a good student more confident than "
+    "its teacher, and raise its unweighted loss; if that is unwanted, skip this stage"
+)
 
 
 def find_warnings(history: RunHistory, *, only_new: bool = False) -> Iterator[str]:
     """Yield the warnings that hold now; if `only_new`, those that the last evaluation raised."""
     has_losses = history.units.measure == "loss"  # a reward is too noisy
     heldout = history.own_heldout.measurements() if has_losses else []
+    is_weighted = history.run is not None and history.run.has_token_weights
+    explanation = _BIAS if is_weighted else _OVERFITTING
     checks: tuple[tuple[Callable[[Sequence[Point]], str | None], list[Point]], ...] = (
-        (_warn_of_overfitting, heldout),
+        (partial(_warn_of_rise, explanation), heldout),
         (_warn_of_forgetting, history.general.measurements()),
     )
     for check, curve in checks:
@@ -32,14 +41,14 @@ def find_warnings(history: RunHistory, *, only_new: bool = False) -> Iterator[st
             yield warning
 
 
-def _warn_of_overfitting(curve: Sequence[Point]) -> str | None:
+def _warn_of_rise(explanation: str, curve: Sequence[Point]) -> str | None:
     best = min(curve, key=lambda point: point.loss)
     last = curve[-1]
     if last.loss - best.loss <= max(_HELDOUT_NATS, _HELDOUT_SHARE * best.loss):
         return None
     return (
         f"the held-out loss has risen from {best.loss:.3f} at round {best.round} to "
-        f"{last.loss:.3f}: the model overfits, or the learning rate is too high"
+        f"{last.loss:.3f}: {explanation}"
     )
 
 

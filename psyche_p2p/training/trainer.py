@@ -30,6 +30,7 @@ from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.moe import measure_loads
 from psyche_p2p.model.nn.quantized import choose_nf4_backend
+from psyche_p2p.objectives.evaluation import average_metrics
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.optimizer import split_samples
 from psyche_p2p.training.audits.precision import PrecisionTest
@@ -294,10 +295,9 @@ class Trainer(Replicator):
         total = sum(losses) if general_loss is None else sum(losses) + general_loss
         if not math.isfinite(total):
             raise LossDiverged(f"the held-out loss is {total}", "lower the learning rate")
-        metrics = {}
-        for key in at_first_tier[0].metrics:
-            weighted = sum(result.metrics[key] * result.token_count for result in at_first_tier)
-            metrics[f"heldout_{key}"] = weighted / tokens
+        metrics = {f"heldout_{key}": mean for key, mean in average_metrics(at_first_tier).items()}
+        if general_loss is not None:
+            metrics["general_loss"] = general_loss
         return Evaluated(
             tiers=tuple(result.tier for result in rows[0]),
             losses=losses,

@@ -292,6 +292,7 @@ def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events:
     write(events, Evaluated(0, 0, 100.0, 0, 3.0), Evaluated(20, 0, 0.01, 30720, 3.5))
     for index in range(4):
         terms = {"suffix_gate_ratio": index / 3, "distillation/term=kd_raw": 1 / (1 + index)}
+        terms["expert_load/quantile=1.0"] = 1 + index
         write(events, Metrics(index, terms))
     write(events, Invited("psyche:secret"))
     write(events, Sampled(0, 0, "def ", breakout), Sampled(20, 30720, "def ", "main():"))
@@ -317,10 +318,10 @@ def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events:
         assert texts("pre") == [f"def {breakout}", "def main():"]
         assert texts("#rounds bdi") == ["<b>", "anna", "SecondP2"]
         assert texts("#notices bdi") == ["anna"]
-        assert texts("#charts .key span") == ["suffix_gate_ratio", "kd_raw"]
+        assert texts("#charts .key span") == ["suffix_gate_ratio", "kd_raw", "1.0"]
         lines = "[...document.querySelectorAll('#charts polyline')]"
         rises = chromium.evaluate(f"{lines}.map(({{points}}) => points[3].y < points[0].y)")
-        assert rises == [True, False]
+        assert rises == [True, False, True]
         assert texts("#chart text")[:4] == ["0", "2", "4", "0 "], "the axis omits the first loss"
         assert texts("#zoomed:not([hidden])")
         chromium.evaluate("document.getElementById('log').click()")

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from psyche_p2p.common.events import Evaluated
+from psyche_p2p.common.events import Evaluated, RunFound
 from psyche_p2p.observe.overfitting import find_warnings
 from psyche_p2p.observe.run_history import RunHistory
-from tests.support.observe.run_events import ME
+from psyche_p2p.observe.summary import describe_figures
+from tests.support.observe.run_events import ME, round_events
 
 
 @pytest.mark.parametrize(
@@ -30,3 +31,16 @@ def test_each_warning_is_raised_once_and_stays(
         assert index == expected_index
         assert text in warning
     assert len(list(find_warnings(history))) == len(expected)
+
+
+@pytest.mark.parametrize("has_token_weights", [False, True])
+def test_weighted_loss_is_labelled_and_not_blamed_on_overfitting(has_token_weights: bool) -> None:
+    history = RunHistory()
+    run = RunFound("", "rescored", 1000, has_token_weights=has_token_weights)
+    for event in (run, Evaluated(0, 0, 3.0), *round_events(0), Evaluated(1, 0, 3.2, 10)):
+        history.on_event(0, event, ME)
+    (warning,) = find_warnings(history)
+    assert ("overfits" in warning) != has_token_weights
+    assert ("more confident than its teacher" in warning) == has_token_weights
+    labels = [figure.label for figure in describe_figures(history)]
+    assert ("weighted training loss" if has_token_weights else "training loss") in labels
