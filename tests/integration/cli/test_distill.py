@@ -24,6 +24,7 @@ from psyche_p2p.runs.creation.request import BATCH_KEY
 from psyche_p2p.runs.stages import STAGES, StagedPlan, configure_stage
 from tests.integration.annotators.test_teachers import save_tiny_model
 from tests.support.data.synth_rows import write_synth
+from tests.support.model.chat_model import as_chats, make_pairs, write_chat_model, write_rows
 from tests.unit.training.test_distillation import TEACHER
 
 LENGTH = 88
@@ -93,6 +94,33 @@ def test_three_runs_leave_three_models(folder: Path, capsys: pytest.CaptureFixtu
     assert capsys.readouterr().out == ""
     (folder / "out" / "rescored").rename(folder / "elsewhere")
     assert _exit_code(cli, command) == ExitCode.STORAGE, "a later stage without its predecessor"
+
+
+@pytest.mark.nightly
+def test_first_stages_train_on_ordinary_chats(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_chat_model(tmp_path / "small")
+    write_rows(tmp_path / "chats.jsonl", as_chats(make_pairs(60, "fox", "It jumps.", "")))
+    for command in (
+        [
+            "data",
+            "prepare",
+            "chats.jsonl",
+            "--tokenizer=small",
+            "--sample-tokens=64",
+            "--out=tokens",
+        ],
+        ["data", "score", "tokens", "--teacher=small", "--share=1", "--out=scores"],
+        [*COMMAND, "--scores=scores", "--tokens", "640", "640", "0"],
+    ):
+        assert _exit_code(cli, command) == ExitCode.OK
+    for stage, is_weighted in (("warm-start", False), ("rescored", True)):
+        (run,) = list_events(f"{stage}/home", events.RunFound)
+        first, *_, last = list_events(f"{stage}/home", events.Evaluated)
+        assert run.has_token_weights == is_weighted
+        assert last.loss < first.loss
 
 
 def test_last_stage_has_the_curriculum_an_anchor_and_overlap(folder: Path) -> None:
