@@ -133,7 +133,7 @@ def _time_peers(trial: Trial, machines: int) -> Result:
         stack.callback(end_all, peers)
         start_peer(peers[0], "start", str(trial.run), "--name", "pc", "--no-archive")
         steps = count_rounds(load_run_config(trial.run / RUN_FILE))
-        follow_peers(peers, trial.run, steps, ("--name", "laptop"))
+        follow_peers(peers, trial.run / ADAPTER_FOLDER, steps, ("--name", "laptop"))
     wall_s = time.monotonic() - began_s
     screens = [f"$ psyche-peer {shlex.join(words)}\n{plan}"]
     screens += [f"on {peer.home.name}:\n{peer.log_path.read_text()}" for peer in peers]

@@ -15,7 +15,6 @@ import click
 from lab.localnet.peer import Peer
 from lab.localnet.plan import PSYCHE_PEER
 from psyche_p2p.common.errors import LocalError
-from psyche_p2p.node.options import ADAPTER_FOLDER
 
 _INVITATION = re.compile(r"join (psyche:\S+)\s")
 _LOCAL = ("--yes", "--listen", "127.0.0.1", "--no-lan", "--no-upnp")
@@ -24,7 +23,7 @@ _STALL_S = 600.0
 
 
 def follow_peers(
-    peers: Sequence[Peer], run: Path, rounds: int, joiner_flags: Sequence[str]
+    peers: Sequence[Peer], result: Path, rounds: int, joiner_flags: Sequence[str]
 ) -> None:
     """Let the others join the started first peer, and wait for the exit of all."""
     founder, *joiners = peers
@@ -45,8 +44,8 @@ def follow_peers(
             click.echo(f"peers: round {closed} of {rounds}", err=True)
         if time.monotonic() - shown_s > _STALL_S:
             raise LocalError(f"no round closed in {_STALL_S:g} s", f"see {founder.log_path}")
-    if not (run / ADAPTER_FOLDER).exists():
-        raise LocalError("the founder wrote no adapter", f"see {founder.log_path}")
+    if not result.exists():
+        raise LocalError(f"the founder wrote no {result.name}", f"see {founder.log_path}")
 
 
 def start_peer(peer: Peer, *words: str) -> None:

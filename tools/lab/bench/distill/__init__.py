@@ -1,0 +1,1 @@
+"""`tools/bench distill`: on-policy distillation against supervised fine-tuning and TRL."""

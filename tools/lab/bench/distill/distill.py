@@ -1,0 +1,130 @@
+"""Compare on-policy distillation on real peers with supervised fine-tuning (SFT) and with TRL.
+
+A fine-tuned Pythia-70M teaches Pythia-14M to list five given months in any order. Both keep 5,120
+tokens of their vocabulary. Every method takes the same number of steps with 16 prompts each, and is
+tested with greedy decoding on 500 prompts whose sets of months it has never seen.
+
+\b
+  sft            LoRA on the answers, without an interruption
+  continued-sft  a warm start with LoRA, and then all weights on the answers
+  trl            the warm start, and then all weights with TRL's DistillationTrainer
+  peers          the warm start, and then all weights on two real peers, with audits
+
+Each method gets the best of three learning rates with scarce answers on --seed. The methods are
+then compared on the next three seeds.
+
+\b
+  scarce  320 prompts with one answer each, 320 steps: the peers must end at least 6 points above
+          the better SFT, and at most 4 below TRL
+  fresh   new prompts and answers at each of 300 steps
+
+Both parts together take about 30 CPU minutes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from statistics import fmean
+
+import click
+
+from lab.bench.distill.months import FRESH, SCARCE, Case
+from lab.bench.figures import Figure, Result, print_figures, remember, result_options, seed_option
+from lab.bench.network import bench_folder
+from psyche_p2p.common.errors import ExitCode
+
+_LEAST_GAIN = 6.0
+_MOST_GAP = 4.0
+_SEEDS = 3
+_FULL_RATES = (5e-5, 1e-4, 2e-4)
+_RATES = {
+    "sft": (5e-4, 1e-3, 2e-3),
+    "continued-sft": _FULL_RATES,
+    "trl": _FULL_RATES,
+    "peers": _FULL_RATES,
+}
+_CASES = {case.name: case for case in (SCARCE, FRESH)}
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """The choice of the trainings, and the figures that follow from their results."""
+
+    train: Callable[[Case, str, float, int], Result]
+    """Trains with a method, a learning rate and a seed."""
+    tuning_seed: int
+
+    def measure(self, case: Case) -> Iterator[Figure]:
+        scores = {}
+        seeds = range(self.tuning_seed + 1, self.tuning_seed + 1 + _SEEDS)
+        for method in _RATES:
+            rate = self._tune(method)
+            results = [self.train(case, method, rate, seed) for seed in seeds]
+            scores[method] = fmean(result["score"] for result in results)
+            name = f"{case.name}.{method}"
+            yield Figure(name, scores[method], "%")
+            yield Figure(f"{name}.sampled", fmean(result["sampled"] for result in results), "%")
+            yield Figure(f"{name}.learning-rate", rate)
+        gain = scores["peers"] - max(scores["sft"], scores["continued-sft"])
+        gap = scores["trl"] - scores["peers"]
+        is_bounded = case == SCARCE
+        least = _LEAST_GAIN if is_bounded else -math.inf
+        most = _MOST_GAP if is_bounded else math.inf
+        yield Figure(f"{case.name}.gain-over-sft", gain, "points", least=least)
+        yield Figure(f"{case.name}.gap-to-trl", gap, "points", most=most)
+
+    def _tune(self, method: str) -> float:
+        def score(rate: float) -> float:
+            return self.train(SCARCE, method, rate, self.tuning_seed)["score"]
+
+        return max(_RATES[method], key=score)
+
+
+def train_once(folder: Path, case: Case, method: str, rate: float, seed: int) -> Result:
+    """Return the test result of one training, which `folder` may have already."""
+    name = f"{case.name}.{method}.rate{rate:g}.seed{seed}"
+    return remember(folder, name, partial(_train, folder / name, case, method, rate, seed))
+
+
+def _train(work: Path, case: Case, method: str, rate: float, seed: int) -> Result:
+    # These imports take seconds, which neither --help nor saved results need.
+    import torch
+
+    from lab.bench.distill.models import Models, load_model
+    from lab.bench.distill.peers import distill_on_peers
+
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # Pythia's sharp softmaxes yield many, and they are slow
+    models = Models(work.parent)
+    match method:
+        case "sft":
+            model = models.train_sft(case, rate, seed)
+        case "continued-sft":
+            model = models.continue_sft(case, rate, seed)
+        case "trl":
+            model = models.distill_with_trl(case, rate, seed)
+        case _:
+            start = models.find_warm_start(case, seed)
+            model = load_model(
+                distill_on_peers(work, start, models.find_teacher(), case, rate, seed)
+            )
+    return models.test(model)
+
+
+@click.command(help=__doc__, epilog="Example: tools/bench distill --keep results --check")
+@click.option(
+    "--only", type=click.Choice(list(_CASES)), multiple=True, help="Run this part. Repeatable."
+)
+@seed_option
+@result_options
+def bench(
+    only: tuple[str, ...], seed: int, keep: Path | None, as_json: bool, check: bool
+) -> ExitCode:
+    with bench_folder(keep) as folder:
+        comparison = Comparison(partial(train_once, folder.absolute()), seed)
+        figures = (figure for part in only or _CASES for figure in comparison.measure(_CASES[part]))
+        return print_figures("distill", figures, as_json, check)
