@@ -1,121 +1,87 @@
-"""On-policy rollouts in a run: their prompts, and their place in a sample.
+"""A teacher's scores of a student's rollouts, and the check of another trainer's.
 
-The teacher samples the rollouts of the run's model, since it can batch many students' prompts.
-A prompt's tokens are masked, and so stored as `~token` (`model/spec/packing.py`).
+The scores of a batch have one row for each sampled token, in the order of the rollouts. A row holds
+the teacher's `objective.teacher_top_k` most likely tokens, or with 0 the sampled token alone.
 
-Shape suffixes: b sample, t token.
+Shape suffixes: n token, k scored token.
 """
 
 from __future__ import annotations
 
-from statistics import fmean
+from collections.abc import Callable, Sequence
 
 import numpy as np
-import numpy.typing as npt
-import torch
-from blake3 import blake3
-from torch import Tensor
 
-from psyche_p2p.common.ids import BatchInterval, RoundIndex, RunId
-from psyche_p2p.config.schema import OnPolicyConfig
+from psyche_p2p.annotators.teachers import Floats, Ids, Reply, Teacher
+from psyche_p2p.codec import TopLogits
 
-_PADDING = ~0
-"""Token 0, masked: it is not predicted."""
-_MODES = ("low", "medium", "high")
-_EFFORT_CONTEXT = "psyche-p2p/v1/thinking"
+_MEAN_ERROR = 0.3
+"""The limit on the mean of the tokens' errors, in nats."""
+_MAX_ERROR = 2.5
+"""The limit on any one token's error, in nats. A mean alone would miss a few large lies."""
+_LEAST_TAIL_MASS = 0.01
+"""What is added to a tail's mass before it is compared. A smaller mass is mostly rounding."""
 
 
-def prepare_prompts(
-    tokens_bt: Tensor,
-    run_id: RunId,
-    round_index: RoundIndex,
-    batch: BatchInterval,
-    config: OnPolicyConfig,
-) -> Tensor:
-    """Apply the round's reasoning-effort phase to a batch: repeat prompts and set their effort.
+def score_rollouts(
+    teacher: Teacher,
+    replies: Sequence[Reply],
+    top_k: int,
+    at_once: int | None = None,
+    pause: Callable[[], None] = lambda: None,
+) -> TopLogits:
+    """Ask the teacher for the scores of rollouts, with a pause after each `at_once` of them."""
+    width = max(1, top_k)
+    ids = [np.empty((0, width), np.int64)]
+    logprobs = [np.empty((0, width), np.float32)]
+    step = at_once or max(1, len(replies))
+    for begin in range(0, len(replies), step):
+        part = replies[begin : begin + step]
+        for reply, scored in zip(part, teacher.score(part, top_k), strict=True):
+            ids.append(scored.top_ids_tk if top_k else reply.tokens[reply.start :, None])
+            logprobs.append(scored.top_logprobs_tk if top_k else scored.logprobs_t[:, None])
+        pause()
+    return _sort_by_id(np.concatenate(ids), np.concatenate(logprobs))
 
-    The first effort token of each prompt is replaced. Prompts without one keep their tokens.
-    """
-    if not config.reasoning_effort:
-        return tokens_bt
-    phase = next(
-        (phase for phase in config.reasoning_effort if round_index < phase.until_round),
-        config.reasoning_effort[-1],
+
+def _sort_by_id(ids_nk: Ids, logprobs_nk: Floats) -> TopLogits:
+    order_nk = ids_nk.argsort(axis=1)
+    return TopLogits(
+        indices=np.take_along_axis(ids_nk, order_nk, axis=1),
+        logits=np.take_along_axis(logprobs_nk, order_nk, axis=1),
+        logsumexp=np.zeros(len(ids_nk), np.float32),
     )
-    rows_b = torch.arange(len(tokens_bt), device=tokens_bt.device)
-    rows_b -= rows_b % phase.rollouts_per_prompt  # consecutive samples repeat the first of them
-    prompts_bt = tokens_bt[rows_b]
-    low_end, medium_end, total = np.cumsum([phase.low, phase.medium, phase.high])
-    uniforms_b = _draw(run_id, round_index, batch)[rows_b.cpu().numpy()]
-    chosen_b = np.searchsorted((low_end, medium_end), uniforms_b * total, side="right")
-    effort_tokens = torch.tensor(config.reasoning_effort_tokens, device=tokens_bt.device)
-    effort_b1 = ~effort_tokens[torch.from_numpy(chosen_b).to(effort_tokens.device)].unsqueeze(1)
-    is_effort_bt = torch.isin(~prompts_bt, effort_tokens)
-    positions_b1 = is_effort_bt.to(torch.int8).argmax(dim=1, keepdim=True)
-    original_b1 = prompts_bt.gather(1, positions_b1)
-    has_effort_b1 = is_effort_bt.gather(1, positions_b1)
-    return prompts_bt.scatter(1, positions_b1, torch.where(has_effort_b1, effort_b1, original_b1))
 
 
-def find_starts(tokens_bt: Tensor, config: OnPolicyConfig) -> Tensor:
-    """Return the position at which each sample's rollout starts; the sample's length if none."""
-    length = tokens_bt.shape[1]
-    if config.prompt_tokens:
-        return torch.full_like(tokens_bt[:, 0], config.prompt_tokens)
-    mask_bt = tokens_bt >= 0
-    mask_bt[:, 0] = False  # a prompt needs at least one token
-    starts_b = mask_bt.to(torch.int8).argmax(dim=1)
-    return starts_b.masked_fill(~mask_bt.any(dim=1), length)
+def measure_score_error(theirs: TopLogits, ours: TopLogits) -> float:
+    """Return how far published scores are from our teacher's, as a multiple of the limit.
 
-
-def join_rollouts(tokens_bt: Tensor, rollouts_bt: Tensor, config: OnPolicyConfig) -> Tensor:
-    """Replace everything after each prompt by its rollout, and mask the loss to the rollout."""
-    positions_t = torch.arange(tokens_bt.shape[1], device=tokens_bt.device)
-    is_rollout_bt = positions_t >= find_starts(tokens_bt, config).unsqueeze(1)
-    prompts_bt = torch.where(tokens_bt < 0, tokens_bt, ~tokens_bt)
-    joined_bt = torch.where(is_rollout_bt, rollouts_bt, prompts_bt)
-    if not config.stop_token:
-        return joined_bt
-    stops_bt = is_rollout_bt & (rollouts_bt == config.stop_token)
-    is_over_bt = stops_bt.cumsum(dim=1) > stops_bt  # after the first stop token, which is kept
-    return joined_bt.masked_fill(is_over_bt, _PADDING)
-
-
-def measure_rollouts(
-    joined_bt: Tensor, config: OnPolicyConfig, answer_token: int = 0
-) -> dict[str, float]:
-    """Return the metrics of a batch from `join_rollouts`, by reasoning effort.
-
-    A finished rollout has ended by itself, and after one answer if the run has a token for that.
+    A token's error is the largest among its logprobs and its tail's. Errors are taken in nats, and
+    not in probability, because the reverse KL follows the logprob even of an unlikely token.
     """
-    effort_tokens: dict[int, str] = {}
-    if config.reasoning_effort:
-        effort_tokens = dict(zip(config.reasoning_effort_tokens, _MODES, strict=True))
-    lengths: dict[str, list[int]] = {mode: [] for mode in (*_MODES, "any")}
-    ended = 0
-    for sample in joined_bt.tolist():
-        rollout = [token for token in sample if token >= 0]
-        if rollout:
-            efforts = (effort_tokens[~token] for token in sample if ~token in effort_tokens)
-            mode = next(efforts, "any")
-            lengths[mode].append(len(rollout))
-            has_answer = not answer_token or rollout.count(answer_token) == 1
-            has_stopped = config.stop_token != 0 and rollout[-1] == config.stop_token
-            if has_answer and has_stopped:
-                ended += 1
-    metrics = {"rollouts_finished_ratio": ended / max(1, sum(map(len, lengths.values())))}
-    for mode, sizes in lengths.items():
-        if sizes:
-            metrics[f"rollouts/mode={mode}"] = len(sizes)
-            metrics[f"rollout_tokens/mode={mode}"] = round(fmean(sizes), 1)
-    return metrics
+    if not len(ours.indices):
+        return 0.0
+    tail_errors_n = np.abs(_compute_tail_logprobs(theirs) - _compute_tail_logprobs(ours))
+    errors_n = np.max([_find_excess(theirs, ours), _find_excess(ours, theirs), tail_errors_n], 0)
+    return float(max(errors_n.mean() / _MEAN_ERROR, errors_n.max() / _MAX_ERROR))
 
 
-def _draw(run_id: RunId, round_index: RoundIndex, batch: BatchInterval) -> npt.NDArray[np.float64]:
-    """Derive a uniform in [0, 1) for each sample of a batch."""
-    keys = (
-        run_id + np.array([round_index, sample], "<u8").tobytes()
-        for sample in range(batch.start, batch.end)
-    )
-    stream = b"".join(blake3(key, derive_key_context=_EFFORT_CONTEXT).digest(4) for key in keys)
-    return np.frombuffer(stream, "<u4").astype(np.float64) / 2**32
+def _find_excess(one: TopLogits, other: TopLogits) -> Floats:
+    """Return for each token the most by which a logprob of `one` exceeds that of `other`.
+
+    An id that `other` does not list is at most as likely as the least likely one that it lists.
+    """
+    others_nk = other.logprobs
+    least_n = others_nk.min(axis=1)
+    excesses = []
+    for ids_n, logprobs_n in zip(one.indices.T, one.logprobs.T, strict=True):
+        is_same_nk = other.indices == ids_n[:, None]
+        excesses.append(logprobs_n - np.where(is_same_nk, others_nk, least_n[:, None]).max(axis=1))
+    excess_n: Floats = np.max(excesses, axis=0)
+    return excess_n
+
+
+def _compute_tail_logprobs(scores: TopLogits) -> Floats:
+    mass_n = (1 - np.exp(scores.logprobs).sum(axis=1)).clip(min=0)
+    logprobs_n: Floats = np.log(mass_n + _LEAST_TAIL_MASS)
+    return logprobs_n

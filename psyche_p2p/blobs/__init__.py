@@ -15,7 +15,6 @@ from psyche_p2p.blobs.partial import PartialBlob
 from psyche_p2p.blobs.store import BlobStore, damaged_blob
 from psyche_p2p.blobs.teacher_targets import (
     expect_run_targets,
-    read_rollouts,
     read_teacher_targets,
     seal_teacher_targets,
 )
@@ -31,7 +30,6 @@ __all__ = [
     "BlobError",
     "BlobView",
     "SealedBlob",
-    "read_rollouts",
     "read_layout",
     "Origin",
     "list_tensors",

@@ -6,10 +6,6 @@
 
 They are encoded by `codec/top_logits.py`. The probability of all other tokens forms one tail
 bucket, which cannot be negative: the probabilities of the k logits may sum to at most 1.
-
-For on-policy distillation the teacher samples rollouts from the run's model, and adds them:
-
-    answers    [samples, tokens + 1]  the rollouts, with zeros in place of the prompt
 """
 
 from __future__ import annotations
@@ -17,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import numpy as np
-from numpy.typing import NDArray
 
 from psyche_p2p.blobs.layout import (
     BlobView,
@@ -32,12 +27,9 @@ from psyche_p2p.codec import TopLogits, decode_top_logits, encode_top_logits
 from psyche_p2p.common.errors import WireError
 from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator.state.schedule import is_on_policy_round
 from psyche_p2p.wire import BlobHeader, BlobKind, CodecParameters, TensorEntry
 
-_ANSWERS = "answers"
 _LOGITS = "logits"
-_TOKEN_ID = np.dtype("<u4")
 # The header's `CodecParameters` are these two names, the vocabulary's size (in the field
 # `chunk_size`), and k.
 _TRANSFORM = "top_k"
@@ -51,28 +43,20 @@ _STEP_TOKENS = 1 << 12
 """The tokens that are checked at a time, which bounds the size of the float64 copies."""
 
 
-def seal_teacher_targets(
-    origin: Origin, top: TopLogits, vocab_size: int, answers: NDArray[np.integer] | None = None
-) -> SealedBlob:
-    """Seal one batch's targets; shapes are [samples, tokens, k] and [samples, tokens].
-
-    `answers`, [samples, tokens + 1], are the rollouts that on-policy targets refer to.
-    """
+def seal_teacher_targets(origin: Origin, top: TopLogits, vocab_size: int) -> SealedBlob:
+    """Seal one batch's targets; shapes are [samples, tokens, k] and [samples, tokens]."""
     samples, positions, top_k = top.indices.shape
     header = draft_header(
         BlobKind.TEACHER_TARGETS,
         origin,
-        _list_tensors(samples, positions, top_k, has_answers=answers is not None),
+        _list_tensors(samples, positions, top_k),
         codec=CodecParameters(_TRANSFORM, _PAYLOAD, vocab_size, top_k),
         tokens=samples * positions,
     )
     flat = TopLogits(
         top.indices.reshape(-1, top_k), top.logits.reshape(-1, top_k), top.logsumexp.reshape(-1)
     )
-    sections = encode_top_logits(flat)
-    if answers is not None:
-        sections[_ANSWERS] = answers.astype(_TOKEN_ID).tobytes()
-    return seal_blob(header, list(sections.items()))
+    return seal_blob(header, list(encode_top_logits(flat).items()))
 
 
 def expect_run_targets(
@@ -86,7 +70,6 @@ def expect_run_targets(
     samples = 0 if origin.batch is None else origin.batch.size
     positions = config.data.sequence_length
     top_k = config.distillation.top_k
-    is_on_policy = is_on_policy_round(config.distillation, origin.round)
     return Expectation(
         max_bytes=config.network.max_blob_bytes if max_bytes is None else max_bytes,
         kind=BlobKind.TEACHER_TARGETS,
@@ -98,7 +81,7 @@ def expect_run_targets(
         tier=origin.tier,
         schema_hash=origin.schema_hash,
         codec=CodecParameters(_TRANSFORM, _PAYLOAD, config.model.vocab_size, top_k),
-        tensors=_list_tensors(samples, positions, top_k, has_answers=is_on_policy),
+        tensors=_list_tensors(samples, positions, top_k),
         tokens=samples * positions,
         payload_hash=payload_hash,
     )
@@ -115,7 +98,6 @@ def read_teacher_targets(view: BlobView) -> TopLogits:
     samples, positions, top_k = shape
     names = [section.name for section in view.header.sections]
     sections = dict(zip(names, view.sections(), strict=True))
-    sections.pop(_ANSWERS, None)
     try:
         top = decode_top_logits(sections, samples * positions, top_k, vocab_size)
     except WireError as error:
@@ -125,21 +107,12 @@ def read_teacher_targets(view: BlobView) -> TopLogits:
     )
 
 
-def read_rollouts(view: BlobView) -> NDArray[np.int64]:
-    """Return the rollouts in a validated blob of on-policy targets."""
-    # `answers` is both the last section and the last tensor.
-    *_, answers = view.sections()
-    return np.frombuffer(answers, _TOKEN_ID).reshape(view.header.tensors[-1].shape).astype(np.int64)
-
-
 def check_teacher_targets(view: BlobView, samples: int) -> Iterator[str]:
     """Yield the problems of a batch's targets; raise BlobError if they cannot be decoded."""
     top = read_teacher_targets(view)
     codec = _require_codec(view.header)
     if len(top.indices) != samples:
         yield f"targets for {len(top.indices)} samples, the batch has {samples}"
-    if _has_answers(view.header) and int(read_rollouts(view).max()) >= codec.chunk_size:
-        yield f"an answer's token is beyond the vocabulary of {codec.chunk_size}"
     logits = top.logits.reshape(-1, codec.top_k)
     logsumexp = top.logsumexp.reshape(-1, 1)
     for begin in range(0, len(logits), _STEP_TOKENS):
@@ -150,20 +123,12 @@ def check_teacher_targets(view: BlobView, samples: int) -> Iterator[str]:
             return
 
 
-def _list_tensors(
-    samples: int, positions: int, top_k: int, *, has_answers: bool
-) -> tuple[TensorEntry, ...]:
-    targets = (
+def _list_tensors(samples: int, positions: int, top_k: int) -> tuple[TensorEntry, ...]:
+    return (
         TensorEntry("indices", (samples, positions, top_k), "zstd"),
         TensorEntry(_LOGITS, (samples, positions, top_k), "uint8"),
         TensorEntry("logsumexp", (samples, positions), "uint16"),
     )
-    answers = TensorEntry(_ANSWERS, (samples, positions + 1), _TOKEN_ID.name)
-    return (*targets, answers) if has_answers else targets
-
-
-def _has_answers(header: BlobHeader) -> bool:
-    return header.tensors[-1].name == _ANSWERS
 
 
 def _require_codec(header: BlobHeader) -> CodecParameters:
@@ -178,7 +143,7 @@ def _require_codec(header: BlobHeader) -> CodecParameters:
     if not 1 <= codec.top_k <= codec.chunk_size:
         raise BlobError(f"{codec.top_k} logits of a vocabulary of {codec.chunk_size}")
     shape = header.tensors[0].shape if header.tensors else ()
-    if len(shape) != 3 or header.tensors != _list_tensors(*shape, has_answers=_has_answers(header)):
+    if len(shape) != 3 or header.tensors != _list_tensors(*shape):
         raise BlobError("the tensors are not those of teacher targets")
     samples, positions, top_k = shape
     if top_k != codec.top_k or not all(shape):
@@ -189,10 +154,4 @@ def _require_codec(header: BlobHeader) -> CodecParameters:
     # small blob from claiming a huge shape.
     if sizes.get(_LOGITS) != tokens * top_k:
         raise BlobError(f"{tokens} tokens need {tokens * top_k} bytes of logits")
-    if _has_answers(header):
-        needed = samples * (positions + 1) * _TOKEN_ID.itemsize
-        if sizes.get(_ANSWERS) != needed or header.sections[-1].name != _ANSWERS:
-            raise BlobError(f"the last section must be {needed} bytes of answers")
-    elif _ANSWERS in sizes:
-        raise BlobError("the last section must be 0 bytes of answers")
     return codec

@@ -46,6 +46,11 @@ class TopLogits:
     logits: NDArray[np.float32]
     logsumexp: NDArray[np.float32]
 
+    @property
+    def logprobs(self) -> NDArray[np.float32]:
+        """The log-probabilities of the top k."""
+        return self.logits - self.logsumexp[..., None]
+
 
 def encode_top_logits(top: TopLogits) -> dict[str, bytes]:
     """Encode top-k logits as named, ordered sections."""
@@ -71,7 +76,7 @@ def decode_top_logits(
     _require_length("logits", sections["logits"], tokens * top_k)
     _require_length("logsumexp", sections["logsumexp"], 2 * tokens)
     indices = _decode_indices(sections["indices"], tokens, top_k)
-    if int(indices.max()) >= vocab_size:
+    if int(indices.max(initial=0)) >= vocab_size:
         cause = f"index {indices.max()}, the vocabulary has {vocab_size}"
         raise WireError(WireCode.OUT_OF_RANGE, cause)
     codes = np.frombuffer(sections["logits"], np.uint8).reshape(tokens, top_k)

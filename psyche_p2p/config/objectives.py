@@ -7,7 +7,7 @@ from typing import Literal
 
 from psyche_p2p.common.errors import ConfigError
 
-ObjectiveName = Literal["cross_entropy", "dpo", "grpo"]
+ObjectiveName = Literal["cross_entropy", "dpo", "grpo", "opd"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -17,7 +17,9 @@ class ObjectiveTraits:
     has_rollouts: bool = False
     """The data is prompts. Trainers sample completions, train on them, and publish them."""
     needs_rewards: bool = False
-    """Training maximizes the run's rewards, and the log records 1 minus the reward as the loss."""
+    """Training maximizes the run's rewards."""
+    has_teacher: bool = False
+    """A teacher scores the rollouts, and the update carries its scores. Rewards only measure."""
     has_pairs: bool = False
     """The data is preference pairs, and the frozen base model of a LoRA run is the reference."""
     suits_local_steps: bool = False
@@ -30,6 +32,7 @@ TRAITS: dict[ObjectiveName, ObjectiveTraits] = {
     "cross_entropy": ObjectiveTraits(suits_local_steps=True, rate_divisor=1),
     "dpo": ObjectiveTraits(has_pairs=True, rate_divisor=5),
     "grpo": ObjectiveTraits(has_rollouts=True, needs_rewards=True, rate_divisor=10),
+    "opd": ObjectiveTraits(has_rollouts=True, has_teacher=True, rate_divisor=3),
 }
 
 

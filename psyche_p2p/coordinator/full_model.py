@@ -50,7 +50,7 @@ def drop_full_model(state: State) -> State:
         require_dispensable(state, peer)
         state = remove_peer(state, peer, MemberStatus.WITHDRAWN)
     # Only this order lets students train without a teacher. After an ejection they still fail.
-    if state.rules.has_teachers and not state.rules.teachers:
+    if state.rules.has_teachers:
         state = replace(state, has_distillation_ended=True)
     return _stop_waiting(state)
 

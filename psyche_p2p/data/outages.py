@@ -1,4 +1,4 @@
-"""Reads of training data that outlast an outage of its servers.
+"""Reads of training data, or of a teacher's scores, that outlast an outage of their servers.
 
 Only a peer's trainer waits like this, since nobody may be there to start it again. Other commands
 fail, and say why.
@@ -12,11 +12,13 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
+from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.data.http import MirrorsUnavailable
 from psyche_p2p.data.samples import Samples, SampleSource
 
 _T = TypeVar("_T")
+_RETRY_S = 2.0
 _PATIENCE_S = 5.0
 """The age of a read from which a failed request counts as an outage, and not as routine failover.
 
@@ -41,8 +43,13 @@ class OutageWaiter:
         self._reads_began_s: list[float] = []
         self._has_reported = False
 
-    def outlast(self, read: Callable[[], _T], limit_s: float = math.inf) -> _T:
-        """Return the result of `read`, or raise its last error once `limit_s` have passed."""
+    def outlast(
+        self,
+        read: Callable[[], _T],
+        limit_s: float = math.inf,
+        outages: type[Unavailable] = MirrorsUnavailable,
+    ) -> _T:
+        """Return the result of `read`, or raise the last of its `outages` after `limit_s`."""
         began_s = self._clock()
         with self._lock:
             self._reads_began_s.append(began_s)
@@ -50,13 +57,15 @@ class OutageWaiter:
             while True:
                 try:
                     return read()
-                except MirrorsUnavailable as outage:  # noqa: PERF203 - beside a download
+                except outages as outage:  # noqa: PERF203 - beside a download
                     if self._clock() >= began_s + limit_s:
                         raise
                     with self._lock:
                         self._has_reported = True
                         self._report(outage.cause)
-                    self._pause(outage.wait_s)
+                    self._pause(
+                        outage.wait_s if isinstance(outage, MirrorsUnavailable) else _RETRY_S
+                    )
         finally:
             with self._lock:
                 self._reads_began_s.remove(began_s)

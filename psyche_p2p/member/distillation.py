@@ -31,8 +31,8 @@ It stops only once every teacher has failed it in one of those rounds.
 
 def is_student(config: DistillationConfig, opened: OpenRound, slot: Slot) -> bool:
     """Return True if this slot's trainer needs teacher targets."""
-    is_taught = (slot.teacher is not None) if config.teachers else slot.tier > 0
-    return is_taught and not opened.has_distillation_ended and needs_targets(config, opened.round)
+    is_smaller = slot.tier > 0
+    return is_smaller and not opened.has_distillation_ended and needs_targets(config, opened.round)
 
 
 class DistillationDuties:

@@ -143,8 +143,6 @@ class MakeTargets:
     epoch: EpochIndex
     round: RoundIndex
     batch: BatchInterval
-    student_batches: tuple[BatchInterval, ...] = ()
-    """All batches that this peer teaches in the round, so that shared work is done once."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -143,6 +143,8 @@ class MemberConfig:
     """A replacement for `coordinator.apply`, so that simulated peers can share its results."""
     anti_entropy_ms: int = 0
     """The least time between two of the driver's calls to other members."""
+    has_scores: bool = False
+    """True if updates carry a teacher's scores, which auditors may dispute."""
 
 
 class MemberCore:
@@ -208,7 +210,7 @@ class MemberCore:
         self._membership = Membership(
             self.peer, join, self._own, self._audits, self._connection, actions
         )
-        self._differences = Differences(actions)
+        self._differences = Differences(actions, has_scores=config.has_scores)
         self._catch_up = CatchUp(self.peer, history, self._own, actions)
         self._voting = Voting(self.peer, self._run, core, self.mempool, actions)
 

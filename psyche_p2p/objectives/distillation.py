@@ -1,4 +1,4 @@
-"""The student's distillation loss in a run: its weights, its gradient and its statistics.
+"""The loss of distillation between tiers: its weights, its gradient and its statistics.
 
 The loss is CE + w * KL(q || p), with teacher q and student p (G. Hinton et al., arXiv 1503.02531).
 The KL is taken over the teacher's top-k tokens and one tail bucket. Its gradient in the student's
@@ -6,28 +6,22 @@ logits is p - q', where q' equals q on the top-k tokens and spreads the tail in 
 one softmax serves both terms. The tail's mass is summed over its tokens, never computed as
 1 - sum(top-k).
 
-On-policy rounds use only the reverse KL(p || q), which penalizes the tokens that the student
-overproduces (arXiv 2306.13649).
-
 Shape suffixes: b sample, t position, n both, k top-k token, v vocabulary.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 
 import torch
 from torch import Tensor
 
 from psyche_p2p.annotators.targets import TeacherTargets
 from psyche_p2p.config import DistillationConfig
-from psyche_p2p.coordinator.state.schedule import (
-    compute_distillation_beta,
-    is_on_policy_round,
-)
+from psyche_p2p.coordinator.state.schedule import compute_distillation_beta
 from psyche_p2p.model.nn.loss import split_tokens, sum_type
-from psyche_p2p.objectives.cross_entropy import WEIGHTS, CrossEntropy, find_spans, weigh_evenly
+from psyche_p2p.objectives.cross_entropy import WEIGHTS, CrossEntropy, weigh_evenly
 from psyche_p2p.objectives.objective import LOSS, Batch, Columns, Policy, Terms
 
 EVEN = "even"
@@ -35,9 +29,6 @@ EVEN = "even"
 it even where the loss weighs reasoning and answer differently.
 """
 _MIN_PROBABILITY = 1e-30  # keeps the logarithm finite where float32 underflows
-_MIN_TAIL_MASS = 5e-4
-"""The floor on the teacher's tail mass, which bounds the gradient of a student that disagrees."""
-_SPANS = ("teacher_divergence/span=reasoning", "teacher_divergence/span=answer")
 _TARGETS = ("indices", "logits", "logsumexp")
 
 
@@ -49,7 +40,6 @@ class DistillationPlan:
     beta: float
     kd_scale: float
     q_topk_mass: float
-    is_on_policy: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,9 +81,7 @@ def plan_distillation(
 
 
 def plan_round(config: DistillationConfig, round_index: int, mass: float) -> DistillationPlan:
-    """Compute a round's loss weights: reverse KL if it is on-policy, else CE and KD."""
-    if is_on_policy_round(config, round_index):
-        return DistillationPlan(1.0, 1.0, 1.0, mass, is_on_policy=True)
+    """Compute a batch's loss weights by the run's schedule."""
     return plan_distillation(config, compute_distillation_beta(config, round_index), mass)
 
 
@@ -104,17 +92,12 @@ class Distillation(CrossEntropy):
     plan: DistillationPlan
 
     def weigh(self, batch: Batch) -> Columns:
-        columns = {EVEN: weigh_evenly(batch.tokens_bt[:, 1:] >= 0), **super().weigh(batch)}
-        if self.answer_token_id and self.plan.is_on_policy:
-            spans_bt = find_spans(batch.tokens_bt, self.answer_token_id)[:, 1:]
-            columns |= {name: weigh_evenly(spans_bt == k) for k, name in enumerate(_SPANS, 1)}
-        return columns
+        return {EVEN: weigh_evenly(batch.tokens_bt[:, 1:] >= 0), **super().weigh(batch)}
 
     def compute(self, policy: Policy, batch: Batch) -> Terms:
-        kind = OnPolicyLoss if self.plan.is_on_policy else DistilledLoss
         labels_bt = split_tokens(batch.tokens_bt)[1]
         kd_weight = self.plan.beta * self.plan.kd_scale
-        loss = kind(labels_bt, get_targets(batch), kd_weight, batch.columns)
+        loss = DistilledLoss(labels_bt, get_targets(batch), kd_weight, batch.columns)
         value = policy.reduce(batch.tokens_bt, loss)
         sums = loss.sums  # filled by that call
         return {
@@ -122,13 +105,12 @@ class Distillation(CrossEntropy):
             "ce": sums.cross_entropy,
             "kd_raw": sums.divergence,
             "p_topk_mass": sums.student_top_mass,
-            **sums.by_span,
         }
 
     def report(self, means: Mapping[str, float]) -> tuple[float, dict[str, float]]:
         """Show the cross-entropy alone, which other trainers' losses can be compared with."""
         stats = self.summarize(means)
-        return stats.ce, stats.as_metrics() | {key: means[key] for key in _SPANS if key in means}
+        return stats.ce, stats.as_metrics()
 
     def summarize(self, means: Mapping[str, float]) -> DistillationStats:
         return DistillationStats(
@@ -163,8 +145,6 @@ class LossSums:
     cross_entropy: Tensor
     divergence: Tensor
     student_top_mass: Tensor
-    by_span: dict[str, Tensor] = field(default_factory=dict)
-    """The divergence of the reasoning and of the answers."""
 
 
 class DistilledLoss:
@@ -176,7 +156,6 @@ class DistilledLoss:
         """`shares` are the columns of `Distillation.weigh`."""
         self.shares_n = shares[WEIGHTS].flatten()
         self._even_shares_n = shares[EVEN].flatten()
-        self._span_shares = {name: shares[name].flatten() for name in _SPANS if name in shares}
         self.sums = LossSums(*torch.zeros(3, device=labels_bt.device))
         self._kd_weight = kd_weight
         # A masked label has no share in the loss, so any valid id can stand for it.
@@ -216,8 +195,6 @@ class DistilledLoss:
         self.sums.cross_entropy += ce_n @ share_n
         self.sums.divergence += divergence_n @ share_n
         self.sums.student_top_mass += p_nk.sum(dim=1) @ share_n
-        for name, span_n in self._span_shares.items():
-            self.sums.by_span[name] = self.sums.by_span.get(name, 0) + divergence_n @ span_n[part]
 
     def _teacher(self, part: slice, vocab_size: int) -> tuple[Tensor, Tensor]:
         """Return the teacher's top-k probabilities and its tail mass, normalized to sum to 1."""
@@ -228,50 +205,6 @@ class DistilledLoss:
             rest_n = torch.zeros_like(rest_n)  # no tail: the remainder is rounding error
         whole_n = mass_n + rest_n
         return q_nk / whole_n.unsqueeze(1), rest_n / whole_n
-
-
-class OnPolicyLoss(DistilledLoss):
-    """The reverse KL(student || teacher) alone, for on-policy rollouts."""
-
-    def run(
-        self, logits_nv: Tensor, part: slice, wants_gradient: bool
-    ) -> tuple[Tensor, Tensor | None]:
-        labels_n1 = self._labels_n1[part]
-        indices_nk = self._indices_nk[part]
-        top_logprobs_nk = self._logits_nk[part] - self._logsumexp_n[part].unsqueeze(1)
-        logits_nv = logits_nv.detach().float().requires_grad_(wants_gradient)
-        with torch.set_grad_enabled(wants_gradient):
-            logprobs_nv = logits_nv.log_softmax(dim=1)
-            formula = sampled_divergence if indices_nk.shape[1] == 1 else reverse_divergence
-            losses_n = formula(logprobs_nv, indices_nk, top_logprobs_nk)
-        detached_n = losses_n.detach()
-        detached_nv = logprobs_nv.detach()
-        ce_n = -detached_nv.gather(1, labels_n1).squeeze(1)
-        self._accumulate(part, ce_n, detached_n, detached_nv.gather(1, indices_nk).exp())
-        if not wants_gradient:
-            return detached_n, None
-        return detached_n, torch.autograd.grad(losses_n, logits_nv, torch.ones_like(losses_n))[0]
-
-
-def reverse_divergence(log_p_nv: Tensor, top_ids_nk: Tensor, top_logprobs_nk: Tensor) -> Tensor:
-    """Compute KL(student || teacher) over the teacher's top-k tokens and one tail bucket.
-
-    The student's tail is summed over its tokens: as 1 - sum(top-k) it would lose its gradient where
-    the student is confident.
-    """
-    own_nk = log_p_nv.gather(1, top_ids_nk)
-    own_rest_n = log_p_nv.scatter(1, top_ids_nk, -torch.inf).logsumexp(dim=1)
-    rest_n = (1 - top_logprobs_nk.exp().sum(dim=1)).clamp(min=_MIN_TAIL_MASS).log()
-    top_n = (own_nk.exp() * (own_nk - top_logprobs_nk)).sum(dim=1)
-    return top_n + own_rest_n.exp() * (own_rest_n - rest_n)
-
-
-def sampled_divergence(log_p_nv: Tensor, sampled_n1: Tensor, teacher_logprobs_n1: Tensor) -> Tensor:
-    """Estimate KL(student || teacher) from the sampled tokens, and its gradient by REINFORCE."""
-    own_n1 = log_p_nv.gather(1, sampled_n1)
-    log_ratio_n1 = (own_n1 - teacher_logprobs_n1).detach()
-    one_n1 = 1 + own_n1 - own_n1.detach()  # its value is 1, and its gradient that of log p
-    return (log_ratio_n1 * one_n1).squeeze(1)
 
 
 def _divergence(q_nk: Tensor, q_rest_n: Tensor, log_p_nk: Tensor, p_rest_n: Tensor) -> Tensor:

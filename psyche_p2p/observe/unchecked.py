@@ -22,6 +22,7 @@ _FAILURES: dict[Finding, str] = {
     "convicted": "was convicted of cheating",
     "failed": "failed an audit",
     "accused": "failed an audit according to another member",
+    "disputed": "published scores that differ from those of an auditor's teacher",
 }
 _GAPS: dict[Finding, str] = {
     "no pass": "it has not passed an audit by enough other machines",
@@ -64,6 +65,8 @@ def review_work(
             findings.append("failed")
         elif account.peer in seen.accusations:
             findings.append("accused")
+        elif account.peer in seen.disputes:
+            findings.append("disputed")
         elif coverage in ("off", "alone"):
             continue
         elif not account.has_passed_audits:
@@ -112,6 +115,8 @@ def _advise(state: State, seen: RunHistory, account: Account) -> str:
     known = [account.failed_round, seen.accusations.get(peer)]
     if peer in seen.failed_audits:
         known.append(seen.failed_audits[peer].round)
+    if peer in seen.disputes:
+        known.append(seen.disputes[peer].round)
     failed_round = min((index for index in known if index is not None), default=None)
     is_dealt_with = account.is_banned and account.failed_round is not None
     if failed_round is None or is_dealt_with or state.rules.owner is None:

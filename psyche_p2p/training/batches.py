@@ -1,8 +1,8 @@
 """The seam that makes a round's batch, so that the trainer and the step know no objective.
 
-A batch is the samples that the log assigns. In distillation, a student's batch also has its
-teacher's targets. In GRPO, the batch consists of rollouts, which the model samples for the assigned
-prompts.
+A batch is the samples that the log assigns. In distillation between tiers, a student's batch also
+has its teacher's targets. In GRPO and on-policy distillation, the batch consists of rollouts, which
+the model samples for the assigned prompts.
 
 Shape suffixes: b sample, t position.
 """
@@ -15,6 +15,10 @@ from dataclasses import dataclass
 
 import torch
 
+from psyche_p2p.annotators.curriculum import measure_format
+from psyche_p2p.blobs.rollouts import round_scores
+from psyche_p2p.codec import TopLogits
+from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.common.ids import BatchInterval, Tier
 from psyche_p2p.coordinator.state.schedule import needs_targets
 from psyche_p2p.data.samples import Samples
@@ -23,14 +27,18 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.objectives.evaluation import TierLoss, evaluate_each
 from psyche_p2p.objectives.grpo import count_positions
-from psyche_p2p.objectives.objective import Batch
+from psyche_p2p.objectives.objective import LOSS, Batch
+from psyche_p2p.objectives.opd import DIVERGENCE
 from psyche_p2p.training.gradients import Emit, GradientAccumulator
 from psyche_p2p.training.ipc.messages import ComputeUpdate, Generated, Warned
 from psyche_p2p.training.rollouts import (
     HELDOUT_ROUND,
+    ask_teacher,
     collect_rollouts,
+    evaluate_divergence,
     evaluate_groups,
     invent_rollouts,
+    list_replies,
     make_batch,
     measure_groups,
     rehearse,
@@ -56,6 +64,10 @@ class RoundBatch:
     """The time spent on reading data, which says nothing about the device's speed."""
     groups: Sequence[RolloutGroup] = ()
     """The scored rollouts that the samples were packed from, if they were sampled."""
+    scores: TopLogits | None = None
+    """The teacher's scores of these rollouts, before they were rounded for the update."""
+    teacher_s: float = 0.0
+    """The time that the teacher took for them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +84,10 @@ def open_batch_maker(
     state: TrainingState, gradients: GradientAccumulator, emit: Emit
 ) -> BatchMaker:
     """Return the batch maker that suits the run's objective."""
-    if state.config.objective.traits.has_rollouts:
+    traits = state.config.objective.traits
+    if traits.has_teacher:
+        return ScoredBatchMaker(state, gradients, emit)
+    if traits.has_rollouts:
         return RolloutBatchMaker(state, gradients, emit)
     return BatchMaker(state, gradients)
 
@@ -86,9 +101,7 @@ def read_batch(state: TrainingState, command: ComputeUpdate) -> Batch:
     """
     batch = state.read_batch(command.batch)
     distillation = state.config.distillation
-    # If the run names its teachers, a student is a trainer to which the log assigns one. Otherwise
-    # the full model (tier 0) teaches every trainer of a smaller model.
-    is_student = command.teacher is not None if distillation.teachers else state.tier != UNIVERSAL
+    is_student = state.tier != UNIVERSAL  # the full model teaches every smaller one
     if is_student and not command.is_untaught and needs_targets(distillation, command.round):
         return add_targets(state, command, batch)
     return batch
@@ -175,22 +188,22 @@ class RolloutBatchMaker(BatchMaker):
         groups = self._sample(prompts_bt, command.batch.start, command.round)
         # Like the passes, sampling takes longer the more prompts the trainer is assigned.
         self._gradients.seconds += time.perf_counter() - read_s
-        return RoundBatch(make_batch(self._state, groups), read_s - began_s, groups)
+        return self._annotate(groups, reading_s=read_s - began_s)
 
     def report(self, command: ComputeUpdate, batch: RoundBatch) -> BatchReport:
-        """Report the rewards: the value of GRPO's surrogate loss says nothing about progress."""
         for group in batch.groups:
             if group.failure:
                 self._count_skipped(group.failure)
-        loss, metrics = measure_groups(batch.groups)
+        loss, metrics = self._measure(batch)
         metrics["groups_skipped_total"] = self._skipped_groups
-        return BatchReport(loss, metrics, collect_rollouts(batch.groups).encode(command.batch))
+        rollouts = collect_rollouts(batch.groups, batch.scores)
+        return BatchReport(loss, metrics, rollouts.encode(command.batch))
 
     def show(self, batch: RoundBatch) -> tuple[Generated, ...]:
         return show_rollouts(self._state, batch.groups)
 
     def make_trial(self, count: int, index: int = 0) -> Batch:  # noqa: ARG002
-        """Return the rollouts of `count` copies of the run's first prompt, with made-up rewards."""
+        """Return rollouts of `count` copies of the run's first prompt, with made-up feedback."""
         return rehearse(self._state, count, self._gradients.precision)
 
     def make_timed(self, count: int) -> tuple[Batch, float]:
@@ -220,6 +233,13 @@ class RolloutBatchMaker(BatchMaker):
     ) -> list[list[TierLoss]]:
         return evaluate_groups(self._sample(samples_bt, first, HELDOUT_ROUND), self._state)
 
+    def _annotate(self, groups: Sequence[RolloutGroup], reading_s: float) -> RoundBatch:
+        return RoundBatch(make_batch(self._state, groups), reading_s, groups)
+
+    def _measure(self, batch: RoundBatch) -> tuple[float, dict[str, float]]:
+        """Return the rewards: the value of GRPO's surrogate loss says nothing about progress."""
+        return measure_groups(batch.groups)
+
     def _sample(self, prompts_bt: Samples, first: int, round_index: int) -> list[RolloutGroup]:
         return sample_groups(self._state, prompts_bt, first, round_index, self._gradients.precision)
 
@@ -228,3 +248,63 @@ class RolloutBatchMaker(BatchMaker):
         is_power_of_two = self._skipped_groups.bit_count() == 1
         if is_power_of_two:  # a reward that always fails must not flood the log
             self._emit(Warned(f"skipped groups: {self._skipped_groups}; {failure}"))
+
+
+class ScoredBatchMaker(RolloutBatchMaker):
+    """The maker of on-policy distillation's batches, whose rollouts a teacher scores.
+
+    The loss that it reports is the divergence, or 1 less the accuracy if the run has rewards.
+    """
+
+    def __init__(self, state: TrainingState, gradients: GradientAccumulator, emit: Emit) -> None:
+        super().__init__(state, gradients, emit)
+        self._loss = 0.0
+        """The last loss. A batch of only anchors measures none, and repeats it."""
+
+    def evaluate(
+        self, samples_bt: Samples, first: int, tiers: Sequence[Tier]
+    ) -> list[list[TierLoss]]:
+        if self._state.config.objective.rewards:
+            return super().evaluate(samples_bt, first, tiers)
+        groups = self._sample(samples_bt, first, HELDOUT_ROUND)
+        return evaluate_divergence(groups, self._state, self._gradients.precision)
+
+    def _annotate(self, groups: Sequence[RolloutGroup], reading_s: float) -> RoundBatch:
+        """Add the teacher's scores. There is no other loss to fall back to, so wait for them."""
+        state = self._state
+        began_s = time.perf_counter()
+        asked_s = began_s
+
+        def ask() -> TopLogits:
+            nonlocal asked_s
+            asked_s = time.perf_counter()
+            return ask_teacher(state, groups)
+
+        if state.waiter is None:
+            scores = ask()
+        else:  # after that time, the round has closed
+            scores = state.waiter.outlast(ask, state.config.rounds.max_round_train_s, Unavailable)
+        teacher_s = time.perf_counter() - asked_s
+        self._gradients.seconds += teacher_s
+        outage_s = asked_s - began_s  # which says nothing about this trainer's speed
+        samples = make_batch(state, groups, round_scores(state.config, scores))
+        return RoundBatch(samples, reading_s + outage_s, groups, scores, teacher_s)
+
+    def _measure(self, batch: RoundBatch) -> tuple[float, dict[str, float]]:
+        config = self._state.config
+        count = batch.samples.count()
+        metrics = {name: total / count for name, total in self._gradients.terms.items()}
+        del metrics[LOSS]
+        sampled = [group for group in batch.groups if len(group.rollouts[0])]
+        if not sampled:
+            del metrics[DIVERGENCE]
+            return self._loss, metrics
+        error_rate, rewarded = measure_groups(sampled)
+        metrics["completion_tokens"] = rewarded["completion_tokens"]
+        metrics["teacher_s"] = batch.teacher_s
+        metrics |= measure_format(config, list_replies(sampled))
+        self._loss = metrics[DIVERGENCE]
+        if config.objective.rewards:
+            self._loss = error_rate
+            metrics["reward/kind=accuracy"] = rewarded["reward/kind=accuracy"]
+        return self._loss, metrics

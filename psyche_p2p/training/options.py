@@ -106,18 +106,15 @@ class TrainingOptions:
     Hugging Face cache. Requires data.serve_to_peers in the run's configuration.
     """
     reward: Annotated[Path | None, Flag(metavar="FILE")] = None
-    """The Python file that defines `reward`, for a GRPO run with a custom reward function. Its hash
-    must match the run's configuration. The file is executed with your permissions, so read it
-    first.
+    """The Python file that defines `reward`, for a run with a custom reward function. Its hash must
+    match the run's configuration. The file is executed with your permissions, so read it first.
     """
     canary: Annotated[Path | None, Flag(metavar="FILE")] = None
     """Out-of-domain text that is never trained on. The loss on its first 20,000 characters is shown
     with each evaluation, and rises if the model forgets.
     """
     teacher: Annotated[str, Flag(metavar="DIR|URL")] = ""
-    """The teacher model, if this peer is listed in distillation.teachers: a model directory, or the
-    URL of an inference server.
-    """
+    """The teacher of on-policy distillation: a model directory, or an inference server's URL."""
     teacher_api: Annotated[Literal["vllm", "sglang"], Flag()] = "vllm"
     """The API of the inference server in --teacher."""
     checkpoint: Annotated[Path | None, Flag(metavar="DIR", only=("start",))] = None

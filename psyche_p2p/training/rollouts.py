@@ -1,4 +1,4 @@
-"""The rollouts of GRPO in a trainer: sampling, scoring and showing them, and checking another's.
+"""The rollouts in a trainer: sampling, scoring and showing them, and checking another's.
 
 A token's *margin* is its score (logit plus noise, see `annotators/sampler.py`) minus the best score
 of any other token. It is positive for the token that the sampler draws, and rounding makes it
@@ -16,24 +16,30 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import groupby
 from statistics import fmean
+from typing import TypeGuard
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from psyche_p2p.annotators.curriculum import apply_curriculum
+from psyche_p2p.annotators.on_policy import score_rollouts
 from psyche_p2p.annotators.sampler import Decoding, Ids, Noise, Prompt
-from psyche_p2p.blobs.rollouts import Rollouts
-from psyche_p2p.common.errors import LocalError
+from psyche_p2p.annotators.teachers import Reply
+from psyche_p2p.blobs.rollouts import Rollouts, round_scores
+from psyche_p2p.codec import TopLogits
+from psyche_p2p.common.errors import ConfigError, LocalError
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.common.log import get_logger
-from psyche_p2p.data.prepare.prompts import PromptRow, decode_prompt
+from psyche_p2p.data.prepare.prompts import PromptRow, decode_conversation, decode_prompt
 from psyche_p2p.data.samples import Samples
 from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.model.nn.precision import Precision, emulate_if_slow
 from psyche_p2p.model.spec.memory import POSITIONS_AT_ONCE, estimate_rollout_bytes
 from psyche_p2p.objectives.evaluation import TierLoss
 from psyche_p2p.objectives.grpo import count_positions, pack_documents, weigh_rollouts
-from psyche_p2p.objectives.objective import Batch
+from psyche_p2p.objectives.objective import Batch, Policy
+from psyche_p2p.objectives.opd import DIVERGENCE, weigh_scored
 from psyche_p2p.training.devices.memory import (
     count_fitting_rollouts,
     is_out_of_memory,
@@ -65,11 +71,35 @@ def sample_groups(
     precision: Precision,
 ) -> list[RolloutGroup]:
     """Sample and score a group of rollouts for each prompt, at the working weights."""
-    assert state.scorer is not None, "only GRPO has rollouts"
+    assert state.scorer is not None, "the objective has rollouts"
     state.scorer.load_tokenizer(state.read_tokenizer_files())
-    rows = _read_rows(state, samples_bt)
+    is_heldout = round_index == HELDOUT_ROUND
+    rows = _read_prompts(state, samples_bt) if is_heldout else _plan_rows(state, samples_bt, first)
     rollouts = _sample(state, rows, first, round_index, precision)
     return [state.scorer.score(*pair) for pair in zip(rows, rollouts, strict=True)]
+
+
+def list_replies(groups: Sequence[RolloutGroup]) -> list[Reply]:
+    """Return each sampled rollout behind its prompt, as a teacher takes it."""
+    return [
+        Reply(np.concatenate((group.row.tokens, rollout)), len(group.row.tokens))
+        for group in groups
+        for rollout in group.rollouts
+        if group.row is not None and len(rollout)
+    ]
+
+
+def ask_teacher(
+    state: TrainingState,
+    groups: Sequence[RolloutGroup],
+    at_once: int | None = None,
+    pause: Callable[[], None] = lambda: None,
+) -> TopLogits:
+    """Return the teacher's scores of the groups' rollouts; raise Unavailable while it is down."""
+    if state.teacher is None:
+        raise ConfigError("this run distills from a teacher", "give it as --teacher")
+    top_k = state.config.objective.teacher_top_k
+    return score_rollouts(state.teacher, list_replies(groups), top_k, at_once, pause)
 
 
 def sample_in_batches(
@@ -113,43 +143,61 @@ def _select_rollouts(prompts: Sequence[Prompt], batch: Sequence[tuple[int, int]]
 
 
 def rehearse(state: TrainingState, count: int, precision: Precision) -> Batch:
-    """Return the rollouts of `count` copies of the run's first prompt, with made-up rewards."""
-    rows = _read_rows(state, state.samples.train_samples(BatchInterval(0, 1))) * count
+    """Return the rollouts of `count` copies of the run's first prompt, with made-up feedback."""
+    rows = _read_prompts(state, state.samples.train_samples(BatchInterval(0, 1))) * count
     # The noise does not matter in a trial, so use that of sample 0 onwards in round 0.
     rollouts = _sample(state, rows, 0, 0, precision)
-    rewards_g = np.zeros(len(rollouts[0]), np.float32)
-    if rows[0] is not None:
-        rewards_g[1::2] = 1  # equal rewards would leave nothing to train on
-    return make_batch(
-        state, [RolloutGroup(*pair, rewards_g) for pair in zip(rows, rollouts, strict=True)]
-    )
+    return _invent_feedback(state, rows, rollouts)
 
 
 def invent_rollouts(state: TrainingState, count: int) -> Batch:
     """Return `count` pairs of made-up rollouts of the greatest length, to time a gradient with."""
-    (row,) = _read_rows(state, state.samples.train_samples(BatchInterval(0, 1)))
-    prompt = np.zeros(1, np.int64) if row is None else row.tokens
-    rollout = np.resize(prompt, state.config.objective.max_completion_length)
-    rewards_bg = np.tile(np.arange(2, dtype=np.float32), (count, 1))
-    batch = weigh_rollouts(state.config, [prompt] * count, [rollout] * 2 * count, rewards_bg)
+    (row,) = _read_prompts(state, state.samples.train_samples(BatchInterval(0, 1)))
+    row = row or PromptRow(np.zeros(1, np.int64), {})
+    rollout = np.resize(row.tokens, state.config.objective.max_completion_length)
+    return _invent_feedback(state, [row] * count, [[rollout] * 2] * count)
+
+
+def _invent_feedback(
+    state: TrainingState, rows: Sequence[PromptRow | None], rollouts: Sequence[Sequence[Ids]]
+) -> Batch:
+    """Return a batch with made-up rewards or scores, so that a trial needs no teacher."""
+    rewards_g = np.zeros(len(rollouts[0]), np.float32)
+    if rows[0] is not None:
+        rewards_g[1::2] = 1  # equal rewards would leave nothing to train on
+    groups = [RolloutGroup(*pair, rewards_g) for pair in zip(rows, rollouts, strict=True)]
+    if not state.config.objective.traits.has_teacher:
+        return make_batch(state, groups)
+    # This teacher gives each sampled token a probability of 1 / e.
+    ids_n1 = np.concatenate(collect_rollouts(groups).tokens)[:, None]
+    logits_n1 = np.zeros(ids_n1.shape, np.float32)
+    return make_batch(state, groups, TopLogits(ids_n1, logits_n1, np.ones(len(ids_n1), np.float32)))
+
+
+def make_batch(
+    state: TrainingState, groups: Sequence[RolloutGroup], scores: TopLogits | None = None
+) -> Batch:
+    """Return the batch whose gradient is that of these groups: by `scores`, or else by rewards."""
+    if scores is None:
+        prompts = [_NO_TOKENS if group.row is None else group.row.tokens for group in groups]
+        rollouts, rewards_bg, _ = collect_rollouts(groups)
+        return weigh_rollouts(state.config, prompts, rollouts, rewards_bg).to(state.device)
+    rows = [group.row for group in groups if group.row is not None]
+    anchors = [(row.tokens, row.reply) for row in rows if row.reply is not None]
+    skipped = len(groups) - len(rows)
+    batch = weigh_scored(state.config, list_replies(groups), scores, anchors, skipped)
     return batch.to(state.device)
 
 
-def make_batch(state: TrainingState, groups: Sequence[RolloutGroup]) -> Batch:
-    """Return the batch whose gradient is that of these groups."""
-    prompts = [_NO_TOKENS if group.row is None else group.row.tokens for group in groups]
-    return weigh_rollouts(state.config, prompts, *collect_rollouts(groups)).to(state.device)
-
-
-def collect_rollouts(groups: Sequence[RolloutGroup]) -> Rollouts:
-    """Return the groups' tokens and rewards, which an update carries for its auditor."""
+def collect_rollouts(groups: Sequence[RolloutGroup], scores: TopLogits | None = None) -> Rollouts:
+    """Return the groups' tokens, rewards and scores, which an update carries for its auditor."""
     tokens = [rollout for group in groups for rollout in group.rollouts]
-    return Rollouts(tokens, np.stack([group.rewards_g for group in groups]))
+    return Rollouts(tokens, np.stack([group.rewards_g for group in groups]), scores)
 
 
 def measure_groups(groups: Sequence[RolloutGroup]) -> tuple[float, dict[str, float]]:
     """Return the loss to log, which is 1 less the accuracy, and the metrics of some groups."""
-    rollouts, rewards_bg = collect_rollouts(groups)
+    rollouts, rewards_bg, _ = collect_rollouts(groups)
     accuracy = fmean(group.accuracy for group in groups)
     has_signal_b = np.ptp(rewards_bg, axis=1) > 0  # False for a skipped group's NaN, too
     return 1 - accuracy, {
@@ -166,9 +214,28 @@ def evaluate_groups(groups: Sequence[RolloutGroup], state: TrainingState) -> lis
     return [[TierLoss(state.tier, loss, 1, metrics)] for loss, metrics in measured]
 
 
+@torch.no_grad()
+def evaluate_divergence(
+    groups: Sequence[RolloutGroup], state: TrainingState, precision: Precision
+) -> list[list[TierLoss]]:
+    """Return the mean divergence from the teacher on each held-out prompt's rollout."""
+    scores = round_scores(state.config, ask_teacher(state, groups))
+    results = []
+    end = 0
+    for group in groups:
+        own = slice(end, end + sum(map(len, group.rollouts)))
+        end = own.stop
+        own_scores = TopLogits(scores.indices[own], scores.logits[own], scores.logsumexp[own])
+        batch = make_batch(state, [group], own_scores)
+        with emulate_if_slow(precision.dtype, state.device), precision.autocast(state.device):
+            terms = batch.objective.compute(Policy(state.model), batch)
+        results.append([TierLoss(state.tier, float(terms[DIVERGENCE]), 1)])
+    return results
+
+
 def show_rollouts(state: TrainingState, groups: Sequence[RolloutGroup]) -> tuple[Generated, ...]:
     """Return the best and the worst rollout of the group in which they differ the most."""
-    scored = [group for group in groups if not group.failure]
+    scored = [group for group in groups if not group.failure and len(group.rollouts[0])]
     group = max(scored, key=lambda group: np.ptp(group.rewards_g), default=None)
     if group is None or group.row is None or state.scorer is None:
         return ()
@@ -176,10 +243,8 @@ def show_rollouts(state: TrainingState, groups: Sequence[RolloutGroup]) -> tuple
     best = int(group.rewards_g.argmax())
     worst = int(group.rewards_g.argmin())
     ends = [best] if best == worst else [best, worst]
-    return tuple(
-        Generated(prompt, group.texts[at][:_SHOWN_CHARACTERS], float(group.rewards_g[at]))
-        for at in ends
-    )
+    rewards = group.rewards_g.tolist() if state.config.objective.rewards else [None]
+    return tuple(Generated(prompt, group.texts[at][:_SHOWN_CHARACTERS], rewards[at]) for at in ends)
 
 
 def recall_groups(
@@ -193,15 +258,15 @@ def recall_groups(
     Raises:
         LocalError: That function gives other rewards each time, so it proves nothing.
     """
-    assert state.scorer is not None, "only GRPO has rollouts"
+    assert state.scorer is not None, "the objective has rollouts"
     state.scorer.load_tokenizer(state.read_tokenizer_files())
     groups = []
     size = published.rewards_bg.shape[1]
-    for at, row in enumerate(_read_rows(state, state.samples.train_samples(batch))):
+    for at, row in enumerate(_plan_rows(state, state.samples.train_samples(batch), batch.start)):
         rollouts = published.tokens[at * size : (at + 1) * size]
         claimed_g = published.rewards_bg[at]
         # A usable prompt has only rollouts with tokens, and any other sample only empty ones.
-        is_usable = row is not None
+        is_usable = _needs_rollouts(row)
         if any((len(rollout) > 0) != is_usable for rollout in rollouts):
             return None
         own = state.scorer.score(row, rollouts)
@@ -234,7 +299,7 @@ def measure_margins(
         (group.row.tokens, rollout, decoding.noise.locate(sample, number, len(rollout)))
         for sample, group in enumerate(groups, first)
         for number, rollout in enumerate(group.rollouts)
-        if group.row is not None
+        if group.row is not None and len(rollout)
     ]
     if not documents:
         return margins[0]
@@ -273,10 +338,29 @@ def compare_margins(theirs_n: Tensor | None, ours_n: Tensor, *, has_experts: boo
 
 
 def _read_rows(state: TrainingState, samples_bt: Samples) -> list[PromptRow | None]:
-    """Decode each sample's prompt; None for one that is invalid, or too long to complete."""
-    room = count_positions(state.config) - state.config.objective.max_completion_length
-    rows = map(decode_prompt, samples_bt)
+    """Decode each sample; None for one that is invalid, or too long to complete."""
+    config = state.config
+    room = count_positions(config) - config.objective.max_completion_length
+    has_conversations = config.objective.traits.has_teacher and not config.data.row_bytes
+    if has_conversations:  # a sample's last token is the first of the next
+        rows = map(decode_conversation, samples_bt[:, : count_positions(config)])
+    else:
+        rows = map(decode_prompt, samples_bt)
     return [row if row is not None and len(row.tokens) <= room else None for row in rows]
+
+
+def _read_prompts(state: TrainingState, samples_bt: Samples) -> list[PromptRow | None]:
+    """Decode each sample's prompt, without any reply."""
+    return [row and row._replace(reply=None) for row in _read_rows(state, samples_bt)]
+
+
+def _plan_rows(state: TrainingState, samples_bt: Samples, first: int) -> list[PromptRow | None]:
+    """Decode assigned samples into the prompts to complete, and any anchors."""
+    return apply_curriculum(state.config, _read_rows(state, samples_bt), first)
+
+
+def _needs_rollouts(row: PromptRow | None) -> TypeGuard[PromptRow]:
+    return row is not None and row.reply is None
 
 
 def _sample(
@@ -286,12 +370,18 @@ def _sample(
     round_index: int,
     precision: Precision,
 ) -> list[list[Ids]]:
-    """Return the rollouts of each row; those of an unusable one are empty."""
+    """Return the rollouts of each row; those of an anchor or an unusable one are empty."""
     size = state.config.objective.num_generations
     longest = state.config.objective.max_completion_length
-    prompts = [Prompt(at, row.tokens, longest, size) for at, row in enumerate(rows, first) if row]
+    prompts = [
+        Prompt(at, row.tokens, longest, size)
+        for at, row in enumerate(rows, first)
+        if _needs_rollouts(row)
+    ]
     drawn = iter(sample_in_batches(state, prompts, _make_decoding(state, round_index), precision))
-    return [[next(drawn) if row else _NO_TOKENS for _ in range(size)] for row in rows]
+    return [
+        [next(drawn) if _needs_rollouts(row) else _NO_TOKENS for _ in range(size)] for row in rows
+    ]
 
 
 def _make_decoding(state: TrainingState, round_index: int) -> Decoding:

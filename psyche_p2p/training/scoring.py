@@ -1,4 +1,4 @@
-"""Scoring the rollouts of GRPO with a run's rewards.
+"""Scoring rollouts with a run's rewards.
 
 Shape suffixes: g rollout of a group, k reward function.
 """
@@ -30,7 +30,7 @@ class RolloutGroup:
     """A prompt's rollouts with their rewards."""
 
     row: PromptRow | None
-    """None if the sample is no usable prompt; its rollouts are then empty."""
+    """None if the sample is no usable prompt. Its rollouts are then empty, as are an anchor's."""
     rollouts: Sequence[Ids]
     rewards_g: npt.NDArray[np.float32]
     """Each rollout's weighted sum of the run's rewards; all NaN if the group is skipped."""
@@ -81,9 +81,12 @@ class Scorer:
         skipped_g = np.full(len(rollouts), np.nan, np.float32)
         if row is None:
             return RolloutGroup(
-                row, rollouts, skipped_g, failure="a sample is not a prompt, or is too long"
+                row, rollouts, skipped_g, failure="a sample is not a single prompt, or is too long"
             )
         texts = self.decode(ids)
+        is_anchor = row.reply is not None
+        if is_anchor or not objective.rewards:
+            return RolloutGroup(row, rollouts, np.zeros_like(skipped_g), texts=texts)
         completions = [
             Completion(text, len(tokens) / objective.max_completion_length, row.answer)
             for text, tokens in zip(texts, ids, strict=True)

@@ -218,7 +218,7 @@ def test_amended_rate_for_rounds_of_one_sample(world: World) -> None:
     founder.device.tokens_per_s = 8  # so that its share is one sample, also when it is alone
     worker.device.tokens_per_s = 2048
     world.patience_s = 1000
-    timeouts = ("rounds.max_round_train_s=8", "distillation.targets_wait_s=3")
+    timeouts = ("rounds.max_round_train_s=8",)
     world.start_run(tiny_run("rounds.global_batch_size=128", *timeouts, *_STEADY))
     forged = []
 

@@ -199,7 +199,6 @@ def test_students_of_an_ejected_teacher_still_stop(world: World) -> None:
         (1, None),
         "distillation.enabled=true",
         "rounds.max_round_train_s=15",
-        "distillation.targets_wait_s=5",
     )
     full.kill()
     until_waiting(world, full, student)

@@ -38,7 +38,7 @@ def start_at_speeds(
     machines[-1].turn_byzantine()
     budget = f"run.total_tokens={rounds * _BATCH * _SAMPLE_TOKENS}"
     size = f"rounds.global_batch_size={_BATCH}"
-    deadline = (f"rounds.max_round_train_s={_DEADLINE_S}", "distillation.targets_wait_s=3")
+    deadline = (f"rounds.max_round_train_s={_DEADLINE_S}",)
     world.start_run(tiny_run(budget, size, *deadline, *changes))
     return machines
 

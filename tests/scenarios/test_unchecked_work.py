@@ -79,9 +79,7 @@ def test_a_liar_that_passed_early_is_named_for_its_unfinished_last_audit(world: 
         machine.device.evaluation_share = 0.01
     boast_once_audited(liar)
     sizes = ("rounds.global_batch_size=28", "rounds.max_round_train_s=6", lasting(40))
-    world.start_run(
-        tiny_run(*sizes, "distillation.targets_wait_s=3", "committee.audit_fraction=0.3")
-    )
+    world.start_run(tiny_run(*sizes, "committee.audit_fraction=0.3"))
     world.until(lambda: founder.seen(events.PhaseEntered, phase="COOLDOWN"), 1000)
     for auditor in (founder, honest):  # however long the run waits for its last audits
         auditor.device.tokens_per_s /= 100

@@ -11,8 +11,9 @@ from typing import Any
 
 import click
 
+from psyche_p2p.annotators.teachers import Api
 from psyche_p2p.cli.network import home_option
-from psyche_p2p.cli.options import PATH, allow_host_option
+from psyche_p2p.cli.options import PATH, allow_host_option, teacher_api_option
 from psyche_p2p.cli.terminal import TERMINAL, Sheet, print_sheets, show_steps
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import short_id
@@ -29,6 +30,13 @@ from psyche_p2p.runs.audit import PeerAudit, audit_run
     metavar="MODEL",
     help="The base model of a LoRA run: its directory or Hugging Face name.",
 )
+@click.option(
+    "--teacher",
+    default="",
+    metavar="MODEL|URL",
+    help="The teacher of on-policy distillation, whose scores the updates are compared with.",
+)
+@teacher_api_option
 @allow_host_option
 @click.option(
     "--round",
@@ -49,6 +57,8 @@ def audit(
     home: Path,
     data_dir: Path | None,
     base: str,
+    teacher: str,
+    teacher_api: Api,
     allowed_hosts: tuple[str, ...],
     round_index: int | None,
     threads: int,
@@ -70,6 +80,8 @@ def audit(
         round_index=round_index,
         data_dir=data_dir,
         base=base,
+        teacher=teacher,
+        teacher_api=teacher_api,
         allowed_hosts=allowed_hosts,
         threads=threads,
         progress=replace(TERMINAL, track_steps=partial(show_steps, hidden=not sys.stderr.isatty())),

@@ -1,8 +1,10 @@
-"""Prompts for GRPO, in TRL's columns: `prompt`, and whatever the rewards need.
+"""Prompts for rollouts, in TRL's columns: `prompt`, and whatever the rewards need.
 
 A sample is one prompt's tokens, masked, followed by the bytes of its whole row as JSON. So the row
 is pinned, shuffled and served like any other data. Those bytes never reach the model: their room is
 `data.row_bytes`, and does not count in `data.sequence_length`.
+
+On-policy distillation can take conversations instead, one in each sample, with a masked prompt.
 """
 
 from __future__ import annotations
@@ -28,6 +30,8 @@ class PromptRow(NamedTuple):
 
     tokens: Ids
     columns: dict[str, Any]
+    reply: Ids | None = None
+    """The dataset's reply, if the sample is a conversation."""
 
     @property
     def answer(self) -> str:
@@ -80,3 +84,11 @@ def decode_prompt(sample_t: Ids) -> PromptRow | None:
         return None
     tokens = to_ids(sample_t[: is_text_t.argmax()])
     return PromptRow(tokens, columns) if len(tokens) and isinstance(columns, dict) else None
+
+
+def decode_conversation(sample_t: Ids) -> PromptRow | None:
+    """Split an untrusted sample into its prompt and its reply; None unless it has one of each."""
+    targets = np.flatnonzero(sample_t >= 0)
+    if not len(targets) or not targets[0] or targets[-1] - targets[0] >= len(targets):
+        return None
+    return PromptRow(to_ids(sample_t[: targets[0]]), {}, to_ids(sample_t[targets]))

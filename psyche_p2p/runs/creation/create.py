@@ -23,11 +23,12 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from psyche_p2p.annotators.teachers import Teacher
 from psyche_p2p.common.errors import ConfigError, DataError, ModelError, ResourceError
 from psyche_p2p.common.files import write_atomically
 from psyche_p2p.common.ids import BatchInterval, ParamRoot
 from psyche_p2p.common.text import round_off
-from psyche_p2p.config import LoRAConfig, ModelConfig, RunConfig
+from psyche_p2p.config import LoRAConfig, ModelConfig, RunConfig, canonical_bytes
 from psyche_p2p.config.load import apply_changes, check_run_config
 from psyche_p2p.data.load import pin_data
 from psyche_p2p.data.manifest import encode_manifest
@@ -96,8 +97,9 @@ from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.training.devices.memory import available_bytes
 from psyche_p2p.training.devices.select import choose_device
 from psyche_p2p.training.ipc.formats import require_possible_size
-from psyche_p2p.training.ipc.messages import Measured
+from psyche_p2p.training.ipc.messages import Measured, Setup
 from psyche_p2p.training.scoring import open_scorer
+from psyche_p2p.training.teacher import open_run_teacher
 
 _CPU = torch.device("cpu")
 _MANIFEST = "manifest.txt"
@@ -286,6 +288,11 @@ def _settle(
     config = check_run_config(apply_changes(values, request.choices.changes), origin.label)
 
     model = config.model
+    if config.objective.traits.has_teacher and request.teacher is None:
+        raise ConfigError("on-policy distillation needs a teacher", "name it with --teacher")
+    if request.teacher is not None and not config.objective.traits.has_teacher:
+        cause = f"the objective {config.objective.name} has no teacher"
+        raise ConfigError(cause, "omit --teacher, or --objective")
     if request.full and model.lora.rank:
         raise ConfigError(f"--full: {origin.label} trains LoRA", "name its model with --from")
     is_fine_tuning = bool(model.pretrained.config and config.resume.param_root)
@@ -316,13 +323,24 @@ def _plan(
         # Such a budget is too small at any speed, so a trial plan refuses it before the benchmark.
         origin.plan(Planner(config, samples, _ANY_SPEED, request.choices))
     scorer = open_scorer(config, request.reward_source)
-    measured = measure_model(config, samples, base, progress, scorer)
+    measured = measure_model(
+        config, samples, base, progress, scorer, _open_teacher(request, config)
+    )
     planner = origin.complete_data(Planner(config, samples, measured, request.choices), progress)
     planner = planner.limit_final_evaluation()
     # A planned value can contradict a given one: the budget may be shorter than the warm-up.
     planned = check_run_config(origin.plan(planner).model_dump(), origin.label)
     summary = summarize(planned, planner, dataset=origin.read_info(), why_full=origin.method.reason)
     return planned, planner.samples, summary
+
+
+def _open_teacher(request: Request, config: RunConfig) -> Teacher | None:
+    """Open the run's teacher as its founder's trainer will."""
+    text = canonical_bytes(config).decode()
+    setup = Setup(
+        text, "", 0, "", 0, teacher=request.teacher or "", teacher_api=request.teacher_api
+    )
+    return open_run_teacher(config, setup, choose_device("auto"))
 
 
 def _check_first_layers(base: Checkpoint, samples: SampleSource, progress: Progress) -> None:

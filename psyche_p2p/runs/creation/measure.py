@@ -18,6 +18,7 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 import torch
 
+from psyche_p2p.annotators.teachers import Teacher
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.common.errors import ConfigError, ResourceError
 from psyche_p2p.common.ids import BatchInterval, EpochIndex, RoundIndex
@@ -51,7 +52,13 @@ from psyche_p2p.training.ipc.messages import Apply, ComputeUpdate, Evaluate, Pre
 from psyche_p2p.training.ipc.rounds import open_means
 from psyche_p2p.training.options import TrainingOptions
 from psyche_p2p.training.pipeline import Unstored
-from psyche_p2p.training.rollouts import measure_groups, sample_groups, show_rollouts
+from psyche_p2p.training.rollouts import (
+    ask_teacher,
+    list_replies,
+    measure_groups,
+    sample_groups,
+    show_rollouts,
+)
 from psyche_p2p.training.scoring import RolloutGroup, Scorer
 from psyche_p2p.training.speed import measure_local_step
 from psyche_p2p.training.state import TrainingState, make_replica
@@ -158,12 +165,14 @@ def measure_model(
     base: Checkpoint | None,
     progress: Progress,
     scorer: Scorer | None = None,
+    teacher: Teacher | None = None,
 ) -> Measurement:
     """Time a trainer with the device and threads that `psyche-peer start` defaults to.
 
     Args:
         base: The pretrained model; None for random weights.
-        scorer: The rewards of a GRPO run, which are tried on the whole model if it fits.
+        scorer: The rewards of a run with rollouts, which are tried on the whole model if it fits.
+        teacher: The teacher of on-policy distillation, which is tried with them.
     """
     device = choose_device("auto")
     if problem := find_device_problem("auto", device):
@@ -172,7 +181,9 @@ def measure_model(
     part = _shorten(config, _count_measured_layers(config, device))
     placement = _place_base(config, part, device)
     with _default_threads(), TemporaryDirectory(prefix="psyche-measure-") as scratch:
-        open_state = partial(_open_state, samples, base, device, Path(scratch), scorer, placement)
+        open_state = partial(
+            _open_state, samples, base, device, Path(scratch), scorer, teacher, placement
+        )
         sampling_s = None
         # A model cut to its first layers writes nonsense, so the rewards are tried on the whole
         # model.
@@ -214,6 +225,8 @@ def _try_rewards(state: TrainingState, progress: Progress) -> float:
     import_transformers()  # or the sampler would, while it is timed
     groups, all_s = _time(lambda: sample_groups(state, samples_bt, 0, 0, state.precision))
     progress.on_message("\n".join(_describe_rewards(state, groups)))
+    if state.teacher is not None:
+        all_s += _time(lambda: ask_teacher(state, groups))[1]
     return all_s / len(groups)
 
 
@@ -221,6 +234,9 @@ def _describe_rewards(state: TrainingState, groups: Sequence[RolloutGroup]) -> I
     """Describe the rewards of some groups; raise ConfigError if they are unusable."""
     assert state.scorer is not None, "it has sampled"
     for group in groups:
+        if group.row is None:
+            remedy = "give each sample one prompt, or lower --max-completion-length"
+            raise ConfigError(str(group.failure), remedy)
         if group.failure:
             remedy = (
                 "a reward function must accept TRL's keyword arguments and return a list of numbers"
@@ -231,9 +247,14 @@ def _describe_rewards(state: TrainingState, groups: Sequence[RolloutGroup]) -> I
             cause = "the reward differs between two calls, so honest peers would fail their audits"
             raise ConfigError(cause, "make it a pure function of its arguments")
     for shown in show_rollouts(state, groups):
-        yield make_printable(
-            f"  reward {shown.reward:g} | {shown.prompt[-120:]!r} -> {shown.text!r}"
-        )
+        earned = "" if shown.reward is None else f"reward {shown.reward:g} | "
+        yield make_printable(f"  {earned}{shown.prompt[-120:]!r} -> {shown.text!r}")
+    if state.config.objective.traits.has_teacher:
+        replies = list_replies(groups)
+        stop_tokens = state.config.objective.stop_tokens
+        ended = sum(reply.tokens[-1] in stop_tokens for reply in replies)
+        yield f"tried {len(replies)} prompts: {ended} of the student's replies ended their turn"
+        return
     _, metrics = measure_groups(groups)
     reward = metrics["reward/kind=mean"]
     idle = metrics["groups_without_signal_ratio"]
@@ -421,6 +442,7 @@ def _open_state(
     device: torch.device,
     scratch: Path,
     scorer: Scorer | None,
+    teacher: Teacher | None,
     placement: Placement | None,
     config: RunConfig,
 ) -> TrainingState:
@@ -448,6 +470,7 @@ def _open_state(
         first_roots=(),
         tokenizer_dir=None if base is None else base.folder,
         scorer=scorer,
+        teacher=teacher,
     )
 
 

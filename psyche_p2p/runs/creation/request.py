@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from psyche_p2p.annotators.teachers import Api
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import require_valid_changes
@@ -132,7 +133,10 @@ class Request:
     """Write the initial weights even if every peer can compute them."""
     choices: Choices = field(default_factory=Choices)
     reward_source: bytes = b""
-    """The creator's own reward file for GRPO, if the run has one."""
+    """The creator's own reward file, if the run has one."""
+    teacher: str | None = None
+    """The teacher of on-policy distillation: a hub name, a directory, or a server's URL."""
+    teacher_api: Api = "vllm"
 
     def __post_init__(self) -> None:
         if self.full and self.asks_for_lora:

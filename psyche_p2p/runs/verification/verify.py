@@ -30,6 +30,7 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.founding import is_announced
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.footprint import compute_footprint
+from psyche_p2p.observe.notices import advise_ban
 from psyche_p2p.runs.audit import Replayer
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.result import find_stamp
@@ -130,7 +131,11 @@ class VerifyOptions:
     base: Annotated[str, Flag(metavar="MODEL")] = ""
     """The run's base model: its directory, or its name on the Hugging Face Hub."""
     reward: Annotated[Path | None, Flag(metavar="FILE")] = None
-    """The Python file that defines a GRPO run's `reward`. It is executed, so read it first."""
+    """The Python file that defines the run's `reward`. It is executed, so read it first."""
+    teacher: Annotated[str, Flag(metavar="MODEL|URL")] = ""
+    """The teacher of on-policy distillation: a Hub name, a directory, or an inference server."""
+    teacher_api: Annotated[Literal["vllm", "sglang"], Flag()] = "vllm"
+    """The API of the inference server in --teacher."""
     allowed_hosts: Annotated[
         Sequence[str], Flag("--allow-host", "HOST[:PORT]", parse=str.lower, is_repeatable=True)
     ] = ()
@@ -168,8 +173,9 @@ def verify(
         model: The directory of the model or the adapter.
         archive: The directory that a peer has written with `--archive`.
         progress: Progress callbacks.
-        **options: The command's options: `data_dirs`, `base`, `reward`, `allowed_hosts`, `replay`,
-            `trainer`, `round_index`, `device` and `threads`.
+        **options: The command's options: `data_dirs`, `base`, `reward`, `teacher`,
+            `teacher_api`, `allowed_hosts`, `replay`, `trainer`, `round_index`, `device` and
+            `threads`.
 
     Returns:
         The findings. A false model or archive raises no error, so check `verdict`.
@@ -271,9 +277,11 @@ class _Verifier:
             found.not_excluded.append("a later conviction or rollback: the log is not finished")
         if runs[-1].is_undone:
             found.gaps.append("the run has rolled these weights back")
-        if any(run.config.distillation.teachers for run in runs):
-            # Such targets can steer honest updates to any model.
-            found.gaps.append("the targets of a named teacher cannot be re-executed")
+        if not self._options.teacher and any(
+            run.config.objective.traits.has_teacher for run in runs
+        ):
+            # False scores can steer a true gradient to any model.
+            found.gaps.append("the teacher's scores in the updates are unchecked; give --teacher")
         found.not_excluded += _ALWAYS_OPEN
 
     def _describe_base(self, model: ModelConfig) -> None:
@@ -303,8 +311,10 @@ class _Verifier:
             device=options.device,
             threads=options.threads,
             base="" if self._base is None else str(self._base.folder),
-            tokenizer_dir=self._model,  # GRPO checks its hash before use
+            tokenizer_dir=self._model,  # the scorer checks its hash before use
             reward=options.reward if has_reward else None,
+            teacher=str(options.teacher),
+            teacher_api=options.teacher_api,
             allowed_hosts=tuple(options.allowed_hosts),
         )
 
@@ -449,13 +459,12 @@ class _Verifier:
             return []
         works = []
         earlier = () if last is None else (last.closed,)
-        for blob, slot in logged.list_updates():
+        for blob, _ in logged.list_updates():
             if blob.blob_hash in self._drawn:
                 work = Work(logged.before.epoch, logged.closed, blob, None, earlier)
                 work = replace(work, tolerance=run.last.rules.audit_tolerance)
                 works.append(work)
-                has_targets = read_header(state, work).targets_commitment is not None
-                if has_targets and slot.teacher not in run.config.distillation.teachers:
+                if read_header(state, work).targets_commitment is not None:
                     works.append(replace(work, is_targets=True))
         return works
 
@@ -475,9 +484,15 @@ class _Verifier:
         except (LocalError, Unavailable) as error:
             found.gaps.append(f"{name} cannot be re-executed: {error}")
             return
+        if result.score_error is None:  # that is a gap already
+            result = replace(result, score_error=0.0)
         figures = f"its relative error is {result.distance:.2f}, and the limit {result.limit:.2f}"
         if result.outcome == "fail":
             found.faults.append(f"{name} is false: {figures}")
+        elif result.outcome == "mismatch":
+            ban = advise_ban(work.update.trainer, work.round)
+            cause = f"{name} has scores that differ from those of --teacher"
+            found.gaps.append(f"{cause}; to ban it from a running run, the owner runs: {ban}")
         elif result.outcome != "pass":
             found.gaps.append(f"{name} is inconclusive: {figures}")
         elif not work.is_targets:

@@ -24,9 +24,10 @@ from typing import TypeVar
 
 from torch import Tensor
 
+from psyche_p2p.annotators.on_policy import measure_score_error
 from psyche_p2p.annotators.targets import TeacherTargets, make_targets
 from psyche_p2p.blobs import read_layout
-from psyche_p2p.blobs.rollouts import decode_rollouts
+from psyche_p2p.blobs.rollouts import decode_rollouts, round_scores
 from psyche_p2p.codec import Quantized, Stripe
 from psyche_p2p.common.errors import LocalError, PsycheError, ResourceError, StorageError
 from psyche_p2p.common.events import AuditOutcome
@@ -61,7 +62,13 @@ from psyche_p2p.training.ipc.messages import (
 from psyche_p2p.training.ipc.rounds import find_earliest_start, read_update
 from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.ranks.sharded import ShardedModel
-from psyche_p2p.training.rollouts import compare_margins, make_batch, measure_margins, recall_groups
+from psyche_p2p.training.rollouts import (
+    ask_teacher,
+    compare_margins,
+    make_batch,
+    measure_margins,
+    recall_groups,
+)
 from psyche_p2p.training.state import TrainingState, make_working_copy, open_beside
 from psyche_p2p.training.step import begin_update, clip, compute_update, is_rebased
 from psyche_p2p.wire import BlobHeader
@@ -94,7 +101,9 @@ _MAX_STABLE_ROUNDING = 0.5
 Chaotic local steps take honest updates below `_LEAST_PROJECTION`, but have done so only where the
 auditor's own replays were more than 0.95 apart.
 """
-_SEVERITY: tuple[AuditOutcome, ...] = ("pass", "abstain", "differ", "fail")
+_SCORED_AT_ONCE = 8
+"""The rollouts that an auditor's teacher scores between two chances to suspend the replay."""
+_SEVERITY: tuple[AuditOutcome, ...] = ("pass", "abstain", "differ", "mismatch", "fail")
 """The outcomes from the mildest to the worst; `Reexecuted.outcome` defines them."""
 ResultT = TypeVar("ResultT")
 
@@ -266,12 +275,16 @@ class Replay:
     def _check_rollouts(
         self, header: BlobHeader, command: ComputeUpdate, precision: Precision
     ) -> Reexecuted:
-        """Check GRPO's rewards, then its tokens against their noise, and then their gradient."""
+        """Check the rewards, the tokens against their noise, the gradient, and then any scores.
+
+        The scores come last, so that forged work fails even while the teacher is down.
+        """
         state = self._state
         work = self._work
         first = command.batch.start
         view = read_layout(state.store.read(work.update.blob_hash))
-        groups = recall_groups(state, command.batch, decode_rollouts(state.config, view))
+        published = decode_rollouts(state.config, view)
+        groups = recall_groups(state, command.batch, published)
         if groups is None:
             return Reexecuted(work.round, FAR, MIN_LIMIT)
 
@@ -291,8 +304,15 @@ class Replay:
             return tokens
         # Only the outcome "fail" may end the audit here, or a trainer could hide a false
         # gradient behind slightly wrong tokens.
-        update = self._check_update(header, command, make_batch(state, groups), precision)
-        return max(update, tokens, key=lambda result: _SEVERITY.index(result.outcome))
+        batch = make_batch(state, groups, published.scores)
+        update = self._check_update(header, command, batch, precision)
+        result = max(update, tokens, key=lambda result: _SEVERITY.index(result.outcome))
+        if published.scores is None or result.outcome == "fail":
+            return result
+        if state.teacher is None:
+            return replace(result, score_error=None)
+        own = round_scores(state.config, ask_teacher(state, groups, _SCORED_AT_ONCE, self._pause))
+        return replace(result, score_error=measure_score_error(published.scores, own))
 
     def _check_update(
         self, header: BlobHeader, command: ComputeUpdate, batch: Batch, precision: Precision

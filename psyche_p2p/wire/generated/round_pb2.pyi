@@ -158,14 +158,16 @@ class Verdict(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., round: _Optional[int] = ..., tier: _Optional[int] = ..., student: _Optional[bytes] = ..., is_failed: _Optional[bool] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ...) -> None: ...
 
 class Difference(_message.Message):
-    __slots__ = ("peer", "round", "distance")
+    __slots__ = ("peer", "round", "distance", "is_of_scores")
     PEER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     DISTANCE_FIELD_NUMBER: _ClassVar[int]
+    IS_OF_SCORES_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     round: int
     distance: float
-    def __init__(self, peer: _Optional[bytes] = ..., round: _Optional[int] = ..., distance: _Optional[float] = ...) -> None: ...
+    is_of_scores: bool
+    def __init__(self, peer: _Optional[bytes] = ..., round: _Optional[int] = ..., distance: _Optional[float] = ..., is_of_scores: _Optional[bool] = ...) -> None: ...
 
 class LastAudit(_message.Message):
     __slots__ = ("peer", "last_round", "has_passed", "time_ms")

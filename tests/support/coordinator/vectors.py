@@ -31,7 +31,7 @@ CONFIG = make_config(
         "equal_batches": False,
         "global_batch_size": 20,
     },
-    distillation={"enabled": True, "targets_wait_s": 30.0},
+    distillation={"enabled": True},
     schedule={"kind": "cosine", "learning_rate": 2e-3, "warmup_rounds": 2},
 )
 _ROLES = {5: (Role.TRAINER,), 7: (Role.WITNESS,)}

@@ -219,7 +219,7 @@ def test_valid_mirror_is_accepted(address: str) -> None:
 
 def test_targets_wait_above_the_round_timeout_is_refused_with_a_hint() -> None:
     values: dict[str, Any] = load_run_config(CONFIGS / "nano.toml").model_dump()
-    values["distillation"] |= {"enabled": True, "targets_wait_s": 90.0}
+    values["distillation"] |= {"enabled": True}
     with pytest.raises(InvalidConfigError) as caught:
         check_run_config(values, "run.toml")
     assert str(caught.value) == (

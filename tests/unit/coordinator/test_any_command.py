@@ -54,7 +54,7 @@ CONFIG = make_listed_config(
     run={"total_rounds": 9, "owner": OWNER.peer_id},
     members={"min_members": 2, "init_min_members": 2, "max_members": 7},
     rounds={"epoch_s": 300.0, "equal_batches": False},
-    distillation={"enabled": True, "targets_wait_s": 30.0},
+    distillation={"enabled": True},
 )
 ages = st.integers(-2, 2) | st.sampled_from([JOIN_LIFE_MS, JOIN_LIFE_MS + 1, -JOIN_AHEAD_MS - 1])
 people = st.integers(1, 9).map(lambda index: identity(index).peer_id)

@@ -21,7 +21,7 @@ from tests.support.coordinator.world import World, identity, make_config, make_j
 
 EQUAL = rules_of(make_config())
 BY_SPEED = rules_of(make_config(rounds={"equal_batches": False}))
-TAUGHT = rules_of(make_config(distillation={"enabled": True, "targets_wait_s": 30.0}))
+TAUGHT = rules_of(make_config(distillation={"enabled": True}))
 FOUNDED = World.start(make_config(), 24).state
 seeds = st.binary(min_size=32, max_size=32)
 

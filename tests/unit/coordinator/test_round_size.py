@@ -262,7 +262,7 @@ def test_fewer_bits_are_kept_even_if_trainers_are_busy_for_under_a_permille() ->
         ({"optimizer": {"bits": 8}}, (8, 20)),
         ({"run": {"total_rounds": 5 * 64}}, (2, 5)),
         ({"rounds": {"max_round_train_s": 15.0}}, (2, 5)),
-        ({"distillation": {"enabled": True, "targets_wait_s": 10.0}}, (2, 1)),
+        ({"distillation": {"enabled": True}}, (2, 1)),
         ({"rounds": {"equal_batches": True}}, (4, 1)),
     ],
 )

@@ -42,7 +42,7 @@ from tests.support.coordinator.world import (
 
 CONFIG = make_config(
     run={"total_rounds": 4, "owner": identity(60).peer_id},
-    distillation={"enabled": True, "targets_wait_s": 30.0},
+    distillation={"enabled": True},
 )
 
 

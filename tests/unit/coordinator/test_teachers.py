@@ -13,7 +13,7 @@ from tests.support.coordinator.invited import close_rounds, withdraw
 from tests.support.coordinator.world import World, admit, identity, make_config, make_join
 
 TEACHER = identity(1)
-OWN_MODEL = {"enabled": True, "targets_wait_s": 30.0}
+OWN_MODEL = {"enabled": True}
 NAMED = make_config(distillation=OWN_MODEL | {"teachers": (TEACHER.peer_id,)})
 
 

@@ -40,7 +40,7 @@ class Scenario:
     """A round with a student, and its teacher's targets."""
 
     def __init__(self, tiers: Mapping[int, int] = TIERS, **sections: Any) -> None:
-        distillation = {"enabled": True, "targets_wait_s": 30.0}
+        distillation = {"enabled": True}
         distillation |= sections.pop("distillation", {})
         self.config = make_config(distillation=distillation, **sections)
         self.world = in_training(self.config, tiers)

@@ -28,7 +28,7 @@ LIMIT_MS = 120_000
 @pytest.fixture(scope="module")
 def finished() -> SmallRun:
     """A distilling run of four, one of them a student, from its genesis to its end."""
-    distillation = {"enabled": True, "targets_wait_s": 30.0}
+    distillation = {"enabled": True}
     config = make_config(run={"total_rounds": ROUNDS}, distillation=distillation)
     run = SmallRun(config, {1: 0, 2: 0, 3: 0, 4: 1})
     run.run(LIMIT_MS)

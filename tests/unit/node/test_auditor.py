@@ -447,7 +447,7 @@ async def test_alarm_about_a_student_audits_its_teacher_unless_that_is_named(
 ) -> None:
     harness = Harness(
         tiers=(0, 0, 1, 0),
-        distillation={"enabled": True, "targets_wait_s": 5.0, "teachers": teachers},
+        distillation={"enabled": True, "teachers": teachers},
     )
     make_suspect(harness, THIRD, monkeypatch)
     # Teachers are drawn for each round, and a peer does not audit its own targets.
@@ -464,7 +464,7 @@ async def test_alarm_about_a_student_audits_its_teacher_unless_that_is_named(
 
 
 async def test_teacher_passes_its_last_audit_with_both_its_targets_and_its_update() -> None:
-    harness = Harness(tiers=(0, 0, 1, 1), distillation={"enabled": True, "targets_wait_s": 5.0})
+    harness = Harness(tiers=(0, 0, 1, 1), distillation={"enabled": True})
     harness.last_audit = AuditAtOnce(SECOND, last_rounds=tuple(map(RoundIndex, range(6))))
     async with harness.running():
         harness.auditor.add(harness.last_audit)

@@ -51,7 +51,7 @@ TIERS = {1: 0, 2: 0, 3: 1}
 def config_of() -> RunConfig:
     distillation = {"enabled": True, "top_k": TOP_K}
     return make_config(
-        distillation=distillation | {"targets_wait_s": 30.0},
+        distillation=distillation,
         model={"hidden_size": 32, "intermediate_size": 64, "num_layers": 1},
         optimizer={"name": "adamw", "bits": 4},
     )

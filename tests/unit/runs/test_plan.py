@@ -255,7 +255,7 @@ def test_slow_machines_take_fewer_samples_for_the_last_loss(
 def test_schedule_that_is_longer_than_the_run_gets_a_warning(
     schedule: dict[str, int], reached: str | None
 ) -> None:
-    keys = {"enabled": True, "suffix_gate.enabled": True, "targets_wait_s": 1.0, **schedule}
+    keys = {"enabled": True, "suffix_gate.enabled": True, **schedule}
     changes = {f"distillation.{key}": value for key, value in keys.items()}
     planner = make_planner(changes=changes | {"rounds.max_batch_growth": 1})
     budget = {"run.total_tokens": 20 * planner.config.round_tokens, "schedule.warmup_tokens": 0}

@@ -418,7 +418,6 @@ def make_config(schedule: Schedule) -> RunConfig:
         },
         "distillation": {
             "enabled": schedule.is_distilling,
-            "targets_wait_s": 300.0 if schedule.has_long_rounds else 4.0,
         },
     }
     return check_run_config(values, "simulation")
