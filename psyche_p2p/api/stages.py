@@ -1,10 +1,10 @@
-"""Training the runs of a staged distillation in turn, with the teacher as a second local peer."""
+"""Training the runs of a staged distillation in turn, the last with a local peer for each GPU."""
 
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Iterator, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,11 +15,10 @@ from psyche_p2p.common.events import Event, Invited
 from psyche_p2p.node.options import MODEL_FOLDER, RUN_FILE, PeerOptions
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.runs.progress import SILENT, Progress
-from psyche_p2p.runs.stages import STAGES, StagedPlan, configure_stage, create_stage
+from psyche_p2p.runs.stages import ON_POLICY, STAGES, StagedPlan, configure_stage, create_stage
 
 _FINISHED = "finished"
 _HOME = "home"
-_TEACHER = "teacher"
 _LEAVE_S = 60.0
 
 
@@ -27,34 +26,37 @@ def train_stages(
     plan: StagedPlan,
     student: str,
     options: PeerOptions,
-    teacher_flags: Sequence[str],
     progress: Progress = SILENT,
     *,
     verbose: bool = True,
 ) -> Iterator[Path]:
     """Train or resume each stage that has a budget and is not finished, and yield its model.
 
-    `options` are for the student's peer. `teacher_flags` are command-line arguments for the
-    teacher's `psyche-peer join`.
+    `options` are for the student's peer. If they list several devices, the first two stages shard
+    the student across them. Sampling needs the whole model, so the last has a peer on each.
     """
     stages = [stage for stage in STAGES if plan.tokens[stage]]
-    home = open_home(plan.out / _TEACHER)
-    with home.locked():
-        teacher = home.identity().peer_id
+    devices = options.device.split(",")
+    plan = replace(plan, students=len(devices))
     for stage in stages:  # called only to validate: fail now, and not after days
-        configure_stage(plan, stage, student, teacher)
+        configure_stage(plan, stage, student)
     for number, stage in enumerate(stages):
         run = plan.out / stage
         if not (run / _FINISHED).exists():
             _require_none_begun([plan.out / later for later in stages[number + 1 :]], stage)
-            config = configure_stage(plan, stage, student, teacher)
+            config = configure_stage(plan, stage, student)
             if not (run / RUN_FILE).exists():
                 for line in create_stage(plan, config, student, progress).summary.lines:
                     progress.on_message(line)
             own = replace(options, home=run / _HOME, data_dir=plan.find_data(stage))
-            flags = ("--data-dir", str(plan.data), "--listen", own.listen.host, *teacher_flags)
-            with closing(_TeacherPeer(plan.out / _TEACHER, flags)) as peer:
-                on_event = peer.on_event if config.distillation.teachers else None
+            others = []
+            if stage == ON_POLICY:
+                own = replace(
+                    own, device=devices[0], teacher=plan.teacher or "", teacher_api=plan.teacher_api
+                )
+                for place, device in enumerate(devices[1:], start=2):
+                    others.append(_LocalPeer(run / f"{_HOME}-{place}", replace(own, device=device)))
+            with _running(others) as on_event:
                 if not train(run, own, on_event=on_event, verbose=verbose).is_finished:
                     raise LocalError(f"stage {stage} has stopped", "the same command resumes it")
             (run / _FINISHED).touch()
@@ -68,26 +70,48 @@ def _require_none_begun(runs: Sequence[Path], earlier: str) -> None:
         raise StorageError(cause, "move it away, or choose another --out")
 
 
-class _TeacherPeer:
-    """The teacher's `psyche-peer join`, which starts once the run has an invite code."""
+@contextmanager
+def _running(peers: Sequence[_LocalPeer]) -> Iterator[Callable[[Event], None]]:
+    """Yield the callback that starts and watches these peers, and stop them afterwards."""
 
-    def __init__(self, home: Path, flags: Sequence[str]) -> None:
-        self._command = ("--home", str(home), "--yes", "--name", _TEACHER, *flags)
+    def on_event(event: Event) -> None:
+        for peer in peers:
+            peer.on_event(event)
+
+    with ExitStack() as stack:
+        for peer in peers:
+            stack.callback(peer.close)
+        yield on_event
+
+
+class _LocalPeer:
+    """A further student's `psyche-peer join`, which starts once the run has an invite code."""
+
+    def __init__(self, home: Path, options: PeerOptions) -> None:
+        self._device = options.device
+        self._command = (
+            *("--home", str(home), "--yes", "--name", options.device, "--device", options.device),
+            *("--data-dir", str(options.data_dir), "--listen", options.listen.host),
+            *("--teacher", options.teacher, "--teacher-api", options.teacher_api),
+        )
         self._log = home / "peer.log"
         self._process: subprocess.Popen[bytes] | None = None
 
     def on_event(self, event: Event) -> None:
         if self._process is None and isinstance(event, Invited):
             command = (*module_command("psyche_p2p.cli"), "join", event.invitation, *self._command)
+            open_home(self._log.parent)
             with self._log.open("wb") as log:
                 self._process = subprocess.Popen(
                     command, stdin=subprocess.DEVNULL, stdout=log, stderr=log
                 )
-        # Exit code 0 is no failure: the teacher leaves when the run is finished.
+        # Exit code 0 is no failure: a peer leaves when the run is finished.
         if self._process is not None and self._process.poll() not in (None, 0):
             lines = self._log.read_text(errors="replace").strip().splitlines()
             reason = lines[-1] if lines else ""
-            raise LocalError(f"the teacher has stopped: {reason}", f"see {self._log}")
+            raise LocalError(
+                f"the peer on {self._device} has stopped: {reason}", f"see {self._log}"
+            )
 
     def close(self) -> None:
         if self._process is not None:

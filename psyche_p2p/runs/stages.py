@@ -2,7 +2,7 @@
 
     warm-start   cross-entropy on the data, until the student has learned the format
     rescored     the same on a mixture, in part with tokens weighted by the teacher's logprobs
-    on-policy    reverse KL on the student's rollouts, which a teacher peer samples and scores
+    on-policy    reverse KL on the student's rollouts, which the teacher scores
 
 The defaults are those of the vpMoE project's plan for GPT-OSS-120B as the teacher.
 """
@@ -10,13 +10,18 @@ The defaults are those of the vpMoE project's plan for GPT-OSS-120B as the teach
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+import shutil
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from statistics import mode
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, BinaryIO
+
+import numpy as np
 
 from psyche_p2p.annotators.scores import Scores, write_weighted
+from psyche_p2p.annotators.teachers import Api, Ids
 from psyche_p2p.common.errors import DataError, ModelError
 from psyche_p2p.common.files import link_or_copy, new_folder
 from psyche_p2p.config import RunConfig
@@ -24,9 +29,10 @@ from psyche_p2p.config.fields import MAX_INTEGER
 from psyche_p2p.config.load import apply_changes, check_run_config, with_changes
 from psyche_p2p.data.load import describe_tokens
 from psyche_p2p.data.prepare.conversations import Conversations
-from psyche_p2p.data.prepare.harmony import Dialect
-from psyche_p2p.data.tokens import read_dataset_info
+from psyche_p2p.data.samples import TokenSamples
+from psyche_p2p.data.tokens import DATASET_INFO, READ_ONLY, TOKENIZER, read_dataset_info
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.node.run_directory import write_run_file
 from psyche_p2p.runs.creation.create import CreatedRun, make_run
 from psyche_p2p.runs.creation.defaults import choose_rate
@@ -40,11 +46,17 @@ ON_POLICY = "on-policy"
 STAGES = ("warm-start", RESCORED, ON_POLICY)
 _TOKEN_FILES = "shard-*.bin"
 _WEIGHTED = "weighted.bin"
-_DISTILLATION = "distillation."
+_CONVERSATIONS = "conversations.bin"
+_OBJECTIVE = "objective."
+_ANCHOR_EVERY = 7
+_SURVEYED = 1000
+"""The conversations by whose lengths the limit on a rollout is chosen."""
+_MOST_HELDOUT = 256
 _WARMUP_ROUNDS = 100
+_BATCH = 64
 _DEFAULTS = {
-    BATCH_KEY: 64,
-    "optimizer.name": "adamw",  # its overlap lets the teacher prepare a round while one trains
+    BATCH_KEY: _BATCH,
+    "optimizer.name": "adamw",
     "optimizer.adam_beta2": 0.95,
     "schedule.kind": "linear",
     "schedule.learning_rate": 3e-4,
@@ -75,9 +87,14 @@ class StagedPlan:
     scored_share: float = 0.65
     """The fraction of weighted samples in the second stage."""
     changes: Mapping[str, Any] = field(default_factory=dict)
-    """Overrides by dotted key. Keys of `distillation` apply only to the last stage, and all other
+    """Overrides by dotted key. Keys of `objective` apply only to the last stage, and all other
     keys to every stage.
     """
+    teacher: str | None = None
+    """The teacher of the last stage: a Hub id, a directory or a server's URL."""
+    teacher_api: Api = "vllm"
+    students: int = 1
+    """The number of peers that train the last stage."""
 
     @property
     def data(self) -> Path:
@@ -86,13 +103,11 @@ class StagedPlan:
 
     def find_data(self, stage: str) -> Path:
         """Return the directory of a stage's token files."""
-        return self.out / f"{RESCORED}-tokens" if stage == RESCORED else self.data
+        return self.out / f"{stage}-tokens" if stage in (RESCORED, ON_POLICY) else self.data
 
 
-def configure_stage(plan: StagedPlan, stage: str, student: str, teacher: str) -> RunConfig:
-    """Return a stage's configuration; `teacher` is the id of the teacher's peer.
-
-    `student` is a model's directory or Hub id.
+def configure_stage(plan: StagedPlan, stage: str, student: str) -> RunConfig:
+    """Return a stage's configuration. `student` is a model's directory or Hub id.
 
     Raises:
         ConfigError: A change or a budget is invalid.
@@ -118,8 +133,11 @@ def configure_stage(plan: StagedPlan, stage: str, student: str, teacher: str) ->
         "data": data | {"answer_token_id": plan.conversations.answer_token},
     }
     given = plan.changes.items()
-    common = {key: value for key, value in given if not key.startswith(_DISTILLATION)}
-    config = check_run_config(apply_changes(values, _DEFAULTS | common), f"stage {stage}")
+    common = {key: value for key, value in given if not key.startswith(_OBJECTIVE)}
+    defaults = dict(_DEFAULTS)
+    if stage == ON_POLICY:  # sampling takes hardly longer for more prompts
+        defaults[BATCH_KEY] = _BATCH * plan.students
+    config = check_run_config(apply_changes(values, defaults | common), f"stage {stage}")
     rounds = max(1, plan.tokens[stage] // config.round_tokens)
     planned: dict[str, Any] = {
         "run.total_tokens": rounds * config.round_tokens,
@@ -132,10 +150,9 @@ def configure_stage(plan: StagedPlan, stage: str, student: str, teacher: str) ->
     if stage == RESCORED:
         planned |= _mix(plan.scored_share, dataset.heldout_tail)
     if stage == ON_POLICY:
-        assert plan.conversations.dialect is not None
-        planned |= _teach(plan.conversations.dialect, rounds, teacher)
-        # These are valid only together with the teacher.
-        planned |= {key: value for key, value in given if key.startswith(_DISTILLATION)}
+        planned |= _teach(plan, config.data.sequence_length, rounds * config.round_tokens)
+        # These are valid only together with that objective.
+        planned |= {key: value for key, value in given if key.startswith(_OBJECTIVE)}
     return with_changes(config, {key: planned[key] for key in planned if key not in common})
 
 
@@ -152,9 +169,20 @@ def create_stage(
             write_weighted(plan.scores, config.data, partial / _WEIGHTED)
             for file in plan.data.glob(_TOKEN_FILES):
                 link_or_copy(file, partial / file.name)
+    teacher = None
+    if stage == ON_POLICY:
+        teacher = plan.teacher
+        progress.on_step("separating the conversations")
+        config = _write_conversations(plan, config, data_dir, progress)
     with TemporaryDirectory() as folder:
         source = RunFile(write_run_file(Path(folder), config), data_dir)
-        request = Request(out=plan.out / stage, source=source, pretrained=student)
+        request = Request(
+            out=plan.out / stage,
+            source=source,
+            pretrained=student,
+            teacher=teacher,
+            teacher_api=plan.teacher_api,
+        )
         return make_run(request, progress)
 
 
@@ -174,20 +202,82 @@ def _mix(scored_share: float, heldout_tail: int) -> dict[str, Any]:
     }
 
 
-def _teach(dialect: Dialect, rounds: int, teacher: str) -> dict[str, Any]:
-    """Return the keys of on-policy distillation from one teacher."""
-    # Phases are keyed by their last round, so that those which end in the same round of a short run
-    # become one.
-    phases = {max(1, round(share * rounds)): mix for share, mix in _CURRICULUM}
-    return {
-        "members.init_min_members": 2,
-        "distillation.enabled": True,
-        "distillation.teachers": (teacher,),
-        "distillation.top_k": 8,
-        "distillation.on_policy.enabled": True,
-        "distillation.on_policy.stop_token": dialect.stop,
-        "distillation.on_policy.reasoning_effort_tokens": tuple(dialect.modes.values()),
-        "distillation.on_policy.reasoning_effort": [
-            {"until_round": end, **mix} for end, mix in phases.items()
-        ],
+def _teach(plan: StagedPlan, length: int, total_tokens: int) -> dict[str, Any]:
+    """Return the keys of on-policy distillation, for samples of `length` tokens."""
+    conversations = plan.conversations
+    numbers = _spread(range(len(conversations)), _SURVEYED)
+    turns = [_split_last_turn(conversations[number]) for number in numbers]
+    longest_prompt = max(len(prompt) for prompt, _ in turns)
+    longest_reply = max(len(reply) for _, reply in turns)
+    # A few long prompts are left out, or they would cut all other rollouts short.
+    room = max(length - longest_prompt, length // 4)
+    keys: dict[str, Any] = {
+        "members.init_min_members": plan.students,
+        "objective.name": "opd",
+        "objective.num_generations": 1,
+        "objective.max_completion_length": min(room, 2 * longest_reply),
+        "objective.stop_tokens": (mode(int(reply[-1]) for _, reply in turns),),
+        "objective.anchor_every": _ANCHOR_EVERY,
     }
+    if conversations.dialect is not None:  # only GPT-OSS's prompts request an effort
+        keys["objective.reasoning_effort"] = [
+            {"until_tokens": round(share * total_tokens), **mix} for share, mix in _CURRICULUM
+        ]
+        keys["objective.reasoning_effort_tokens"] = tuple(conversations.dialect.modes.values())
+    return keys
+
+
+def _write_conversations(
+    plan: StagedPlan, config: RunConfig, folder: Path, progress: Progress
+) -> RunConfig:
+    """Write a token file with one conversation in each sample, and return the run that reads it.
+
+    The conversations that the earlier stages held out come last, and are held out again.
+    """
+    conversations = plan.conversations
+    length = config.data.sequence_length
+    room = length - config.objective.max_completion_length
+    packed = TokenSamples(conversations.manifest, conversations.tokens, config.data)
+    is_heldout = np.isin(conversations.starts[:-1] // length, packed.list_heldout_slots())
+    trained = _spread(np.flatnonzero(~is_heldout), config.run.total_tokens // length)
+    heldout = _spread(np.flatnonzero(is_heldout), _MOST_HELDOUT)
+
+    def write(file: BinaryIO, numbers: Iterable[int]) -> int:
+        written = 0
+        for number in numbers:
+            prompt, reply = _split_last_turn(conversations[number])
+            if len(prompt) <= room:
+                padding = np.full(length - len(prompt) - len(reply), READ_ONLY)
+                file.write(np.r_[prompt + READ_ONLY, reply, padding].astype("<u4").tobytes())
+                written += 1
+        return written
+
+    shutil.rmtree(folder, ignore_errors=True)  # an earlier attempt may have had other settings
+    with new_folder(folder) as partial, (partial / _CONVERSATIONS).open("wb") as file:
+        train_count = write(file, trained)
+        heldout_count = write(file, heldout)
+        file.write(READ_ONLY.to_bytes(4, "little"))  # a sample needs one token more
+        for name in (TOKENIZER, DATASET_INFO):  # for a student that has no tokenizer yet
+            link_or_copy(plan.data / name, partial / name)
+    if left_out := len(trained) - train_count:
+        cause = f"{left_out:,} of {len(trained):,} prompts have more than {room:,} tokens"
+        remedy = "to keep them, lower objective.max_completion_length with --set"
+        if not train_count:
+            raise DataError(cause, remedy)
+        progress.on_message(f"{cause}, and are left out; {remedy}")
+    return with_changes(
+        config, {"data.files": (_CONVERSATIONS,), "data.heldout_tail": heldout_count}
+    )
+
+
+def _split_last_turn(conversation: Ids) -> tuple[Ids, Ids]:
+    """Return the ids before a conversation's last reply, and those of that reply."""
+    start = np.flatnonzero(conversation < 0)[-1] + 1
+    ids = to_ids(conversation)
+    return ids[:start], ids[start:]
+
+
+def _spread(numbers: Sequence[int] | Ids, most: int) -> list[int]:
+    """Return at most `most` numbers at even distances, since data may be sorted by its source."""
+    count = min(len(numbers), most)
+    return [int(numbers[at * len(numbers) // count]) for at in range(count)]

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from psyche_p2p.annotators.scores import open_scores
+from psyche_p2p.annotators.teachers import Api
 from psyche_p2p.api.stages import train_stages
 from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.model.teacher import TEACHER_HELP
@@ -70,12 +71,8 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
     "--device",
     default="auto",
     show_default=True,
-    help=f"The student's device: {DEVICE_HELP}. A list such as cuda:1,cuda:2 shards it (FSDP2).",
-)
-@click.option(
-    "--teacher-device",
-    help="The device that samples rollouts and holds a local teacher.  [default: the student's "
-    "first device]",
+    help=f"The student's device: {DEVICE_HELP}. With a list such as cuda:0,cuda:1, stages 1 "
+    "and 2 shard the student (FSDP2), and stage 3 starts a peer on each device.",
 )
 @click.option(
     "--listen",
@@ -90,13 +87,12 @@ def distill(
     student: str,
     scores: Path | None,
     teacher: str | None,
-    api: str,
+    api: Api,
     tokens: tuple[float, float, float],
     scored_share: float,
     changes: tuple[str, ...],
     canary: Path | None,
     device: str,
-    teacher_device: str | None,
     listen: str,
     out: Path,
 ) -> None:
@@ -121,10 +117,10 @@ def distill(
         scores=open_scores(scores, conversations) if scores else None,
         scored_share=scored_share,
         changes=parse_changes(changes),
+        teacher=teacher,
+        teacher_api=api,
     )
     options = PeerOptions(device=device, canary=canary, listen=parse_listen(listen))
-    flags = ["--teacher", str(teacher), "--teacher-api", api]
-    flags += ["--device", teacher_device or device.split(",")[0]]
     progress = Progress(partial(print, file=sys.stderr))
-    for model in train_stages(plan, student, options, flags, progress):
+    for model in train_stages(plan, student, options, progress):
         click.echo(model)
