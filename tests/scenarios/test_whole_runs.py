@@ -14,9 +14,8 @@ from lab.virtual.scenes import (
     ADAMW,
     lasting,
     start_run,
-    tiny_run,
 )
-from lab.virtual.world import World, open_world
+from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.config import RunConfig
@@ -79,21 +78,6 @@ def test_each_sample_is_trained_once_by_a_teacher_or_its_student(
 def test_run_finishes(world: World, shape: str) -> None:
     tiers, changes = _SHAPES[shape]
     finish(world, start_run(world, tiers, lasting(_ROUNDS), *changes))
-
-
-@pytest.mark.nightly
-def test_named_teacher_scores_its_students_rollouts(world: World) -> None:
-    with open_world(world.seed) as earlier:
-        (trained,) = finish(earlier, start_run(earlier, [0], lasting(_ROUNDS)))
-        shutil.copytree(trained.newest, world.folder / "teacher")
-    *students, teacher = world.add(), world.add(), world.add(teacher=str(world.folder / "teacher"))
-    taught = ("enabled=true", f'teachers=["{teacher.id}"]', "top_k=8")
-    on_policy = ("on_policy.enabled=true", "on_policy.prompt_tokens=24")
-    world.start_run(
-        tiny_run(*ADAMW, lasting(_ROUNDS), *(f"distillation.{key}" for key in taught + on_policy))
-    )
-    finish(world, students)
-    assert all(student.has_logged("distillation stats") for student in students)
 
 
 def test_lora_on_a_quantized_base_that_one_peer_has_cached(

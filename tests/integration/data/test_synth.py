@@ -11,11 +11,9 @@ import numpy as np
 import pytest
 import torch
 
-from psyche_p2p.annotators.on_policy import prepare_prompts
 from psyche_p2p.common.errors import DataError
-from psyche_p2p.common.ids import BatchInterval, RoundIndex, RunId
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig
-from psyche_p2p.config.schema import OnPolicyConfig
 from psyche_p2p.data.prepare import documents
 from psyche_p2p.data.prepare import preparation as module
 from psyche_p2p.data.prepare.conversations import open_conversations
@@ -97,12 +95,7 @@ def test_samples_start_with_prompts_whose_reasoning_effort_can_be_set(
     batch = BatchInterval(0, source.train_count)
     data_bt = torch.from_numpy(source.train_samples(batch))
     assert batch.size > 3
-    data_bt[:, gpt_oss_dialect().mode_place] = ~MODES["medium"]  # some say `high` already
     assert (data_bt[:, :4] == data_bt[0, :4]).all(), "all begin alike"
-    answers = OnPolicyConfig.model_validate({"reasoning_effort": [{"until_round": 1, "high": 1.0}]})
-    posed_bt = prepare_prompts(data_bt, RunId(bytes(32)), RoundIndex(0), batch, answers)
-    assert (~posed_bt[:, gpt_oss_dialect().mode_place] == MODES["high"]).all()
-    assert (posed_bt != data_bt).sum() == batch.size
 
 
 def test_row_that_is_longer_than_a_sample_is_skipped(tmp_path: Path) -> None:

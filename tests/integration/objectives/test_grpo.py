@@ -193,7 +193,7 @@ def test_tokens_that_only_differ_hide_no_false_gradient(run: AuditedRun) -> None
 def test_witnesses_refuse_malformed_rollouts(run: AuditedRun, flaw: str) -> None:
     config, batch = run.states[0].config, run.commands[0].batch
     view = read_layout(run.states[0].store.read(run.closed[-1].accepted[0].blob_hash))
-    tokens, rewards_bg = decode_rollouts(config, view)
+    tokens, rewards_bg, _ = decode_rollouts(config, view)
     assert len(view.sections()[-1]) <= bound_rollouts_bytes(config, batch.size)
     (stop,), first = config.objective.stop_tokens[:1], np.full(24, 77)
     changed = {"cut short": [first[:5]], "goes on": [np.r_[stop, first[1:]]], "missing": []}

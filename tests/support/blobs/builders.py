@@ -100,16 +100,13 @@ def make_tiny_update() -> SealedBlob:
     return seal_update(draft, [Shard(0, 1, list(cut_stripes({0: layout})))], [part])[0]
 
 
-def make_targets(
-    seed: int = 0, samples: int = 4, tokens: int = 16, k: int = 5, *, has_answers: bool = False
-) -> SealedBlob:
+def make_targets(seed: int = 0, samples: int = 4, tokens: int = 16, k: int = 5) -> SealedBlob:
     """Teacher targets whose top logits hold most of the probability."""
     generator = np.random.default_rng(seed)
     order = np.argsort(generator.random((samples, tokens, VOCAB_SIZE)), axis=-1)[..., :k]
     logits = generator.normal(size=(samples, tokens, k)).astype(np.float32)
     top = TopLogits(np.sort(order, axis=-1), logits, np.log(np.exp(logits).sum(axis=-1)) + 0.5)
-    answers = generator.integers(VOCAB_SIZE, size=(samples, tokens + 1)) if has_answers else None
-    return seal_teacher_targets(ORIGIN, top, VOCAB_SIZE, answers)
+    return seal_teacher_targets(ORIGIN, top, VOCAB_SIZE)
 
 
 def make_parameters(seed: int = 0, rows: int = 40) -> SealedBlob:

@@ -44,7 +44,6 @@ def _blobs() -> list[tuple[str, SealedBlob]]:
         np.array([[[0, -1, -2]], [[-0.1, 0, -30]], [[-0.5, -0.25, 0]], [[0, 0, 0]]], np.float32),
         np.array([[0.7], [1.0], [1.5], [2.302585]], np.float32),
     )
-    answers = np.array([[0, 9], [0, 2], [0, 7], [0, 1]])
     parameters = {"w": np.arange(6, dtype=np.float32).reshape(2, 3), "b": np.ones(2, np.float32)}
     small = MODEL.model_copy(update={"vocab_size": 2, "hidden_size": 8, "max_tier": 0})
     index, (piece, _) = seal_stripes(make_stripes(small, shards=2, norm=0), ORIGIN, small, 2)
@@ -53,7 +52,6 @@ def _blobs() -> list[tuple[str, SealedBlob]]:
         ("update, an index of zeros", index),
         ("piece", piece),
         ("teacher_targets", seal_teacher_targets(ORIGIN, top, 10)),
-        ("teacher_targets, on-policy", seal_teacher_targets(ORIGIN, top, 10, answers)),
         ("parameters", seal_dense(BlobKind.PARAMETERS, SHARED, parameters)),
     ]
 

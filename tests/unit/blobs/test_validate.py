@@ -17,7 +17,6 @@ from psyche_p2p.blobs import (
     SealedBlob,
     read_dense,
     read_layout,
-    read_rollouts,
     seal_dense,
     validate_blob,
 )
@@ -51,7 +50,6 @@ Maker = Callable[[], SealedBlob]
 MAKERS: dict[str, Maker] = {
     "update": make_update,
     "targets": make_targets,
-    "on-policy targets": lambda: make_targets(has_answers=True),
     "parameters": make_parameters,
 }
 ANYTHING = Expectation.of_anything(MAX_BYTES)
@@ -277,22 +275,6 @@ def test_non_finite_values_are_refused(value: float) -> None:
     parameters = {"w": np.array([1, value, 2], np.float32)}
     sealed = seal_dense(BlobKind.PARAMETERS, SHARED, parameters)
     assert "w holds a value that is not finite" in details(sealed.to_bytes(), ANYTHING)
-
-
-def test_invalid_rollouts_in_targets_are_refused() -> None:
-    good, without = make_targets(has_answers=True), make_targets()
-    answers = bytes(good.pieces[-1])
-    assert read_rollouts(read_layout(good.to_bytes())).shape == (4, 17)
-    for blob, reason in (
-        (
-            resealed(good, {"answers": (300).to_bytes(4, "little") + answers[4:]}),
-            "is beyond",
-        ),
-        (resealed(good, {"answers": answers[:-4]}), "must be 272 bytes of answers"),
-        (with_header(without, tensors=good.header.tensors), "must be 272 bytes of answers"),
-        (with_header(good, tensors=without.header.tensors), "must be 0 bytes of answers"),
-    ):
-        assert reason in details(blob, ANYTHING)
 
 
 def test_invalid_targets_are_refused() -> None:

@@ -141,7 +141,7 @@ def test_every_accepted_update_can_be_applied(data: st.DataObject) -> None:
 @pytest.mark.slow
 @given(st.data())
 def test_sections_of_targets_of_any_bytes_raise_nothing(data: st.DataObject) -> None:
-    sealed = make_targets(has_answers=data.draw(st.booleans()))
+    sealed = make_targets()
     blob = with_damaged_section(sealed, data)
     if not validate_blob(blob, replace(expect(sealed), payload_hash=None)):
         top = read_teacher_targets(read_layout(blob))

@@ -152,8 +152,8 @@ def _with_other_value(config: RunConfig, key: str) -> RunConfig:
         other = (CarriedCredit(peer=Identity.generate().peer_id, points=1),)
     elif key == "data.parts":
         other = (DataPartConfig(name="a", weight=1, provider="builtin"),)
-    elif key == "distillation.on_policy.reasoning_effort":
-        other = (ReasoningEffortConfig(until_round=1, low=1.0),)
+    elif key == "objective.reasoning_effort":
+        other = (ReasoningEffortConfig(until_tokens=1, low=1.0),)
     elif value and isinstance(value[0], int):
         other = value[::-1]
     elif key in (

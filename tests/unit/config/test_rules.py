@@ -19,8 +19,15 @@ ALICE = "12D3KooWBtg3aaRMjxwedh83aGiUkwSxDwUZkzuJcfaqUmo7R3pq"
 PART = {"name": "a", "weight": 1, "provider": "builtin"}
 
 SYNERGY = {"distillation__synergy__phase_a_rounds": 5, "distillation__synergy__ramp_rounds": 5}
-TAUGHT = {"distillation__enabled": True, "distillation__teachers": (ALICE,)}
-ANSWERING = {**TAUGHT, "distillation__on_policy__enabled": True}
+OPD = {
+    "objective__name": "opd",
+    "objective__num_generations": 1,
+    "objective__max_completion_length": 2,
+    "optimizer__name": "adamw",
+    "model__max_tier": 0,
+}
+EFFORTS = {**OPD, "objective__reasoning_effort_tokens": (1, 2, 3)}
+LOW_EFFORT = {"until_tokens": 5, "low": 1.0}
 
 
 def broken_by(**changes: Any) -> list[str]:
@@ -126,37 +133,27 @@ def test_only_muloco_takes_local_steps(name: str, steps: int) -> None:
         ({"distillation__start_round": 5}, "distillation.enabled"),
         ({"distillation__enabled": True, "distillation__suffix_gate__warmup_rounds": 5},
          "distillation.suffix_gate.enabled"),
-        ({**TAUGHT, "distillation__on_policy__start_round": 5}, "distillation.on_policy.enabled"),
         ({"model__lora__files": (f"config.json 1 {'0' * 64}",) * 2}, "model.lora.files"),
         ({"distillation__top_k": 257}, "distillation.top_k"),
         ({"distillation__enabled": True, "model__max_tier": 0}, "distillation.enabled"),
-        ({"distillation__enabled": True, "distillation__targets_wait_s": 60.0},
-         "distillation.targets_wait_s"),
-        ({"distillation__enabled": True, "rounds__max_round_train_s": 30.0},
-         "distillation.targets_wait_s"),
         ({"distillation__suffix_gate__enabled": True, "model__max_tier": 0},
          "distillation.suffix_gate.enabled"),
         ({"distillation__suffix_gate__enabled": True, "distillation__suffix_gate__prefix_tier": 3},
          "distillation.suffix_gate.prefix_tier"),
-        ({"distillation__teachers": (ALICE,)}, "distillation.enabled"),
-        ({**TAUGHT, "distillation__teachers": (ALICE, ALICE)}, "distillation.teachers"),
-        ({**TAUGHT, "distillation__suffix_gate__enabled": True},
-         "distillation.suffix_gate.enabled"),
-        ({"distillation__on_policy__enabled": True}, "distillation.on_policy.enabled"),
-        ({**ANSWERING,
-          "distillation__on_policy__reasoning_effort": ({"until_round": 5, "low": 1.0},)},
-         "distillation.on_policy.reasoning_effort_tokens"),
-        ({**ANSWERING, "distillation__on_policy__reasoning_effort_tokens": (1, 2, 3),
-          "distillation__on_policy__reasoning_effort": ({"until_round": 5},)},
-         "distillation.on_policy.reasoning_effort[0].low"),
-        ({**ANSWERING, "distillation__on_policy__reasoning_effort_tokens": (1, 2, 3),
-          "distillation__on_policy__reasoning_effort": ({"until_round": 5, "low": 1.0},) * 2},
-         "distillation.on_policy.reasoning_effort[1].until_round"),
-        ({**ANSWERING, "distillation__top_k": 256}, "distillation.top_k"),
-        ({**ANSWERING, "distillation__on_policy__prompt_tokens": 128},
-         "distillation.on_policy.prompt_tokens"),
-        ({**ANSWERING, "distillation__on_policy__stop_token": 256},
-         "distillation.on_policy.stop_token"),
+        ({"objective__anchor_every": 7}, "objective.anchor_every"),
+        ({"objective__rewards": ["json"]}, "objective.rewards"),
+        ({**OPD, "objective__name": "grpo", "objective__rewards": ["json"]},
+         "objective.num_generations"),
+        ({**OPD, "objective__num_generations": 2}, "objective.num_generations"),
+        ({**OPD, "objective__temperature": 0.5}, "objective.temperature"),
+        ({**OPD, "objective__anchor_every": 1}, "objective.anchor_every"),
+        ({**OPD, "objective__anchor_every": 7, "data__row_bytes": 9}, "objective.anchor_every"),
+        ({**OPD, "objective__reasoning_effort": (LOW_EFFORT,)},
+         "objective.reasoning_effort_tokens"),
+        ({**EFFORTS, "objective__reasoning_effort": ({"until_tokens": 5},)},
+         "objective.reasoning_effort[0].low"),
+        ({**EFFORTS, "objective__reasoning_effort": (LOW_EFFORT,) * 2},
+         "objective.reasoning_effort[1].until_tokens"),
     ],
 )  # fmt: skip
 def test_a_broken_rule_names_its_key(changes: dict[str, Any], expected: str) -> None:
@@ -176,11 +173,9 @@ def test_a_broken_rule_names_its_key(changes: dict[str, Any], expected: str) -> 
         {**SYNERGY, "distillation__enabled": True},
         {**SYNERGY, "distillation__suffix_gate__enabled": True},
         {"distillation__enabled": True},
-        {"distillation__enabled": True, "distillation__targets_wait_s": 59.9},
-        {"distillation__targets_wait_s": 600.0},
         {"data__provider": "tokens", "data__files": ("a",), "model__vocab_size": 1 << 17},
-        {**TAUGHT, "model__max_tier": 0},
-        ANSWERING,
+        OPD,
+        {**EFFORTS, "objective__anchor_every": 7, "objective__reasoning_effort": (LOW_EFFORT,)},
     ],
 )
 def test_valid_combination_has_no_problems(changes: dict[str, Any]) -> None:
@@ -215,18 +210,6 @@ def test_mirror_must_be_an_http_url(address: str) -> None:
 @pytest.mark.parametrize("address", ["http://a/", "https://a.example:8443/x/y", "http://[::1]:80/"])
 def test_valid_mirror_is_accepted(address: str) -> None:
     assert broken_by(data__provider="http", data__mirrors=(address,)) == []
-
-
-def test_targets_wait_above_the_round_timeout_is_refused_with_a_hint() -> None:
-    values: dict[str, Any] = load_run_config(CONFIGS / "nano.toml").model_dump()
-    values["distillation"] |= {"enabled": True}
-    with pytest.raises(InvalidConfigError) as caught:
-        check_run_config(values, "run.toml")
-    assert str(caught.value) == (
-        "run.toml: distillation.targets_wait_s = 90.0: must be below rounds.max_round_train_s "
-        "(60.0): a student that waits longer for its targets has no time left to train; lower it "
-        "or raise the other"
-    )
 
 
 def test_only_grpo_has_rows_and_its_samples_fit_the_model_too() -> None:

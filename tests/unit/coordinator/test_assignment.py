@@ -100,22 +100,6 @@ def test_students_and_only_students_have_a_full_teacher(crowd: list[Member], see
     assert all(slot.teacher is None for slot in assign_slots(EQUAL, crowd, seed, 100))
 
 
-@pytest.mark.slow
-@given(crowds(), seeds, st.sets(st.integers(1, 24)))
-def test_named_teachers_teach_all_others_and_train_only_if_alone(
-    crowd: list[Member], seed: bytes, named: set[int]
-) -> None:
-    teachers = frozenset(identity(index).peer_id for index in named)
-    slots = assign_slots(replace(TAUGHT, teachers=teachers), crowd, seed, 1000)
-    here = {peer.peer for peer in crowd}
-    assert {slot.trainer for slot in slots} == (here - teachers or here)
-    able = {peer.peer for peer in crowd if peer.join.tier == 0} & teachers
-    if teachers:
-        for slot in slots:
-            is_taught = bool(able) and slot.trainer not in teachers
-            assert slot.teacher in (able if is_taught else {None})
-
-
 def test_witnesses_without_the_trainer_role_get_no_batch() -> None:
     crowd = [member(1), member(2, roles=(Role.WITNESS,))]
     slots = assign_slots(EQUAL, crowd, bytes(32), 10)

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
-from psyche_p2p.wire import Join, Phase, Role
-from psyche_p2p.wire.records import MemberStatus
+from psyche_p2p.wire import Phase
 from tests.support.coordinator.audits import account_of
-from tests.support.coordinator.invited import close_rounds, withdraw
-from tests.support.coordinator.world import World, admit, identity, make_config, make_join
+from tests.support.coordinator.invited import close_rounds
+from tests.support.coordinator.world import World, identity, make_config, make_join
 
 TEACHER = identity(1)
 OWN_MODEL = {"enabled": True}
-NAMED = make_config(distillation=OWN_MODEL | {"teachers": (TEACHER.peer_id,)})
 
 
 @pytest.mark.slow
@@ -38,31 +34,3 @@ def test_targets_are_work_in_the_weights_even_without_an_update() -> None:
         0,
         0,
     )
-
-
-@pytest.mark.slow
-def test_a_named_teacher_is_dropped_if_none_of_its_students_delivers() -> None:
-    world = World.start(NAMED, 4)
-    world.busy = {identity(2).peer_id, identity(3).peer_id}
-    close_rounds(world, 3)
-    assert [member.missed_rounds for member in world.state.active_members] == [0] * 4
-    world.bad_teachers = {TEACHER.peer_id}
-    world.run_until(Phase.WAITING_FOR_MEMBERS, limit=1000)
-    gone = [member.peer for member in world.state.members if member.status is MemberStatus.DROPPED]
-    assert gone == [TEACHER.peer_id]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("unable", [make_join(tier=1), make_join([Role.WITNESS])])
-def test_a_run_waits_for_a_named_teacher_that_can_teach(unable: Join) -> None:
-    world = World.start(NAMED, 4)
-    close_rounds(world, 1)
-    withdraw(world, TEACHER)
-    world.run_until(Phase.WAITING_FOR_MEMBERS)
-    world.dead.clear()
-    world.decide(admit(TEACHER, replace(unable, nonce=world.clock_ms), world.run_id))
-    world.wait(100)
-    assert not world.step()
-    world.decide(admit(TEACHER, make_join(nonce=world.clock_ms), world.run_id))
-    world.run_until(Phase.TRAIN)
-    assert {slot.teacher for slot in world.state.open_rounds[0].slots} == {TEACHER.peer_id}

@@ -25,7 +25,6 @@ from psyche_p2p.member.rounds import ATTEST_TIMEOUT_MS
 from psyche_p2p.wire import Attestation, Commitment
 from psyche_p2p.wire.records import OpenRound, Slot
 from tests.support.coordinator.world import (
-    identity,
     make_commitment,
     make_config,
     make_targets_commitment,
@@ -204,13 +203,6 @@ def test_only_the_student_fetches_and_only_its_teachers_targets() -> None:
     ):
         effects += student.receive(other)
     assert of_kind(FetchTargets, [*effects, *witness.wait(3 * ATTEST_TIMEOUT_MS)]) == []
-
-
-def test_with_named_teachers_a_full_model_is_a_student_too() -> None:
-    teacher = identity(1).peer_id
-    scenario = Scenario({1: 0, 2: 0}, distillation={"teachers": (teacher,)})
-    assert (scenario.teacher, scenario.slot.tier) == (teacher, 0)
-    assert of_kind(Train, scenario.seen_by(scenario.student).start()) == []
 
 
 @pytest.mark.parametrize("start_round", [0, 5])

@@ -441,14 +441,8 @@ async def test_alarm_during_a_decoys_audit_still_audits_the_round_that_deviated(
     assert harness.verdicts == [work_of(SECOND, closed.round), work_of(THIRD, closed.round)]
 
 
-@pytest.mark.parametrize("teachers", [[], [SECOND]], ids=["tier 0", "named"])
-async def test_alarm_about_a_student_audits_its_teacher_unless_that_is_named(
-    teachers: list[PeerId], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    harness = Harness(
-        tiers=(0, 0, 1, 0),
-        distillation={"enabled": True, "teachers": teachers},
-    )
+async def test_alarm_about_a_student_audits_its_teacher(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = Harness(tiers=(0, 0, 1, 0), distillation={"enabled": True})
     make_suspect(harness, THIRD, monkeypatch)
     # Teachers are drawn for each round, and a peer does not audit its own targets.
     closed = next(
@@ -459,8 +453,7 @@ async def test_alarm_about_a_student_audits_its_teacher_unless_that_is_named(
     async with harness.running():
         await harness.auditor.watch(closed)
         await asyncio.sleep(ROUND_S)
-    expected = ["update"] if teachers else ["update", "targets"]
-    assert [audit.work for audit in harness.audits] == expected
+    assert [audit.work for audit in harness.audits] == ["update", "targets"]
 
 
 async def test_teacher_passes_its_last_audit_with_both_its_targets_and_its_update() -> None:

@@ -8,11 +8,9 @@ from typing import Any
 import pytest
 
 from psyche_p2p.config import DistillationConfig, SuffixGateConfig, SynergyConfig
-from psyche_p2p.config.schema import OnPolicyConfig
 from psyche_p2p.coordinator.state.schedule import (
     compute_distillation_beta,
     compute_gate_openness,
-    is_on_policy_round,
     needs_targets,
 )
 from psyche_p2p.model.nn.feed_forward import SuffixGate, compute_gate
@@ -84,12 +82,3 @@ def test_synergy_keys_override_and_couple_both_schedules() -> None:
         assert needs_targets(config, index)
     assert gate_of(config, 700) is None
     assert compute_distillation_beta(config, 700) == 0.2
-
-
-def test_named_teacher_schedule_is_data_then_targets_then_on_policy() -> None:
-    on_policy = OnPolicyConfig(enabled=True, start_round=6, anchor_every=4)
-    config = settings(start_round=2, warmup_rounds=0, on_policy=on_policy)
-    with_targets = [needs_targets(config, index) for index in range(12)]
-    with_rollouts = [is_on_policy_round(config, index) for index in range(12)]
-    assert with_targets == [False] * 2 + [True] * 4 + [True, False] + [True] * 3 + [False]
-    assert with_rollouts == [False] * 6 + [True, False] + [True] * 3 + [False]

@@ -10,9 +10,9 @@ from torch import Tensor, nn
 
 from psyche_p2p.model.spec.packing import mark_weights
 from psyche_p2p.objectives.cross_entropy import WEIGHTS, CrossEntropy, find_spans, span_shares
-from psyche_p2p.objectives.distillation import reverse_divergence, sampled_divergence
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.objectives.objective import Batch
+from psyche_p2p.objectives.opd import reverse_divergence, sampled_divergence
 
 VOCAB, LENGTH = 40, 8
 SPANS_BT = torch.tensor(

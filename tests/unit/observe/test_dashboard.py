@@ -229,7 +229,7 @@ def test_prometheus_reads_the_metrics(page: Dashboard) -> None:
 
 def test_metrics_include_distillation(page: Dashboard, events: Path) -> None:
     student = DistillationStats(3.0, 0.25, 1.0, 0.25, 1.0, 1.0, 0.9, 0.8).as_metrics()
-    teacher = {"rollouts_finished_ratio": 0.75}
+    teacher = {"rollouts_valid_ratio": 0.75}
     for mode, count, tokens in (("low", 5, 40), ("medium", 1, 90), ("high", 2, 300.5)):
         teacher |= {f"rollouts/mode={mode}": count, f"rollout_tokens/mode={mode}": tokens}
     write(events, Metrics(20, student), Metrics(20, teacher))
@@ -241,7 +241,7 @@ def test_metrics_include_distillation(page: Dashboard, events: Path) -> None:
         if sample.labels.get("peer") == ME
     }
     assert found["psyche_teacher_divergence", None] == 0.25
-    assert found["psyche_rollouts_finished_ratio", None] == 0.75
+    assert found["psyche_rollouts_valid_ratio", None] == 0.75
     assert found["psyche_rollouts", "low"] == 5
     assert found["psyche_rollout_tokens", "high"] == 300.5
 

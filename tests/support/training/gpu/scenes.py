@@ -19,9 +19,7 @@ from lab.trainer.commands import make_train
 import psyche_p2p
 from psyche_p2p.common.ids import EpochIndex, Helper
 from psyche_p2p.config import LoRAConfig, Quantization, RunConfig
-from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits, needs_targets
-from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
@@ -45,6 +43,7 @@ from psyche_p2p.wire.records import ClosedRound, Lookahead
 from tests.support.model import chat_model, pretrained_models
 from tests.support.training.grpo import create_grpo_run
 from tests.support.training.messages import commit_targets
+from tests.support.training.opd import create_opd_run
 
 Options = Mapping[str, Any]
 """Fields of a trainer's `Setup`."""
@@ -132,8 +131,7 @@ class Scene:
 
     def play(self, stage: Stage) -> None:
         run = self.make_run(stage)
-        teacher = str(stage.folder / "teacher") if run[0].distillation.teachers else ""
-        gpu, cpu = Peer(stage, run, 0, teacher=teacher), Peer(stage, run, 1, device="cpu")
+        gpu, cpu = Peer(stage, run, 0), Peer(stage, run, 1, device="cpu")
         peers = [gpu, cpu, *([] if self.third is None else [Peer(stage, run, 2, **self.third)])]
         initial = gpu.snapshot()
         if self.is_rebased:
@@ -158,7 +156,7 @@ class Scene:
 
 def _has_tier_teacher(peer: Peer) -> bool:
     distillation = peer.state.config.distillation
-    return distillation.enabled and peer.state.tier > 0 and not distillation.teachers
+    return distillation.enabled and peer.state.tier > 0
 
 
 def _play_round(peers: Sequence[Peer], index: int) -> ClosedRound:
@@ -166,8 +164,7 @@ def _play_round(peers: Sequence[Peer], index: int) -> ClosedRound:
     (teacher, *_), config, updates = peers, peers[0].state.config, []
     for place, peer in enumerate(peers):
         command = order_training(config, index, place)
-        is_student = _has_tier_teacher(peer) or (config.distillation.teachers and place)
-        if is_student and needs_targets(config.distillation, command.round):
+        if _has_tier_teacher(peer) and needs_targets(config.distillation, command.round):
             made = teacher.ask(MakeTargets(command.epoch, command.round, command.batch))
             signed = commit_targets(made.commitment.blob_hash)
             command = replace(command, teacher=teacher.state.peer, targets_commitment=signed)
@@ -251,18 +248,9 @@ def rewarded(stage: Stage) -> Run:
     return create_grpo_run(stage.folder, chat_model.write_chat_model(stage.folder / "model"))
 
 
-def taught(**on_policy: Any) -> Callable[[Stage], Run]:
-    """Make the first peer a named teacher, with a model of its own."""
-
-    def make_run(stage: Stage) -> Run:
-        other = Peer(stage, (make_config("adamw", run={"seed": 7}), {}), device="cpu")
-        other.ask(messages.Save(str(stage.folder / "teacher")))
-        teachers = (Identity.from_seed(bytes(32)).peer_id,)
-        config = make_config("adamw", distillation=DISTILLATION | {"teachers": teachers})
-        changes = {f"distillation.on_policy.{key}": value for key, value in on_policy.items()}
-        return with_changes(config, changes), {}
-
-    return make_run
+def taught(stage: Stage) -> Run:
+    """Make a run of on-policy distillation."""
+    return create_opd_run(stage.folder)
 
 
 DISTILLATION = {"enabled": True, "start_round": 0, "warmup_rounds": 0, "top_k": 9}
@@ -279,10 +267,7 @@ SCENES = {
     "helper": Scene(built_in("adamw"), third={"helper": Helper(50)}),
     "moe": Scene(built_in("adamw", model=_EXPERTS), outcomes=_ROUTED),
     "distillation": Scene(built_in("adamw", distillation=DISTILLATION), third={"tier": 1}),
-    "named-teacher": Scene(taught(), third={}),
-    "on-policy": Scene(
-        taught(enabled=True, start_round=1, anchor_every=5, prompt_tokens=28), third={}
-    ),
+    "on-policy": Scene(taught),
     "packed-chats": Scene(created(chat_model.as_chats(_PAIRS), sequence_length=96)),
     "dpo": Scene(created(_PAIRS, sequence_length=128)),
     "grpo": Scene(rewarded),
