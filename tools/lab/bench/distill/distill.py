@@ -40,7 +40,7 @@ from psyche_p2p.common.errors import ExitCode
 _LEAST_GAIN = 6.0
 _MOST_GAP = 4.0
 _SEEDS = 3
-_FULL_RATES = (5e-5, 1e-4, 2e-4)
+_FULL_RATES = (2.5e-5, 5e-5, 1e-4)
 _RATES = {
     "sft": (5e-4, 1e-3, 2e-3),
     "continued-sft": _FULL_RATES,

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 MONTHS = 5
 BATCH_SIZE = 16
+PROMPT_TOKENS = MONTHS + 3
 MAX_COMPLETION_TOKENS = MONTHS + 2
 """A month is one token. There is room for the end token, and for one token too many."""
 _TEST_PROMPTS = 500

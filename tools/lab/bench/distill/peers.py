@@ -7,7 +7,13 @@ import shutil
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from lab.bench.distill.months import BATCH_SIZE, MAX_COMPLETION_TOKENS, Case, list_batches
+from lab.bench.distill.months import (
+    BATCH_SIZE,
+    MAX_COMPLETION_TOKENS,
+    PROMPT_TOKENS,
+    Case,
+    list_batches,
+)
 from lab.bench.speedup.first_peers import follow_peers, run_checked, start_peer
 from lab.localnet.peer import Peer, Tally, end_all
 from lab.localnet.plan import PSYCHE_PEER
@@ -17,6 +23,8 @@ from psyche_p2p.node.options import MODEL_FOLDER, RUN_FILE
 from psyche_p2p.runs.creation.plan import count_rounds
 
 _MACHINES = 2
+_SAMPLE_TOKENS = PROMPT_TOKENS + MAX_COMPLETION_TOKENS
+"""What a prompt counts in the run's budget."""
 
 
 def distill_on_peers(
@@ -37,7 +45,8 @@ def distill_on_peers(
         "--max-completion-length": MAX_COMPLETION_TOKENS,
         "--batch-size": BATCH_SIZE,
         "--learning-rate": rate,
-        "--epochs": len(batches) * BATCH_SIZE / len(prompts),
+        "--tokens": len(batches) * BATCH_SIZE * _SAMPLE_TOKENS,
+        "--set": "data.heldout_fraction=0.01",  # the other methods train on all prompts too
         "--machines": _MACHINES,
         "--out": run,
     }
@@ -49,10 +58,12 @@ def distill_on_peers(
         for number in range(_MACHINES)
     ]
     rounds = count_rounds(load_run_config(run / RUN_FILE))
+    assert rounds == len(batches), "the peers take as many steps as the other methods"
+    own_teacher = f"--teacher={teacher}"
     with ExitStack() as stack:
         for peer in peers:
             stack.enter_context(closing(peer))
         stack.callback(end_all, peers)
-        start_peer(peers[0], "start", str(run), "--no-archive")
-        follow_peers(peers, run / MODEL_FOLDER, rounds, joiner_flags=())
+        start_peer(peers[0], "start", str(run), "--no-archive", own_teacher)
+        follow_peers(peers, run / MODEL_FOLDER, rounds, joiner_flags=[own_teacher])
     return run / MODEL_FOLDER
