@@ -1,35 +1,44 @@
-"""Teachers that score tokens: a local transformers model, or a vLLM or SGLang server.
+"""The interface of a teacher, and the client of a vLLM or SGLang server. Imports no torch.
 
 Requests carry token ids, never text, so that a server cannot retokenize the prompt. Responses are
 validated token by token: a missing or invented score would silently corrupt training, so any
 anomaly is an error, never a zero.
+
+A server's URL and API key are secrets of the machine that was given them, so no message has them.
 """
 
 from __future__ import annotations
 
 import json
 import math
+import os
 import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 from http.client import HTTPException
 from typing import Any, Literal, Protocol
+from urllib.parse import urlsplit
 
 import numpy as np
 import numpy.typing as npt
-import torch
 
-from psyche_p2p.common.errors import ModelError, RemoteError, Unavailable
+from psyche_p2p.common.errors import ConfigError, RemoteError, Unavailable
 from psyche_p2p.common.log import get_logger
+from psyche_p2p.common.text import make_printable
 
 Ids = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float32]
 Api = Literal["vllm", "sglang"]
 
+API_KEY_VARIABLE = "PSYCHE_TEACHER_API_KEY"
+REQUESTS_AT_ONCE = 8
+RUN_TIMEOUT_S = 120.0
+"""The seconds for which a request of a run may wait in the server's queue."""
 _IMPOSSIBLE = -9999.0  # how vLLM writes minus infinity
 _MAX_LOGPROB = 1e-3
 """The largest valid logprob: rounding may put a token of probability 1 slightly above 0."""
@@ -40,12 +49,13 @@ scoring job that runs for days must survive that.
 """
 _LONG_PAUSE_S = 60.0
 """A pause of at least this many seconds is announced by a warning."""
-_REQUESTS_AT_ONCE = 8
-_TOKENS_AT_ONCE = 16 << 10
-_POSITIONS_AT_ONCE = 512
-_PROBE_LOGIT = 100.0  # beyond any soft cap in use
-_PROBE_TOLERANCE = 0.01  # relative; expert kernels on GPUs are not deterministic
+MAX_VOCAB_SIZE = 1 << 24
+"""The bound on token ids. A teacher may have more rows of padding than its student."""
+PROBE_TOKENS = 65
+"""The length of the sequence whose scores identify a teacher."""
 _log = get_logger(__name__)
+_QUOTED_CHARACTERS = 200
+_API_HINT = "name the server's kind with --teacher-api, or --api in `data score` and `distill`"
 _SERVER_HINT = "the server must score the given token ids, at temperature 1, without top-k or top-p"
 
 
@@ -73,102 +83,64 @@ class Teacher(Protocol):
         """Return the logprobs of each reply, with the `top` most likely tokens per position."""
 
 
-@torch.no_grad()
-def require_plain_logits(model: Any, remedy: str) -> None:
-    """Raise ModelError unless a model's logits are exactly lm_head(last hidden state).
-
-    Scores and losses apply the head themselves, in chunks, and so skip any scaling or soft-capping
-    around it (Granite, Cohere, Gemma 2). One forward pass checks what enters the head, and that
-    large logits planted in its output come back unchanged. The model must be in eval mode.
-    """
-    tokens_bt = torch.tensor([[0, 1]], device=model.device)
-    calls: list[tuple[torch.Tensor, torch.Tensor]] = []
-    hidden_btd = model.base_model(input_ids=tokens_bt, use_cache=False).last_hidden_state
-
-    def plant(_head: Any, inputs: tuple[torch.Tensor], logits_btv: torch.Tensor) -> torch.Tensor:
-        probe_v = torch.linspace(-_PROBE_LOGIT, _PROBE_LOGIT, logits_btv.shape[-1])
-        calls.append((inputs[0], probe_v.to(logits_btv).expand_as(logits_btv)))
-        return calls[-1][1].clone()
-
-    def is_close(actual: torch.Tensor, expected: torch.Tensor) -> bool:
-        error = (actual.float() - expected.float()).norm()
-        return bool(error <= _PROBE_TOLERANCE * expected.float().norm())
-
-    with model.get_output_embeddings().register_forward_hook(plant):
-        logits_btv = model(input_ids=tokens_bt, use_cache=False).logits
-    if not any(is_close(fed, hidden_btd) and is_close(logits_btv, probe) for fed, probe in calls):
-        cause = f"{type(model).__name__} scales or soft-caps its logits, which is not supported"
-        raise ModelError(cause, remedy)
-
-
-class ModelTeacher:
-    """A local transformers causal LM, which must pass `require_plain_logits`."""
-
-    def __init__(self, model: Any) -> None:
-        self._model = model.eval()
-
-    def score(self, replies: Sequence[Reply], top: int) -> list[Logprobs]:
-        """Score the replies in micro-batches of a bounded number of tokens."""
-        at_once = max(1, _TOKENS_AT_ONCE // max(len(reply.tokens) for reply in replies))
-        parts = (replies[at : at + at_once] for at in range(0, len(replies), at_once))
-        return [logprobs for part in parts for logprobs in self._score_batch(part, top)]
-
-    @torch.no_grad()
-    def _score_batch(self, replies: Sequence[Reply], top: int) -> list[Logprobs]:
-        rows = [torch.from_numpy(reply.tokens) for reply in replies]
-        tokens_bt = torch.nn.utils.rnn.pad_sequence(rows, batch_first=True).to(self._model.device)
-        out = self._model.base_model(input_ids=tokens_bt, use_cache=False)
-        # A token is predicted by the hidden state before it.
-        return [
-            self._score_reply(hidden_td[reply.start - 1 : len(reply.tokens) - 1], reply, top)
-            for hidden_td, reply in zip(out.last_hidden_state, replies, strict=True)
-        ]
-
-    def _score_reply(self, hidden_td: torch.Tensor, reply: Reply, top: int) -> Logprobs:
-        labels_t1 = torch.from_numpy(reply.tokens[reply.start :, None]).to(hidden_td.device)
-        parts = []
-        for part in range(0, len(hidden_td), _POSITIONS_AT_ONCE):
-            positions = slice(part, part + _POSITIONS_AT_ONCE)
-            logits_tv = self._model.get_output_embeddings()(hidden_td[positions])
-            log_p_tv = logits_tv.float().log_softmax(dim=1)
-            best = log_p_tv.topk(top, dim=1)
-            parts.append(
-                (log_p_tv.gather(1, labels_t1[positions])[:, 0], best.indices, best.values)
-            )
-        logs, ids, values = (torch.cat(part).cpu().numpy() for part in zip(*parts, strict=True))
-        return Logprobs(logs, ids, values)
+def is_server(place: str) -> bool:
+    """Return whether a value of --teacher is a URL."""
+    return place.startswith(("http://", "https://"))
 
 
 class ServerTeacher:
-    """A model served over vLLM's or SGLang's HTTP API."""
+    """A model served over vLLM's or SGLang's HTTP API; safe to use from threads."""
 
     def __init__(
-        self, address: str, api: Api, vocab_size: int, pause: Callable[[float], None] = time.sleep
+        self,
+        address: str,
+        api: Api,
+        pauses_s: Sequence[float] = _PAUSES_S,
+        timeout_s: float = _TIMEOUT_S,
+        pause: Callable[[float], None] = time.sleep,
     ) -> None:
-        """`vocab_size` is the student's; a token id beyond it is an error."""
-        self._address = address.rstrip("/")
+        """`pauses_s` are the seconds to wait before each retry of a request."""
+        self._key = os.environ.get(API_KEY_VARIABLE, "").strip()
+        self._host = _find_host(address)
+        if not (self._key.isascii() and self._key.isprintable()):
+            raise ConfigError(f"{API_KEY_VARIABLE} is no line of ASCII text", "set it again")
+        # OpenAI's clients take the URL with this ending, so that is how most people know it.
+        self._address = address.rstrip("/").removesuffix("/v1")
         self._api = api
-        self._vocab_size = vocab_size
+        self._pauses_s = pauses_s
+        self._timeout_s = timeout_s
         self._pause = pause
         self._name: str | None = None
-        """The name of vLLM's model, once it has been asked for it."""
-        self.pauses_s: Sequence[float] = _PAUSES_S
-        self.timeout_s = _TIMEOUT_S
+        """The name of the server's model, once it has been asked for it."""
 
     def score(self, replies: Sequence[Reply], top: int) -> list[Logprobs]:
-        """Score the replies with concurrent requests, retrying while the server is unavailable."""
-        try:
-            if self._api == "vllm" and self._name is None:
-                self._name = str(_look_up(self._request("/v1/models", None), "data", 0, "id"))
-            with ThreadPoolExecutor(_REQUESTS_AT_ONCE) as pool:
-                return list(pool.map(lambda reply: self._score_reply(reply, top), replies))
-        except RemoteError as error:
-            raise RemoteError(f"{self._address}: {error.cause}", error.remedy) from error
+        """Score the replies with concurrent requests.
+
+        Raises:
+            Unavailable: The server is down, also after all retries.
+            RemoteError: It refuses the request, or its response is invalid.
+        """
+        if self._api == "vllm":
+            self._find_name()
+        if len(replies) == 1:  # without a pool, whose threads would delay the process's exit
+            return [self._score_reply(replies[0], top)]
+        with ThreadPoolExecutor(REQUESTS_AT_ONCE) as pool:
+            return list(pool.map(lambda reply: self._score_reply(reply, top), replies))
+
+    def tokenize(self, text: str) -> Any:
+        """Return the token ids that the server's tokenizer gives a text."""
+        body = {"model": self._find_name(), "prompt": text, "add_special_tokens": False}
+        return self._look_up(self._request("/tokenize", body), "tokens")
+
+    def _find_name(self) -> str:
+        if self._name is None:
+            self._name = str(self._look_up(self._request("/v1/models", None), "data", 0, "id"))
+        return self._name
 
     def _score_reply(self, reply: Reply, top: int) -> Logprobs:
         score = self._score_by_vllm if self._api == "vllm" else self._score_by_sglang
         try:
-            return _parse_logprobs(score(reply, top), reply, top, self._vocab_size)
+            return _parse_logprobs(score(reply, top), reply, top)
         except (KeyError, IndexError, TypeError, ValueError, AttributeError) as error:
             cause = "the teacher responded without the scores that were requested"
             raise RemoteError(
@@ -183,7 +155,7 @@ class ServerTeacher:
             "temperature": 1.0,
             "prompt_logprobs": top,
         }
-        positions = _look_up(
+        positions = self._look_up(
             self._request("/v1/completions", body), "choices", 0, "prompt_logprobs"
         )
         _require_all(positions, len(reply.tokens))
@@ -200,7 +172,7 @@ class ServerTeacher:
             "logprob_start_len": reply.start - 1,  # the first position never has a score
             "top_logprobs_num": top,
         }
-        meta = _look_up(self._request("/generate", body), "meta_info")
+        meta = self._look_up(self._request("/generate", body), "meta_info")
         own = meta["input_token_logprobs"]
         _require_all(own, len(reply.tokens) - reply.start + 1)
         best = meta["input_top_logprobs"] if top else [[]] * len(own)
@@ -214,37 +186,74 @@ class ServerTeacher:
         request = urllib.request.Request(
             self._address + path, data, {"Content-Type": "application/json"}
         )
+        if self._key:  # a redirect must not take it to another host
+            request.add_unredirected_header("Authorization", f"Bearer {self._key}")
         reason = ""
-        for pause_s in (0.0, *self.pauses_s):
+        for pause_s in (0.0, *self._pauses_s):
             if pause_s >= _LONG_PAUSE_S:
-                _log.warning("waiting for the teacher", address=self._address, reason=reason)
+                _log.warning("waiting for the teacher's server", reason=reason)
             self._pause(pause_s)
             try:
-                with urllib.request.urlopen(request, timeout=self.timeout_s) as response:
+                with urllib.request.urlopen(request, timeout=self._timeout_s) as response:
                     return json.load(response)
             except urllib.error.HTTPError as error:
-                reason = f"{error.code} {error.read(200).decode(errors='replace')}"
-                is_temporary = error.code >= 500 or error.code == HTTPStatus.TOO_MANY_REQUESTS
-                if not is_temporary:
-                    break
+                with error:
+                    reason = self._redact(f"{error.code} {_read_message(error)}")
+                if error.code < 500 and error.code != HTTPStatus.TOO_MANY_REQUESTS:
+                    cause = f"the teacher's server refuses a request: {reason}"
+                    raise RemoteError(cause, _advise(error.code, body or {})) from None
             except (OSError, HTTPException, ValueError) as error:
-                reason = str(error) or type(error).__name__
-        cause = f"the teacher at {self._address} does not score: {reason}"
-        raise Unavailable(cause, "check that it runs, its log, and its --max-model-len")
+                reason = self._redact(str(error) or type(error).__name__)
+        cause = f"the teacher's server does not score: {reason}"
+        raise Unavailable(cause, "check that it runs, and its log")
+
+    def _look_up(self, response: Any, *path: str | int) -> Any:
+        value = response
+        try:
+            for key in path:
+                value = value[key]
+        except (KeyError, IndexError, TypeError) as error:
+            missing = ".".join(map(str, path))
+            cause = f"the teacher's response has no {missing}: {self._redact(str(response))}"
+            raise RemoteError(cause, _API_HINT) from error
+        return value
+
+    def _redact(self, text: str) -> str:
+        """Shorten a text from the server or the network library, and remove the secrets from it."""
+        for secret in filter(None, (self._key, self._address, self._host)):
+            text = text.replace(secret, "...")
+        return make_printable(text[:_QUOTED_CHARACTERS])
 
 
-def _look_up(response: Any, *path: str | int) -> Any:
-    value = response
-    try:
-        for key in path:
-            value = value[key]
-    except (KeyError, IndexError, TypeError) as error:
-        cause = f"the teacher's response has no {'.'.join(map(str, path))}: {str(response)[:100]}"
-        remedy = (
-            "name the server's kind: --teacher-api on a peer, --api in `data score` and `distill`"
-        )
-        raise RemoteError(cause, remedy) from error
-    return value
+def _find_host(address: str) -> str:
+    """Return a URL's host; raise ConfigError if urllib would fail on the URL, and quote it."""
+    with suppress(ValueError):
+        parts = urlsplit(address)
+        is_plain = address.isascii() and address.isprintable() and " " not in address
+        if is_plain and parts.hostname and parts.port != 0 and not (parts.query or parts.username):
+            return parts.hostname
+    remedy = f"give it as http://HOST:PORT, and put any API key into {API_KEY_VARIABLE}"
+    raise ConfigError("--teacher: the server's URL is malformed, or has a password", remedy)
+
+
+def _read_message(error: urllib.error.HTTPError) -> str:
+    """Return the body of an error response, or only its message if it is in OpenAI's format."""
+    text = ""
+    with suppress(OSError, HTTPException, ValueError, KeyError, TypeError):
+        text = error.read(1 << 16).decode(errors="replace")
+        text = str(json.loads(text)["error"]["message"])
+    return text
+
+
+def _advise(status: int, body: Mapping[str, Any]) -> str:
+    """Return the remedy for a server's refusal of a request."""
+    if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+        return f"put its API key into the environment variable {API_KEY_VARIABLE}"
+    if "prompt_logprobs" not in body or status == HTTPStatus.NOT_FOUND:
+        return f"check the URL, and {_API_HINT}"
+    top = max(1, body["prompt_logprobs"])
+    length = len(body["prompt"]) + 1  # vLLM insists on generating a token
+    return f"vLLM needs at least --max-logprobs {top} and --max-model-len {length} for it"
 
 
 def _require_all(positions: Any, expected: int) -> None:
@@ -253,9 +262,7 @@ def _require_all(positions: Any, expected: int) -> None:
         raise RemoteError(f"the teacher scored {count} tokens instead of {expected}", _SERVER_HINT)
 
 
-def _parse_logprobs(
-    positions: Sequence[Mapping[int, float]], reply: Reply, top: int, vocab_size: int
-) -> Logprobs:
+def _parse_logprobs(positions: Sequence[Mapping[int, float]], reply: Reply, top: int) -> Logprobs:
     """Validate a server's scores at every position of a reply, and convert them to arrays."""
     own = []
     best = []
@@ -264,9 +271,8 @@ def _parse_logprobs(
             raise RemoteError(f"the teacher scored other tokens than {token}", _SERVER_HINT)
         ranked = sorted(scores.items(), key=lambda pair: -pair[1])[:top]
         for number, score in ((token, scores[token]), *ranked):
-            if not 0 <= number < vocab_size:
-                cause = f"the teacher named token {number}, the student has only {vocab_size}"
-                raise RemoteError(cause, "teacher and student need the same vocabulary")
+            if not 0 <= number < MAX_VOCAB_SIZE:
+                raise RemoteError(f"the teacher named token {number}", _SERVER_HINT)
             if not math.isfinite(score) or not _IMPOSSIBLE < score <= _MAX_LOGPROB:
                 raise RemoteError(f"the teacher scored token {number} with {score}", _SERVER_HINT)
         if len(ranked) < top:

@@ -20,6 +20,7 @@ from psyche_p2p.config.schema import (
     ScheduleConfig,
     SuffixGateConfig,
     SynergyConfig,
+    TeacherConfig,
 )
 
 __all__ = [
@@ -34,6 +35,7 @@ __all__ = [
     "DataConfig",
     "DataPartConfig",
     "DataPlace",
+    "TeacherConfig",
     "OptimizerConfig",
     "ScheduleConfig",
     "DistillationConfig",

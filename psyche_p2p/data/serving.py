@@ -1,4 +1,4 @@
-"""The files that a peer serves to joining peers: token files, tokenizer and LoRA base model.
+"""The files that a peer serves to joining peers: token files, tokenizer and pinned models.
 
 Every response is checked against the hashes that the run pins, right before it is sent. So a file
 that was replaced, redirected by a link or only partly downloaded leaks no other content.
@@ -33,13 +33,14 @@ _READ_BYTES = 16 << 20
 
 
 class PinnedFileServer:
-    """Serves the files of a base model or a tokenizer; safe to use from threads."""
+    """Serves the files of a pinned model or a tokenizer; safe to use from threads."""
 
-    def __init__(self, folder: Path, file_lines: Sequence[str]) -> None:
-        """`file_lines` holds name, size and BLAKE3 of each file, as in `model.lora.files`."""
+    def __init__(self, folder: Path, file_lines: Sequence[str], prefix: str = "") -> None:
+        """`file_lines` holds name, size and BLAKE3 of each file; requests put `prefix` first."""
+        self._prefix = prefix
         self._folder = folder
         self._pinned = {
-            name: (int(size), bytes.fromhex(digest))
+            prefix + name: (int(size), bytes.fromhex(digest))
             for name, size, digest in map(str.split, file_lines)
         }
         self._piece_hashes: dict[str, list[bytes]] = {}
@@ -60,10 +61,13 @@ class PinnedFileServer:
         hashes = self._piece_hashes[name]
         index, offset = divmod(start, PIECE_BYTES)
         if index < len(hashes):
-            piece = _read_part(self._folder / name, index * PIECE_BYTES, PIECE_BYTES)
+            piece = _read_part(self._locate(name), index * PIECE_BYTES, PIECE_BYTES)
             if hash_bytes(piece) == hashes[index] and offset < len(piece):
                 return piece[offset:]
         raise DataError(f"{name} has no verified piece at byte {start} here")
+
+    def _locate(self, name: str) -> Path:
+        return self._folder / name.removeprefix(self._prefix)
 
     def _hash_pieces(self, name: str) -> list[bytes]:
         """Return the hash of every piece, or no hashes unless the file has its pinned digest.
@@ -74,7 +78,7 @@ class PinnedFileServer:
         hasher = blake3()
         hashes = []
         for start in range(0, size, PIECE_BYTES):
-            piece = _read_part(self._folder / name, start, PIECE_BYTES)
+            piece = _read_part(self._locate(name), start, PIECE_BYTES)
             if not piece:
                 return []
             hasher.update(piece)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+import threading
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Sequence
+from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
@@ -54,6 +56,21 @@ async def end_tasks(tasks: Collection[asyncio.Future[Any]]) -> None:
         for task in alive:
             task.cancel()
         await asyncio.wait(alive, timeout=_CANCEL_AGAIN_S)
+
+
+def run_in_daemon_thread(function: Callable[[], _ResultT]) -> asyncio.Future[_ResultT]:
+    """Start a long blocking call, which neither occupies the loop's threads nor delays an exit."""
+    future: Future[_ResultT] = Future()
+
+    def work() -> None:
+        try:
+            future.set_result(function())
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            future.set_exception(error)
+
+    future.set_running_or_notify_cancel()
+    threading.Thread(target=work, daemon=True).start()
+    return asyncio.wrap_future(future)
 
 
 async def gather_in_threads(

@@ -14,6 +14,7 @@ from psyche_p2p.node.options import (
     CHECKPOINT_FOLDER,
     RUN_FILE,
     SNAPSHOT_FILE,
+    TEACHER_FOLDER,
     TOKENS_FOLDER,
     PeerOptions,
 )
@@ -73,10 +74,13 @@ def add_files_beside(options: PeerOptions, run_file: Path) -> PeerOptions:
     checkpoint = run_file.with_name(weights)
     tokens = run_file.with_name(TOKENS_FOLDER)
     base = run_file.with_name(BASE_FOLDER)
+    teacher = run_file.with_name(TEACHER_FOLDER)
     if config.resume.param_root and options.checkpoint is None and checkpoint.exists():
         options = replace(options, checkpoint=checkpoint)
     if config.data.provider == "tokens" and options.data_dir is None and tokens.is_dir():
         options = replace(options, data_dir=tokens, share_data=True)
     if config.model.lora.rank and not options.base and base.is_dir():
         options = replace(options, base=str(base), share_base=True)
+    if config.teacher.files and not options.teacher and teacher.is_dir():
+        options = replace(options, teacher=str(teacher), share_teacher=True)
     return options

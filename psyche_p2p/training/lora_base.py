@@ -14,19 +14,20 @@ from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.files import FileStamp
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import ModelConfig, Quantization, RunConfig
-from psyche_p2p.model.checkpoint.base_model import locate_base, open_base
+from psyche_p2p.model.checkpoint.base_model import locate_base, open_pinned
 from psyche_p2p.model.checkpoint.offload import load_on_base
 from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.transformer import Transformer, initial_state
 from psyche_p2p.model.spec.lora import BaseForm, without_adapter
+from psyche_p2p.model.spec.pinned import PinnedModel
 from psyche_p2p.model.spec.placement import plan_placement
 from psyche_p2p.model.spec.schema import describe_schema_difference, model_schema
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.model.spec.tokenizer_files import TokenizerFiles
-from psyche_p2p.training.base_files import download_base, fetch_base, write_file_index
 from psyche_p2p.training.devices.memory import choose_placement, plan_for, return_freed_memory
 from psyche_p2p.training.ipc.messages import Setup
+from psyche_p2p.training.pinned_files import complete_model, explain_absence
 
 _LARGEST_DEVICE_GB = 4096
 _log = get_logger(__name__)
@@ -94,30 +95,13 @@ def _require_declared_model(model: ModelConfig, base: Checkpoint) -> None:
 
 
 def _find_base(model: ModelConfig, setup: Setup) -> Checkpoint:
-    """Open the operator's copy of the base model, or else complete the one in the run's directory.
-
-    The node has linked what the Hugging Face cache holds. The rest comes from the hub, then peers.
-    """
+    """Open the operator's copy of the base model, or else the one in the run's directory."""
+    pinned = PinnedModel.of_base(model)
     if setup.base:
-        return open_base(model, locate_base(setup.base))
-    folder = Path(setup.base_dir)
-    is_obtainable = setup.base_url or setup.base_peers or folder.exists()
-    if not (setup.base_dir and is_obtainable):
-        raise ModelError(
-            "this run trains LoRA adapters, and its base model is not here",
-            "give the model's directory with --base",
-        )
-    if setup.base_url:
-        try:
-            download_base(folder, model, setup.base_url, setup.allowed_hosts)
-        except ModelError as error:
-            if not setup.base_peers:
-                raise
-            _log.warning("downloading the base model from the run's peers", cause=str(error))
-    if setup.base_peers:
-        fetch_base(folder, model, setup.base_peers)
-    write_file_index(folder, model)
-    return open_base(model, folder)
+        return open_pinned(pinned, locate_base(setup.base))
+    if setup.base_download is None:
+        raise explain_absence(pinned)
+    return open_pinned(pinned, complete_model(pinned, setup.base_download, setup.allowed_hosts))
 
 
 def load_adapted(

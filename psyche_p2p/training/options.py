@@ -12,6 +12,8 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
+from psyche_p2p.model.spec.pinned import Role
+
 
 @dataclass(frozen=True, slots=True)
 class Flag:
@@ -114,9 +116,15 @@ class TrainingOptions:
     """Out-of-domain text that is never trained on. The loss on its first 20,000 characters is shown
     with each evaluation, and rises if the model forgets.
     """
-    teacher: Annotated[str, Flag(metavar="DIR|URL")] = ""
-    """The teacher model, if this peer is listed in distillation.teachers: a model directory, or the
-    URL of an inference server.
+    teacher: Annotated[str, Flag(metavar="MODEL|URL")] = ""
+    """This machine's own teacher for on-policy distillation: a directory, a name on the Hub, or the
+    URL of a server, whose API key is read from PSYCHE_TEACHER_API_KEY. It must score like the run's
+    teacher, which is the default. If that is a server, the founder gives its URL here, and the
+    founder's peer forwards the other trainers' requests.
+    """
+    share_teacher: Annotated[bool, Flag()] = False
+    """Let machines that are allowed to join download the run's teacher from the directory in
+    --teacher or from your Hugging Face cache. Requires data.serve_to_peers, like --share-base.
     """
     teacher_api: Annotated[Literal["vllm", "sglang"], Flag()] = "vllm"
     """The API of the inference server in --teacher."""
@@ -128,6 +136,14 @@ class TrainingOptions:
     """How to load the initial weights. universal: expect the full model, and slice it to --tier.
     sliced: expect a model that is already sliced to --tier. auto: accept either.
     """
+
+    def find_own_model(self, role: Role) -> str:
+        """Return the value of --base or --teacher."""
+        return self.base if role == "base" else self.teacher
+
+    def shares_model(self, role: Role) -> bool:
+        """Return the value of --share-base or --share-teacher."""
+        return self.share_base if role == "base" else self.share_teacher
 
 
 def get_training_options(options: TrainingOptions) -> dict[str, Any]:

@@ -1,214 +1,274 @@
-"""A run's named teacher, which has a model of its own that may be far larger than the run's.
+"""Opening a teacher: the operator's own, the run's pinned model, or the founder's server.
 
-It scores the students' data, or generates rollouts of the run's model and scores those.
+The operator's own model may be anything that transformers loads. A model that the run names is a
+stranger's, so it is built like a base model: from the allowlisted keys of a tested family.
 
-Shape suffixes: b sample, t position, k top-k token.
+A *probe* is a teacher's loss on each token of a fixed sequence. It identifies a teacher that has no
+hashes, and tolerates the rounding of another device or inference engine.
+
+Shape suffixes: t position, k top-k token.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Collection, Sequence
-from itertools import pairwise
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
 
-from psyche_p2p.annotators.on_policy import (
-    find_starts,
-    join_rollouts,
-    measure_rollouts,
-    prepare_prompts,
-)
-from psyche_p2p.annotators.sampler import CachedSampler, Decoding, Ids, Noise, Prompt
-from psyche_p2p.annotators.targets import TeacherTargets
+from psyche_p2p.annotators.forwarding import ForwardedTeacher
+from psyche_p2p.annotators.model_teacher import ModelTeacher, require_plain_logits
 from psyche_p2p.annotators.teachers import (
+    PROBE_TOKENS,
+    RUN_TIMEOUT_S,
     Api,
     Logprobs,
-    ModelTeacher,
     Reply,
     ServerTeacher,
     Teacher,
-    require_plain_logits,
+    is_server,
 )
-from psyche_p2p.common.errors import ModelError
-from psyche_p2p.common.ids import BatchInterval, RoundIndex
-from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.coordinator.state.schedule import is_on_policy_round
-from psyche_p2p.data.samples import SampleSource
-from psyche_p2p.model.nn.precision import best_precision
-from psyche_p2p.model.nn.transformer import Transformer
-from psyche_p2p.model.spec.packing import find_begins, to_ids
+from psyche_p2p.common.errors import ConfigError, ModelError, ResourceError, Unavailable
+from psyche_p2p.config import RunConfig
+from psyche_p2p.data.prepare.encoders import load_tokenizer
+from psyche_p2p.model.checkpoint.base_model import open_pinned
+from psyche_p2p.model.checkpoint.pretrained import MODEL_FILES, find_files
+from psyche_p2p.model.checkpoint.reader import Checkpoint
+from psyche_p2p.model.nn.hf_decoder import build_hf_model, read_hf_config
+from psyche_p2p.model.nn.precision import is_bfloat16_fast
+from psyche_p2p.model.spec.hf_names import with_hf_names
+from psyche_p2p.model.spec.pinned import PinnedModel
+from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.model.spec.tiers import tier_width
+from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE
+from psyche_p2p.training.devices.memory import available_bytes
 from psyche_p2p.training.devices.select import choose_device, warn_of_fallback
 from psyche_p2p.training.ipc.messages import Setup
+from psyche_p2p.training.pinned_files import complete_model
 
-_ROLLOUT_BATCH_SIZE = 64
-_PAUSES_S = (1.0,)
-"""The seconds to wait before each retry of a request to a teacher's server. During a run there is
-only one retry, since students are waiting for the targets.
+USE_A_SERVER = "serve the teacher with vLLM or SGLang, and give the URL as --teacher"
+_SAME_TOKENIZER = (
+    "choose a teacher with the student's tokenizer, such as a larger model of its family"
+)
+_MAX_PROBE_NATS = 0.2
+"""The limit on a probe's mean difference. With SmolLM2, bf16 gives 0.03, fp8 weights 0.17, and
+another model of the family 1.5.
 """
+_PADDING_LOGPROB = -30.0
+_COMPARED_TOKENS = 64
+_PAUSES_S = (1.0,)
+"""In a run a request is repeated only once. The caller then waits or abstains, and says why."""
 
 
 def open_teacher(place: str, api: Api, device: str, vocab_size: int) -> Teacher:
-    """Open the teacher at `place`: a server's URL, or a local model directory."""
-    if place.startswith(("http://", "https://")):
-        return ServerTeacher(place, api, vocab_size)
+    """Open the operator's own teacher: a server's URL, a directory or a name on the hub."""
+    if is_server(place):
+        return ServerTeacher(place, api)
     warn_of_fallback(device)
-    model = load_hf_model(Path(place), vocab_size).to(choose_device(device))
-    require_plain_logits(model, "serve it with vLLM or SGLang, and give the URL as --teacher")
-    return ModelTeacher(model)
+    return _load_own(place, choose_device(device), vocab_size)
 
 
-def load_hf_model(folder: Path, vocab_size: int) -> Any:
-    """Load a transformers causal LM; raise ModelError unless it has this vocabulary size."""
+def open_run_teacher(config: RunConfig, setup: Setup, device: torch.device) -> Teacher | None:
+    """Open the run's teacher; None if the run has none, or the setup has no source for it.
+
+    Raises:
+        ConfigError: The operator's own teacher is not the run's.
+        ModelError: The pinned model is unavailable, or is not the declared one.
+        ResourceError: It does not fit the device.
+    """
+    if not config.objective.traits.has_teacher:
+        return None
+    pinned = PinnedModel.of_teacher(config.teacher)
+    if is_server(setup.teacher):
+        source: Teacher = open_server(setup.teacher, setup.teacher_api)
+    elif setup.teacher and not (setup.share_teacher and pinned.files):
+        source = _load_own(setup.teacher, device, config.teacher.vocab_size)
+    elif setup.teacher or setup.teacher_download:
+        source = _load_pinned(config, setup, device)
+    elif setup.teacher_proxy is not None:  # it answers only once this peer has found the founder
+        return RunTeacher(config, ForwardedTeacher(setup.teacher_proxy))
+    else:
+        return None
+    teacher = RunTeacher(config, source)
+    with suppress(Unavailable):  # a server that is down now is probed when it first answers
+        teacher.require_probe()
+    return teacher
+
+
+def open_server(address: str, api: Api) -> ServerTeacher:
+    """Return a client that fails soon if its server is down."""
+    return ServerTeacher(address, api, _PAUSES_S, RUN_TIMEOUT_S)
+
+
+class RunTeacher:
+    """A run's teacher, which passes the probe, and hides that the models' padding rows differ."""
+
+    def __init__(self, config: RunConfig, source: Teacher) -> None:
+        self._config = config
+        self._source = source
+        self._vocab_size = config.teacher.vocab_size or config.model.vocab_size
+        self._is_probed = False
+
+    def require_probe(self) -> None:
+        """Raise ConfigError unless the teacher scores like the run's."""
+        pinned = self._config.teacher.probe
+        if self._is_probed or not pinned:
+            return
+        found = probe_teacher(self._source, self._vocab_size, self._config.objective.teacher_top_k)
+        nats = (
+            np.mean([abs(ours - theirs) for ours, theirs in zip(found, pinned, strict=False)])
+            / 1000
+        )
+        if nats > _MAX_PROBE_NATS:
+            name = self._config.teacher.name or "ask the run's owner which model that is"
+            raise ConfigError(
+                f"the teacher is not the run's: their log-probabilities differ by {nats:.2f} nats",
+                f"use the run's teacher, without quantization: {name}",
+            )
+        self._is_probed = True
+
+    def score(self, replies: Sequence[Reply], top: int) -> list[Logprobs]:
+        """Score any tokens of the student, and name only such; raise Unavailable in an outage."""
+        # A student may sample one of its padding rows, which the teacher need not have.
+        known = [
+            Reply(np.where(reply.tokens < self._vocab_size, reply.tokens, 0), reply.start)
+            for reply in replies
+        ]
+        try:
+            self.require_probe()
+            results = self._source.score(known, top)
+        except Unavailable:
+            self._is_probed = False  # the server may come back with another model
+            raise
+        return [self._mask_padding(*pair) for pair in zip(replies, results, strict=True)]
+
+    def _mask_padding(self, reply: Reply, scores: Logprobs) -> Logprobs:
+        is_known_t = reply.tokens[reply.start :] < self._vocab_size
+        logprobs_t = np.where(is_known_t, scores.logprobs_t, np.float32(_PADDING_LOGPROB))
+        ids_tk = scores.top_ids_tk.copy()
+        is_foreign_tk = ids_tk >= self._config.model.vocab_size
+        # Rare in a trained teacher. Other tokens take these places, with next to no probability.
+        for at in np.flatnonzero(is_foreign_tk.any(axis=1)):
+            unused = np.setdiff1d(np.arange(ids_tk.shape[1]), ids_tk[at])
+            ids_tk[at, is_foreign_tk[at]] = unused[: is_foreign_tk[at].sum()]
+        top_tk = np.where(is_foreign_tk, np.float32(_PADDING_LOGPROB), scores.top_logprobs_tk)
+        return Logprobs(logprobs_t, ids_tk, top_tk)
+
+
+def probe_teacher(teacher: Teacher, vocab_size: int, top: int) -> tuple[int, ...]:
+    """Return a teacher's `teacher.probe`. A server that cannot name the `top` tokens refuses."""
+    tokens = (np.arange(PROBE_TOKENS) * 37 % 200 + 30) % vocab_size  # distinct, and not special
+    (scores,) = teacher.score([Reply(tokens, 1)], top)
+    return tuple(max(0, round(-1000 * logprob)) for logprob in scores.logprobs_t.tolist())
+
+
+def require_same_tokenizer(place: str, api: Api, tokenizer_file: Path) -> int:
+    """Raise ModelError unless a teacher has this tokenizer; return how many tokens both have.
+
+    One of them may have further tokens at its end, which then count as padding.
+    """
+    ours = load_tokenizer(tokenizer_file)
+    size: int = ours.get_vocab_size()
+    if is_server(place):  # it shows no vocabulary, so it tokenizes words from all over ours
+        spread = range(0, size, max(1, size // _COMPARED_TOKENS))
+        text = " ".join(ours.decode([token]) for token in spread)
+        expected = ours.encode(text, add_special_tokens=False).ids
+        if open_server(place, api).tokenize(text) != expected:
+            raise ModelError("the teacher's server has another tokenizer", _SAME_TOKENIZER)
+        return size
+    path = find_files(place, [TOKENIZER_FILE]) / TOKENIZER_FILE
+    if not path.exists():
+        cause = f"{place!r} has no {TOKENIZER_FILE}, so its tokens may not be the student's"
+        raise ModelError(cause, "save the teacher's tokenizer with it")
+    theirs = load_tokenizer(path)
+    size = min(size, theirs.get_vocab_size())
+    for token in range(size):
+        if theirs.id_to_token(token) != ours.id_to_token(token):
+            raise ModelError(
+                f"{place!r} has another tokenizer: its token {token} is "
+                f"{theirs.id_to_token(token)!r}, and not {ours.id_to_token(token)!r}",
+                _SAME_TOKENIZER,
+            )
+    return size
+
+
+def load_teacher(checkpoint: Checkpoint, device: torch.device) -> Teacher:
+    """Load a model of a tested family, one tensor at a time."""
+    config = checkpoint.config
+    tier = checkpoint.held_tier
+    dtype = _choose_dtype(device)
+    model = build_hf_model(config, tier_width(config, tier), has_head=True)
+    state = {
+        name: checkpoint.read_without_gates(name, tier).to(device, dtype)
+        for name in checkpoint.tensors
+    }
+    model.load_state_dict(with_hf_names(state, read_hf_config(config)), strict=False, assign=True)
+    model.tie_weights()
+    if any(parameter.is_meta for parameter in model.parameters()):
+        raise ModelError(
+            f"transformers lays out {str(checkpoint.folder)!r} otherwise", USE_A_SERVER
+        )
+    return _wrap(model.to(device))
+
+
+def require_teacher_memory(parameters: int, device: torch.device, remedy: str) -> None:
+    """Raise ResourceError unless a teacher's weights fit a device."""
+    need = parameters * _choose_dtype(device).itemsize
+    if need > (have := available_bytes(device)):
+        cause = f"the teacher needs {need / 1e9:.1f} GB, this device has {have / 1e9:.1f} GB"
+        raise ResourceError(cause, remedy)
+
+
+def _load_pinned(config: RunConfig, setup: Setup, device: torch.device) -> Teacher:
+    # Before the download, which may then be spared.
+    require_teacher_memory(config.teacher.parameters, device, USE_A_SERVER)
+    pinned = PinnedModel.of_teacher(config.teacher)
+    folder = Path(setup.teacher)
+    if not setup.teacher:
+        assert setup.teacher_download is not None, "the caller has found a source"
+        folder = complete_model(pinned, setup.teacher_download, setup.allowed_hosts)
+    checkpoint = open_pinned(pinned, folder)
+    # The founder chooses both the files and the size to which the operator has consented.
+    is_declared = count_parameters(checkpoint.config) == config.teacher.parameters
+    if not is_declared or checkpoint.config.vocab_size < config.teacher.vocab_size:
+        raise ModelError(
+            "the run's teacher is not the model that its configuration declares",
+            "do not join this run; its founder can create it again with `run create`",
+        )
+    return load_teacher(checkpoint, device)
+
+
+def _load_own(place: str, device: torch.device, vocab_size: int) -> Teacher:
+    folder = find_files(place, MODEL_FILES)
+    return _wrap(load_hf_model(folder, vocab_size, _choose_dtype(device)).to(device))
+
+
+def load_hf_model(folder: Path, vocab_size: int, dtype: torch.dtype | str = "auto") -> Any:
+    """Load a transformers causal LM; raise ModelError if it has fewer tokens than `vocab_size`."""
     from transformers import AutoModelForCausalLM
 
     try:
         load: Any = AutoModelForCausalLM.from_pretrained
-        model = load(folder, local_files_only=True, trust_remote_code=False, dtype="auto")
+        model = load(folder, local_files_only=True, trust_remote_code=False, dtype=dtype)
     except (OSError, ValueError) as error:
         reason = str(error).splitlines()[0][:200]
         cause = f"transformers cannot open {str(folder)!r}: {reason}"
         raise ModelError(cause, "give the directory of a checkpoint") from error
     rows = model.get_output_embeddings().weight.shape[0]
-    if rows != vocab_size:
+    if rows < vocab_size:
         cause = f"{str(folder)!r} has a vocabulary of {rows} tokens, the data one of {vocab_size}"
         raise ModelError(cause, "teacher and student need the same vocabulary")
     return model
 
 
-def open_run_teacher(config: RunConfig, setup: Setup, model: Transformer) -> RunTeacher | None:
-    """Open this trainer's teacher model; None if the peer is not a named teacher."""
-    if not setup.teacher:
-        return None
-    device = model.output_weight.device
-    teacher = open_teacher(setup.teacher, setup.teacher_api, str(device), config.model.vocab_size)
-    if isinstance(teacher, ServerTeacher):  # the run goes on, and the next round is another chance
-        teacher.pauses_s = _PAUSES_S
-        teacher.timeout_s = config.distillation.targets_wait_s
-    return RunTeacher(config, teacher, model)
+def _choose_dtype(device: torch.device) -> torch.dtype:
+    is_fast = device.type != "cpu" and is_bfloat16_fast(device)
+    return torch.bfloat16 if is_fast else torch.float32
 
 
-class RunTeacher:
-    """A producer of teacher targets for students' batches."""
-
-    def __init__(self, config: RunConfig, teacher: Teacher, model: Transformer) -> None:
-        """`model` is the run's own model. Rollouts are sampled from its working weights."""
-        self._config = config
-        self._run_id = run_id(config)
-        self._teacher = teacher
-        self._model = model
-        self._sampler = CachedSampler(model)
-        self._rollouts: dict[tuple[RoundIndex, BatchInterval], Tensor] = {}
-        """Generated rollouts of the batches that have not been scored yet."""
-
-    def make_targets(
-        self,
-        round_index: RoundIndex,
-        batch: BatchInterval,
-        round_batches: Sequence[BatchInterval],
-        samples: SampleSource,
-    ) -> tuple[TeacherTargets, Tensor | None, dict[str, float]]:
-        """Return a batch's targets and, in on-policy rounds, its rollouts and their metrics.
-
-        Rollouts for all `round_batches` are generated together, which costs little extra.
-        """
-        if not is_on_policy_round(self._config.distillation, round_index):
-            return self._score(torch.from_numpy(samples.train_samples(batch))), None, {}
-        if (round_index, batch) not in self._rollouts:
-            self._rollouts = self._generate_rollouts(round_index, {batch, *round_batches}, samples)
-        rollouts_bt = self._rollouts.pop((round_index, batch))
-        prompts_bt = self._prompts(round_index, batch, samples)
-        config = self._config.distillation
-        joined_bt = join_rollouts(prompts_bt, rollouts_bt, config.on_policy)
-        metrics = measure_rollouts(joined_bt, config.on_policy, self._config.data.answer_token_id)
-        return self._score(joined_bt, is_sampled=config.top_k == 1), rollouts_bt, metrics
-
-    def _prompts(
-        self, round_index: RoundIndex, batch: BatchInterval, samples: SampleSource
-    ) -> Tensor:
-        data_bt = torch.from_numpy(samples.train_samples(batch))
-        config = self._config.distillation.on_policy
-        return prepare_prompts(data_bt, self._run_id, round_index, batch, config)
-
-    def _generate_rollouts(
-        self, round_index: RoundIndex, batches: Collection[BatchInterval], samples: SampleSource
-    ) -> dict[tuple[RoundIndex, BatchInterval], Tensor]:
-        """Sample each batch's rollouts. They are shaped like its samples, and zero elsewhere."""
-        config = self._config.distillation.on_policy
-        device = self._model.output_weight.device
-        tokens_bt = torch.cat([self._prompts(round_index, batch, samples) for batch in batches])
-        numbers = [number for batch in batches for number in range(batch.start, batch.end)]
-        noise = Noise(self._run_id, round_index, self._config.model.vocab_size, device)
-        decoding = Decoding(noise, [config.stop_token] if config.stop_token else [])
-        read_bt = to_ids(tokens_bt).numpy()
-        length = tokens_bt.shape[1]
-        rollouts_bt = torch.zeros_like(tokens_bt)
-        starts = find_starts(tokens_bt, config).tolist()
-        # prompts of similar length need little padding
-        by_length = sorted((start, row) for row, start in enumerate(starts) if start < length)
-        for first in range(0, len(by_length), _ROLLOUT_BATCH_SIZE):
-            part = by_length[first : first + _ROLLOUT_BATCH_SIZE]
-            prompts = [Prompt(numbers[row], read_bt[row, :at], length - at) for at, row in part]
-            with best_precision(self._model).autocast(device):
-                rollouts = self._sampler.sample(prompts, decoding)
-            for (at, row), tokens in zip(part, rollouts, strict=True):
-                rollouts_bt[row, at : at + len(tokens)] = torch.from_numpy(tokens)
-        sizes = [batch.size for batch in batches]
-        parts = torch.split(rollouts_bt, sizes)
-        return {(round_index, batch): part for batch, part in zip(batches, parts, strict=True)}
-
-    def _score(self, tokens_bt: Tensor, *, is_sampled: bool = False) -> TeacherTargets:
-        """Score the unmasked span of each sample; other positions get uniform top-k targets.
-
-        With `is_sampled`, each position has a single target: the token that was sampled there.
-        """
-        samples, length = tokens_bt.shape
-        top_k = self._config.distillation.top_k
-        shape = (samples, length - 1, top_k)
-        indices = np.broadcast_to(np.arange(top_k), shape).copy()
-        logits = np.zeros(shape, np.float32)
-        logsumexp = np.full(shape[:2], math.log(top_k), np.float32)
-        spans, replies = _find_replies(tokens_bt)
-        results = self._teacher.score(replies, 0 if is_sampled else top_k) if replies else []
-        if is_sampled:
-            results = [
-                Logprobs(own.logprobs_t, reply.tokens[reply.start :, None], own.logprobs_t[:, None])
-                for reply, own in zip(replies, results, strict=True)
-            ]
-        for (row, at), result in zip(spans, results, strict=True):
-            part = slice(int(at[0]), int(at[-1]) + 1)
-            # As in `TeacherTargets`: tokens sorted by id, and logits shifted so that the best is 0.
-            order_tk = result.top_ids_tk.argsort(axis=1)
-            best_t = result.top_logprobs_tk.max(axis=1)
-            indices[row, part] = np.take_along_axis(result.top_ids_tk, order_tk, axis=1)
-            sorted_tk = np.take_along_axis(result.top_logprobs_tk, order_tk, axis=1)
-            logits[row, part] = sorted_tk - best_t[:, None]
-            # a server's rounded probabilities may add up to more than 1, which students refuse
-            mass_t = np.maximum(np.exp(sorted_tk).sum(axis=1), 1)
-            logsumexp[row, part] = np.log(mass_t) - best_t
-        return TeacherTargets.from_arrays(indices, logits, logsumexp, tokens_bt.device)
-
-
-def _find_replies(tokens_bt: Tensor) -> tuple[list[tuple[int, Ids]], list[Reply]]:
-    """Return the row and the predicting positions of each packed document, and its reply.
-
-    Position i predicts token i + 1. A document without a predicted token is left out.
-    """
-    read_bt = to_ids(tokens_bt).numpy()
-    begins_bt = find_begins(tokens_bt).numpy()
-    spans = []
-    replies = []
-    for row, sample_t in enumerate(tokens_bt.numpy()):
-        edges = sorted({0, *np.flatnonzero(begins_bt[row]).tolist(), len(sample_t)})
-        for start, end in pairwise(edges):
-            positions = start + np.flatnonzero(sample_t[start + 1 : end] >= 0)
-            if len(positions):
-                first_label = int(positions[0]) + 1
-                last_label = int(positions[-1]) + 1
-                spans.append((row, positions))
-                replies.append(Reply(read_bt[row, start : last_label + 1], first_label - start))
-    return spans, replies
+def _wrap(model: Any) -> Teacher:
+    require_plain_logits(model.eval(), USE_A_SERVER)
+    return ModelTeacher(model)

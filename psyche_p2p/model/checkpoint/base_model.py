@@ -28,6 +28,7 @@ from psyche_p2p.model.checkpoint.writer import ReadTensor, WriteOptions, stream_
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE, check_config, read_values
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
 from psyche_p2p.model.spec.hf_names import has_other_names
+from psyche_p2p.model.spec.pinned import PinnedModel
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tokenizer_files import (
     TOKENIZER_FILE,
@@ -75,19 +76,19 @@ def locate_base(source: str, revision: str | None = None) -> Path:
     return Path(snapshot)
 
 
-def open_base(config: ModelConfig, folder: Path) -> Checkpoint:
-    """Open the base model in a directory. Raises ModelError unless it has the pinned files."""
-    wanted = config.lora.files
+def open_pinned(model: PinnedModel, folder: Path) -> Checkpoint:
+    """Open a pinned model in a directory. Raises ModelError unless it has the pinned files."""
+    wanted = model.files
     base = open_checkpoint(folder, verify_hashes=False)  # the run's pins decide, not a manifest
     stamps = tuple(map(stamp_file, _list_files(folder)))
     actual = describe_base(base)
     if actual != wanted:
         differing = sorted(set(actual) ^ set(wanted))[0].partition(" ")[0]
-        known = config.pretrained.name or "ask the run's owner which model that is"
+        known = model.name or "ask the run's owner which model that is"
         raise ModelError(
-            f"the model in {str(base.folder)!r} is not the one that this run adapts: {differing} "
+            f"the model in {str(base.folder)!r} is not this run's {model.title}: {differing} "
             "differs",
-            f"pass the run's base model with --base: {known}",
+            f"pass the run's {model.title} with --{model.role}: {known}",
         )
     return dataclasses.replace(base, stamps=stamps)
 

@@ -51,7 +51,7 @@ _FIRST_LAYERS = 2
 _WEIGHTS = "model*.safetensors"
 _CARD_FILE = "README.md"
 _HUB_NAME = re.compile(r"[\w.-]{1,96}/[\w.-]{1,96}", re.ASCII)
-_MODEL_FILES = (CONFIG_FILE, _WEIGHTS, INDEX_FILE, *TOKENIZER_FILE_NAMES)
+MODEL_FILES = (CONFIG_FILE, _WEIGHTS, INDEX_FILE, *TOKENIZER_FILE_NAMES)
 _NOT_FOUND = frozenset({401, 404})
 """Without a token, the hub answers 401 both for a private model and for a wrong name."""
 _SEARCH = "https://huggingface.co/models?search="
@@ -68,7 +68,7 @@ def find_model(source: str, revision: str | None = None) -> Path:
         return folder
     snapshot = find_files(source, [CONFIG_FILE], revision)
     check_hub_config(source, snapshot)
-    folder = find_files(source, _MODEL_FILES, find_revision(snapshot) or revision)
+    folder = find_files(source, MODEL_FILES, find_revision(snapshot) or revision)
     if not any(folder.glob(_WEIGHTS)):
         raise _explain_other_format(source, "weights in safetensors format")
     return folder

@@ -377,6 +377,14 @@ def estimate_rollout_bytes(model: ModelConfig, length: int, value_bytes: int) ->
     return cache + model.vocab_size * (FLOAT_BYTES + 2 * value_bytes)
 
 
+def estimate_teacher_bytes(config: RunConfig, device: Device = CPU) -> int:
+    """Estimate the memory of a run's teacher in a trainer; 0 unless it is a pinned model.
+
+    Its activations are not counted, since they never coexist with the student's.
+    """
+    return config.teacher.parameters * (BF16_BYTES if device.is_bfloat16 else FLOAT_BYTES)
+
+
 def limit_cpu_micro_batch(config: RunConfig, tier: Tier, batch: int) -> int:
     """Return the micro-batch size on a CPU with ample memory, for a batch of this size."""
     fitting = CPU_ACTIVATION_BYTES // estimate_sample_bytes(config, tier)

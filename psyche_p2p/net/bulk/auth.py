@@ -193,6 +193,15 @@ class PassGate(AddressGate):
         return super().admit(context)
 
 
+class InviteeGate(PassGate):
+    """A `PassGate` that identifies callers by their pass: one machine may run several trainers."""
+
+    def admit(self, context: Any) -> Caller:
+        super().admit(context)
+        shown = decode(JoinerPass, dict(context.invocation_metadata())[PASS_METADATA])
+        return Caller(shown.peer, None, b"")
+
+
 @lru_cache(maxsize=1024)
 def _pem_fingerprint(pem: bytes) -> bytes:
     """Return the fingerprint of a PEM certificate from gRPC's auth context."""

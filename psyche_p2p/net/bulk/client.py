@@ -34,6 +34,7 @@ from psyche_p2p.net.bulk.protocol import (
     MAX_EXCERPT_PIECES,
     MAX_PULLED_BYTES,
     MAX_PULLED_STATEMENTS,
+    MAX_SCORE_PIECES,
     MEMBER_SERVICE,
     PASS_METADATA,
     Misbehaviour,
@@ -234,6 +235,11 @@ class BulkClient:
         """Fetch a part of the run's data, unverified; raise NotHeld if the peer lacks it."""
         request = encode(DataRequest(run_id, name, start))
         pieces = self._stream(contact, "Data", request, MAX_DATA_PIECES, lane=Lane.CHUNKS)
+        return b"".join([piece async for piece in pieces])
+
+    async def score(self, contact: Contact, request: bytes, wait_s: float) -> bytes:
+        """Have the founder's peer ask the teacher's server, and wait for up to `wait_s`."""
+        pieces = self._stream(contact, "Score", request, MAX_SCORE_PIECES, wait_s)
         return b"".join([piece async for piece in pieces])
 
     async def schema(self, contact: Contact, run_id: RunId) -> bytes:

@@ -46,6 +46,8 @@ MAX_DATA_PIECES = 64
 """The most pieces of a `Data` response: a data manifest, or the chunk hashes of a 128 GB file."""
 MAX_EXCERPT_PIECES = 4
 """The most pieces of an `Excerpt` response: the table of a shard's stripes, and one stripe."""
+MAX_SCORE_PIECES = 32
+"""The most pieces of a `Score` response: the top 64 at each position of the longest rollout."""
 MAX_OFFERS = 64
 """The most parameter snapshots that one description of a run may offer."""
 MAX_PULLED_BYTES = 8 * MIB

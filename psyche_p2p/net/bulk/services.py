@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from functools import partial
 from itertools import islice
 from typing import Protocol
 
@@ -28,7 +30,8 @@ from psyche_p2p.net.bulk.protocol import (
     limit_statements,
 )
 from psyche_p2p.net.bulk.server import Call, CallWrapper
-from psyche_p2p.net.limits import BlobRateLimiter
+from psyche_p2p.net.limits import BlobRateLimiter, CallLimiter
+from psyche_p2p.net.tasks import run_in_daemon_thread
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, AntiEntropyDigest, DecidedBlock, decode, encode
 from psyche_p2p.wire.framing import encode_frame
 from psyche_p2p.wire.requests import (
@@ -242,7 +245,7 @@ class DescribeMethods:
 
 
 class DataMethods:
-    """The RPC Data, which streams parts of the run's data, tokenizer and base model."""
+    """The RPC Data, which streams parts of the run's data, tokenizer and pinned models."""
 
     def __init__(self, source: DataSource | None) -> None:
         self._source = source
@@ -362,6 +365,24 @@ def download_service(
             "Fetch": wrapper.stream(blobs.fetch),
         },
     )
+
+
+def score_service(
+    wrapper: CallWrapper, limiter: CallLimiter, answer: Callable[[bytes], bytes]
+) -> grpc.GenericRpcHandler:
+    """Serve a teacher's scores. `answer` blocks, and `limiter` bounds how often it is running."""
+
+    async def score(call: Call, request: bytes) -> None:
+        slot = ExitStack()
+        slot.enter_context(limiter.enter(call.caller.key, call.now))
+        scoring = run_in_daemon_thread(partial(answer, request))
+        # The slot outlives a cancelled call, since the teacher's server goes on working.
+        scoring.add_done_callback(lambda _: slot.close())
+        call.watchdog.suspend()
+        scores = await asyncio.shield(scoring)
+        await _send_in_pieces(call, scores)
+
+    return grpc.method_handlers_generic_handler(JOINER_SERVICE, {"Score": wrapper.stream(score)})
 
 
 def expand_ranges(ranges: Sequence[ChunkRange]) -> Iterator[int]:

@@ -1,8 +1,8 @@
 """A peer's bulk transfer endpoint: gRPC servers and clients for members and for joining peers.
 
 The members' server needs mutual TLS with a certificate that the log names. The joiners' server
-answers anyone with what is public: the run's description, its log and the time. It serves data and
-offered snapshots only against a pass (`joining/admission.py`).
+answers anyone with what is public: the run's description, its log and the time. It serves data,
+offered snapshots and a teacher's scores only against a pass (`joining/admission.py`).
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from functools import cached_property, partial
 
 from typing_extensions import Self
 
+from psyche_p2p.annotators.forwarding import Forwarder
+from psyche_p2p.annotators.teachers import REQUESTS_AT_ONCE
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.errors import DataError, StorageError
@@ -28,6 +30,7 @@ from psyche_p2p.data.serving import DataServer, PinnedFileServer
 from psyche_p2p.model.spec.schema import encode_schema, model_schema
 from psyche_p2p.net.bulk.auth import (
     AddressGate,
+    InviteeGate,
     MemberGate,
     MemberTrust,
     PassGate,
@@ -43,6 +46,7 @@ from psyche_p2p.net.bulk.services import (
     download_service,
     joiner_service,
     member_service,
+    score_service,
     time_service,
 )
 from psyche_p2p.net.download.parameters import ParameterOffers
@@ -62,6 +66,8 @@ FETCH_DEADLINE_S = 60.0
 NO_FRONTIER = Frontier(Height(0), BlockHash(bytes(32)), View(0), (), is_recovering=True)
 """The statement pool's frontier (its position in the log) before the genesis is known."""
 JOINER_LIMITS = CallLimits(calls_per_s=50.0, concurrent_calls=8, total_calls=64)
+SCORE_LIMITS = CallLimits(calls_per_s=50.0, concurrent_calls=REQUESTS_AT_ONCE, total_calls=64)
+"""The rollouts that each invited peer, and all together, may have scored."""
 JOINER_STREAMS = CallLimits(calls_per_s=50.0, burst_s=5.0, concurrent_calls=128, total_calls=2048)
 
 
@@ -86,8 +92,10 @@ class ServedRun:
         """The encoded manifest of the local training data; None until a trainer has loaded it."""
         self.data: DataServer | None = None
         """The token files that this peer serves, if any."""
-        self.model_files: PinnedFileServer | None = None
-        """The tokenizer or the LoRA base model that this peer serves, if any."""
+        self.model_files: list[PinnedFileServer] = []
+        """The tokenizer and the pinned models that this peer serves."""
+        self.forwarder: Forwarder | None = None
+        """The way to the teacher's server, on the founder's peer of a run that has one."""
         self.model_schema = model_schema(config.model)
 
     @cached_property
@@ -105,12 +113,18 @@ class ServedRun:
     def read_data(self, name: str, start: int) -> bytes:
         if self.is_loading:
             raise Busy("this peer is still loading the model")
-        files = self.model_files
-        server = files if files is not None and name in files else self.data
+        server = next((files for files in self.model_files if name in files), self.data)
         if server is not None:
             with suppress(DataError, StorageError):  # their messages name local paths
                 return server.read(name, start)
         raise NotHeld("this peer does not serve that part of that file")
+
+    def score(self, request: bytes) -> bytes:
+        if self.forwarder is None:
+            raise NotHeld("this peer has no teacher's server")
+        if (scores := self.forwarder.answer(request)) is None:
+            raise NotHeld("its teacher's server does not score")
+        return scores
 
     def schema(self) -> bytes:
         return encode_schema(self.model_schema)
@@ -180,7 +194,13 @@ class BulkEndpoint:
         limiter = CallLimiter(JOINER_LIMITS)  # one budget, with a pass or without
         joiner_calls = CallWrapper(AddressGate(), limiter, clock)
         invited_calls = CallWrapper(PassGate(self.gatekeeper.require_invited), limiter, clock)
+        invitee_calls = CallWrapper(
+            InviteeGate(self.gatekeeper.require_invited),
+            CallLimiter(CallLimits(total_calls=SCORE_LIMITS.total_calls)),
+            clock,
+        )
         joiners = JoinedServices(
+            score_service(invitee_calls, CallLimiter(SCORE_LIMITS), served.score),
             joiner_service(joiner_calls, served, served),
             admission_service(joiner_calls, self.gatekeeper.answer),
             time_service(joiner_calls, clock),

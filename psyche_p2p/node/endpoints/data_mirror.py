@@ -7,6 +7,8 @@ requests over gRPC. The URLs contain a secret that only the trainer is given.
 An invite code is out before its founder has loaded the model and serves files. Until then the proxy
 answers "425 Too Early" for the founder, and the trainer waits. It waits so for no other peer: two
 joiners would wait for each other.
+
+If the run's teacher is a server, the proxy also passes the trainer's rollouts on to the founder.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import re
 import secrets
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -25,13 +27,14 @@ from urllib.parse import unquote
 
 from typing_extensions import Self
 
+from psyche_p2p.annotators.forwarding import ANSWER_S
 from psyche_p2p.common.errors import PsycheError, Unavailable
 from psyche_p2p.common.ids import PeerId, RunId
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.data.http import RESPONSE_TIMEOUT_S
 from psyche_p2p.data.serving import PIECE_BYTES
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.bulk.protocol import Busy
+from psyche_p2p.net.bulk.protocol import MAX_REQUEST_BYTES, Busy
 from psyche_p2p.net.tasks import cancel_all
 
 FindContacts: TypeAlias = Callable[[], Awaitable[Sequence[Contact]]]
@@ -87,6 +90,11 @@ class DataMirror:
         """The mirror URLs for the training data."""
         return tuple(f"{self.address}{number}/" for number in range(_PEERS))
 
+    @property
+    def score_address(self) -> str:
+        """The URL to which requests for the teacher's scores are posted."""
+        return f"{self.address}score"
+
     def open(self, client: BulkClient, find_join_endpoints: FindContacts) -> None:
         """Start forwarding requests to the peers that `find_join_endpoints` returns."""
         self._upstream = client, find_join_endpoints
@@ -95,16 +103,23 @@ class DataMirror:
     async def __aenter__(self) -> Self:
         loop = asyncio.get_running_loop()
 
-        def fetch(path: str, start: int) -> bytes:
-            """Fetch from a server thread; raise PsycheError on failure or timeout."""
-            future = asyncio.run_coroutine_threadsafe(self._fetch(path, start), loop)
+        def wait(work: Coroutine[Any, Any, bytes], limit_s: float) -> bytes:
+            """Wait in a server thread; raise PsycheError on failure or timeout."""
+            future = asyncio.run_coroutine_threadsafe(work, loop)
             try:
-                return future.result(RESPONSE_TIMEOUT_S)
+                return future.result(limit_s)
             except FutureTimeoutError as error:
                 future.cancel()
-                raise Unavailable(f"no answer within {RESPONSE_TIMEOUT_S:g} s") from error
+                raise Unavailable(f"no answer within {limit_s:g} s") from error
 
-        handler = type("Handler", (_Handler,), {"fetch": staticmethod(fetch)})
+        def fetch(path: str, start: int) -> bytes:
+            return wait(self._fetch(path, start), RESPONSE_TIMEOUT_S)
+
+        def score(path: str, request: bytes) -> bytes:
+            return wait(self._score(path, request), ANSWER_S)
+
+        routes = {"fetch": staticmethod(fetch), "score": staticmethod(score)}
+        handler = type("Handler", (_Handler,), routes)
         self._server = _Server(("127.0.0.1", 0), handler)
         threading.Thread(target=self._server.serve_forever, name="data", daemon=True).start()
         return self
@@ -114,6 +129,17 @@ class DataMirror:
         await cancel_all(self._prefetched.values())
         await asyncio.to_thread(self._server.shutdown)
         self._server.server_close()
+
+    async def _score(self, path: str, request: bytes) -> bytes:
+        if path != f"/{self._secret}/score":
+            raise Unavailable("wrong secret in the URL")
+        await self._opened.wait()
+        assert self._upstream is not None, "opened"
+        client, find_contacts = self._upstream
+        for contact in await find_contacts():
+            if contact.peer == self._founder:
+                return await client.score(contact, request, ANSWER_S)
+        raise Unavailable("the founder's peer is offline")
 
     async def _fetch(self, path: str, start: int) -> bytes:
         _, secret, number, name = path.split("/", 3)
@@ -174,16 +200,31 @@ class _Server(ThreadingHTTPServer):
     """A thread-per-connection server that tolerates broken connections: trainers get killed."""
 
     daemon_threads = True
+    request_queue_size = 64  # a trainer connects for several rollouts at once
 
     def handle_error(self, _request: Any, _client_address: Any) -> None:
         _log.debug("the trainer's connection broke", cause=str(sys.exc_info()[1]))
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """Handler of the trainer's range requests."""
+    """Handler of the trainer's requests for ranges of files, and for scores."""
 
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True  # or a short body would wait for the headers' acknowledgement
     fetch: Callable[[str, int], bytes]
+    score: Callable[[str, bytes], bytes]
+
+    def do_POST(self) -> None:
+        size = min(abs(int(self.headers.get("Content-Length", 0))), MAX_REQUEST_BYTES)
+        status = HTTPStatus.OK
+        try:
+            data = self.score(self.path, self.rfile.read(size))
+        except PsycheError as error:
+            is_busy = isinstance(error, Busy)
+            status = HTTPStatus.TOO_MANY_REQUESTS if is_busy else HTTPStatus.SERVICE_UNAVAILABLE
+            data = error.cause.encode()
+        self.send_response(status)
+        self._send_body(data)
 
     def do_GET(self) -> None:
         wanted = _RANGE.fullmatch(self.headers.get("Range", ""))
@@ -200,6 +241,9 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_response(HTTPStatus.PARTIAL_CONTENT if wanted else HTTPStatus.OK)
         if wanted:
             self.send_header("Content-Range", f"bytes {start}-{start + len(data) - 1}/*")
+        self._send_body(data)
+
+    def _send_body(self, data: bytes) -> None:
         self.send_header("Content-Length", str(len(data)))
         self.end_headers()
         self.wfile.write(data)

@@ -83,10 +83,14 @@ def count_expected_trainers(config: RunConfig) -> int:
 
 
 def count_reserved_bytes(footprint: Footprint, folder: RunFolder) -> int:
-    """Return the disk space that the data, the base model and the checkpoints have yet to take."""
+    """Return the disk space that data, pinned models and checkpoints have yet to take."""
+    models_bytes = sum(
+        count_missing(model.download_bytes, folder.locate_model(model.pinned.role))
+        for model in footprint.models
+    )
     return (
         count_missing(footprint.kept_data_bytes, folder.data)
-        + count_missing(footprint.base_bytes, folder.base)
+        + models_bytes
         + count_missing(footprint.quantized_bytes, folder.quantized)
         + count_missing(footprint.checkpoint_bytes, folder.checkpoints)
     )

@@ -8,9 +8,10 @@ from the same result, so a run cannot do more than was shown.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Mapping
 from dataclasses import dataclass
 
+from psyche_p2p.annotators.teachers import is_server
 from psyche_p2p.common.errors import ConfigError, ModelError
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig
@@ -23,8 +24,10 @@ from psyche_p2p.model.spec.memory import (
     CPU,
     count_state_bytes,
     estimate_bytes,
+    estimate_teacher_bytes,
     limit_cpu_micro_batch,
 )
+from psyche_p2p.model.spec.pinned import PinnedModel, Role, list_pinned_models, sum_sizes
 from psyche_p2p.model.spec.placement import (
     count_quantized_bytes,
     estimate_adapter_bytes,
@@ -34,7 +37,7 @@ from psyche_p2p.model.spec.placement import (
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import list_shared_files
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.permission.cached_base import CachedBase
+from psyche_p2p.node.permission.cached_model import CachedModel
 from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_update_bytes
 
 _FLOAT_BYTES = 4
@@ -48,6 +51,20 @@ _FURTHER_COPIES = 4
 They are the run's own, and those in an unfinished checkpoint, the result and the best checkpoint.
 """
 _LOCAL_PROVIDERS = ("tokens", "parquet")
+
+
+@dataclass(frozen=True, slots=True)
+class ModelFootprint:
+    """Where a trainer gets one of the run's pinned models, and whether it passes it on."""
+
+    pinned: PinnedModel
+    download_bytes: int = 0
+    url: str | None = None
+    """The model's directory on the hub; None if the hub is not contacted."""
+    from_peers: bool = False
+    cached: CachedModel | None = None
+    """The files that are read from the operator's Hugging Face cache."""
+    is_served: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,41 +84,41 @@ class Footprint:
     data_from_peers: bool = False
     data_hub: str | None = None
     """The URL of the Hub, if the training data comes from there."""
-    base_bytes: int = 0
-    """The LoRA base model to download."""
+    models: tuple[ModelFootprint, ...] = ()
     quantized_bytes: int = 0
     """The quantized base model, which is written to the disk once."""
-    base_url: str | None = None
-    """The directory of the base model on the hub; None if the hub is not contacted."""
-    base_from_peers: bool = False
-    cached_base: CachedBase | None = None
-    """The files of the base model that are read from the operator's Hugging Face cache."""
+    scores_from_founder: bool = False
+    """The trainer's rollouts go to the founder's peer, which has the teacher's server score them."""
     weights_bytes: int = 0
     """The weights and optimizer moments, which a joining peer downloads from other peers."""
     checkpoint_bytes: int = 0
     memory_bytes: int = 0
     """The peak memory of all of the peer's processes, if it trains on a CPU."""
     serves_data: bool = False
-    serves_base: bool = False
+
+    @property
+    def models_bytes(self) -> int:
+        """The pinned models to download."""
+        return sum(model.download_bytes for model in self.models)
 
     @property
     def download_bytes(self) -> int:
-        return self.data_bytes + self.base_bytes + self.weights_bytes
+        return self.data_bytes + self.models_bytes + self.weights_bytes
 
     @property
     def disk_bytes(self) -> int:
-        base_bytes = self.base_bytes + self.quantized_bytes
-        return self.kept_data_bytes + base_bytes + self.store_bytes + self.checkpoint_bytes
+        models_bytes = self.models_bytes + self.quantized_bytes
+        return self.kept_data_bytes + models_bytes + self.store_bytes + self.checkpoint_bytes
 
 
 def compute_footprint(
-    config: RunConfig, options: PeerOptions, cached_base: CachedBase | None = None
+    config: RunConfig, options: PeerOptions, cached: Mapping[Role, CachedModel] | None = None
 ) -> Footprint:
-    """Compute the footprint of a run on a peer with these options, and this cached base model.
+    """Compute the footprint of a run on a peer with these options, and these cached models.
 
     Raises:
         ConfigError: The run does not pin its data.
-        ModelError: The run needs a base model, and there is no source for it.
+        ModelError: The run needs a pinned model, and there is no source for it.
     """
     model = config.model
     data = config.data
@@ -120,48 +137,64 @@ def compute_footprint(
         if kept_data_bytes < data_bytes:  # each pass downloads the deleted files again
             data_bytes *= math.ceil(config.run.total_tokens / data.epoch_tokens)
     local = [place for place in places if place.provider in _LOCAL_PROVIDERS and options.data_dir]
-    has_lora = bool(model.lora.rank)
-    needs_base = has_lora and not options.base
-    name = model.pretrained.name.rstrip("/")
-    base_url = None
-    if needs_base and name and options.hub:
-        base_url = f"{options.hub}/{name}/resolve/{model.pretrained.revision or 'main'}/"
-    if needs_base and not (cached_base or base_url or data.serve_to_peers):
-        raise ModelError(
-            "this run trains LoRA adapters, and neither its peers nor a hub provide the base model",
-            "give the model's directory with --base",
-        )
-    cached_pins = () if cached_base is None else cached_base.pins
-    missing = [pin for pin in model.lora.files + model.pretrained.files if pin not in cached_pins]
-    is_downloaded = needs_base and cached_base is None
+    models = tuple(
+        _plan_model(config, options, pinned, (cached or {}).get(pinned.role))
+        for pinned in list_pinned_models(config)
+    )
     urls = [url for place in places for url in place.mirrors]
     data_hub = (options.hub or HUB) if data.hub.dataset else None
-    urls += [url for url in (base_url, data_hub) if url is not None]
+    hub_urls = [url for url in (*(each.url for each in models), data_hub) if url is not None]
     kept = config.checkpoint.keep
     weights_bytes = _FLOAT_BYTES * count_parameters(model, options.tier)
     # One more checkpoint is being written, and the best one may be older than the kept ones.
     kept_weights_bytes = (kept + 2) * weights_bytes
-    tokenizers_bytes = (kept + _FURTHER_COPIES) * _sum_sizes(list_shared_files(model))
+    tokenizers_bytes = (kept + _FURTHER_COPIES) * sum_sizes(list_shared_files(model))
     return Footprint(
         store_bytes=store_bytes,
-        hosts=HostPolicy.for_urls(urls, options.allowed_hosts, has_hub=bool(base_url or data_hub)),
+        hosts=HostPolicy.for_urls(urls + hub_urls, options.allowed_hosts, has_hub=bool(hub_urls)),
         local_patterns=tuple(pattern for place in local for pattern in place.files),
         data_bytes=data_bytes,
         kept_data_bytes=kept_data_bytes,
         data_from_peers=data_from_peers,
         data_hub=data_hub,
-        base_bytes=_sum_sizes(missing) if needs_base else 0,
+        models=models,
         quantized_bytes=count_quantized_bytes(model),
-        base_url=base_url,
-        base_from_peers=needs_base and data.serve_to_peers,
-        cached_base=cached_base,
+        scores_from_founder=has_server(config) and not options.teacher,
         weights_bytes=count_state_bytes(config, options.tier),
         checkpoint_bytes=kept_weights_bytes + tokenizers_bytes,
         memory_bytes=_estimate_memory(config, options, options.tier),
-        # No run can have the operator's own files served: that takes --share-data or --share-base.
+        # No run can have the operator's own files served: that takes an option such as --share-data.
         serves_data=data.serve_to_peers and (data_from_peers or options.share_data),
-        serves_base=data.serve_to_peers and has_lora and (is_downloaded or options.share_base),
     )
+
+
+def has_server(config: RunConfig) -> bool:
+    """Return whether a run has a teacher that only a server holds."""
+    return config.objective.traits.has_teacher and not config.teacher.files
+
+
+def _plan_model(
+    config: RunConfig, options: PeerOptions, pinned: PinnedModel, cached: CachedModel | None
+) -> ModelFootprint:
+    """Choose a pinned model's sources; raise ModelError if it has none."""
+    from_peers = config.data.serve_to_peers
+    is_shared = from_peers and options.shares_model(pinned.role)
+    if options.find_own_model(pinned.role):
+        return ModelFootprint(pinned, is_served=is_shared)
+    url = None
+    if pinned.name and options.hub:
+        url = f"{options.hub}/{pinned.name}/resolve/{pinned.revision or 'main'}/"
+    if not (cached or url or from_peers):
+        raise ModelError(
+            f"this run needs a {pinned.title}, and neither its peers nor a hub provide it",
+            f"give the model's directory with --{pinned.role}",
+        )
+    if cached is None:
+        return ModelFootprint(
+            pinned, sum_sizes(pinned.all_files), url, from_peers, None, from_peers
+        )
+    missing = [pin for pin in pinned.all_files if pin not in cached.pins]
+    return ModelFootprint(pinned, sum_sizes(missing), url, from_peers, cached, is_shared)
 
 
 def _require_pinned(config: RunConfig) -> None:
@@ -180,14 +213,11 @@ def _require_pinned(config: RunConfig) -> None:
         )
 
 
-def _sum_sizes(file_lines: Iterable[str]) -> int:
-    """Add up the sizes in a configuration's pins, which read "NAME SIZE HASH"."""
-    return sum(int(line.split()[1]) for line in file_lines)
-
-
 def _estimate_memory(config: RunConfig, options: PeerOptions, tier: Tier) -> int:
     need = estimate_peer_bytes(config, tier, options.micro_batch)
-    if tokenizer_bytes := _sum_sizes(config.model.pretrained.files):
+    if not is_server(options.teacher):
+        need += estimate_teacher_bytes(config)
+    if tokenizer_bytes := sum_sizes(config.model.pretrained.files):
         need += count_sandbox_bytes(tokenizer_bytes)
     return min(need, options.max_memory_bytes or need)
 

@@ -138,6 +138,7 @@ def move_options(options: PeerOptions, earlier: RunConfig, later: RunConfig) -> 
         options,
         data_dir=options.data_dir if has_same_data or not later.data.serve_to_peers else None,
         base=options.base if has_same_base else "",
+        teacher=options.teacher if earlier.teacher == later.teacher else "",
     )
     return replace(
         options,
@@ -152,14 +153,16 @@ def move_options(options: PeerOptions, earlier: RunConfig, later: RunConfig) -> 
         share_data=files.share_data,
         base=files.base,
         share_base=files.share_base,
+        teacher=files.teacher,
+        share_teacher=files.share_teacher,
         result_dir=files.result_dir,
     )
 
 
 def inherit_downloads(home: Home, config: RunConfig) -> None:
-    """Link the data and the base model that earlier runs have downloaded, if this one has the same.
+    """Link the data and the models that earlier runs have downloaded, if this one has the same.
 
-    Both are checked against this run's hashes like any download.
+    They are checked against this run's hashes like any download.
     """
     folder = home.locate_run(run_id(config))
     for earlier in home.known_runs():
@@ -167,6 +170,8 @@ def inherit_downloads(home: Home, config: RunConfig) -> None:
             theirs = read_log_head(earlier.log).config
             if config.data.manifest and theirs.data.manifest == config.data.manifest:
                 _link_tree(earlier.data, folder.data)
+            if config.teacher.files and theirs.teacher.files == config.teacher.files:
+                _link_tree(earlier.teacher, folder.teacher)
             if config.model.lora.files and theirs.model.lora.files == config.model.lora.files:
                 _link_tree(earlier.base, folder.base)
                 if config.model.lora.quantization is theirs.model.lora.quantization:

@@ -16,7 +16,7 @@ from psyche_p2p.config import ModelConfig
 from psyche_p2p.model.checkpoint.base_model import (
     locate_base,
     merge_adapter,
-    open_base,
+    open_pinned,
     write_merged,
 )
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
@@ -32,6 +32,7 @@ from psyche_p2p.model.nn.hf_config import (
     without_own_keys,
 )
 from psyche_p2p.model.spec.lora import without_adapter
+from psyche_p2p.model.spec.pinned import PinnedModel
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.model.spec.tokenizer_files import (
     TokenizerFiles,
@@ -72,7 +73,7 @@ def open_given_base(model: ModelConfig, source: str) -> Checkpoint | None:
         if not model.lora.rank:
             return open_checkpoint(folder)
         _read_tokenizer(folder, model)
-        return open_base(model, folder)
+        return open_pinned(PinnedModel.of_base(model), folder)
     except ModelError as error:  # the verifier's mistake, which refutes nothing
         raise StorageError(f"--base: {error.cause}", error.remedy) from error
 

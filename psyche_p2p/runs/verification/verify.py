@@ -22,7 +22,7 @@ from psyche_p2p.common.errors import (
 )
 from psyche_p2p.common.ids import BlobHash, PeerId, short_id
 from psyche_p2p.common.text import show_duration
-from psyche_p2p.config import ModelConfig, canonical_bytes
+from psyche_p2p.config import ModelConfig, TeacherConfig, canonical_bytes
 from psyche_p2p.data.hosts import find_hub
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.spec.schema import count_parameters
@@ -328,7 +328,9 @@ class _Verifier:
     def _open_trainer(self, run: ArchivedRun, setup: Setup) -> None:
         hub, allowed_hosts = find_hub(setup.allowed_hosts)
         options = PeerOptions(data_dir=setup.data_dir, base=setup.base, hub=hub)
-        for host in compute_footprint(run.config, options).hosts.public:
+        # The teacher is the verifier's own, if there is one.
+        config = run.config.model_copy(update={"teacher": TeacherConfig()})
+        for host in compute_footprint(config, options).hosts.public:
             if host not in allowed_hosts:
                 remedy = f"to download it from there, add --allow-host {host}"
                 raise DataError(f"the run's data is on {host}", remedy)

@@ -37,6 +37,7 @@ from unittest.mock import patch
 
 import httpcore2
 from lab.trainer.commands import make_train
+from psyche_p2p.training.base_files import fetch_base
 
 from psyche_p2p.common.errors import PsycheError, Unavailable
 from psyche_p2p.common.ids import RoundIndex, Tier
@@ -51,7 +52,6 @@ from psyche_p2p.node.permission.consent import obtain_consent
 from psyche_p2p.node.status.reporting import write_model_card
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.observe.run_history import RunHistory
-from psyche_p2p.training.base_files import fetch_base
 from psyche_p2p.training.ipc.messages import Load, Save, Setup
 from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.state import (

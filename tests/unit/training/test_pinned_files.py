@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from psyche_p2p.training.base_files import download_base, fetch_base, write_file_index
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import LoRAConfig, ModelConfig
@@ -19,7 +20,6 @@ from psyche_p2p.model.checkpoint.peft import ADAPTER_CONFIG
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
-from psyche_p2p.training.base_files import download_base, fetch_base, write_file_index
 from psyche_p2p.training.lora_base import open_frozen_base
 from tests.support.data.web_server import Request, WebServer
 from tests.support.model.configs import tiny_config

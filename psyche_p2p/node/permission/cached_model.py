@@ -1,4 +1,4 @@
-"""A LoRA base model in the operator's Hugging Face cache, which spares its download.
+"""A run's pinned model in the operator's Hugging Face cache, which spares its download.
 
 The cache may hold private models, and a run's founder chooses the name and the pins. So:
 
@@ -6,7 +6,8 @@ The cache may hold private models, and a run's founder chooses the name and the 
   config.json or one shard finds nothing, and the peer downloads as if it had no cache.
 - Only files with a pinned hash are linked into the run's directory, and the trainer reads only that
   directory. No other file of the repository can reach a checkpoint or a peer.
-- Using the cache is a term of the consent, and its files are served only with --share-base.
+- Using the cache is a term of the consent, and its files are served only with --share-base
+  or --share-teacher.
 
 The cache is read as a directory. The hub's client is not called, so no token is sent.
 (https://huggingface.co/docs/huggingface_hub/guides/manage-cache)
@@ -21,15 +22,15 @@ from pathlib import Path
 from psyche_p2p.common.errors import StorageError
 from psyche_p2p.common.files import translate_os_errors
 from psyche_p2p.common.log import activity
-from psyche_p2p.config import ModelConfig
 from psyche_p2p.model.checkpoint.manifest import FileDigest, digest_file
+from psyche_p2p.model.spec.pinned import PinnedModel
 
 _WEIGHTS = "model*.safetensors"
 
 
 @dataclass(frozen=True, slots=True)
-class CachedBase:
-    """A snapshot in the cache that holds a run's base model."""
+class CachedModel:
+    """A snapshot in the cache that holds a pinned model."""
 
     name: str
     """The model's name on the hub."""
@@ -38,32 +39,32 @@ class CachedBase:
     """The run's "NAME SIZE HASH" lines of the files that it has: all, but for tokenizer files."""
 
 
-async def find_cached_base(model: ModelConfig, downloads: Path) -> CachedBase | None:
-    """Find a run's base model in the cache, unless it is already complete in `downloads`."""
-    name = model.pretrained.name.rstrip("/")
-    paths = [downloads / _name_file(pin) for pin in model.lora.files]
+async def find_cached_model(model: PinnedModel, downloads: Path) -> CachedModel | None:
+    """Find a pinned model in the cache, unless it is already complete in `downloads`."""
+    name = model.name
+    paths = [downloads / _name_file(pin) for pin in model.files]
     if all(path.is_file() and not path.is_symlink() for path in paths):
         return None
     weights = {path.name for path in paths if path.match(_WEIGHTS)}
-    for snapshot in _list_snapshots(name, model.pretrained.revision):
+    for snapshot in _list_snapshots(name, model.revision):
         if not weights or weights != {path.name for path in snapshot.glob(_WEIGHTS)}:
             continue
-        with activity("checking the base model in the Hugging Face cache"):
-            for pin in model.lora.files:
+        with activity(f"checking the {model.title} in the Hugging Face cache"):
+            for pin in model.files:
                 if not await _holds(snapshot, pin):
                     break
             else:
-                tokenizer = [pin for pin in model.pretrained.files if await _holds(snapshot, pin)]
-                return CachedBase(name, snapshot, (*model.lora.files, *tokenizer))
+                tokenizer = [pin for pin in model.tokenizer_files if await _holds(snapshot, pin)]
+                return CachedModel(name, snapshot, (*model.files, *tokenizer))
     return None
 
 
-def link_cached_base(cached: CachedBase | None, downloads: Path) -> None:
-    """Make the links in a run's base directory those to the files of `cached`, and no others.
+def link_cached_model(cached: CachedModel | None, downloads: Path) -> None:
+    """Make the links in a pinned model's directory those to the files of `cached`, and no others.
 
     Links from an earlier start or a predecessor are removed, as they would be served as downloads.
     """
-    with translate_os_errors("cannot link the cached base model into", downloads):
+    with translate_os_errors("cannot link the cached model into", downloads):
         for path in downloads.glob("*"):
             # The cache's own links are relative, and stay if a user has linked a snapshot here.
             if path.is_symlink() and path.readlink().is_absolute():

@@ -8,6 +8,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
+from psyche_p2p.node.permission.cached_base import link_cached_base
+from psyche_p2p.training.base_files import download_base
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.common.ids import Tier
@@ -15,11 +17,9 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.checkpoint.pretrained import find_revision
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.permission.cached_base import link_cached_base
 from psyche_p2p.node.permission.consent import obtain_consent
 from psyche_p2p.node.permission.footprint import Footprint, compute_footprint
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.training.base_files import download_base
 from tests.support.data.web_server import Request, WebServer
 from tests.support.node.builders import options_of
 from tests.unit.node.test_consent import (
