@@ -166,10 +166,7 @@ def probe_teacher(teacher: Teacher, vocab_size: int, top: int) -> tuple[int, ...
 
 
 def require_same_tokenizer(place: str, api: Api, tokenizer_file: Path) -> int:
-    """Raise ModelError unless a teacher has this tokenizer; return how many tokens both have.
-
-    One of them may have further tokens at its end, which then count as padding.
-    """
+    """Raise ModelError unless a teacher has all tokens of this tokenizer; return their number."""
     ours = load_tokenizer(tokenizer_file)
     size: int = ours.get_vocab_size()
     if is_server(place):  # it shows no vocabulary, so it tokenizes words from all over ours
@@ -184,7 +181,6 @@ def require_same_tokenizer(place: str, api: Api, tokenizer_file: Path) -> int:
         cause = f"{place!r} has no {TOKENIZER_FILE}, so its tokens may not be the student's"
         raise ModelError(cause, "save the teacher's tokenizer with it")
     theirs = load_tokenizer(path)
-    size = min(size, theirs.get_vocab_size())
     for token in range(size):
         if theirs.id_to_token(token) != ours.id_to_token(token):
             raise ModelError(
@@ -214,17 +210,17 @@ def load_teacher(checkpoint: Checkpoint, device: torch.device) -> Teacher:
     return _wrap(model.to(device))
 
 
-def require_teacher_memory(parameters: int, device: torch.device, remedy: str) -> None:
+def require_teacher_memory(parameters: int, device: torch.device) -> None:
     """Raise ResourceError unless a teacher's weights fit a device."""
     need = parameters * _choose_dtype(device).itemsize
     if need > (have := available_bytes(device)):
         cause = f"the teacher needs {need / 1e9:.1f} GB, this device has {have / 1e9:.1f} GB"
-        raise ResourceError(cause, remedy)
+        raise ResourceError(cause, USE_A_SERVER)
 
 
 def _load_pinned(config: RunConfig, setup: Setup, device: torch.device) -> Teacher:
     # Before the download, which may then be spared.
-    require_teacher_memory(config.teacher.parameters, device, USE_A_SERVER)
+    require_teacher_memory(config.teacher.parameters, device)
     pinned = PinnedModel.of_teacher(config.teacher)
     folder = Path(setup.teacher)
     if not setup.teacher:

@@ -88,7 +88,7 @@ class Footprint:
     quantized_bytes: int = 0
     """The quantized base model, which is written to the disk once."""
     scores_from_founder: bool = False
-    """The trainer's rollouts go to the founder's peer, which has the teacher's server score them."""
+    """The trainer's rollouts go to the founder's peer, which forwards them to the teacher."""
     weights_bytes: int = 0
     """The weights and optimizer moments, which a joining peer downloads from other peers."""
     checkpoint_bytes: int = 0
@@ -163,7 +163,7 @@ def compute_footprint(
         weights_bytes=count_state_bytes(config, options.tier),
         checkpoint_bytes=kept_weights_bytes + tokenizers_bytes,
         memory_bytes=_estimate_memory(config, options, options.tier),
-        # No run can have the operator's own files served: that takes an option such as --share-data.
+        # No run can have the operator's own files served: that takes a --share option.
         serves_data=data.serve_to_peers and (data_from_peers or options.share_data),
     )
 
@@ -215,8 +215,8 @@ def _require_pinned(config: RunConfig) -> None:
 
 def _estimate_memory(config: RunConfig, options: PeerOptions, tier: Tier) -> int:
     need = estimate_peer_bytes(config, tier, options.micro_batch)
-    if not is_server(options.teacher):
-        need += estimate_teacher_bytes(config)
+    if is_server(options.teacher):
+        need -= estimate_teacher_bytes(config)
     if tokenizer_bytes := sum_sizes(config.model.pretrained.files):
         need += count_sandbox_bytes(tokenizer_bytes)
     return min(need, options.max_memory_bytes or need)
@@ -247,4 +247,4 @@ def estimate_peer_bytes(
         need = estimate_adapter_bytes(config, size, form)
     else:
         need = estimate_bytes(config, tier, size, recomputes=recomputes)
-    return estimate_node_bytes(config) + need
+    return estimate_node_bytes(config) + estimate_teacher_bytes(config) + need

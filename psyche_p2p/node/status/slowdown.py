@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from psyche_p2p.common.events import Slowdown, SpeedsCapped
 from psyche_p2p.common.ids import short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.assignment import count_early_steps
 from psyche_p2p.coordinator.shares import (
@@ -23,6 +24,8 @@ from psyche_p2p.wire.records import RoundTiming
 
 _LITTLE_HELP = 0.9
 """The part of the fastest machine's own time from which the other machines hardly shorten it."""
+_SLOW_TEACHER_ROUNDS = 3
+_log = get_logger(__name__)
 
 
 def explain_slowdown(state: State) -> Slowdown | None:
@@ -99,6 +102,27 @@ def _plan_sample_ms(state: State) -> float:
     samples = state.rules.batch_size * state.sizing.growth
     plan = SharePlan(state, list_sharing(state), samples, state.rules.count_local_steps(samples))
     return max(1, plan.planned_ms) / max(1, plan.assigned_samples)
+
+
+class TeacherWatch:
+    """Notices that a trainer spends most of its rounds on the teacher's scores."""
+
+    def __init__(self) -> None:
+        self._slow_rounds = 0
+        self._has_told = False
+
+    def on_round(self, teacher_s: float, round_s: float) -> None:
+        """Warn once, after several such rounds in a row: a single one may have met an outage."""
+        self._slow_rounds = self._slow_rounds + 1 if 2 * teacher_s > round_s else 0
+        if self._slow_rounds < _SLOW_TEACHER_ROUNDS or self._has_told:
+            return
+        self._has_told = True
+        _log.warning(
+            f"the teacher is the bottleneck: scoring takes {teacher_s / round_s:.0%} of this "
+            "machine's training time",
+            remedy="if trainers share a server, more of them will not help: give this peer its own "
+            "--teacher; or create a run with a smaller teacher or --max-completion-length",
+        )
 
 
 def _show(milliseconds: int) -> str:

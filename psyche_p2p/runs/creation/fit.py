@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from psyche_p2p.config import ModelConfig, Quantization, RunConfig
 from psyche_p2p.config.families import resolve_pretrained
 from psyche_p2p.model.spec.lora import is_experts, is_token_table, without_adapter
-from psyche_p2p.model.spec.memory import Device, estimate_bytes
+from psyche_p2p.model.spec.memory import Device, estimate_bytes, estimate_teacher_bytes
 from psyche_p2p.model.spec.placement import (
     Placement,
     count_quantized_bytes,
@@ -72,7 +72,7 @@ def fit_base(config: RunConfig) -> BaseFit:
     model = config.model
     cards = []
     for card_gb in _CARDS_GB:
-        if (card := fit_card(config, card_gb)) is not None:
+        if (card := fit_card(config, card_gb, estimate_teacher_bytes(config, _GPU))) is not None:
             cards.append(card)
             if not card.offloaded_layers:
                 break
@@ -88,9 +88,9 @@ def fit_base(config: RunConfig) -> BaseFit:
     )
 
 
-def fit_card(config: RunConfig, card_gb: int) -> CardFit | None:
-    """Plan a LoRA run for a card, or return None if the card cannot join."""
-    free_bytes = (card_gb << 30) - _TAKEN_BYTES
+def fit_card(config: RunConfig, card_gb: int, teacher_bytes: int = 0) -> CardFit | None:
+    """Plan a LoRA run for a card that also holds a teacher, or return None if the card cannot join."""
+    free_bytes = (card_gb << 30) - _TAKEN_BYTES - teacher_bytes
     # A peer with more RAM takes more of it, so the plan is that of the smallest PC that holds it.
     for ram_gb in _RAMS_GB:
         placement = plan_placement(config, _GPU, free_bytes, ram_gb * 10**9)

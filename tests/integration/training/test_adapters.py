@@ -136,7 +136,7 @@ def test_modified_base_model_is_refused(tmp_path: Path) -> None:
     tensors = load_file(path)
     tensors["model.norm.weight"][0] += 1
     save_file(tensors, path)
-    with pytest.raises(ModelError, match=r"is not the one that this run adapts: model.safetensors"):
+    with pytest.raises(ModelError, match=r"is not this run's base model: model.safetensors"):
         make_trainer(tmp_path, config)
 
 

@@ -8,8 +8,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
-from psyche_p2p.node.permission.cached_base import link_cached_base
-from psyche_p2p.training.base_files import download_base
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.common.ids import Tier
@@ -17,9 +15,11 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.checkpoint.pretrained import find_revision
 from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.permission.cached_model import link_cached_model
 from psyche_p2p.node.permission.consent import obtain_consent
-from psyche_p2p.node.permission.footprint import Footprint, compute_footprint
+from psyche_p2p.node.permission.footprint import ModelFootprint, compute_footprint
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.training.pinned_files import download_model
 from tests.support.data.web_server import Request, WebServer
 from tests.support.node.builders import options_of
 from tests.unit.node.test_consent import (
@@ -62,14 +62,13 @@ class Joiner:
     snapshot: Path
     requests: list[Request]
 
-    async def join(self, config: RunConfig, operator: Operator | None) -> Footprint:
+    async def join(self, config: RunConfig, operator: Operator | None) -> ModelFootprint:
         """Consent, link and download, in the order of a peer and its trainer."""
-        footprint = await obtain_consent(config, self.options, operator)
-        link_cached_base(footprint.cached_base, self.locate_base(config))
-        assert footprint.base_url is not None
-        hosts = self.options.allowed_hosts
-        download_base(self.locate_base(config), config.model, footprint.base_url, hosts)
-        return footprint
+        (base,) = (await obtain_consent(config, self.options, operator)).models
+        link_cached_model(base.cached, self.locate_base(config))
+        assert base.url is not None
+        download_model(self.locate_base(config), base.pinned, base.url, self.options.allowed_hosts)
+        return base
 
     def locate_base(self, config: RunConfig) -> Path:
         return Home(self.options.home).locate_run(run_id(config)).base
@@ -109,7 +108,7 @@ async def test_cached_model_costs_no_download_and_only_its_pinned_files_are_used
     assert find_revision(joiner.snapshot.rename(joiner.snapshot.with_name(revision))) == revision
     config, operator = make_run(), Operator(agrees=True)
     footprint = await joiner.join(config, operator)
-    assert (footprint.base_bytes, joiner.requests) == (0, [])
+    assert (footprint.download_bytes, joiner.requests) == (0, [])
     assert joiner.read_base(config) == BASE | TOKENIZER
     assert "reads:    acme/model in your Hugging Face cache" in operator.questions[0]
     assert "base model" not in operator.questions[0], "it is neither downloaded nor served"
@@ -120,15 +119,15 @@ async def test_cached_model_needs_neither_hub_nor_peers(joiner: Joiner) -> None:
     options = replace(joiner.options, hub="", data_dir=Path("/tokens"), run_file=Path("run.toml"))
     with pytest.raises(ConfigError, match="needs your consent"):  # a run file may be a stranger's
         await obtain_consent(config, options, None)
-    assert (await obtain_consent(config, options, Operator(agrees=True))).cached_base
+    assert (await obtain_consent(config, options, Operator(agrees=True))).models[0].cached
 
 
 async def test_cached_model_is_served_only_with_share_base(joiner: Joiner) -> None:
     config = make_run()
-    assert not (await joiner.join(config, Operator(agrees=True))).serves_base
-    assert not (await joiner.join(config, None)).serves_base, "links are no downloads"
+    assert not (await joiner.join(config, Operator(agrees=True))).is_served
+    assert not (await joiner.join(config, None)).is_served, "links are no downloads"
     joiner.options = replace(joiner.options, share_base=True)
-    assert (await joiner.join(config, None)).serves_base
+    assert (await joiner.join(config, None)).is_served
 
 
 async def test_other_tokenizer_comes_from_the_pinned_revision_without_a_token(
@@ -137,7 +136,7 @@ async def test_other_tokenizer_comes_from_the_pinned_revision_without_a_token(
     (joiner.snapshot / "tokenizer.json").write_bytes(b"my own one")
     config = make_run()
     footprint = await joiner.join(config, Operator(agrees=True))
-    assert footprint.base_bytes == len(TOKENIZER["tokenizer.json"])
+    assert footprint.download_bytes == len(TOKENIZER["tokenizer.json"])
     assert joiner.read_base(config) == BASE | TOKENIZER
     (request,) = joiner.requests
     assert request.name == f"{NAME}/resolve/{REVISION}/tokenizer.json"
@@ -172,8 +171,8 @@ def test_model_name_cannot_be_a_path(name: str) -> None:
 async def test_successor_uses_the_cache_for_a_model_that_was_accepted(joiner: Joiner) -> None:
     config = make_run()
     accepted = await joiner.join(config, Operator(agrees=True))
-    assert accepted.cached_base is not None
-    assert (await joiner.join(succeed(config, {}), None)).cached_base == accepted.cached_base
+    assert accepted.cached is not None
+    assert (await joiner.join(succeed(config, {}), None)).cached == accepted.cached
 
 
 @pytest.mark.slow
@@ -182,10 +181,10 @@ async def test_successor_is_not_stopped_by_a_model_that_was_cached_meanwhile(
 ) -> None:
     config = make_run()
     hidden = joiner.snapshot.rename(joiner.snapshot.parents[2] / "elsewhere")
-    assert (await joiner.join(config, Operator(agrees=True))).serves_base
+    assert (await joiner.join(config, Operator(agrees=True))).is_served
     hidden.rename(joiner.snapshot)
     for run in (config, succeed(config, {})):
-        assert (await joiner.join(run, None)).cached_base is None
+        assert (await joiner.join(run, None)).cached is None
 
 
 @pytest.mark.slow
@@ -194,5 +193,5 @@ async def test_links_are_not_left_to_be_served_as_downloads(joiner: Joiner) -> N
     await joiner.join(config, Operator(agrees=True))
     shutil.copy(joiner.snapshot / FIRST, joiner.snapshot / "model-extra.safetensors")
     footprint = await joiner.join(config, Operator(agrees=True))
-    assert footprint.serves_base
+    assert footprint.is_served
     assert not any(path.is_symlink() for path in joiner.locate_base(config).iterdir())

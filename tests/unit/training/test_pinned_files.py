@@ -1,4 +1,4 @@
-"""Downloading the LoRA base model from a hub, or from peers of which one is Byzantine."""
+"""Downloading a pinned model from a hub, or from peers of which one is Byzantine."""
 
 from __future__ import annotations
 
@@ -8,19 +8,21 @@ from pathlib import Path
 
 import pytest
 import torch
-from psyche_p2p.training.base_files import download_base, fetch_base, write_file_index
 
 from psyche_p2p.common.errors import ModelError
-from psyche_p2p.config import LoRAConfig, ModelConfig
+from psyche_p2p.config import LoRAConfig
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.serving import PIECE_BYTES, PinnedFileServer
-from psyche_p2p.model.checkpoint.base_model import describe_base, find_tokenizer, open_base
+from psyche_p2p.model.checkpoint.base_model import describe_base, find_tokenizer, open_pinned
 from psyche_p2p.model.checkpoint.peft import ADAPTER_CONFIG
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.model.spec.pinned import PinnedModel
+from psyche_p2p.training.ipc.messages import Download
 from psyche_p2p.training.lora_base import open_frozen_base
+from psyche_p2p.training.pinned_files import download_model, fetch_model, write_file_index
 from tests.support.data.web_server import Request, WebServer
 from tests.support.model.configs import tiny_config
 from tests.support.model.pretrained_models import make_pretrained_run
@@ -33,8 +35,8 @@ LINE = f"{NAME} {len(DATA)} {hash_bytes(DATA).hex()}"
 
 
 @pytest.fixture
-def model() -> ModelConfig:
-    return tiny_config().model_copy(update={"lora": LoRAConfig(rank=1, files=(LINE,))})
+def model() -> PinnedModel:
+    return PinnedModel("base", "", "", (LINE,))
 
 
 class Peers:
@@ -72,7 +74,7 @@ def peers(tmp_path: Path) -> Iterator[Peers]:
     peers.web.close()
 
 
-def fetch(folder: Path, model: ModelConfig, peers: Peers) -> None:
+def fetch(folder: Path, model: PinnedModel, peers: Peers) -> None:
     """Fetch the model without pauses, failing after three retries."""
     pauses: list[float] = []
 
@@ -80,11 +82,11 @@ def fetch(folder: Path, model: ModelConfig, peers: Peers) -> None:
         pauses.append(seconds)
         assert len(pauses) < 4
 
-    fetch_base(folder, model, peers.web.address, pause)
+    fetch_model(folder, model, peers.web.address, pause)
 
 
 def test_corrupt_file_is_fetched_again_from_another_peer(
-    tmp_path: Path, model: ModelConfig, peers: Peers
+    tmp_path: Path, model: PinnedModel, peers: Peers
 ) -> None:
     peers.serves_corrupt = True
     fetch(tmp_path / "base", model, peers)
@@ -93,7 +95,7 @@ def test_corrupt_file_is_fetched_again_from_another_peer(
 
 
 def test_only_a_long_wait_for_peers_causes_a_warning(
-    tmp_path: Path, model: ModelConfig, hub: WebServer, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, model: PinnedModel, hub: WebServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     quiet_s: list[float] = []
 
@@ -104,11 +106,11 @@ def test_only_a_long_wait_for_peers_causes_a_warning(
         assert sum(quiet_s) < 60
 
     with pytest.raises(InterruptedError):
-        fetch_base(tmp_path / "base", model, hub.address, pause)
+        fetch_model(tmp_path / "base", model, hub.address, pause)
     assert sum(quiet_s) >= 30
 
 
-def test_partial_download_is_resumed(tmp_path: Path, model: ModelConfig, peers: Peers) -> None:
+def test_partial_download_is_resumed(tmp_path: Path, model: PinnedModel, peers: Peers) -> None:
     (tmp_path / "base").mkdir()
     (tmp_path / "base" / f"{NAME}.partial").write_bytes(DATA[:PIECE_BYTES])
     for _ in range(2):
@@ -124,15 +126,15 @@ def test_model_in_several_files_opens_after_download(tmp_path: Path) -> None:
     write_checkpoint(tmp_path / "1", config, initial_state(config, seed=0), options=options)
     given = open_checkpoint(tmp_path / "1")
     lora = LoRAConfig(rank=1, files=describe_base(given))
-    model = config.model_copy(update={"lora": lora})
+    model = PinnedModel.of_base(config.model_copy(update={"lora": lora}))
     web = WebServer(tmp_path)
     try:
-        fetch_base(tmp_path / "base", model, web.address)
+        fetch_model(tmp_path / "base", model, web.address)
     finally:
         web.close()
     assert len(lora.files) > 2
     write_file_index(tmp_path / "base", model)
-    assert open_base(model, tmp_path / "base").tensors.keys() == given.tensors.keys()
+    assert open_pinned(model, tmp_path / "base").tensors.keys() == given.tensors.keys()
 
 
 @pytest.fixture
@@ -144,11 +146,11 @@ def hub(tmp_path: Path) -> Iterator[WebServer]:
 
 
 def test_hub_is_asked_for_pinned_files_only(
-    tmp_path: Path, model: ModelConfig, hub: WebServer
+    tmp_path: Path, model: PinnedModel, hub: WebServer
 ) -> None:
     for name in (NAME, "model-extra.safetensors", "modeling.py"):
         (tmp_path / "hub" / name).write_bytes(DATA)
-    download_base(tmp_path / "base", model, hub.address, [hub.host])
+    download_model(tmp_path / "base", model, hub.address, [hub.host])
     assert hub.asked == [NAME]
     assert [path.read_bytes() for path in (tmp_path / "base").iterdir()] == [DATA]
 
@@ -159,11 +161,11 @@ def test_hub_is_asked_for_pinned_files_only(
     ids=["larger", "other"],
 )
 def test_hub_file_that_is_not_the_pinned_one_is_not_kept(
-    tmp_path: Path, model: ModelConfig, hub: WebServer, content: bytes, reason: str
+    tmp_path: Path, model: PinnedModel, hub: WebServer, content: bytes, reason: str
 ) -> None:
     (tmp_path / "hub" / NAME).write_bytes(content)
     with pytest.raises(ModelError, match=reason):
-        download_base(tmp_path / "base", model, hub.address, [hub.host])
+        download_model(tmp_path / "base", model, hub.address, [hub.host])
     assert not any(path.stat().st_size for path in (tmp_path / "base").iterdir())
 
 
@@ -179,12 +181,14 @@ def test_trainer_uses_the_model_name_neither_on_a_hub_nor_as_a_path(
     for name in ("known", "stranger/huge"):
         values["model"]["pretrained"]["name"] = name
         config = check_run_config(values, "a hostile run")
-        setup = replace(make_setup(tmp_path, config, tier=0), base_dir=str(tmp_path / "base"))
-        with pytest.raises(ModelError, match="its base model is not here"):
+        setup = replace(
+            make_setup(tmp_path, config, tier=0), base_download=Download(tmp_path / "base")
+        )
+        with pytest.raises(ModelError, match="base model is not here"):
             open_frozen_base(config, setup, cpu)
     with pytest.raises(ModelError, match="hf download stranger/huge"):
         open_frozen_base(config, replace(setup, base="stranger/huge"), cpu)
-    setup = replace(setup, base_url=f"{hub.address}known/")
+    setup = replace(setup, base_download=Download(tmp_path / "base", f"{hub.address}known/"))
     with pytest.raises(ModelError, match="not a public address"):
         open_frozen_base(config, setup, cpu)
     assert hub.asked == []

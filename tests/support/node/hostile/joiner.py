@@ -37,7 +37,6 @@ from unittest.mock import patch
 
 import httpcore2
 from lab.trainer.commands import make_train
-from psyche_p2p.training.base_files import fetch_base
 
 from psyche_p2p.common.errors import PsycheError, Unavailable
 from psyche_p2p.common.ids import RoundIndex, Tier
@@ -53,6 +52,7 @@ from psyche_p2p.node.status.reporting import write_model_card
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.training.ipc.messages import Load, Save, Setup
+from psyche_p2p.training.pinned_files import fetch_model
 from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.state import (
     ReplicaState,
@@ -105,7 +105,7 @@ class Machine:
             ),
             "psyche_p2p.data.http._PAUSES_S": (0.0,),
             "psyche_p2p.data.load._ALL_BYTES": 0,  # no download that outlasts its case
-            "psyche_p2p.training.lora_base.fetch_base": partial(fetch_base, pause=_give_up),
+            "psyche_p2p.training.pinned_files.fetch_model": partial(fetch_model, pause=_give_up),
             "psyche_p2p.node.jobs.local_model.DataMirror": lambda *_: nullcontext(mirror),
             "os.fsync": lambda _: None,
         }.items():

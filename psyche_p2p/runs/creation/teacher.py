@@ -1,0 +1,101 @@
+"""The teacher of a new run: checking it against the student, and pinning it in `[teacher]`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from psyche_p2p.annotators.teachers import Api, Teacher, is_server
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.config import ModelConfig, RunConfig, TeacherConfig
+from psyche_p2p.model.checkpoint.base_model import describe_base
+from psyche_p2p.model.checkpoint.pretrained import (
+    check_hub_config,
+    find_files,
+    find_model,
+    find_revision,
+)
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.nn.hf_config import CONFIG_FILE
+from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.runs.progress import Progress
+from psyche_p2p.training.devices.select import choose_device
+from psyche_p2p.training.teacher import (
+    USE_A_SERVER,
+    RunTeacher,
+    load_teacher,
+    open_server,
+    probe_teacher,
+    require_same_tokenizer,
+    require_teacher_memory,
+)
+
+
+class PinnedTeacher(NamedTuple):
+    """A new run's teacher, loaded on this machine."""
+
+    section: TeacherConfig
+    teacher: Teacher
+    folder: Path | None
+    """The model's directory; None for a server."""
+
+
+def pin_teacher(
+    place: str, api: Api, config: RunConfig, tokenizer_file: Path | None, progress: Progress
+) -> PinnedTeacher:
+    """Check, load and pin a teacher. What its small files can tell is checked before its download.
+
+    Args:
+        tokenizer_file: The student's; None if it has none, and only the sizes can be compared.
+
+    Raises:
+        ModelError: The teacher has another tokenizer, or is not of a tested family.
+        RemoteError: Its server refuses the run's `teacher_top_k`, or this machine's API key.
+        ResourceError: It does not fit this machine.
+    """
+    progress.on_step("checking the teacher")
+    vocab_size = config.model.vocab_size
+    if tokenizer_file is not None:
+        vocab_size = min(vocab_size, require_same_tokenizer(place, api, tokenizer_file))
+    section = TeacherConfig(vocab_size=vocab_size)
+    folder = None
+    if is_server(place):
+        source: Teacher = open_server(place, api)
+    else:
+        device = choose_device("auto")
+        model = _check_model(place, config, vocab_size)
+        require_teacher_memory(count_parameters(model), device)
+        folder = find_model(place)
+        checkpoint = open_checkpoint(folder)
+        is_on_hub = not Path(place).expanduser().is_dir()
+        section = TeacherConfig(
+            vocab_size=vocab_size,
+            name=place if is_on_hub else "",
+            revision=find_revision(folder) if is_on_hub else "",
+            files=describe_base(checkpoint),
+            parameters=count_parameters(checkpoint.config),
+        )
+        source = load_teacher(checkpoint, device)
+    probe = probe_teacher(source, vocab_size, config.objective.teacher_top_k)
+    section = section.model_copy(update={"probe": probe})
+    pinned = config.model_copy(update={"teacher": section})
+    return PinnedTeacher(section, RunTeacher(pinned, source), folder)
+
+
+def _check_model(place: str, config: RunConfig, vocab_size: int) -> ModelConfig:
+    """Return the model that a teacher's config.json describes, if it can teach this run."""
+    snapshot = find_files(place, [CONFIG_FILE])
+    try:
+        model = check_hub_config(place, snapshot)
+    except ModelError as error:
+        cause = f"every trainer loads the teacher, so it must be a supported model: {error.cause}"
+        raise ModelError(cause, USE_A_SERVER) from error
+    if model.vocab_size < vocab_size:
+        cause = f"{place!r} has a vocabulary of {model.vocab_size} tokens, and not {vocab_size}"
+        raise ModelError(cause, "teacher and student need the same vocabulary")
+    if model.max_seq_len < (length := config.data.sequence_length):
+        cause = (
+            f"{place!r} reads {model.max_seq_len} tokens, and a prompt with its rollout {length}"
+        )
+        raise ModelError(cause, f"pass --sequence-length {model.max_seq_len}")
+    return model
