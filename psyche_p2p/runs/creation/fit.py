@@ -89,7 +89,7 @@ def fit_base(config: RunConfig) -> BaseFit:
 
 
 def fit_card(config: RunConfig, card_gb: int, teacher_bytes: int = 0) -> CardFit | None:
-    """Plan a LoRA run for a card that also holds a teacher, or return None if the card cannot join."""
+    """Plan a LoRA run for a card that also holds a teacher; None if the card cannot join."""
     free_bytes = (card_gb << 30) - _TAKEN_BYTES - teacher_bytes
     # A peer with more RAM takes more of it, so the plan is that of the smallest PC that holds it.
     for ram_gb in _RAMS_GB:

@@ -12,16 +12,16 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from psyche_p2p.annotators.model_teacher import ModelTeacher, require_plain_logits
 from psyche_p2p.annotators.teachers import (
+    API_KEY_VARIABLE,
     Api,
-    ModelTeacher,
     Reply,
     ServerTeacher,
-    require_plain_logits,
 )
-from psyche_p2p.common.errors import ModelError, PsycheError
+from psyche_p2p.common.errors import ConfigError, ModelError, PsycheError, RemoteError, Unavailable
 from psyche_p2p.training.teacher import open_teacher
-from tests.support.annotators.teacher_server import Corrupt, Refusal, serve
+from tests.support.annotators.teacher_server import Corrupt, Refusal, Settings, serve
 
 VOCAB = 30
 REPLIES = [Reply(np.array([3, 1, 4, 1, 5, 9, 2, 6]), 3), Reply(np.array([27, 18, 28]), 1)]
@@ -53,7 +53,7 @@ def test_server_scores_match_the_local_model(api: Api, top: int) -> None:
     model = Model()
     expected = ModelTeacher(model).score(REPLIES, top)
     with serve(model.table()) as address:
-        found = ServerTeacher(address, api, VOCAB).score(REPLIES, top)
+        found = ServerTeacher(address, api).score(REPLIES, top)
     for reply, local, served in zip(REPLIES, expected, found, strict=True):
         before, labels = reply.tokens[reply.start - 1 : -1], reply.tokens[reply.start :]
         np.testing.assert_allclose(local.logprobs_t, model.table()[before, labels], rtol=1e-5)
@@ -83,7 +83,7 @@ def refuse(status: int) -> Corrupt:
 @pytest.mark.parametrize(
     ("corrupt", "message"),
     [
-        (refuse(400), "does not score: 400"),
+        (refuse(400), "refuses a request: 400"),
         (refuse(500), "does not score: 500"),
         (lambda _: b"<html>", "does not score: Expecting value"),
         (lambda _: {"text": "4"}, "has no choices.0.prompt_logprobs.*--teacher-api"),
@@ -95,23 +95,55 @@ def refuse(status: int) -> Corrupt:
         (replace_scores(None), "without the scores"),
     ],
 )
-def test_invalid_response_is_an_error_that_names_the_server(corrupt: Corrupt, message: str) -> None:
-    pauses: list[float] = []
+def test_invalid_response_is_an_error(corrupt: Corrupt, message: str) -> None:
     with serve(Model().table(), corrupt) as address:
-        teacher = ServerTeacher(address, "vllm", VOCAB, pauses.append)
+        teacher = ServerTeacher(address, "vllm", pauses_s=())
         with pytest.raises(PsycheError, match=message) as caught:
             teacher.score(REPLIES[:1], 0)
     assert caught.value.remedy
-    assert address in str(caught.value), "the error must name the server"
+    assert "127.0.0.1" not in str(caught.value)
 
 
-@pytest.mark.parametrize("api", ["vllm", "sglang"])
-def test_token_outside_the_student_vocabulary_is_refused(api: Api) -> None:
+@pytest.mark.parametrize("ending", ["/", "/v1", "/v1/"])
+def test_url_may_end_as_for_openai_clients(ending: str) -> None:
     with serve(Model().table()) as address:
-        teacher = ServerTeacher(address, api, VOCAB - 1)
-        assert len(teacher.score(REPLIES, 0)) == len(REPLIES)
-        with pytest.raises(PsycheError, match="named token 29, the student has only 29; teacher"):
-            teacher.score(REPLIES, VOCAB)
+        assert len(ServerTeacher(address + ending, "vllm").score(REPLIES, 2)) == len(REPLIES)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        (Settings(max_logprobs=3), "greater than max allowed: 3; .* --max-logprobs 4 "),
+        (Settings(max_model_len=8), "--max-model-len 9 "),
+        (Settings(api_key="secret"), f"401.*{API_KEY_VARIABLE}"),
+    ],
+)
+def test_refusal_is_no_outage_and_names_the_setting(settings: Settings, message: str) -> None:
+    with (
+        serve(Model().table(), settings=settings) as url,
+        pytest.raises(RemoteError, match=message),
+    ):
+        ServerTeacher(url, "vllm").score(REPLIES[:1], 4)
+
+
+def test_api_key_is_sent_but_never_quoted(monkeypatch: pytest.MonkeyPatch) -> None:
+    def echo(_: Any) -> Any:
+        raise Refusal(500, f"sk-secret is over its quota at {address}")
+
+    monkeypatch.setenv(API_KEY_VARIABLE, "sk-secret")
+    with serve(Model().table(), echo, Settings(api_key="sk-secret")) as address:
+        teacher = ServerTeacher(address, "vllm", pauses_s=())
+        with pytest.raises(Unavailable, match=r"500 \.\.\. is over its quota at \.\.\.;"):
+            teacher.score(REPLIES, 0)
+
+
+@pytest.mark.parametrize(
+    "url", ["http://me:secret@gpu", "http://gpu:secret", "http://gpu?k=secret"]
+)
+def test_url_with_a_secret_is_refused_without_quoting_it(url: str) -> None:
+    with pytest.raises(ConfigError, match=API_KEY_VARIABLE) as caught:
+        ServerTeacher(url, "vllm")
+    assert "secret" not in str(caught.value)
 
 
 def test_transient_errors_are_retried_with_backoff() -> None:
@@ -124,18 +156,17 @@ def test_transient_errors_are_retried_with_backoff() -> None:
 
     pauses: list[float] = []
     with serve(Model().table(), corrupt) as address:
-        (logprobs,) = ServerTeacher(address, "sglang", VOCAB, pauses.append).score(REPLIES[:1], 2)
+        (logprobs,) = ServerTeacher(address, "sglang", pause=pauses.append).score(REPLIES[:1], 2)
     assert len(logprobs.logprobs_t) == 5
     assert pauses == [0.0, 1.0, 4.0, 16.0]
 
 
-def test_slow_server_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("psyche_p2p.annotators.teachers._TIMEOUT_S", 0.05)
+def test_slow_server_times_out() -> None:
     is_over = threading.Event()
     with serve(Model().table(), lambda response: is_over.wait() and response) as address:
         try:
             with pytest.raises(PsycheError, match="does not score: timed out"):
-                ServerTeacher(address, "sglang", VOCAB, lambda _: None).score(REPLIES[:1], 0)
+                ServerTeacher(address, "sglang", (), timeout_s=0.05).score(REPLIES[:1], 0)
         finally:
             is_over.set()
 
