@@ -41,7 +41,7 @@ from psyche_p2p.config import RunConfig
 
 ANSWER_S = RUN_TIMEOUT_S + 10
 """The seconds for which a trainer waits for the founder, who waits for the server."""
-_BUSY_PAUSES_S = (0.05, 0.1, *[0.25] * 120)
+_BUSY_PAUSES_S = (0.05, 0.1, *[0.5] * 240)
 """The seconds to wait before each retry of a request for which the founder's peer has no room."""
 _WORD = np.dtype("<u4")
 _LOGPROB = np.dtype("<f2")

@@ -194,13 +194,10 @@ class BulkEndpoint:
         limiter = CallLimiter(JOINER_LIMITS)  # one budget, with a pass or without
         joiner_calls = CallWrapper(AddressGate(), limiter, clock)
         invited_calls = CallWrapper(PassGate(self.gatekeeper.require_invited), limiter, clock)
-        invitee_calls = CallWrapper(
-            InviteeGate(self.gatekeeper.require_invited),
-            CallLimiter(CallLimits(total_calls=SCORE_LIMITS.total_calls)),
-            clock,
-        )
+        invitees = InviteeGate(self.gatekeeper.require_invited)
+        score_calls = CallWrapper(invitees, CallLimiter(SCORE_LIMITS), clock)
         joiners = JoinedServices(
-            score_service(invitee_calls, CallLimiter(SCORE_LIMITS), served.score),
+            score_service(score_calls, served.score),
             joiner_service(joiner_calls, served, served),
             admission_service(joiner_calls, self.gatekeeper.answer),
             time_service(joiner_calls, clock),
