@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from psyche_p2p.annotators.scores import open_scores
+from psyche_p2p.annotators.teachers import Api
 from psyche_p2p.api.stages import train_stages
 from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.model.teacher import TEACHER_HELP
@@ -29,7 +30,9 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
     "--teacher http://gpu:8000 --tokens 50e6 100e6 400e6 --out distilled",
 )
 @click.argument("data", metavar="DATA", type=PATH)
-@click.option("--student", type=PATH, required=True, help="The student's initial checkpoint.")
+@click.option(
+    "--student", metavar="MODEL", required=True, help="The student's directory or Hub id."
+)
 @click.option(
     "--scores",
     type=PATH,
@@ -68,12 +71,8 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
     "--device",
     default="auto",
     show_default=True,
-    help=f"The student's device: {DEVICE_HELP}. A list such as cuda:1,cuda:2 shards it (FSDP2).",
-)
-@click.option(
-    "--teacher-device",
-    help="The device that samples rollouts and holds a local teacher.  [default: the student's "
-    "first device]",
+    help=f"The student's device: {DEVICE_HELP}. With a list such as cuda:0,cuda:1, stages 1 "
+    "and 2 shard the student (FSDP2), and stage 3 starts a peer on each device.",
 )
 @click.option(
     "--listen",
@@ -85,25 +84,24 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
 @click.option("--out", type=PATH, required=True, help="The directory for the three runs.")
 def distill(
     data: Path,
-    student: Path,
+    student: str,
     scores: Path | None,
     teacher: str | None,
-    api: str,
+    api: Api,
     tokens: tuple[float, float, float],
     scored_share: float,
     changes: tuple[str, ...],
     canary: Path | None,
     device: str,
-    teacher_device: str | None,
     listen: str,
     out: Path,
 ) -> None:
     """Distill a large teacher into a small student, in three stages that are separate runs.
 
-    DATA is a directory from psyche-peer data prepare --format synth --sample-tokens N. Stage 1
-    trains on it with cross-entropy, stage 2 weights its tokens by the teacher's logprobs, and stage
-    3 is on-policy distillation on the student's rollouts. The command prints the path of each
-    stage's model. After an interruption, the same command resumes.
+    DATA is a directory from psyche-peer data prepare --sample-tokens N, of chats or of SYNTH's
+    rows. Stage 1 trains on it with cross-entropy, stage 2 weights its tokens by the teacher's
+    logprobs, and stage 3 is on-policy distillation on the student's rollouts. The command prints
+    the path of each stage's model. After an interruption, the same command resumes.
     """
     _, scored_tokens, on_policy_tokens = tokens
     if scored_tokens and scores is None:
@@ -113,17 +111,16 @@ def distill(
     with show_reading() as on_progress:
         conversations = open_conversations(data, on_progress)
     plan = StagedPlan(
-        data=data,
-        dialect=conversations.dialect,
+        conversations=conversations,
         out=out,
         tokens=dict(zip(STAGES, map(round, tokens), strict=True)),
         scores=open_scores(scores, conversations) if scores else None,
         scored_share=scored_share,
         changes=parse_changes(changes),
+        teacher=teacher,
+        teacher_api=api,
     )
     options = PeerOptions(device=device, canary=canary, listen=parse_listen(listen))
-    flags = ["--teacher", str(teacher), "--teacher-api", api]
-    flags += ["--device", teacher_device or device.split(",")[0]]
     progress = Progress(partial(print, file=sys.stderr))
-    for model in train_stages(plan, student, options, flags, progress):
+    for model in train_stages(plan, student, options, progress):
         click.echo(model)
