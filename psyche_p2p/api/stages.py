@@ -16,6 +16,7 @@ from psyche_p2p.node.options import MODEL_FOLDER, RUN_FILE, PeerOptions
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.stages import ON_POLICY, STAGES, StagedPlan, configure_stage, create_stage
+from psyche_p2p.training.teacher import require_teacher_of
 
 _FINISHED = "finished"
 _HOME = "home"
@@ -40,6 +41,8 @@ def train_stages(
     plan = replace(plan, students=len(devices))
     for stage in stages:  # called only to validate: fail now, and not after days
         configure_stage(plan, stage, student)
+    if plan.teacher and ON_POLICY in stages and not (plan.out / ON_POLICY).exists():
+        require_teacher_of(plan.data, plan.teacher, plan.teacher_api)
     for number, stage in enumerate(stages):
         run = plan.out / stage
         if not (run / _FINISHED).exists():

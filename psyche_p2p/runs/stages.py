@@ -182,6 +182,7 @@ def create_stage(
             pretrained=student,
             teacher=teacher,
             teacher_api=plan.teacher_api,
+            has_own_teachers=True,
         )
         return make_run(request, progress)
 

@@ -33,7 +33,7 @@ from psyche_p2p.annotators.teachers import (
 )
 from psyche_p2p.common.errors import ConfigError, ModelError, ResourceError, Unavailable
 from psyche_p2p.config import RunConfig
-from psyche_p2p.data.prepare.encoders import load_tokenizer
+from psyche_p2p.data.prepare.encoders import load_tokenizer, parse_tokenizer
 from psyche_p2p.model.checkpoint.base_model import open_pinned
 from psyche_p2p.model.checkpoint.pretrained import MODEL_FILES, find_files
 from psyche_p2p.model.checkpoint.reader import Checkpoint
@@ -43,7 +43,7 @@ from psyche_p2p.model.spec.hf_names import with_hf_names
 from psyche_p2p.model.spec.pinned import PinnedModel
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import tier_width
-from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE
+from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE, read_tokenizer_files
 from psyche_p2p.training.devices.memory import available_bytes
 from psyche_p2p.training.devices.select import choose_device, warn_of_fallback
 from psyche_p2p.training.ipc.messages import Setup
@@ -118,10 +118,7 @@ class RunTeacher:
         if self._is_probed or not pinned:
             return
         found = probe_teacher(self._source, self._vocab_size, self._config.objective.teacher_top_k)
-        nats = (
-            np.mean([abs(ours - theirs) for ours, theirs in zip(found, pinned, strict=False)])
-            / 1000
-        )
+        nats = np.abs(np.subtract(found[: len(pinned)], pinned)).mean() / 1000
         if nats > _MAX_PROBE_NATS:
             name = self._config.teacher.name or "ask the run's owner which model that is"
             raise ConfigError(
@@ -165,9 +162,9 @@ def probe_teacher(teacher: Teacher, vocab_size: int, top: int) -> tuple[int, ...
     return tuple(max(0, round(-1000 * logprob)) for logprob in scores.logprobs_t.tolist())
 
 
-def require_same_tokenizer(place: str, api: Api, tokenizer_file: Path) -> int:
+def require_same_tokenizer(place: str, api: Api, tokenizer_json: bytes) -> int:
     """Raise ModelError unless a teacher has all tokens of this tokenizer; return their number."""
-    ours = load_tokenizer(tokenizer_file)
+    ours = parse_tokenizer(tokenizer_json, TOKENIZER_FILE)
     size: int = ours.get_vocab_size()
     if is_server(place):  # it shows no vocabulary, so it tokenizes words from all over ours
         spread = range(0, size, max(1, size // _COMPARED_TOKENS))
@@ -191,6 +188,12 @@ def require_same_tokenizer(place: str, api: Api, tokenizer_file: Path) -> int:
     return size
 
 
+def require_teacher_of(data: Path, place: str, api: Api) -> None:
+    """Raise ModelError unless a teacher has the tokenizer of a prepared dataset, if any."""
+    if tokenizer_json := read_tokenizer_files(data).get(TOKENIZER_FILE):
+        require_same_tokenizer(place, api, tokenizer_json)
+
+
 def load_teacher(checkpoint: Checkpoint, device: torch.device) -> Teacher:
     """Load a model of a tested family, one tensor at a time."""
     config = checkpoint.config
@@ -205,7 +208,7 @@ def load_teacher(checkpoint: Checkpoint, device: torch.device) -> Teacher:
     model.tie_weights()
     if any(parameter.is_meta for parameter in model.parameters()):
         raise ModelError(
-            f"transformers lays out {str(checkpoint.folder)!r} otherwise", USE_A_SERVER
+            f"{str(checkpoint.folder)!r} lacks a tensor that transformers needs", USE_A_SERVER
         )
     return _wrap(model.to(device))
 
@@ -242,7 +245,7 @@ def _load_own(place: str, device: torch.device, vocab_size: int) -> Teacher:
     return _wrap(load_hf_model(folder, vocab_size, _choose_dtype(device)).to(device))
 
 
-def load_hf_model(folder: Path, vocab_size: int, dtype: torch.dtype | str = "auto") -> Any:
+def load_hf_model(folder: Path, vocab_size: int, dtype: torch.dtype = torch.float32) -> Any:
     """Load a transformers causal LM; raise ModelError if it has fewer tokens than `vocab_size`."""
     from transformers import AutoModelForCausalLM
 

@@ -15,7 +15,7 @@ from psyche_p2p.data.prepare.megatron import write_megatron_scores
 from psyche_p2p.data.prepare.preparation import MEGATRON
 from psyche_p2p.data.tokens import read_dataset_info
 from psyche_p2p.training.devices.select import DEVICE_HELP
-from psyche_p2p.training.teacher import open_teacher
+from psyche_p2p.training.teacher import open_teacher, require_teacher_of
 
 TEACHER_HELP = "A model directory, or the URL of a vLLM or SGLang server (http://...)."
 _SCORE_BYTES = 4  # one float32 per token
@@ -88,6 +88,7 @@ def score(
         conversations=max(1, round(share * len(conversations))),
         longest=longest,
     )
+    require_teacher_of(data, place, api)
     scorer = open_teacher(place, api, device, read_dataset_info(data).vocab_size)
     size_bytes = _SCORE_BYTES * int(conversations.starts[scoring.conversations])
     with show_progress("scoring", size_bytes) as on_done:

@@ -23,12 +23,11 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from psyche_p2p.annotators.teachers import Teacher
 from psyche_p2p.common.errors import ConfigError, DataError, ModelError, ResourceError
 from psyche_p2p.common.files import write_atomically
 from psyche_p2p.common.ids import BatchInterval, ParamRoot
 from psyche_p2p.common.text import round_off
-from psyche_p2p.config import LoRAConfig, ModelConfig, RunConfig, canonical_bytes
+from psyche_p2p.config import LoRAConfig, ModelConfig, RunConfig
 from psyche_p2p.config.load import apply_changes, check_run_config
 from psyche_p2p.data.load import pin_data
 from psyche_p2p.data.manifest import encode_manifest
@@ -67,6 +66,7 @@ from psyche_p2p.node.options import (
     CHECKPOINT_FOLDER,
     RUN_FILE,
     SPEED_FILE,
+    TEACHER_FOLDER,
     TOKENS_FOLDER,
 )
 from psyche_p2p.node.run_directory import (
@@ -92,14 +92,14 @@ from psyche_p2p.runs.creation.plan import Planner
 from psyche_p2p.runs.creation.request import QUANTIZATION_KEY, Dataset, Request
 from psyche_p2p.runs.creation.rewards import REWARD_FILE
 from psyche_p2p.runs.creation.summary import RunEstimates, summarize
+from psyche_p2p.runs.creation.teacher import PinnedTeacher, pin_teacher
 from psyche_p2p.runs.infer import find_checkpoint
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.training.devices.memory import available_bytes
 from psyche_p2p.training.devices.select import choose_device
 from psyche_p2p.training.ipc.formats import require_possible_size
-from psyche_p2p.training.ipc.messages import Measured, Setup
+from psyche_p2p.training.ipc.messages import Measured
 from psyche_p2p.training.scoring import open_scorer
-from psyche_p2p.training.teacher import open_run_teacher
 
 _CPU = torch.device("cpu")
 _MANIFEST = "manifest.txt"
@@ -176,7 +176,12 @@ def make_run(request: Request, progress: Progress = SILENT) -> CreatedRun:
         config = pin_data(config, samples)
         if base is not None and request.lora_rank is not None:
             _check_first_layers(base, samples, progress)
-        config, samples, summary = _plan(request, origin, config, samples, base, progress)
+        teacher = None
+        if request.teacher is not None:
+            progress.on_step("checking the teacher")
+            teacher = pin_teacher(request, config, origin.find_tokenizer(config))
+            config = config.model_copy(update={"teacher": teacher.section})
+        config, samples, summary = _plan(request, origin, config, samples, base, teacher, progress)
         checkpoint = None
         if request.with_checkpoint and request.lora_rank is None:
             state = _make_initial_weights(config, base, samples, progress)
@@ -185,6 +190,8 @@ def make_run(request: Request, progress: Progress = SILENT) -> CreatedRun:
             stack.enter_context(directory)
         progress.on_step("writing the run")
         config, param_root = _write_weights(request, config, base, checkpoint)
+        if teacher is not None and teacher.folder is not None:
+            link_beside(request.out, TEACHER_FOLDER, teacher.folder)
         _write_speed(request.out, config, summary.measured)
         run_file = _write_files(request, config, samples)
     return CreatedRun(config, run_file, param_root, samples.manifest.digest, summary)
@@ -312,6 +319,7 @@ def _plan(
     config: RunConfig,
     samples: SampleSource,
     base: Checkpoint | None,
+    teacher: PinnedTeacher | None,
     progress: Progress,
 ) -> tuple[RunConfig, SampleSource, RunEstimates]:
     """Measure the model, and return the planned run with its final samples and its estimates."""
@@ -323,24 +331,13 @@ def _plan(
         # Such a budget is too small at any speed, so a trial plan refuses it before the benchmark.
         origin.plan(Planner(config, samples, _ANY_SPEED, request.choices))
     scorer = open_scorer(config, request.reward_source)
-    measured = measure_model(
-        config, samples, base, progress, scorer, _open_teacher(request, config)
-    )
+    measured = measure_model(config, samples, base, progress, scorer, teacher)
     planner = origin.complete_data(Planner(config, samples, measured, request.choices), progress)
     planner = planner.limit_final_evaluation()
     # A planned value can contradict a given one: the budget may be shorter than the warm-up.
     planned = check_run_config(origin.plan(planner).model_dump(), origin.label)
     summary = summarize(planned, planner, dataset=origin.read_info(), why_full=origin.method.reason)
     return planned, planner.samples, summary
-
-
-def _open_teacher(request: Request, config: RunConfig) -> Teacher | None:
-    """Open the run's teacher as its founder's trainer will."""
-    text = canonical_bytes(config).decode()
-    setup = Setup(
-        text, "", 0, "", 0, teacher=request.teacher or "", teacher_api=request.teacher_api
-    )
-    return open_run_teacher(config, setup, choose_device("auto"))
 
 
 def _check_first_layers(base: Checkpoint, samples: SampleSource, progress: Progress) -> None:
@@ -416,7 +413,8 @@ def _pin_tokenizer_files(config: RunConfig, tokenizer_files: TokenizerFiles) -> 
 
 def _write_speed(out: Path, config: RunConfig, measured: Measurement) -> None:
     """Spare this machine's peer a measurement of its own."""
-    speed = Measured(config.data.sequence_length / measured.sample_s, measured.find_step_s(config))
+    sample_s = measured.sample_s + measured.decoding_s / config.rounds.global_batch_size
+    speed = Measured(config.data.sequence_length / sample_s, measured.find_step_s(config))
     record_created_speed(out, str(choose_device("auto")), speed)
 
 
@@ -458,6 +456,6 @@ def _open_directory(out: Path, *, is_resumed: bool) -> Iterator[None]:
 def _remove_written(out: Path) -> None:
     """Remove what `_write_weights`, `_write_speed` and `_write_files` have written."""
     shutil.rmtree(out / CHECKPOINT_FOLDER, ignore_errors=True)
-    for name in (RUN_FILE, REWARD_FILE, _MANIFEST, SPEED_FILE, BASE_FOLDER):
+    for name in (RUN_FILE, REWARD_FILE, _MANIFEST, SPEED_FILE, BASE_FOLDER, TEACHER_FOLDER):
         with suppress(OSError):  # the first error is the one to report
             (out / name).unlink()

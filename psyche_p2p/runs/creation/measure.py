@@ -18,6 +18,7 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 import torch
 
+from psyche_p2p.annotators.sampler import Decoding, Noise, Prompt
 from psyche_p2p.annotators.teachers import Teacher
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.common.errors import ConfigError, ResourceError
@@ -40,6 +41,7 @@ from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.runs.creation.fit import count_multiplied
+from psyche_p2p.runs.creation.teacher import PinnedTeacher
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.training.batches import ASSUMED_SAMPLING
 from psyche_p2p.training.devices.memory import (
@@ -57,6 +59,7 @@ from psyche_p2p.training.rollouts import (
     list_replies,
     measure_groups,
     sample_groups,
+    sample_in_batches,
     show_rollouts,
 )
 from psyche_p2p.training.scoring import RolloutGroup, Scorer
@@ -86,6 +89,8 @@ _COMPILED_SPEEDUP = 1.4
 FLOPs and bytes: 1.3 for pre-training on an RTX 3060, and 1.6 on an RTX 4090.
 """
 _TRIED_PROMPTS = 8
+_TIMED_ROLLOUTS = (8, 32)
+_TIMED_TOKENS = 4
 _DECODINGS = 2  # a received update is decoded twice: to validate it, and to add it to the mean
 _Result = TypeVar("_Result")
 
@@ -115,6 +120,11 @@ class Measurement:
     save_s: float = 0.0
     measuring_s: float = 0.0
     """Taking this measurement, which a plain script does not."""
+    decoding_s: float = 0.0
+    """With a teacher: the part of a round's sampling that takes as long for any number of prompts.
+    """
+    server_s: float = 0.0
+    """The part of `sample_s` that the teacher's server takes, which all trainers share."""
 
     def find_step_s(self, config: RunConfig) -> float:
         """Return the time that a run's optimizer adds to each step on the device."""
@@ -143,6 +153,16 @@ class Measurement:
         )
 
 
+class _Trial(NamedTuple):
+    """The time, in seconds, of the first prompts' rollouts."""
+
+    sampling_s: float
+    """For each prompt, apart from `decoding_s`."""
+    scoring_s: float = 0.0
+    """The teacher's, for each prompt."""
+    decoding_s: float = 0.0
+
+
 class _RoundTimes(NamedTuple):
     """The time, in seconds, of each part of one round."""
 
@@ -165,7 +185,7 @@ def measure_model(
     base: Checkpoint | None,
     progress: Progress,
     scorer: Scorer | None = None,
-    teacher: Teacher | None = None,
+    teacher: PinnedTeacher | None = None,
 ) -> Measurement:
     """Time a trainer with the device and threads that `psyche-peer start` defaults to.
 
@@ -180,35 +200,43 @@ def measure_model(
     began_s = time.perf_counter()
     part = _shorten(config, _count_measured_layers(config, device))
     placement = _place_base(config, part, device)
+    scoring = None if teacher is None else teacher.teacher
     with _default_threads(), TemporaryDirectory(prefix="psyche-measure-") as scratch:
         open_state = partial(
-            _open_state, samples, base, device, Path(scratch), scorer, teacher, placement
+            _open_state, samples, base, device, Path(scratch), scorer, scoring, placement
         )
-        sampling_s = None
+        trial = None
         # A model cut to its first layers writes nonsense, so the rewards are tried on the whole
         # model.
         if scorer is not None and part != config:
             progress.on_step("trying the rewards")
             try:
                 _require_resident(config, device)
-                sampling_s = _try_rewards(open_state(config), progress)
+                trial = _try_rewards(open_state(config), progress)
             except ResourceError as error:
                 progress.on_message(f"the rewards were not tried: {error.cause}")
         progress.on_step("measuring the model's speed")
         state, load_s = _time(lambda: open_state(part))
         if scorer is not None and part == config:
-            sampling_s = _try_rewards(state, progress)
+            trial = _try_rewards(state, progress)
         measured = _measure(state, config.model, load_s, Path(scratch))
     measured = replace(measured, measuring_s=time.perf_counter() - began_s)
-    if sampling_s is None:
-        sampling_s = ASSUMED_SAMPLING * measured.sample_s
+    if trial is None:
+        trial = _Trial(ASSUMED_SAMPLING * measured.sample_s)
     # The passes were timed in eager mode, since compiling would take minutes.
     if _is_compiled(config.model, device, placement):
         sample_s = measured.sample_s / _COMPILED_SPEEDUP
         measured = replace(measured, device=f"{device}, with torch.compile", sample_s=sample_s)
     if not config.objective.traits.has_rollouts:
         return measured
-    return replace(measured, sample_s=measured.sample_s + sampling_s, evaluate_s=sampling_s)
+    prompt_s = trial.sampling_s + trial.scoring_s
+    return replace(
+        measured,
+        sample_s=measured.sample_s + prompt_s,
+        evaluate_s=prompt_s + trial.decoding_s / _TRIED_PROMPTS,
+        decoding_s=trial.decoding_s,
+        server_s=trial.scoring_s if teacher is not None and teacher.is_server else 0.0,
+    )
 
 
 def _is_compiled(model: ModelConfig, device: torch.device, placement: Placement | None) -> bool:
@@ -219,15 +247,33 @@ def _is_compiled(model: ModelConfig, device: torch.device, placement: Placement 
     return device.type == "cuda" and not is_offloaded and not has_experts
 
 
-def _try_rewards(state: TrainingState, progress: Progress) -> float:
-    """Show the rewards of the first prompts, and return the seconds to sample a prompt's group."""
+def _try_rewards(state: TrainingState, progress: Progress) -> _Trial:
+    """Show the rewards of the first prompts, and time their sampling and any teacher."""
     samples_bt = state.samples.train_samples(BatchInterval(0, _TRIED_PROMPTS))
     import_transformers()  # or the sampler would, while it is timed
     groups, all_s = _time(lambda: sample_groups(state, samples_bt, 0, 0, state.precision))
     progress.on_message("\n".join(_describe_rewards(state, groups)))
-    if state.teacher is not None:
-        all_s += _time(lambda: ask_teacher(state, groups))[1]
-    return all_s / len(groups)
+    if state.teacher is None:
+        return _Trial(all_s / len(groups))
+    _, scoring_s = _time(lambda: ask_teacher(state, groups))
+    longest = max(len(rollout) for group in groups for rollout in group.rollouts)
+    decoding_s = min(all_s, longest * _time_decoding_step(state))
+    return _Trial((all_s - decoding_s) / len(groups), scoring_s / len(groups), decoding_s)
+
+
+def _time_decoding_step(state: TrainingState) -> float:
+    """Return the part of a decoding step's time that does not depend on the number of rollouts."""
+    decoding = Decoding(Noise(state.run_id, 0, state.config.model.vocab_size, state.device))
+
+    def time_step(rollouts: int) -> float:
+        prompt = Prompt(0, np.zeros(1, np.int64), _TIMED_TOKENS, rollouts)
+        _, all_s = _time(lambda: sample_in_batches(state, [prompt], decoding, state.precision))
+        return all_s / _TIMED_TOKENS
+
+    few, many = _TIMED_ROLLOUTS
+    few_s = min(time_step(few), time_step(few))  # the first also draws the noise
+    rollout_s = max(0.0, time_step(many) - few_s) / (many - few)
+    return max(0.0, few_s - few * rollout_s)
 
 
 def _describe_rewards(state: TrainingState, groups: Sequence[RolloutGroup]) -> Iterator[str]:

@@ -137,6 +137,8 @@ class Request:
     teacher: str | None = None
     """The teacher of on-policy distillation: a hub name, a directory, or a server's URL."""
     teacher_api: Api = "vllm"
+    has_own_teachers: bool = False
+    """Pin no model's files, since each trainer passes `--teacher`. It may then be of any family."""
 
     def __post_init__(self) -> None:
         if self.full and self.asks_for_lora:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from psyche_p2p.annotators.teachers import Api, Teacher, is_server
+import numpy as np
+
+from psyche_p2p.annotators.teachers import Reply, Teacher, is_server
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import ModelConfig, RunConfig, TeacherConfig
 from psyche_p2p.model.checkpoint.base_model import describe_base
@@ -18,13 +20,16 @@ from psyche_p2p.model.checkpoint.pretrained import (
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.runs.progress import Progress
+from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE, TokenizerFiles
+from psyche_p2p.objectives.grpo import count_positions
+from psyche_p2p.runs.creation.request import Request
 from psyche_p2p.training.devices.select import choose_device
 from psyche_p2p.training.teacher import (
     USE_A_SERVER,
     RunTeacher,
     load_teacher,
     open_server,
+    open_teacher,
     probe_teacher,
     require_same_tokenizer,
     require_teacher_memory,
@@ -37,49 +42,55 @@ class PinnedTeacher(NamedTuple):
     section: TeacherConfig
     teacher: Teacher
     folder: Path | None
-    """The model's directory; None for a server."""
+    """The model's directory; None unless its files are pinned."""
+    is_server: bool
 
 
-def pin_teacher(
-    place: str, api: Api, config: RunConfig, tokenizer_file: Path | None, progress: Progress
-) -> PinnedTeacher:
+def pin_teacher(request: Request, config: RunConfig, tokenizer: TokenizerFiles) -> PinnedTeacher:
     """Check, load and pin a teacher. What its small files can tell is checked before its download.
 
     Args:
-        tokenizer_file: The student's; None if it has none, and only the sizes can be compared.
+        tokenizer: The student's files. Without any, only the vocabularies' sizes can be compared.
 
     Raises:
         ModelError: The teacher has another tokenizer, or is not of a tested family.
-        RemoteError: Its server refuses the run's `teacher_top_k`, or this machine's API key.
+        RemoteError: Its server refuses the run's top-k or length, or this machine's API key.
         ResourceError: It does not fit this machine.
     """
-    progress.on_step("checking the teacher")
+    place = request.teacher
+    assert place is not None, "the run has a teacher"
+    api = request.teacher_api
+    top_k = config.objective.teacher_top_k
     vocab_size = config.model.vocab_size
-    if tokenizer_file is not None:
-        vocab_size = min(vocab_size, require_same_tokenizer(place, api, tokenizer_file))
-    section = TeacherConfig(vocab_size=vocab_size)
+    if TOKENIZER_FILE in tokenizer:
+        vocab_size = min(vocab_size, require_same_tokenizer(place, api, tokenizer[TOKENIZER_FILE]))
+    section = TeacherConfig()
     folder = None
     if is_server(place):
         source: Teacher = open_server(place, api)
+        longest = np.zeros(count_positions(config), np.int64)
+        source.score([Reply(longest, len(longest) - 1)], top_k)  # it refuses now, or never
+    elif request.has_own_teachers:
+        source = open_teacher(place, api, "auto", vocab_size)
     else:
         device = choose_device("auto")
-        model = _check_model(place, config, vocab_size)
-        require_teacher_memory(count_parameters(model), device)
+        require_teacher_memory(count_parameters(_check_model(place, config, vocab_size)), device)
         folder = find_model(place)
         checkpoint = open_checkpoint(folder)
         is_on_hub = not Path(place).expanduser().is_dir()
         section = TeacherConfig(
-            vocab_size=vocab_size,
             name=place if is_on_hub else "",
             revision=find_revision(folder) if is_on_hub else "",
             files=describe_base(checkpoint),
             parameters=count_parameters(checkpoint.config),
         )
         source = load_teacher(checkpoint, device)
-    probe = probe_teacher(source, vocab_size, config.objective.teacher_top_k)
-    section = section.model_copy(update={"probe": probe})
+    probe = probe_teacher(source, vocab_size, top_k)
+    section = section.model_copy(update={"probe": probe, "vocab_size": vocab_size})
     pinned = config.model_copy(update={"teacher": section})
-    return PinnedTeacher(section, RunTeacher(pinned, source), folder)
+    teacher = RunTeacher(pinned, source)
+    teacher.require_probe()  # here, so that no timing includes it
+    return PinnedTeacher(section, teacher, folder, is_server(place))
 
 
 def _check_model(place: str, config: RunConfig, vocab_size: int) -> ModelConfig:
@@ -93,7 +104,7 @@ def _check_model(place: str, config: RunConfig, vocab_size: int) -> ModelConfig:
     if model.vocab_size < vocab_size:
         cause = f"{place!r} has a vocabulary of {model.vocab_size} tokens, and not {vocab_size}"
         raise ModelError(cause, "teacher and student need the same vocabulary")
-    if model.max_seq_len < (length := config.data.sequence_length):
+    if model.max_seq_len < (length := count_positions(config)):
         cause = (
             f"{place!r} reads {model.max_seq_len} tokens, and a prompt with its rollout {length}"
         )

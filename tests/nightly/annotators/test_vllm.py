@@ -58,10 +58,11 @@ def test_server_scores_like_the_pinned_model(card: Any, top: int) -> None:
 
 
 def test_tokenizer_is_compared(card: Any, tmp_path: Path) -> None:
-    assert require_same_tokenizer(URL, "vllm", find_model(card["id"]) / "tokenizer.json")
+    own = find_model(card["id"]) / "tokenizer.json"
+    assert require_same_tokenizer(URL, "vllm", own.read_bytes())
     write_tokenizer(tmp_path / "tokenizer.json")
     with pytest.raises(ModelError, match="another tokenizer"):
-        require_same_tokenizer(URL, "vllm", tmp_path / "tokenizer.json")
+        require_same_tokenizer(URL, "vllm", (tmp_path / "tokenizer.json").read_bytes())
 
 
 @pytest.mark.parametrize("fault", ["top-k", "length", "token", "path", "key"])

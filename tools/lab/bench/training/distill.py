@@ -22,8 +22,8 @@ import torch
 from pyarrow import parquet
 
 from lab.bench.report import check_bounds, check_option, report
+from psyche_p2p.annotators.model_teacher import ModelTeacher
 from psyche_p2p.annotators.scores import Scoring, score_conversations
-from psyche_p2p.annotators.teachers import ModelTeacher
 from psyche_p2p.api.stages import train_stages
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.data.prepare.conversations import Conversations, open_conversations
