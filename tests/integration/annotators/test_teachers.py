@@ -198,7 +198,7 @@ def test_local_teacher_that_transforms_its_logits_is_refused(
     tmp_path: Path, family: str, settings: dict[str, Any]
 ) -> None:
     save_tiny_model(tmp_path, family, **settings)
-    with pytest.raises(ModelError, match=r"scales or soft-caps its logits.*; serve it with vLLM"):
+    with pytest.raises(ModelError, match=r"scales or soft-caps its logits.*; serve the teacher"):
         open_teacher(str(tmp_path), "vllm", "cpu", VOCAB)
 
 
