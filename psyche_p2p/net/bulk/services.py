@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from typing import Protocol
 
@@ -27,8 +28,10 @@ from psyche_p2p.net.bulk.protocol import (
     UnknownRun,
     limit_statements,
 )
+from psyche_p2p.net.bulk.score_queue import ScoreQueue
 from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.limits import BlobRateLimiter
+from psyche_p2p.net.tasks import run_in_daemon_thread
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, AntiEntropyDigest, DecidedBlock, decode, encode
 from psyche_p2p.wire.framing import encode_frame
 from psyche_p2p.wire.requests import (
@@ -242,7 +245,7 @@ class DescribeMethods:
 
 
 class DataMethods:
-    """The RPC Data, which streams parts of the run's data, tokenizer and base model."""
+    """The RPC Data, which streams parts of the run's data, tokenizer and pinned models."""
 
     def __init__(self, source: DataSource | None) -> None:
         self._source = source
@@ -362,6 +365,17 @@ def download_service(
             "Fetch": wrapper.stream(blobs.fetch),
         },
     )
+
+
+def score_service(wrapper: CallWrapper, answer: Callable[[bytes], bytes]) -> grpc.GenericRpcHandler:
+    """Serve a teacher's scores to the callers that the wrapper's gate admits. `answer` blocks."""
+    queue = ScoreQueue(lambda request: run_in_daemon_thread(partial(answer, request)))
+
+    async def score(call: Call, request: bytes) -> None:
+        call.watchdog.suspend()  # it is the caller who waits
+        await _send_in_pieces(call, await queue.answer(call.caller.key, request))
+
+    return grpc.method_handlers_generic_handler(JOINER_SERVICE, {"Score": wrapper.stream(score)})
 
 
 def expand_ranges(ranges: Sequence[ChunkRange]) -> Iterator[int]:
