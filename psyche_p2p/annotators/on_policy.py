@@ -16,9 +16,13 @@ from psyche_p2p.annotators.teachers import Floats, Ids, Reply, Teacher
 from psyche_p2p.codec import TopLogits
 
 _MEAN_ERROR = 0.3
-"""The limit on the mean of the tokens' errors, in nats."""
-_MAX_ERROR = 2.5
-"""The limit on any one token's error, in nats. A mean alone would miss a few large lies."""
+"""The limit on the mean of the tokens' errors, in nats. With SmolLM2-135M on a CPU, bf16 gave 0.13,
+fp8 weights 0.47, and the next larger model 2.3.
+"""
+_RARE_ERROR = 2.5
+"""The limit on the errors of all but one token in a thousand, since a mean would miss a few large
+lies. The largest error of bf16 in 661 tokens was 0.9, and it grows with their number.
+"""
 _LEAST_TAIL_MASS = 0.01
 """What is added to a tail's mass before it is compared. A smaller mass is mostly rounding."""
 
@@ -63,7 +67,8 @@ def measure_score_error(theirs: TopLogits, ours: TopLogits) -> float:
         return 0.0
     tail_errors_n = np.abs(_compute_tail_logprobs(theirs) - _compute_tail_logprobs(ours))
     errors_n = np.max([_find_excess(theirs, ours), _find_excess(ours, theirs), tail_errors_n], 0)
-    return float(max(errors_n.mean() / _MEAN_ERROR, errors_n.max() / _MAX_ERROR))
+    rare_error = np.quantile(errors_n, 0.999, method="higher")
+    return float(max(errors_n.mean() / _MEAN_ERROR, rare_error / _RARE_ERROR))
 
 
 def _find_excess(one: TopLogits, other: TopLogits) -> Floats:

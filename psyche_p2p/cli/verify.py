@@ -20,7 +20,15 @@ from psyche_p2p.runs.verification import verify as verification
 
 _FOLDER = click.Path(exists=True, file_okay=False, path_type=Path)
 _GROUPS = {
-    "Options": ("--archive", "--data-dir", "--base", "--reward", "--allow-host", "--json"),
+    "Options": (
+        "--archive",
+        "--data-dir",
+        "--base",
+        "--reward",
+        "--teacher",
+        "--allow-host",
+        "--json",
+    ),
     "Re-execution": ("--replay", "--trainer", "--round", "--device", "--threads"),
 }
 _EXIT_CODES: dict[verification.Verdict, ExitCode] = {

@@ -45,6 +45,8 @@ def format_verify_command(lineage: Sequence[RunConfig], files: VerifyFiles) -> s
             options += [("--allow-host", host) for host in (*hosts, *files.allowed_hosts)]
         if config.objective.reward_hash:
             options.append(("--reward", files.reward or "REWARD_FILE"))
+        if config.objective.traits.has_teacher:
+            options.append(("--teacher", config.teacher.name or "TEACHER"))
     words = ["psyche-peer", "verify", str(files.model or "MODEL")]
     for name, value in dict.fromkeys(options):  # successors usually keep their data
         words += [name, str(value)]

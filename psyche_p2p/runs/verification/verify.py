@@ -327,7 +327,7 @@ class _Verifier:
             setup = replace(self._set_up(run), data_dir=data_dir)
             try:
                 self._open_trainer(run, setup)
-            except (LocalError, Unavailable) as error:
+            except (LocalError, RemoteError, Unavailable) as error:  # a server's fault is no proof
                 given = "" if data_dir is None else f" with the data in {data_dir}"
                 gap = f"run {run.archive.name} cannot be re-executed{given}: {error}"
             else:

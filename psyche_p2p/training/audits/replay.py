@@ -29,7 +29,14 @@ from psyche_p2p.annotators.targets import TeacherTargets, make_targets
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.blobs.rollouts import decode_rollouts, round_scores
 from psyche_p2p.codec import Quantized, Stripe
-from psyche_p2p.common.errors import LocalError, PsycheError, ResourceError, StorageError
+from psyche_p2p.common.errors import (
+    LocalError,
+    PsycheError,
+    RemoteError,
+    ResourceError,
+    StorageError,
+    Unavailable,
+)
 from psyche_p2p.common.events import AuditOutcome
 from psyche_p2p.common.ids import PeerId, can_replay
 from psyche_p2p.model.nn.feed_forward import compute_gate
@@ -311,8 +318,12 @@ class Replay:
             return result
         if state.teacher is None:
             return replace(result, score_error=None)
-        own = round_scores(state.config, ask_teacher(state, groups, _SCORED_AT_ONCE, self._pause))
-        return replace(result, score_error=measure_score_error(published.scores, own))
+        try:
+            own = ask_teacher(state, groups, _SCORED_AT_ONCE, self._pause)
+        except RemoteError as error:  # our teacher's invalid answer says nothing about the work
+            raise Unavailable(error.cause, error.remedy) from error
+        score_error = measure_score_error(published.scores, round_scores(state.config, own))
+        return replace(result, score_error=score_error)
 
     def _check_update(
         self, header: BlobHeader, command: ComputeUpdate, batch: Batch, precision: Precision

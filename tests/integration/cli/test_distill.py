@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -18,14 +19,15 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.prepare.conversations import open_conversations
 from psyche_p2p.data.prepare.harmony import VOCAB_SIZE
-from psyche_p2p.model.spec.packing import read_weights
+from psyche_p2p.data.prepare.prompts import decode_conversation
+from psyche_p2p.model.spec.packing import read_weights, to_ids
 from psyche_p2p.observe.event_log import read_events
 from psyche_p2p.runs.creation.request import BATCH_KEY
-from psyche_p2p.runs.stages import STAGES, StagedPlan, configure_stage
+from psyche_p2p.runs.stages import STAGES, StagedPlan, configure_stage, create_stage
 from tests.integration.annotators.test_teachers import save_tiny_model
 from tests.support.data.synth_rows import write_synth
 from tests.support.model.chat_model import as_chats, make_pairs, write_chat_model, write_rows
-from tests.unit.training.test_distillation import TEACHER
+from tests.support.training.opd import write_teacher
 
 LENGTH = 88
 COMMAND = ["distill", "tokens", "--student", "small", "--out", "out"]
@@ -52,6 +54,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     write_synth(tmp_path / "synth_001.parquet", rows)
     prepare = ["data", "prepare", "synth_001.parquet", "--format", "synth", "--out", "tokens"]
     assert _exit_code(cli, [*prepare, "--sample-tokens", str(LENGTH)]) == ExitCode.OK
+    shutil.copy("tokens/tokenizer.json", "small")
     return tmp_path
 
 
@@ -79,7 +82,8 @@ def test_three_runs_leave_three_models(folder: Path, capsys: pytest.CaptureFixtu
     assert all(loss is not None and loss > 10 for loss in general_losses)
     for earlier, later in pairwise(evaluations):
         assert later[0].general_loss == pytest.approx(earlier[-1].general_loss, abs=1e-4)
-        assert later[0].loss == pytest.approx(earlier[-1].loss, abs=1e-4), "the same held-out data"
+    warm, rescored, _ = evaluations
+    assert rescored[0].loss == pytest.approx(warm[-1].loss, abs=1e-4), "the same held-out data"
     mixture = load_samples(
         load_run_config(Path("out/rescored/run.toml")), Path("out/rescored-tokens")
     )
@@ -87,8 +91,8 @@ def test_three_runs_leave_three_models(folder: Path, capsys: pytest.CaptureFixtu
     assert ((weights_bt != 0) & (weights_bt != 1)).any(axis=1).sum() == 65
     learned = [event.values for event in list_events("on-policy/home", events.Metrics)]
     assert sum("teacher_divergence/span=reasoning" in values for values in learned) == 3
-    taught = [event.values for event in list_events("teacher", events.Metrics)]
-    assert sum(values.get("rollouts_finished_ratio") == 0 for values in taught) == 3
+    assert sum(values.get("rollouts_valid_ratio") == 0 for values in learned) == 3
+    assert sum(key.startswith("rollout_tokens/mode=") for values in learned for key in values) == 3
 
     assert _exit_code(cli, command) == ExitCode.OK
     assert capsys.readouterr().out == ""
@@ -96,22 +100,20 @@ def test_three_runs_leave_three_models(folder: Path, capsys: pytest.CaptureFixtu
     assert _exit_code(cli, command) == ExitCode.STORAGE, "a later stage without its predecessor"
 
 
+def prepare_chats(folder: Path) -> None:
+    write_chat_model(folder / "small")
+    write_rows(folder / "chats.jsonl", as_chats(make_pairs(60, "fox", "It jumps.", "")))
+    options = ["--tokenizer=small", "--sample-tokens=64", "--out=tokens"]
+    assert _exit_code(cli, ["data", "prepare", "chats.jsonl", *options]) == ExitCode.OK
+
+
 @pytest.mark.nightly
 def test_first_stages_train_on_ordinary_chats(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    write_chat_model(tmp_path / "small")
-    write_rows(tmp_path / "chats.jsonl", as_chats(make_pairs(60, "fox", "It jumps.", "")))
+    prepare_chats(tmp_path)
     for command in (
-        [
-            "data",
-            "prepare",
-            "chats.jsonl",
-            "--tokenizer=small",
-            "--sample-tokens=64",
-            "--out=tokens",
-        ],
         ["data", "score", "tokens", "--teacher=small", "--share=1", "--out=scores"],
         [*COMMAND, "--scores=scores", "--tokens", "640", "640", "0"],
     ):
@@ -123,20 +125,63 @@ def test_first_stages_train_on_ordinary_chats(
         assert last.loss < first.loss
 
 
+@pytest.mark.nightly
+def test_last_stage_has_a_peer_on_each_device(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    prepare_chats(tmp_path)
+    write_teacher(tmp_path / "large")
+    command = [*COMMAND, "--teacher=large", "--device=cpu,cpu", "--tokens", "0", "0", "20000"]
+    command += ["--set", f"{BATCH_KEY}=14", "--set", "schedule.learning_rate=3e-3"]
+    assert _exit_code(cli, command) == ExitCode.OK
+    for home in ("home", "home-2"):
+        metrics = list_events(f"on-policy/{home}", events.Metrics)
+        assert any("anchor_loss" in event.values for event in metrics)
+    first, *_, last = list_events("on-policy/home", events.Evaluated)
+    assert last.loss < first.loss
+
+
+def test_last_stage_has_each_chat_alone_and_holds_out_the_same_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    prepare_chats(tmp_path)
+    chats = open_conversations(Path("tokens"))
+    tokens = dict.fromkeys(STAGES, 100 * 64)
+    plan = StagedPlan(conversations=chats, out=Path("out"), tokens=tokens, teacher="small")
+    warm = load_samples(configure_stage(plan, STAGES[0], "small"), Path("tokens"))
+    config = create_stage(plan, configure_stage(plan, STAGES[2], "small"), "small").config
+    samples = load_samples(config, plan.find_data(STAGES[2]))
+    heldout_bt = samples.heldout_samples(0, samples.heldout_count)
+    trained_bt = samples.train_samples(BatchInterval(0, len(chats) - len(heldout_bt)))
+
+    def list_ids(samples_bt: Any) -> list[list[int]]:
+        rows = [decode_conversation(sample_t[:-1]) for sample_t in samples_bt]
+        return [[*row.tokens, *row.reply] for row in rows if row and row.reply is not None]
+
+    expected = [to_ids(chats[number]).tolist() for number in range(len(chats))]
+    assert sorted(list_ids(trained_bt) + list_ids(heldout_bt)) == sorted(expected)
+    assert (heldout_bt >= 0).sum() == (warm.heldout_samples(0, warm.heldout_count) >= 0).sum()
+    assert config.objective.stop_tokens == (expected[0][-1],)
+
+
 def test_last_stage_has_the_curriculum_an_anchor_and_overlap(folder: Path) -> None:
     tokens = dict.fromkeys(STAGES, 1000 * 64 * LENGTH)
     plan = StagedPlan(
         conversations=open_conversations(folder / "tokens"),
         out=folder / "out",
         tokens=tokens,
-        changes={"distillation.top_k": 1},
+        changes={"objective.teacher_top_k": 0},
     )
-    first, _, last = (configure_stage(plan, stage, "small", TEACHER) for stage in STAGES)
-    assert not first.distillation.enabled
-    assert (last.distillation.top_k, last.optimizer.overlap) == (1, True)
-    assert 0.1 <= 1 / last.distillation.on_policy.anchor_every <= 0.2
-    phases = last.distillation.on_policy.reasoning_effort
-    assert [(p.until_round, p.high, p.rollouts_per_prompt) for p in phases] == [
+    first, _, last = (configure_stage(plan, stage, "small") for stage in STAGES)
+    assert not first.objective.traits.has_teacher
+    assert (last.objective.teacher_top_k, last.optimizer.overlap) == (0, True)
+    assert 0.1 <= 1 / last.objective.anchor_every <= 0.2
+    phases = last.objective.reasoning_effort
+    assert [
+        (p.until_tokens / last.round_tokens, p.high, p.rollouts_per_prompt) for p in phases
+    ] == [
         (300, 0, 1),
         (600, 0.2, 1),
         (700, 0.2, 2),
@@ -144,22 +189,12 @@ def test_last_stage_has_the_curriculum_an_anchor_and_overlap(folder: Path) -> No
     ]
 
 
-@pytest.mark.nightly
-def test_teacher_that_cannot_start_ends_the_stage(
-    folder: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    save_tiny_model(folder / "other", "llama", 64)
-    command = [*COMMAND, "--tokens", "0", "0", "1", "--teacher", "other"]
-    assert _exit_code(cli, command) != ExitCode.OK
-    assert "need the same vocabulary" in capsys.readouterr().err.splitlines()[-1]
-
-
 @pytest.mark.parametrize(
     ("family", "vocab_size", "change", "reason"),
     [
         ("phi", VOCAB_SIZE, "run.seed=1", "model_type"),
         ("llama", 64, "run.seed=1", "need the same vocabulary"),
-        ("llama", VOCAB_SIZE, "distillation.top_q=1", "did you mean distillation.top_k?"),
+        ("llama", VOCAB_SIZE, "objective.teacher_top_q=1", "did you mean objective.teacher_top_k?"),
     ],
 )
 def test_unsuitable_student_or_key_is_refused_before_any_stage(
@@ -175,4 +210,16 @@ def test_unsuitable_student_or_key_is_refused_before_any_stage(
     command = [*COMMAND, "--student", student, "--tokens", "1", "0", "1", "--teacher", "small"]
     assert _exit_code(cli, [*command, "--set", change]) in (ExitCode.MODEL, ExitCode.CONFIG)
     assert reason in capsys.readouterr().err
+    assert not (folder / "out" / "warm-start").exists()
+
+
+def test_teacher_of_another_tokenizer_is_refused_before_any_stage(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write_chat_model(folder / "other")
+    assert (
+        _exit_code(cli, [*COMMAND, "--tokens", "1", "0", "1", "--teacher", "other"])
+        == ExitCode.MODEL
+    )
+    assert "another tokenizer" in capsys.readouterr().err
     assert not (folder / "out" / "warm-start").exists()
