@@ -31,7 +31,7 @@ from psyche_p2p.data.load import describe_tokens
 from psyche_p2p.data.prepare.conversations import Conversations
 from psyche_p2p.data.samples import TokenSamples
 from psyche_p2p.data.tokens import DATASET_INFO, READ_ONLY, TOKENIZER, read_dataset_info
-from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.node.run_directory import write_run_file
 from psyche_p2p.runs.creation.create import CreatedRun, make_run
@@ -40,6 +40,7 @@ from psyche_p2p.runs.creation.plan import CHECKPOINTS
 from psyche_p2p.runs.creation.request import BATCH_KEY, RATE_KEY, Request, RunFile
 from psyche_p2p.runs.infer import find_checkpoint
 from psyche_p2p.runs.progress import SILENT, Progress
+from psyche_p2p.training.teacher import require_teacher_of
 
 RESCORED = "rescored"
 ON_POLICY = "on-policy"
@@ -112,18 +113,17 @@ def configure_stage(plan: StagedPlan, stage: str, student: str) -> RunConfig:
     Raises:
         ConfigError: A change or a budget is invalid.
         DataError: A sample of the data may begin inside a conversation.
-        ModelError: The student has another vocabulary than the data.
+        ModelError: The student has another tokenizer than the data.
     """
     dataset = read_dataset_info(plan.data)
-    model = open_checkpoint(find_checkpoint(student).folder).config
+    checkpoint = open_checkpoint(find_checkpoint(student).folder)
+    model = checkpoint.config
     if not dataset.sample_tokens:
         cause = f"the samples of {str(plan.data)!r} do not begin with a prompt"
         raise DataError(
             cause, "repeat its `data prepare` with --again --sample-tokens N, such as 4096"
         )
-    if model.vocab_size < dataset.vocab_size:  # it may have padding rows
-        cause = f"the student has {model.vocab_size} tokens, the data {dataset.vocab_size}"
-        raise ModelError(cause, "teacher and student need the same vocabulary")
+    _require_tokenizer_of(plan.data, checkpoint)
     data = describe_tokens(
         dataset, dataset.sample_tokens, bos_token_id=0, is_served=stage != RESCORED
     )
@@ -185,6 +185,21 @@ def create_stage(
             has_own_teachers=True,
         )
         return make_run(request, progress)
+
+
+def _require_tokenizer_of(data: Path, student: Checkpoint) -> None:
+    """Raise ModelError unless the data's tokens mean the same to the student."""
+    remedy = "both need the same vocabulary: give the student to `data prepare --tokenizer`"
+    rows = student.config.vocab_size
+    tokens = read_dataset_info(data).vocab_size
+    if rows < tokens:  # further rows are padding
+        raise ModelError(f"the student has {rows} tokens, the data {tokens}", remedy)
+    if not (student.folder / TOKENIZER).exists():  # an untrained student takes the data's
+        return
+    try:
+        require_teacher_of(data, str(student.folder), "vllm")
+    except ModelError as error:
+        raise ModelError(error.cause, remedy) from error
 
 
 def _mix(scored_share: float, heldout_tail: int) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from psyche_p2p.annotators.scores import EXAMPLES, Scores, Scoring, score_conver
 from psyche_p2p.annotators.teachers import Api
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.cli.terminal import show_progress, show_reading
+from psyche_p2p.common.text import redact_url
 from psyche_p2p.data.prepare.conversations import open_conversations
 from psyche_p2p.data.prepare.megatron import write_megatron_scores
 from psyche_p2p.data.prepare.preparation import MEGATRON
@@ -17,7 +18,7 @@ from psyche_p2p.data.tokens import read_dataset_info
 from psyche_p2p.training.devices.select import DEVICE_HELP
 from psyche_p2p.training.teacher import open_teacher, require_teacher_of
 
-TEACHER_HELP = "A model directory, or the URL of a vLLM or SGLang server (http://...)."
+TEACHER_HELP = "A model's directory or Hub id, or the URL of a vLLM or SGLang server (http://...)."
 _SCORE_BYTES = 4  # one float32 per token
 
 
@@ -82,7 +83,7 @@ def score(
     with show_reading() as on_progress:
         conversations = open_conversations(data, on_progress)
     scoring = Scoring(
-        teacher=place,
+        teacher=redact_url(place),  # scores get shared
         mode="medium" if conversations.dialect else None,  # the best signal for its cost
         data=conversations.manifest.digest.hex(),
         conversations=max(1, round(share * len(conversations))),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,7 @@ from psyche_p2p.annotators.scores import Scores, Scoring, score_conversations, w
 from psyche_p2p.annotators.teachers import Logprobs, Reply
 from psyche_p2p.cli.exit_codes import _exit_code
 from psyche_p2p.cli.main import cli
-from psyche_p2p.common.errors import DataError, ExitCode
+from psyche_p2p.common.errors import DataError, ExitCode, ModelError
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig
 from psyche_p2p.data.prepare.conversations import Conversations, open_conversations
@@ -27,7 +28,8 @@ from psyche_p2p.data.tokens import open_token_files
 from psyche_p2p.model.spec.packing import find_begins
 from psyche_p2p.objectives.cross_entropy import CrossEntropy
 from psyche_p2p.objectives.objective import Batch
-from tests.support.model.chat_model import turn, write_rows
+from psyche_p2p.runs.stages import STAGES, StagedPlan, configure_stage
+from tests.support.model.chat_model import turn, write_chat_model, write_rows
 from tests.unit.objectives.test_token_losses import VOCAB, Student, accumulate_batch
 
 LENGTH = 16
@@ -114,6 +116,16 @@ def test_replies_have_two_spans_if_most_of_them_reason(
     chats = prepare_chats(tmp_path, rows)
     assert chats.answer_token == answer_token
     assert ("reasoning" in score_all(chats, tmp_path).scoring.means) == bool(answer_token)
+
+
+def test_student_with_another_tokenizer_is_refused(tmp_path: Path) -> None:
+    chats = prepare_chats(tmp_path, [make_chat(9, 9)] * 40)
+    student = write_chat_model(tmp_path / "student")
+    plan = StagedPlan(conversations=chats, out=tmp_path, tokens=dict.fromkeys(STAGES, 10_000))
+    with pytest.raises(ModelError, match=r"has another tokenizer.*`data prepare --tokenizer`"):
+        configure_stage(plan, STAGES[0], str(student))
+    shutil.copy(chats.folder / "tokenizer.json", student)
+    assert configure_stage(plan, STAGES[0], str(student)).model.vocab_size > VOCAB, "with padding"
 
 
 def test_preference_pairs_are_refused(tmp_path: Path) -> None:

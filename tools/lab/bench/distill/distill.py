@@ -35,6 +35,7 @@ import click
 from lab.bench.distill.months import FRESH, SCARCE, Case
 from lab.bench.figures import Figure, Result, print_figures, remember, result_options, seed_option
 from lab.bench.network import bench_folder
+from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import ExitCode
 
 _LEAST_GAIN = 6.0
@@ -92,14 +93,10 @@ def train_once(folder: Path, case: Case, method: str, rate: float, seed: int) ->
 
 def _train(work: Path, case: Case, method: str, rate: float, seed: int) -> Result:
     # These imports take seconds, which neither --help nor saved results need.
-    import torch
-
-    from lab.bench.distill.models import Models, load_model
+    from lab.bench.distill.models import load_model, open_models
     from lab.bench.distill.peers import distill_on_peers
 
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)  # Pythia's sharp softmaxes yield many, and they are slow
-    models = Models(work.parent)
+    models = open_models(work.parent)
     match method:
         case "sft":
             model = models.train_sft(case, rate, seed)
@@ -115,15 +112,38 @@ def _train(work: Path, case: Case, method: str, rate: float, seed: int) -> Resul
     return models.test(model)
 
 
+def _write_models(folder: Path, seed: int) -> None:
+    from lab.bench.distill.models import open_models
+
+    models = open_models(folder)
+    models.find_teacher()
+    if not (folder / "student").exists():
+        models.find_warm_start(SCARCE, seed).rename(folder / "student")
+
+
 @click.command(help=__doc__, epilog="Example: tools/bench distill --keep results --check")
 @click.option(
     "--only", type=click.Choice(list(_CASES)), multiple=True, help="Run this part. Repeatable."
 )
+@click.option(
+    "--models",
+    "models_folder",
+    type=PATH,
+    help="Only train the tutorial's two models, as teacher/ and student/ in this directory.",
+)
 @seed_option
 @result_options
 def bench(
-    only: tuple[str, ...], seed: int, keep: Path | None, as_json: bool, check: bool
+    only: tuple[str, ...],
+    models_folder: Path | None,
+    seed: int,
+    keep: Path | None,
+    as_json: bool,
+    check: bool,
 ) -> ExitCode:
+    if models_folder is not None:
+        _write_models(models_folder, seed)
+        return ExitCode.OK
     with bench_folder(keep) as folder:
         comparison = Comparison(partial(train_once, folder.absolute()), seed)
         figures = (figure for part in only or _CASES for figure in comparison.measure(_CASES[part]))

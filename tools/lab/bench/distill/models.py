@@ -178,6 +178,14 @@ class Models:
         return out
 
 
+def open_models(folder: Path) -> Models:
+    """Set torch up for repeatable and fast training on a CPU, and return the models in `folder`."""
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # Pythia's sharp softmaxes yield many, and they are slow
+    folder.mkdir(parents=True, exist_ok=True)
+    return Models(folder)
+
+
 def load_model(name: str | Path) -> Any:
     return AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
 
