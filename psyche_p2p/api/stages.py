@@ -12,6 +12,7 @@ from psyche_p2p.api.peers import train
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import LocalError, StorageError
 from psyche_p2p.common.events import Event, Invited
+from psyche_p2p.common.files import translate_os_errors
 from psyche_p2p.node.options import MODEL_FOLDER, RUN_FILE, PeerOptions
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.runs.progress import SILENT, Progress
@@ -43,6 +44,8 @@ def train_stages(
         configure_stage(plan, stage, student)
     if plan.teacher and ON_POLICY in stages and not (plan.out / ON_POLICY).exists():
         require_teacher_of(plan.data, plan.teacher, plan.teacher_api)
+    with translate_os_errors("cannot create", plan.out):
+        plan.out.mkdir(parents=True, exist_ok=True)
     for number, stage in enumerate(stages):
         run = plan.out / stage
         if not (run / _FINISHED).exists():
