@@ -17,8 +17,8 @@ _GENERAL_NATS = 0.2
 _OVERFITTING = "the model overfits, or the learning rate is too high"
 # Weighted cross-entropy is minimized by the data's distribution times the weights.
 _BIAS = (
-    "the teacher's weights favour likely tokens, so they make a good student more confident than "
-    "its teacher, and raise its unweighted loss; if that is unwanted, skip this stage"
+    "this stage's weights favour likely tokens, which makes a good student more confident than its "
+    "teacher, and raises its unweighted loss; skip the stage, or lower the learning rate"
 )
 
 
