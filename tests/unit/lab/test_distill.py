@@ -28,7 +28,7 @@ def test_peers_are_compared_with_each_methods_best_learning_rate(
     def train(_case: Case, method: str, rate: float, seed: int) -> Result:
         if seed == _TUNING_SEED:
             tried[method].append(rate)
-            return {"score": 100.0 if len(tried[method]) == 2 else 0.0}
+            return {"score": 99.0, "sampled": 60.0 if len(tried[method]) == 2 else 50.0}
         assert rate == tried[method][1]
         return {"score": scores[method], "sampled": 0.0}
 

@@ -10,8 +10,8 @@ tested with greedy decoding on 500 prompts whose sets of months it has never see
   trl            the warm start, and then all weights with TRL's DistillationTrainer
   peers          the warm start, and then all weights on two real peers, with audits
 
-Each method gets the best of three learning rates with scarce answers on --seed. The methods are
-then compared on the next three seeds.
+Each method gets the best of three learning rates with scarce answers on --seed, by the sum of its
+greedy and sampled accuracy. The methods are then compared on the next three seeds.
 
 \b
   scarce  320 prompts with one answer each, 320 steps: the peers must end at least 6 points above
@@ -43,7 +43,7 @@ _MOST_GAP = 4.0
 _SEEDS = 3
 _FULL_RATES = (2.5e-5, 5e-5, 1e-4)
 _RATES = {
-    "sft": (5e-4, 1e-3, 2e-3),
+    "sft": (1e-3, 2e-3, 4e-3),
     "continued-sft": _FULL_RATES,
     "trl": _FULL_RATES,
     "peers": _FULL_RATES,
@@ -80,7 +80,9 @@ class Comparison:
 
     def _tune(self, method: str) -> float:
         def score(rate: float) -> float:
-            return self.train(SCARCE, method, rate, self.tuning_seed)["score"]
+            result = self.train(SCARCE, method, rate, self.tuning_seed)
+            # Near 100%, the greedy accuracy alone cannot tell the rates apart.
+            return result["score"] + result["sampled"]
 
         return max(_RATES[method], key=score)
 
