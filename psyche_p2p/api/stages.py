@@ -10,14 +10,13 @@ from pathlib import Path
 
 from psyche_p2p.api.peers import train
 from psyche_p2p.common.child import module_command
-from psyche_p2p.common.errors import LocalError, StorageError, Unavailable
+from psyche_p2p.common.errors import LocalError, StorageError
 from psyche_p2p.common.events import Event, Invited
-from psyche_p2p.data.tokens import TOKENIZER
 from psyche_p2p.node.options import MODEL_FOLDER, RUN_FILE, PeerOptions
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.stages import ON_POLICY, STAGES, StagedPlan, configure_stage, create_stage
-from psyche_p2p.training.teacher import require_same_tokenizer, require_teacher_of
+from psyche_p2p.training.teacher import require_teacher_of
 
 _FINISHED = "finished"
 _HOME = "home"

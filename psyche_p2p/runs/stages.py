@@ -23,7 +23,7 @@ import numpy as np
 from psyche_p2p.annotators.scores import Scores, write_weighted
 from psyche_p2p.annotators.teachers import Api, Ids
 from psyche_p2p.common.errors import DataError, ModelError
-from psyche_p2p.common.files import link_or_copy, new_folder
+from psyche_p2p.common.files import link_or_copy, new_folder, translate_os_errors
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.fields import MAX_INTEGER
 from psyche_p2p.config.load import apply_changes, check_run_config, with_changes
@@ -162,6 +162,8 @@ def create_stage(
     """Create the run directory of a configured stage, and the token files that it needs."""
     stage = config.run.name
     data_dir = plan.find_data(stage)
+    with translate_os_errors("cannot create", plan.out):
+        plan.out.mkdir(parents=True, exist_ok=True)
     if stage == RESCORED and not data_dir.exists():
         assert plan.scores is not None, "the caller has checked"
         progress.on_step("weighting the tokens")
