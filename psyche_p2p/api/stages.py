@@ -13,7 +13,6 @@ from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import LocalError, StorageError
 from psyche_p2p.common.events import Event, Invited
 from psyche_p2p.node.options import MODEL_FOLDER, RUN_FILE, PeerOptions
-from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.stages import ON_POLICY, STAGES, StagedPlan, configure_stage, create_stage
 from psyche_p2p.training.teacher import require_teacher_of
@@ -97,13 +96,12 @@ class _LocalPeer:
             *("--data-dir", str(options.data_dir), "--listen", options.listen.host),
             *("--teacher", options.teacher, "--teacher-api", options.teacher_api),
         )
-        self._log = home / "peer.log"
+        self._log = home.with_suffix(".log")
         self._process: subprocess.Popen[bytes] | None = None
 
     def on_event(self, event: Event) -> None:
         if self._process is None and isinstance(event, Invited):
             command = (*module_command("psyche_p2p.cli"), "join", event.invitation, *self._command)
-            open_home(self._log.parent)
             with self._log.open("wb") as log:
                 self._process = subprocess.Popen(
                     command, stdin=subprocess.DEVNULL, stdout=log, stderr=log
