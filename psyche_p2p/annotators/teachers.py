@@ -128,9 +128,12 @@ class ServerTeacher:
             return list(pool.map(lambda reply: self._score_reply(reply, top), replies))
 
     def tokenize(self, text: str) -> Any:
-        """Return the token ids that the server's tokenizer gives a text."""
+        """Return the token ids that the server's tokenizer gives a text; None if it will not."""
         body = {"model": self._find_name(), "prompt": text, "add_special_tokens": False}
-        return self._look_up(self._request("/tokenize", body), "tokens")
+        try:
+            return self._look_up(self._request("/tokenize", body), "tokens")
+        except RemoteError:  # a gateway may pass on only /v1
+            return None
 
     def _find_name(self) -> str:
         if self._name is None:

@@ -32,6 +32,7 @@ from psyche_p2p.annotators.teachers import (
     is_server,
 )
 from psyche_p2p.common.errors import ConfigError, ModelError, ResourceError, Unavailable
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig
 from psyche_p2p.data.prepare.encoders import load_tokenizer, parse_tokenizer
 from psyche_p2p.model.checkpoint.base_model import open_pinned
@@ -61,6 +62,8 @@ _PADDING_LOGPROB = -30.0
 _COMPARED_TOKENS = 64
 _PAUSES_S = (1.0,)
 """In a run a request is repeated only once. The caller then waits or abstains, and says why."""
+_UNCHECKED = "cannot check that the teacher has the student's tokenizer; make sure of it yourself"
+_log = get_logger(__name__)
 
 
 def open_teacher(place: str, api: Api, device: str, vocab_size: int) -> Teacher:
@@ -163,20 +166,23 @@ def probe_teacher(teacher: Teacher, vocab_size: int, top: int) -> tuple[int, ...
 
 
 def require_same_tokenizer(place: str, api: Api, tokenizer_json: bytes) -> int:
-    """Raise ModelError unless a teacher has all tokens of this tokenizer; return their number."""
+    """Raise ModelError if a teacher lacks a token of this tokenizer; return their number."""
     ours = parse_tokenizer(tokenizer_json, TOKENIZER_FILE)
     size: int = ours.get_vocab_size()
     if is_server(place):  # it shows no vocabulary, so it tokenizes words from all over ours
         spread = range(0, size, max(1, size // _COMPARED_TOKENS))
         text = " ".join(ours.decode([token]) for token in spread)
         expected = ours.encode(text, add_special_tokens=False).ids
-        if open_server(place, api).tokenize(text) != expected:
+        found = open_server(place, api).tokenize(text)
+        if found is None:
+            _log.warning(_UNCHECKED, cause="its server does not offer /tokenize")
+        elif found != expected:
             raise ModelError("the teacher's server has another tokenizer", _SAME_TOKENIZER)
         return size
     path = find_files(place, [TOKENIZER_FILE]) / TOKENIZER_FILE
     if not path.exists():
-        cause = f"{place!r} has no {TOKENIZER_FILE}, so its tokens may not be the student's"
-        raise ModelError(cause, "save the teacher's tokenizer with it")
+        _log.warning(_UNCHECKED, cause=f"it has no {TOKENIZER_FILE}")
+        return size
     theirs = load_tokenizer(path)
     for token in range(size):
         if theirs.id_to_token(token) != ours.id_to_token(token):
@@ -189,7 +195,7 @@ def require_same_tokenizer(place: str, api: Api, tokenizer_json: bytes) -> int:
 
 
 def require_teacher_of(data: Path, place: str, api: Api) -> None:
-    """Raise ModelError unless a teacher has the tokenizer of a prepared dataset, if any."""
+    """Raise ModelError if a teacher has another tokenizer than a prepared dataset."""
     if tokenizer_json := read_tokenizer_files(data).get(TOKENIZER_FILE):
         require_same_tokenizer(place, api, tokenizer_json)
 

@@ -54,7 +54,7 @@ def test_server_scores_like_the_pinned_model(card: Any, top: int) -> None:
         np.testing.assert_allclose(theirs.logprobs_t, ours.logprobs_t, atol=0.02)
         np.testing.assert_allclose(theirs.top_logprobs_tk, ours.top_logprobs_tk, atol=0.02)
     probes = [probe_teacher(teacher, 1000, top) for teacher in (server, local)]
-    np.testing.assert_allclose(*probes, atol=20)
+    np.testing.assert_allclose(probes[0], probes[1], atol=20)
 
 
 def test_tokenizer_is_compared(card: Any, tmp_path: Path) -> None:

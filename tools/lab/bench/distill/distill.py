@@ -18,7 +18,11 @@ then compared on the next three seeds.
           the better SFT, and at most 4 below TRL
   fresh   new prompts and answers at each of 300 steps
 
-Both parts together take about 30 CPU minutes.
+The part `scaling` counts the rollouts of one and of seven students on virtual peers, with simulated
+compute. Seven that hold the teacher must finish 6 times those of one, and with a shared server 2.3
+times. It also runs them with audits and uplinks of 20 Mbit/s.
+
+All parts together take about 30 CPU minutes.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from statistics import fmean
 
@@ -48,6 +53,8 @@ _RATES = {
     "peers": _FULL_RATES,
 }
 _CASES = {case.name: case for case in (SCARCE, FRESH)}
+_SCALING = "scaling"
+_LEAST_SPEEDUPS = {"own-teachers": 6.0, "one-server": 2.3}
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,9 +122,33 @@ def _train(work: Path, case: Case, method: str, rate: float, seed: int) -> Resul
     return models.test(model)
 
 
+def measure_scaling(folder: Path) -> Iterator[Figure]:
+    """Yield the rollouts per second of one student, and the speedups of seven."""
+
+    def count(name: str, students: int, **options: bool) -> float:
+        def play() -> Result:
+            from lab.bench.distill import scaling  # imports torch
+
+            return scaling.play(students, **options)
+
+        return remember(folder, f"{_SCALING}.{name}", play)["rollouts_per_s"]
+
+    alone = count("one-student", 1, has_server=False, is_at_home=False)
+    yield Figure(f"{_SCALING}.one-student", alone, "rollouts/s")
+    for name, least in _LEAST_SPEEDUPS.items():
+        has_server = name == "one-server"
+        ideal = count(name, 7, has_server=has_server, is_at_home=False)
+        yield Figure(f"{_SCALING}.{name}", ideal / alone, "x", least=least)
+        at_home = count(f"{name}.at-home", 7, has_server=has_server, is_at_home=True)
+        yield Figure(f"{_SCALING}.{name}.at-home", at_home / alone, "x")
+
+
 @click.command(help=__doc__, epilog="Example: tools/bench distill --keep results --check")
 @click.option(
-    "--only", type=click.Choice(list(_CASES)), multiple=True, help="Run this part. Repeatable."
+    "--only",
+    type=click.Choice([*_CASES, _SCALING]),
+    multiple=True,
+    help="Run this part. Repeatable.",
 )
 @seed_option
 @result_options
@@ -126,5 +157,9 @@ def bench(
 ) -> ExitCode:
     with bench_folder(keep) as folder:
         comparison = Comparison(partial(train_once, folder.absolute()), seed)
-        figures = (figure for part in only or _CASES for figure in comparison.measure(_CASES[part]))
+        parts = (
+            measure_scaling(folder) if part == _SCALING else comparison.measure(_CASES[part])
+            for part in only or (*_CASES, _SCALING)
+        )
+        figures = chain.from_iterable(parts)
         return print_figures("distill", figures, as_json, check)
