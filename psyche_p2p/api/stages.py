@@ -12,7 +12,9 @@ from psyche_p2p.api.peers import train
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import LocalError, StorageError
 from psyche_p2p.common.events import Event, Invited
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.node.options import MODEL_FOLDER, RUN_FILE, PeerOptions
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.stages import ON_POLICY, STAGES, StagedPlan, configure_stage, create_stage
 from psyche_p2p.training.teacher import require_teacher_of
@@ -37,7 +39,8 @@ def train_stages(
     """
     stages = [stage for stage in STAGES if plan.tokens[stage]]
     devices = options.device.split(",")
-    plan = replace(plan, students=len(devices))
+    homes = [plan.out / f"student-{place}" for place in range(2, len(devices) + 1)]
+    plan = replace(plan, other_students=tuple(map(_find_peer_id, homes)))
     for stage in stages:  # called only to validate: fail now, and not after days
         configure_stage(plan, stage, student)
     if plan.teacher and ON_POLICY in stages and not (plan.out / ON_POLICY).exists():
@@ -56,14 +59,20 @@ def train_stages(
                 own = replace(
                     own, device=devices[0], teacher=plan.teacher or "", teacher_api=plan.teacher_api
                 )
-                for place, device in enumerate(devices[1:], start=2):
-                    others.append(_LocalPeer(run / f"{_HOME}-{place}", replace(own, device=device)))
+                for home, device in zip(homes, devices[1:], strict=True):
+                    others.append(_LocalPeer(home, replace(own, device=device)))
             with _running(others) as on_event:
                 if not train(run, own, on_event=on_event, verbose=verbose).is_finished:
                     raise LocalError(f"stage {stage} has stopped", "the same command resumes it")
             (run / _FINISHED).touch()
             yield run / MODEL_FOLDER
         student = str(run / MODEL_FOLDER)  # the next stage begins from this one's model
+
+
+def _find_peer_id(folder: Path) -> PeerId:
+    home = open_home(folder)
+    with home.locked():
+        return home.identity().peer_id
 
 
 def _require_none_begun(runs: Sequence[Path], earlier: str) -> None:
@@ -96,7 +105,7 @@ class _LocalPeer:
             *("--data-dir", str(options.data_dir), "--listen", options.listen.host),
             *("--teacher", options.teacher, "--teacher-api", options.teacher_api),
         )
-        self._log = home.with_suffix(".log")
+        self._log = home / "peer.log"
         self._process: subprocess.Popen[bytes] | None = None
 
     def on_event(self, event: Event) -> None:

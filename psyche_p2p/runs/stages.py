@@ -94,8 +94,8 @@ class StagedPlan:
     teacher: str | None = None
     """The teacher of the last stage: a Hub id, a directory or a server's URL."""
     teacher_api: Api = "vllm"
-    students: int = 1
-    """The number of peers that train the last stage."""
+    other_students: tuple[str, ...] = ()
+    """The ids of the peers that train the last stage beside its founder."""
 
     @property
     def data(self) -> Path:
@@ -136,7 +136,7 @@ def configure_stage(plan: StagedPlan, stage: str, student: str) -> RunConfig:
     common = {key: value for key, value in given if not key.startswith(_OBJECTIVE)}
     defaults = dict(_DEFAULTS)
     if stage == ON_POLICY:  # sampling takes hardly longer for more prompts
-        defaults[BATCH_KEY] = _BATCH * plan.students
+        defaults[BATCH_KEY] = _BATCH * (1 + len(plan.other_students))
     config = check_run_config(apply_changes(values, defaults | common), f"stage {stage}")
     rounds = max(1, plan.tokens[stage] // config.round_tokens)
     planned: dict[str, Any] = {
@@ -144,16 +144,17 @@ def configure_stage(plan: StagedPlan, stage: str, student: str) -> RunConfig:
         "schedule.warmup_tokens": min(_WARMUP_ROUNDS, rounds // 10) * config.round_tokens,
         "checkpoint.every_rounds": math.ceil(rounds / CHECKPOINTS),
     }
-    if plan.conversations.dialect is None:
-        # The plan's rate is for a student that has yet to learn SYNTH, and harms a pretrained one.
-        planned[RATE_KEY] = choose_rate(config, is_pretrained=True)
     if stage == RESCORED:
         planned |= _mix(plan.scored_share, dataset.heldout_tail)
     if stage == ON_POLICY:
         planned |= _teach(plan, config.data.sequence_length, rounds * config.round_tokens)
         # These are valid only together with that objective.
         planned |= {key: value for key, value in given if key.startswith(_OBJECTIVE)}
-    return with_changes(config, {key: planned[key] for key in planned if key not in common})
+    config = with_changes(config, {key: planned[key] for key in planned if key not in common})
+    if plan.conversations.dialect is None and RATE_KEY not in common:
+        # The plan's rate is for a student that has yet to learn SYNTH, and harms a pretrained one.
+        config = with_changes(config, {RATE_KEY: choose_rate(config, is_pretrained=True)})
+    return config
 
 
 def create_stage(
@@ -230,7 +231,8 @@ def _teach(plan: StagedPlan, length: int, total_tokens: int) -> dict[str, Any]:
     # A few long prompts are left out, or they would cut all other rollouts short.
     room = max(length - longest_prompt, length // 4)
     keys: dict[str, Any] = {
-        "members.init_min_members": plan.students,
+        "members.init_min_members": 1 + len(plan.other_students),
+        "members.allowlist": plan.other_students,
         "objective.name": "opd",
         "objective.num_generations": 1,
         "objective.max_completion_length": min(room, 2 * longest_reply),

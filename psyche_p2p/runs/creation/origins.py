@@ -505,7 +505,8 @@ class _FromDataset:
         if (data := self._name_data()) is None:
             return ""
         model = self.base.config.pretrained.name or self.base.folder.resolve().name
-        description = f"{model}, fine-tuned on {data}"
+        method = "fine-tuned" if self.request.teacher is None else "distilled"
+        description = f"{model}, {method} on {data}"
         return description if _fits_description(description) else ""
 
 

@@ -135,8 +135,8 @@ def test_last_stage_has_a_peer_on_each_device(
     command = [*COMMAND, "--teacher=large", "--device=cpu,cpu", "--tokens", "0", "0", "20000"]
     command += ["--set", f"{BATCH_KEY}=14", "--set", "schedule.learning_rate=3e-3"]
     assert _exit_code(cli, command) == ExitCode.OK
-    for home in ("home", "home-2"):
-        metrics = list_events(f"on-policy/{home}", events.Metrics)
+    for home in ("on-policy/home", "student-2"):
+        metrics = list_events(home, events.Metrics)
         assert any("anchor_loss" in event.values for event in metrics)
     first, *_, last = list_events("on-policy/home", events.Evaluated)
     assert last.loss < first.loss
