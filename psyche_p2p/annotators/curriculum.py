@@ -60,7 +60,7 @@ def _set_effort(config: RunConfig, prompt: Ids, phase: ReasoningEffortConfig, sa
     uniform = int.from_bytes(key.digest(4), "little") / 2**32
     *ends, total = np.cumsum([phase.low, phase.medium, phase.high])
     mode = np.searchsorted(ends, uniform * total, side="right")
-    changed = prompt.copy()
+    changed: Ids = prompt.copy()
     changed[np.flatnonzero(np.isin(prompt, effort_tokens))[:1]] = effort_tokens[mode]
     return changed
 

@@ -15,6 +15,8 @@ from psyche_p2p.common import events
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.observe.unchecked import describe_unchecked
 from psyche_p2p.training import batches, state
+from psyche_p2p.training.rollouts import ask_teacher
+from psyche_p2p.training.teacher import open_run_teacher
 from tests.support.training.opd import LIES, Tampered, create_opd_run
 
 _SETTINGS = {"committee.audit_fraction": 0.25, "schedule.kind": "constant"}
@@ -24,10 +26,9 @@ _SETTINGS = {"committee.audit_fraction": 0.25, "schedule.kind": "constant"}
 def teachers(monkeypatch: pytest.MonkeyPatch) -> dict[str, Tampered]:
     """Each trainer's teacher by its peer, once it is open."""
     opened: dict[str, Tampered] = {}
-    honest = state.open_run_teacher
 
     def open_teacher(config: Any, setup: Any, device: Any) -> Any:
-        if (teacher := honest(config, setup, device)) is None:
+        if (teacher := open_run_teacher(config, setup, device)) is None:
             return None
         return opened.setdefault(setup.peer, Tampered(teacher))
 
@@ -71,11 +72,10 @@ def test_false_scores_convict_nobody_but_every_result_and_verify_name_the_traine
     world.until_training(liar)
     # It lies only while it trains, and so disputes nobody's scores in return.
     with pytest.MonkeyPatch.context() as patches:
-        ask = batches.ask_teacher
 
         def ask_falsely(own: Any, groups: Any) -> Any:
             teachers[own.peer].lie = LIES["planted"] if own.peer == liar.id else None
-            scores = ask(own, groups)
+            scores = ask_teacher(own, groups)
             teachers[own.peer].lie = None
             return scores
 
@@ -113,7 +113,8 @@ def test_nobody_trains_or_is_accused_while_the_teacher_is_down(
     for teacher in teachers.values():
         teacher.outages = 0
     # A virtual trainer has no thread to wait on, so it gives up its batch until the next round.
-    world.until_round(world.last_round + 1, 400)
+    stuck = world.last_round
+    world.until(lambda: world.last_round > stuck, 400)
     for machine in world.machines:
         world.until_training(machine)
     world.expect_one_root()

@@ -140,7 +140,8 @@ def test_loss_and_gradient_are_those_of_a_plain_computation(tmp_path: Path, top_
     assert 0.3 * by_span[0] + 0.7 * by_span[1] == pytest.approx(
         mix(divergences, rows).item(), rel=1e-4
     )
-    ours, theirs = dict(state.model.named_parameters()), dict(student.named_parameters())
+    ours: dict[str, Any] = dict(state.model.named_parameters())
+    theirs = dict(student.named_parameters())
     found, wanted = (torch.cat([p[name].grad.flatten() for name in ours]) for p in (ours, theirs))
     assert (found - wanted).norm() < 1e-4 * wanted.norm()
 
@@ -196,7 +197,8 @@ def test_reward_is_reported_as_accuracy_and_changes_no_update(tmp_path: Path, cr
 @pytest.mark.parametrize("number", [0, 1])
 def test_honest_work_passes(run: AuditedRun, number: int) -> None:
     result = run.audit(number)
-    assert (result.outcome, result.score_error) == ("pass", pytest.approx(0, abs=0.05))
+    assert result.outcome == "pass"
+    assert result.score_error == pytest.approx(0, abs=0.05)
 
 
 @pytest.mark.parametrize("kind", [*FORGERIES, "negated"])

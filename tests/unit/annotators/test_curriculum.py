@@ -45,7 +45,8 @@ def test_efforts_follow_the_phase_of_the_position_in_tokens_whatever_the_batch()
     rows = plan(config, 0, 3000)
     efforts = [int(row.tokens[0]) for row in rows]
     early = Counter(efforts[:1000])
-    assert (early[LOW], early[HIGH]) == (pytest.approx(700, abs=50), 0)
+    assert early[LOW] == pytest.approx(700, abs=50)
+    assert early[HIGH] == 0
     assert set(efforts[1000:]) == {HIGH}, "the last phase never ends"
     assert [int(row.tokens[0]) for row in plan(config, 990, 20)] == efforts[990:1010]
     assert {int(row.tokens[2]) for row in rows} == {MEDIUM}, "the user's words stay"
