@@ -112,9 +112,9 @@ def test_nobody_trains_or_is_accused_while_the_teacher_is_down(
     assert all(machine.has_logged("the teacher is down") for machine in world.machines)
     for teacher in teachers.values():
         teacher.outages = 0
-    # A virtual trainer has no thread to wait on, so it gives up its batch until the next round.
+    # A virtual trainer has no thread to wait on, so it has given up both open rounds.
     stuck = world.last_round
-    world.until(lambda: world.last_round > stuck, 400)
+    world.until(lambda: world.last_round >= stuck + 2, 700)
     for machine in world.machines:
         world.until_training(machine)
     world.expect_one_root()
