@@ -55,9 +55,11 @@ _SAME_TOKENIZER = (
     "choose a teacher with the student's tokenizer, such as a larger model of its family"
 )
 _MAX_PROBE_NATS = 0.2
-"""The limit on a probe's mean difference. With SmolLM2, bf16 gives 0.03, fp8 weights 0.17, and
-another model of the family 1.5.
+"""The limit on a probe's mean difference. With SmolLM2-135M, bf16 gives 0.06, fp8 weights 0.15,
+and the 360M model 1.2.
 """
+_MAX_PROBE_LOSS = 30.0
+"""Rounding grows with a loss, and an untrained token can have one of hundreds of nats."""
 _PADDING_LOGPROB = -30.0
 _COMPARED_TOKENS = 64
 _PAUSES_S = (1.0,)
@@ -90,7 +92,7 @@ def open_run_teacher(config: RunConfig, setup: Setup, device: torch.device) -> T
     elif setup.teacher and not (setup.share_teacher and pinned.files):
         source = _load_own(setup.teacher, device, config.teacher.vocab_size)
     elif setup.teacher or setup.teacher_download:
-        source = _load_pinned(config, setup, device)
+        return RunTeacher(config, _load_pinned(config, setup, device), is_trusted=True)
     elif setup.teacher_proxy is not None:  # it answers only once this peer has found the founder
         return RunTeacher(config, ForwardedTeacher(setup.teacher_proxy))
     else:
@@ -109,11 +111,12 @@ def open_server(address: str, api: Api) -> ServerTeacher:
 class RunTeacher:
     """A run's teacher, which passes the probe, and hides that the models' padding rows differ."""
 
-    def __init__(self, config: RunConfig, source: Teacher) -> None:
+    def __init__(self, config: RunConfig, source: Teacher, *, is_trusted: bool = False) -> None:
+        """`is_trusted` spares the probe, as for a model whose files have the pinned hashes."""
         self._config = config
         self._source = source
         self._vocab_size = config.teacher.vocab_size or config.model.vocab_size
-        self._is_probed = False
+        self._is_probed = is_trusted
 
     def require_probe(self) -> None:
         """Raise ConfigError unless the teacher scores like the run's."""
@@ -160,9 +163,11 @@ class RunTeacher:
 
 def probe_teacher(teacher: Teacher, vocab_size: int, top: int) -> tuple[int, ...]:
     """Return a teacher's `teacher.probe`. A server that cannot name the `top` tokens refuses."""
-    tokens = (np.arange(PROBE_TOKENS) * 37 % 200 + 30) % vocab_size  # distinct, and not special
+    # Most vocabularies begin with special tokens and bytes, of which some were never trained.
+    tokens = (1000 + 37 * np.arange(PROBE_TOKENS)) % vocab_size
     (scores,) = teacher.score([Reply(tokens, 1)], top)
-    return tuple(max(0, round(-1000 * logprob)) for logprob in scores.logprobs_t.tolist())
+    losses_t = (-scores.logprobs_t).clip(0, _MAX_PROBE_LOSS)
+    return tuple(round(1000 * loss) for loss in losses_t.tolist())
 
 
 def require_same_tokenizer(place: str, api: Api, tokenizer_json: bytes) -> int:

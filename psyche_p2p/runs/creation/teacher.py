@@ -88,8 +88,7 @@ def pin_teacher(request: Request, config: RunConfig, tokenizer: TokenizerFiles) 
     probe = probe_teacher(source, vocab_size, top_k)
     section = section.model_copy(update={"probe": probe, "vocab_size": vocab_size})
     pinned = config.model_copy(update={"teacher": section})
-    teacher = RunTeacher(pinned, source)
-    teacher.require_probe()  # here, so that no timing includes it
+    teacher = RunTeacher(pinned, source, is_trusted=True)
     return PinnedTeacher(section, teacher, folder, is_server(place))
 
 
