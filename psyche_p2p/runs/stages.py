@@ -23,7 +23,7 @@ import numpy as np
 from psyche_p2p.annotators.scores import Scores, write_weighted
 from psyche_p2p.annotators.teachers import Api, Ids
 from psyche_p2p.common.errors import DataError, ModelError
-from psyche_p2p.common.files import link_or_copy, new_folder
+from psyche_p2p.common.files import link_or_copy, new_folder, translate_os_errors
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.fields import MAX_INTEGER
 from psyche_p2p.config.load import apply_changes, check_run_config, with_changes
@@ -31,7 +31,7 @@ from psyche_p2p.data.load import describe_tokens
 from psyche_p2p.data.prepare.conversations import Conversations
 from psyche_p2p.data.samples import TokenSamples
 from psyche_p2p.data.tokens import DATASET_INFO, READ_ONLY, TOKENIZER, read_dataset_info
-from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.node.run_directory import write_run_file
 from psyche_p2p.runs.creation.create import CreatedRun, make_run
@@ -40,6 +40,7 @@ from psyche_p2p.runs.creation.plan import CHECKPOINTS
 from psyche_p2p.runs.creation.request import BATCH_KEY, RATE_KEY, Request, RunFile
 from psyche_p2p.runs.infer import find_checkpoint
 from psyche_p2p.runs.progress import SILENT, Progress
+from psyche_p2p.training.teacher import require_teacher_of
 
 RESCORED = "rescored"
 ON_POLICY = "on-policy"
@@ -93,8 +94,8 @@ class StagedPlan:
     teacher: str | None = None
     """The teacher of the last stage: a Hub id, a directory or a server's URL."""
     teacher_api: Api = "vllm"
-    students: int = 1
-    """The number of peers that train the last stage."""
+    other_students: tuple[str, ...] = ()
+    """The ids of the peers that train the last stage beside its founder."""
 
     @property
     def data(self) -> Path:
@@ -112,18 +113,17 @@ def configure_stage(plan: StagedPlan, stage: str, student: str) -> RunConfig:
     Raises:
         ConfigError: A change or a budget is invalid.
         DataError: A sample of the data may begin inside a conversation.
-        ModelError: The student has another vocabulary than the data.
+        ModelError: The student has another tokenizer than the data.
     """
     dataset = read_dataset_info(plan.data)
-    model = open_checkpoint(find_checkpoint(student).folder).config
+    checkpoint = open_checkpoint(find_checkpoint(student).folder)
+    model = checkpoint.config
     if not dataset.sample_tokens:
         cause = f"the samples of {str(plan.data)!r} do not begin with a prompt"
         raise DataError(
             cause, "repeat its `data prepare` with --again --sample-tokens N, such as 4096"
         )
-    if model.vocab_size < dataset.vocab_size:  # it may have padding rows
-        cause = f"the student has {model.vocab_size} tokens, the data {dataset.vocab_size}"
-        raise ModelError(cause, "teacher and student need the same vocabulary")
+    _require_tokenizer_of(plan.data, checkpoint)
     data = describe_tokens(
         dataset, dataset.sample_tokens, bos_token_id=0, is_served=stage != RESCORED
     )
@@ -136,7 +136,7 @@ def configure_stage(plan: StagedPlan, stage: str, student: str) -> RunConfig:
     common = {key: value for key, value in given if not key.startswith(_OBJECTIVE)}
     defaults = dict(_DEFAULTS)
     if stage == ON_POLICY:  # sampling takes hardly longer for more prompts
-        defaults[BATCH_KEY] = _BATCH * plan.students
+        defaults[BATCH_KEY] = _BATCH * (1 + len(plan.other_students))
     config = check_run_config(apply_changes(values, defaults | common), f"stage {stage}")
     rounds = max(1, plan.tokens[stage] // config.round_tokens)
     planned: dict[str, Any] = {
@@ -144,16 +144,17 @@ def configure_stage(plan: StagedPlan, stage: str, student: str) -> RunConfig:
         "schedule.warmup_tokens": min(_WARMUP_ROUNDS, rounds // 10) * config.round_tokens,
         "checkpoint.every_rounds": math.ceil(rounds / CHECKPOINTS),
     }
-    if plan.conversations.dialect is None:
-        # The plan's rate is for a student that has yet to learn SYNTH, and harms a pretrained one.
-        planned[RATE_KEY] = choose_rate(config, is_pretrained=True)
     if stage == RESCORED:
         planned |= _mix(plan.scored_share, dataset.heldout_tail)
     if stage == ON_POLICY:
         planned |= _teach(plan, config.data.sequence_length, rounds * config.round_tokens)
         # These are valid only together with that objective.
         planned |= {key: value for key, value in given if key.startswith(_OBJECTIVE)}
-    return with_changes(config, {key: planned[key] for key in planned if key not in common})
+    config = with_changes(config, {key: planned[key] for key in planned if key not in common})
+    if plan.conversations.dialect is None and RATE_KEY not in common:
+        # The plan's rate is for a student that has yet to learn SYNTH, and harms a pretrained one.
+        config = with_changes(config, {RATE_KEY: choose_rate(config, is_pretrained=True)})
+    return config
 
 
 def create_stage(
@@ -162,6 +163,8 @@ def create_stage(
     """Create the run directory of a configured stage, and the token files that it needs."""
     stage = config.run.name
     data_dir = plan.find_data(stage)
+    with translate_os_errors("cannot create", plan.out):
+        plan.out.mkdir(parents=True, exist_ok=True)
     if stage == RESCORED and not data_dir.exists():
         assert plan.scores is not None, "the caller has checked"
         progress.on_step("weighting the tokens")
@@ -185,6 +188,21 @@ def create_stage(
             has_own_teachers=True,
         )
         return make_run(request, progress)
+
+
+def _require_tokenizer_of(data: Path, student: Checkpoint) -> None:
+    """Raise ModelError unless the data's tokens mean the same to the student."""
+    remedy = "both need the same vocabulary: give the student to `data prepare --tokenizer`"
+    rows = student.config.vocab_size
+    tokens = read_dataset_info(data).vocab_size
+    if rows < tokens:  # further rows are padding
+        raise ModelError(f"the student has {rows} tokens, the data {tokens}", remedy)
+    if not (student.folder / TOKENIZER).exists():  # an untrained student takes the data's
+        return
+    try:
+        require_teacher_of(data, str(student.folder), "vllm")
+    except ModelError as error:
+        raise ModelError(error.cause, remedy) from error
 
 
 def _mix(scored_share: float, heldout_tail: int) -> dict[str, Any]:
@@ -213,7 +231,8 @@ def _teach(plan: StagedPlan, length: int, total_tokens: int) -> dict[str, Any]:
     # A few long prompts are left out, or they would cut all other rollouts short.
     room = max(length - longest_prompt, length // 4)
     keys: dict[str, Any] = {
-        "members.init_min_members": plan.students,
+        "members.init_min_members": 1 + len(plan.other_students),
+        "members.allowlist": plan.other_students,
         "objective.name": "opd",
         "objective.num_generations": 1,
         "objective.max_completion_length": min(room, 2 * longest_reply),
