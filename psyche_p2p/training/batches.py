@@ -10,8 +10,10 @@ Shape suffixes: b sample, t position.
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
 
 import torch
 
@@ -51,6 +53,7 @@ from psyche_p2p.training.targets_io import add_targets
 
 ASSUMED_SAMPLING = 1.0
 """The time to sample rollouts, as a multiple of their gradient's, until a round has measured it."""
+_T = TypeVar("_T")
 _SURVEYED_SAMPLES = 32
 """The samples among which the warm-up looks for packed and unpacked ones."""
 
@@ -267,7 +270,16 @@ class ScoredBatchMaker(RolloutBatchMaker):
         if self._state.config.objective.rewards:
             return super().evaluate(samples_bt, first, tiers)
         groups = self._sample(samples_bt, first, HELDOUT_ROUND)
-        return evaluate_divergence(groups, self._state, self._gradients.precision)
+        return self._outlast(
+            partial(evaluate_divergence, groups, self._state, self._gradients.precision)
+        )
+
+    def _outlast(self, work: Callable[[], _T]) -> _T:
+        """Repeat work while the teacher is down, for as long as a round may last."""
+        state = self._state
+        if state.waiter is None:
+            return work()
+        return state.waiter.outlast(work, state.config.rounds.max_round_train_s, Unavailable)
 
     def _annotate(self, groups: Sequence[RolloutGroup], reading_s: float) -> RoundBatch:
         """Add the teacher's scores. There is no other loss to fall back to, so wait for them."""
@@ -280,10 +292,7 @@ class ScoredBatchMaker(RolloutBatchMaker):
             asked_s = time.perf_counter()
             return ask_teacher(state, groups)
 
-        if state.waiter is None:
-            scores = ask()
-        else:  # after that time, the round has closed
-            scores = state.waiter.outlast(ask, state.config.rounds.max_round_train_s, Unavailable)
+        scores = self._outlast(ask)
         teacher_s = time.perf_counter() - asked_s
         self._gradients.seconds += teacher_s
         outage_s = asked_s - began_s  # which says nothing about this trainer's speed

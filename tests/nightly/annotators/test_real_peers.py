@@ -106,12 +106,13 @@ def test_friend_uses_the_owners_server_and_outlasts_its_outage(machines: Machine
         is_down.set()
         with owner.doing(f"{find_start(created)} {LOCAL}") as founder:
             with friend.doing(f"{wait_for_line(owner, founder, INVITED)} {LOCAL}") as joiner:
-                wait_for_line(friend, joiner, "(its teacher's server does not score)")
+                wait_for_line(friend, joiner, "(waiting for the teacher.*server does not score)")
                 assert not read_events(friend, "trained")
                 is_down.clear()
                 assert joiner.wait(TIMEOUT_S) == 0, friend.output.read_text()
             assert founder.wait(TIMEOUT_S) == 0, owner.output.read_text()
     assert read_events(friend, "trained")
+    assert "ERROR" not in friend.output.read_text() + owner.output.read_text()
     assert {audit["verdict"] for audit in read_events(friend, "audit_result")} == {"pass"}
     # Only the owner's own options, and the command that `run create` printed, have the URL.
     owner.output.write_text(owner.output.read_text().replace(created, ""))
