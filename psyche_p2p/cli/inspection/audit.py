@@ -34,7 +34,8 @@ from psyche_p2p.runs.audit import PeerAudit, audit_run
     "--teacher",
     default="",
     metavar="MODEL|URL",
-    help="The teacher of on-policy distillation, whose scores the updates are compared with.",
+    help="The teacher of on-policy distillation, to check the scores in the updates: a Hub name, "
+    "a directory, or a server's URL.",
 )
 @teacher_api_option
 @allow_host_option

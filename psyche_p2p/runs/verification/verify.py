@@ -133,7 +133,7 @@ class VerifyOptions:
     reward: Annotated[Path | None, Flag(metavar="FILE")] = None
     """The Python file that defines the run's `reward`. It is executed, so read it first."""
     teacher: Annotated[str, Flag(metavar="MODEL|URL")] = ""
-    """The teacher of on-policy distillation: a Hub name, a directory, or an inference server."""
+    """The teacher of on-policy distillation: a Hub name, a directory, or a server's URL."""
     teacher_api: Annotated[Literal["vllm", "sglang"], Flag()] = "vllm"
     """The API of the inference server in --teacher."""
     allowed_hosts: Annotated[

@@ -44,7 +44,7 @@ _MEANINGS = {
     "--round": "round",
     "--seed": "seed",
     "--serve": "missed the end",
-    "--teacher": "model directory, or the URL",
+    "--teacher": "directory.*URL",
     "--threads": "CPU threads",
     "--tier": "sub-model|this tier",
     "--tokenizer": "tokenizer.json",
