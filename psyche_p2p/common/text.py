@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 MAX_NAME_CHARACTERS = 32
 """The longest display name of a machine. Peers enforce it, so it is part of the protocol."""
@@ -60,6 +60,12 @@ def show_some(items: Iterable[str], most: int) -> str:
     more = len(listed) - most
     shown = ", ".join(listed[:most])
     return f"{shown} and {more} more" if more > 0 else shown
+
+
+def show_all(items: Sequence[str]) -> str:
+    """Join items as a sentence does: "a, b and c"."""
+    *first, last = items
+    return f"{', '.join(first)} and {last}" if first else last
 
 
 def make_printable(text: str) -> str:
