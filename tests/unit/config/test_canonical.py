@@ -160,6 +160,7 @@ def _with_other_value(config: RunConfig, key: str) -> RunConfig:
         "objective.reward_weights",
         "objective.stop_tokens",
         "model.lora.eos_tokens",
+        "teacher.probe",
     ):
         other = (1,)
     else:
