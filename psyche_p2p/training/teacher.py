@@ -32,6 +32,7 @@ from psyche_p2p.annotators.teachers import (
     is_server,
 )
 from psyche_p2p.common.errors import ConfigError, ModelError, ResourceError, Unavailable
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig
 from psyche_p2p.data.prepare.encoders import load_tokenizer, parse_tokenizer
 from psyche_p2p.model.checkpoint.base_model import open_pinned
@@ -54,13 +55,17 @@ _SAME_TOKENIZER = (
     "choose a teacher with the student's tokenizer, such as a larger model of its family"
 )
 _MAX_PROBE_NATS = 0.2
-"""The limit on a probe's mean difference. With SmolLM2, bf16 gives 0.03, fp8 weights 0.17, and
-another model of the family 1.5.
+"""The limit on a probe's mean difference. With SmolLM2-135M, bf16 gives 0.06, fp8 weights 0.15,
+and the 360M model 1.2.
 """
+_MAX_PROBE_LOSS = 30.0
+"""Rounding grows with a loss, and an untrained token can have one of hundreds of nats."""
 _PADDING_LOGPROB = -30.0
 _COMPARED_TOKENS = 64
 _PAUSES_S = (1.0,)
 """In a run a request is repeated only once. The caller then waits or abstains, and says why."""
+_UNCHECKED = "cannot check that the teacher has the student's tokenizer; make sure of it yourself"
+_log = get_logger(__name__)
 
 
 def open_teacher(place: str, api: Api, device: str, vocab_size: int) -> Teacher:
@@ -87,7 +92,7 @@ def open_run_teacher(config: RunConfig, setup: Setup, device: torch.device) -> T
     elif setup.teacher and not (setup.share_teacher and pinned.files):
         source = _load_own(setup.teacher, device, config.teacher.vocab_size)
     elif setup.teacher or setup.teacher_download:
-        source = _load_pinned(config, setup, device)
+        return RunTeacher(config, _load_pinned(config, setup, device), is_trusted=True)
     elif setup.teacher_proxy is not None:  # it answers only once this peer has found the founder
         return RunTeacher(config, ForwardedTeacher(setup.teacher_proxy))
     else:
@@ -106,11 +111,12 @@ def open_server(address: str, api: Api) -> ServerTeacher:
 class RunTeacher:
     """A run's teacher, which passes the probe, and hides that the models' padding rows differ."""
 
-    def __init__(self, config: RunConfig, source: Teacher) -> None:
+    def __init__(self, config: RunConfig, source: Teacher, *, is_trusted: bool = False) -> None:
+        """`is_trusted` spares the probe, as for a model whose files have the pinned hashes."""
         self._config = config
         self._source = source
         self._vocab_size = config.teacher.vocab_size or config.model.vocab_size
-        self._is_probed = False
+        self._is_probed = is_trusted
 
     def require_probe(self) -> None:
         """Raise ConfigError unless the teacher scores like the run's."""
@@ -157,26 +163,31 @@ class RunTeacher:
 
 def probe_teacher(teacher: Teacher, vocab_size: int, top: int) -> tuple[int, ...]:
     """Return a teacher's `teacher.probe`. A server that cannot name the `top` tokens refuses."""
-    tokens = (np.arange(PROBE_TOKENS) * 37 % 200 + 30) % vocab_size  # distinct, and not special
+    # Most vocabularies begin with special tokens and bytes, of which some were never trained.
+    tokens = (1000 + 37 * np.arange(PROBE_TOKENS)) % vocab_size
     (scores,) = teacher.score([Reply(tokens, 1)], top)
-    return tuple(max(0, round(-1000 * logprob)) for logprob in scores.logprobs_t.tolist())
+    losses_t = (-scores.logprobs_t).clip(0, _MAX_PROBE_LOSS)
+    return tuple(round(1000 * loss) for loss in losses_t.tolist())
 
 
 def require_same_tokenizer(place: str, api: Api, tokenizer_json: bytes) -> int:
-    """Raise ModelError unless a teacher has all tokens of this tokenizer; return their number."""
+    """Raise ModelError if a teacher lacks a token of this tokenizer; return their number."""
     ours = parse_tokenizer(tokenizer_json, TOKENIZER_FILE)
     size: int = ours.get_vocab_size()
     if is_server(place):  # it shows no vocabulary, so it tokenizes words from all over ours
         spread = range(0, size, max(1, size // _COMPARED_TOKENS))
         text = " ".join(ours.decode([token]) for token in spread)
         expected = ours.encode(text, add_special_tokens=False).ids
-        if open_server(place, api).tokenize(text) != expected:
+        found = open_server(place, api).tokenize(text)
+        if found is None:
+            _log.warning(_UNCHECKED, cause="its server does not offer /tokenize")
+        elif found != expected:
             raise ModelError("the teacher's server has another tokenizer", _SAME_TOKENIZER)
         return size
     path = find_files(place, [TOKENIZER_FILE]) / TOKENIZER_FILE
     if not path.exists():
-        cause = f"{place!r} has no {TOKENIZER_FILE}, so its tokens may not be the student's"
-        raise ModelError(cause, "save the teacher's tokenizer with it")
+        _log.warning(_UNCHECKED, cause=f"it has no {TOKENIZER_FILE}")
+        return size
     theirs = load_tokenizer(path)
     for token in range(size):
         if theirs.id_to_token(token) != ours.id_to_token(token):
@@ -189,7 +200,7 @@ def require_same_tokenizer(place: str, api: Api, tokenizer_json: bytes) -> int:
 
 
 def require_teacher_of(data: Path, place: str, api: Api) -> None:
-    """Raise ModelError unless a teacher has the tokenizer of a prepared dataset, if any."""
+    """Raise ModelError if a teacher has another tokenizer than a prepared dataset."""
     if tokenizer_json := read_tokenizer_files(data).get(TOKENIZER_FILE):
         require_same_tokenizer(place, api, tokenizer_json)
 
