@@ -39,7 +39,8 @@ def find_starts(tokens: JoinedTokens) -> Ids:
         offset + np.flatnonzero(tokens[offset : offset + _TOKENS_AT_ONCE] >= READ_ONLY + BEGINS)
         for offset in range(0, len(tokens), _TOKENS_AT_ONCE)
     ]
-    return np.concatenate([*starts, [len(tokens)]])
+    offsets: Ids = np.concatenate([*starts, [len(tokens)]])
+    return offsets
 
 
 def trim_conversation(ids: Ids) -> Ids:

@@ -6,8 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from psyche_p2p.common.events import DifferenceReported
+from psyche_p2p.common.events import DifferenceReported, ScoresDisputed
 from psyche_p2p.common.ids import PeerId, RoundIndex
+from psyche_p2p.config.schema import ObjectiveConfig
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.member.differences import MAX_REPORTS
 from psyche_p2p.member.effects import Report
@@ -63,6 +64,25 @@ def test_implausible_reports_are_ignored(peer: Follower) -> None:
     assert not is_shown(peer, LIAR, ME, distance=1e300)
     assert not is_shown(peer, LIAR, ME, distance=-0.3)
     assert is_shown(peer, LIAR, ME)
+
+
+def is_disputed(peer: Follower, by: PeerId, about: PeerId) -> bool:
+    dispute = Difference(about, RoundIndex(2), 7.0, is_of_scores=True)
+    reports = of_kind(Report, peer.receive(peer.world.sign(by, dispute)))
+    return any(isinstance(report.event, ScoresDisputed) for report in reports)
+
+
+def test_colluders_cannot_crowd_out_a_dispute_of_scores(peer: Follower) -> None:
+    assert not is_disputed(peer, OTHERS[0], LIAR), "this run has no teacher"
+    distilling = CONFIG.model_copy(update={"objective": ObjectiveConfig(name="opd")})
+    peer = Follower(peer.world, distilling, ME)
+    peer.start()
+    honest, *colluders = OTHERS
+    assert sum(is_shown(peer, colluder, LIAR) for colluder in colluders) == MAX_REPORTS
+    assert is_disputed(peer, LIAR, honest)
+    assert not is_disputed(peer, OUTSIDER, LIAR)
+    assert all(is_disputed(peer, honest, liar) for liar in (LIAR, *colluders))
+    assert not is_disputed(peer, honest, LIAR), "it is shown once"
 
 
 def test_a_member_that_restarts_with_other_versions_restates_them(peer: Follower) -> None:
