@@ -45,7 +45,7 @@ def find_starts(tokens: JoinedTokens) -> Ids:
 
 def trim_conversation(ids: Ids) -> Ids:
     """Remove a conversation's mark `BEGINS`, and all that follows its last target."""
-    trimmed = ids[: np.flatnonzero(ids >= 0)[-1] + 1].copy()
+    trimmed: Ids = ids[: np.flatnonzero(ids >= 0)[-1] + 1].copy()
     trimmed[0] = ~to_ids(trimmed[0])
     return trimmed
 

@@ -200,8 +200,8 @@ def _draft(model: str, data: str) -> dict[str, Any]:
     http = {"provider": "http", "mirrors": ["http://mirror.example/data/"]}
     local = {"provider": "tokens", "files": ["own.bin"]}
     parts = [
-        place | http | {"name": "web", "weight": 2, "heldout": True},
-        place | local | {"name": "a", "weight": 1, "heldout": True},
+        place | http | {"name": "web", "weight": 2, "heldout": True, "has_token_weights": False},
+        place | local | {"name": "a", "weight": 1, "heldout": True, "has_token_weights": False},
     ]
     config["data"] |= {
         "builtin": {},
