@@ -146,6 +146,13 @@ class MakeTargets:
 
 
 @dataclass(frozen=True, slots=True)
+class CancelRound:
+    """Stop the `Train` and `MakeTargets` of this round and of earlier ones: they cannot count."""
+
+    round: RoundIndex
+
+
+@dataclass(frozen=True, slots=True)
 class AuditAtOnce:
     """Audit a trainer before the next routine audit, beside our own rounds: `AuditEnded`."""
 
@@ -157,11 +164,6 @@ class AuditAtOnce:
     """
     last_rounds: tuple[RoundIndex, ...] = ()
     """The rounds from which a last audit draws, ascending."""
-    due_round: int | None = 0
-    """The round from which the audit runs at full speed; None for never."""
-
-    def is_due(self, index: RoundIndex) -> bool:
-        return self.due_round is not None and index >= self.due_round
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,6 +253,7 @@ Effect: TypeAlias = (
     | ForgetRounds
     | Train
     | MakeTargets
+    | CancelRound
     | AuditAtOnce
     | ApplyRounds
     | ReplaceParameters

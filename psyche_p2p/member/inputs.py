@@ -159,6 +159,14 @@ class AuditEnded:
 
 
 @dataclass(frozen=True, slots=True)
+class AuditHurried:
+    """The driver is replaying suspect work, for which the run's end should wait."""
+
+    work: Verdict | None
+    """None once it has no such work left."""
+
+
+@dataclass(frozen=True, slots=True)
 class DifferenceFound:
     """An audit of ours has neither passed nor failed; the other members should hear of it."""
 
@@ -217,6 +225,15 @@ class Speed:
 
 
 @dataclass(frozen=True, slots=True)
+class TrainingLate:
+    """Our update may be far too late: the trainer has slowed down, or began after an absence."""
+
+    round: RoundIndex
+    left_ms: int | None
+    """The time that it still needs; None if it is fast again."""
+
+
+@dataclass(frozen=True, slots=True)
 class PeersRelayed:
     """The peers that this peer now reaches only through a hub."""
 
@@ -260,12 +277,14 @@ Input: TypeAlias = (
     | UpdateTrained
     | TargetsMade
     | AuditEnded
+    | AuditHurried
     | DifferenceFound
     | ParametersMissing
     | ParametersChanged
     | ParametersRecounted
     | HeldoutMeasured
     | Speed
+    | TrainingLate
     | PeersRelayed
     | ClockStepped
     | TimerFired

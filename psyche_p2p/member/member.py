@@ -56,6 +56,7 @@ from psyche_p2p.member.failure_detector import FailureDetector
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import (
     AuditEnded,
+    AuditHurried,
     BlobHeld,
     BlobMissing,
     BlobRefused,
@@ -81,6 +82,7 @@ from psyche_p2p.member.inputs import (
     SumsChecked,
     TargetsMade,
     TimerFired,
+    TrainingLate,
     UpdateTrained,
 )
 from psyche_p2p.member.last_audits import LastAudits
@@ -104,8 +106,10 @@ _TrainerInput: TypeAlias = (
     | ParametersRecounted
     | ParametersMissing
     | Speed
+    | TrainingLate
     | HeldoutMeasured
     | AuditEnded
+    | AuditHurried
     | DifferenceFound
 )
 
@@ -212,7 +216,7 @@ class MemberCore:
         )
         self._differences = Differences(actions, has_scores=config.has_scores)
         self._catch_up = CatchUp(self.peer, history, self._own, actions)
-        self._voting = Voting(self.peer, self._run, core, self.mempool, actions)
+        self._voting = Voting(self.peer, self._run, core, self.mempool, actions, self._detector)
 
     # Queries
 
@@ -442,12 +446,18 @@ class MemberCore:
                 self._actions.publish(share)
             case Speed():
                 self._membership.on_speed(event, self.state)
+            case TrainingLate():
+                self._rounds.on_late(event)
+                self._membership.on_late(self.state)
             case ParametersRecounted():  # computed in a copy of the weights
                 self._membership.publish_recount(self.state, event)
             case ParametersMissing(rounds):
                 self._membership.on_missing(self.state, rounds)
             case AuditEnded():
                 self._audits.on_ended(event, self.state)
+                self._membership.on_state(self.state)
+            case AuditHurried(work):
+                self._audits.on_hurried(work, self.state)
                 self._membership.on_state(self.state)
             case DifferenceFound(difference):
                 self._actions.publish(difference)
