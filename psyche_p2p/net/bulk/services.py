@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
 from functools import partial
 from itertools import islice
 from typing import Protocol
@@ -28,9 +29,8 @@ from psyche_p2p.net.bulk.protocol import (
     UnknownRun,
     limit_statements,
 )
-from psyche_p2p.net.bulk.score_queue import ScoreQueue
 from psyche_p2p.net.bulk.server import Call, CallWrapper
-from psyche_p2p.net.limits import BlobRateLimiter
+from psyche_p2p.net.limits import BlobRateLimiter, CallLimiter
 from psyche_p2p.net.tasks import run_in_daemon_thread
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, AntiEntropyDigest, DecidedBlock, decode, encode
 from psyche_p2p.wire.framing import encode_frame
@@ -367,13 +367,19 @@ def download_service(
     )
 
 
-def score_service(wrapper: CallWrapper, answer: Callable[[bytes], bytes]) -> grpc.GenericRpcHandler:
-    """Serve a teacher's scores to the callers that the wrapper's gate admits. `answer` blocks."""
-    queue = ScoreQueue(lambda request: run_in_daemon_thread(partial(answer, request)))
+def score_service(
+    wrapper: CallWrapper, limiter: CallLimiter, answer: Callable[[bytes], bytes]
+) -> grpc.GenericRpcHandler:
+    """Serve a teacher's scores. `answer` blocks, and `limiter` bounds how often it is running."""
 
     async def score(call: Call, request: bytes) -> None:
+        slot = ExitStack()
+        slot.enter_context(limiter.enter(call.caller.key, call.now))
+        scoring = run_in_daemon_thread(partial(answer, request))
+        # The slot outlives a cancelled call, since the teacher's server goes on working.
+        scoring.add_done_callback(lambda _: slot.close())
         call.watchdog.suspend()  # it is the caller who waits
-        await _send_in_pieces(call, await queue.answer(call.caller.key, request))
+        await _send_in_pieces(call, await asyncio.shield(scoring))
 
     return grpc.method_handlers_generic_handler(JOINER_SERVICE, {"Score": wrapper.stream(score)})
 

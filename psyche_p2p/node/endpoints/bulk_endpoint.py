@@ -195,9 +195,9 @@ class BulkEndpoint:
         joiner_calls = CallWrapper(AddressGate(), limiter, clock)
         invited_calls = CallWrapper(PassGate(self.gatekeeper.require_invited), limiter, clock)
         invitees = InviteeGate(self.gatekeeper.require_invited)
-        score_calls = CallWrapper(invitees, CallLimiter(SCORE_LIMITS), clock)
+        score_calls = CallWrapper(invitees, CallLimiter(CallLimits()), clock)
         joiners = JoinedServices(
-            score_service(score_calls, served.score),
+            score_service(score_calls, CallLimiter(SCORE_LIMITS), served.score),
             joiner_service(joiner_calls, served, served),
             admission_service(joiner_calls, self.gatekeeper.answer),
             time_service(joiner_calls, clock),

@@ -26,6 +26,7 @@ from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.bulk.protocol import Busy, NotAdmitted
 from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool
+from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.node.endpoints.bulk_endpoint import (
     NO_FRONTIER,
     BulkEndpoint,
@@ -182,7 +183,9 @@ async def test_only_invited_peers_are_served(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_each_invited_peer_has_a_limit_of_its_own(tmp_path: Path) -> None:
+async def test_each_invited_peer_has_its_own_limit_which_cancelling_does_not_lift(
+    tmp_path: Path,
+) -> None:
     may_answer = threading.Event()
     request = words(1, 8, 5, 6)
     with serve(TABLE, lambda response: may_answer.wait() and response) as url:
@@ -199,9 +202,12 @@ async def test_each_invited_peer_has_a_limit_of_its_own(tmp_path: Path) -> None:
                 assert isinstance(refused.exception(), Busy)
                 with pytest.raises(RemoteError, match="did not accept"):  # past the limiter
                     await other.score(founder, b"", 60)
+                await cancel_all(admitted)
+                for _ in range(3):  # the server still works on the cancelled calls
+                    with pytest.raises(Busy):
+                        await greedy.score(founder, b"", 60)
             finally:
                 may_answer.set()
-            assert all(await asyncio.gather(*admitted))
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 A tiny run stands for a student of 1B parameters with LoRA and a teacher of 8B, with prompts of 128
 and rollouts of 512 tokens. The times were estimated from their kernels, for an RTX 4090. Protocol,
 shares and audits are the shipped ones. A shared server is a queue that serves one batch after
-another, as `net/bulk/score_queue.py` arranges; the traffic of its scores is left out.
+another; the traffic of its scores is left out.
 """
 
 from __future__ import annotations
