@@ -275,11 +275,16 @@ class ScoredBatchMaker(RolloutBatchMaker):
         )
 
     def _outlast(self, work: Callable[[], _T]) -> _T:
-        """Repeat work while the teacher is down, for as long as a round may last."""
+        """Repeat work while the teacher is down, until the round is cancelled or must be over."""
         state = self._state
-        if state.waiter is None:
+
+        def attempt() -> _T:
+            state.cancellation.check()
             return work()
-        return state.waiter.outlast(work, state.config.rounds.max_round_train_s, Unavailable)
+
+        if state.waiter is None:
+            return attempt()
+        return state.waiter.outlast(attempt, state.config.rounds.max_round_train_s, Unavailable)
 
     def _annotate(self, groups: Sequence[RolloutGroup], reading_s: float) -> RoundBatch:
         """Add the teacher's scores. There is no other loss to fall back to, so wait for them."""

@@ -97,7 +97,7 @@ def test_trainer_that_leaves_and_returns_gets_no_second_slot() -> None:
 
 
 def test_run_with_teachers_has_no_late_slots() -> None:
-    assert not any(enter(start_timed(distillation={"enabled": True, "targets_wait_s": 10.0})))
+    assert not any(enter(start_timed(distillation={"enabled": True})))
 
 
 def test_absent_trainer_gets_no_samples_and_is_dropped_as_soon_as_with_them() -> None:
