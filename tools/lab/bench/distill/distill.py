@@ -16,18 +16,17 @@ greedy and sampled accuracy. The methods are then compared on the next three see
 \b
   scarce  320 prompts with one answer each, 320 steps: the peers must end at least 6 points above
           the better SFT, and at most 4 below TRL
-  fresh   new prompts and answers at each of 300 steps
+  fresh   new prompts and answers at each of 300 steps, for sft and the peers
 
 The part `scaling` counts the rollouts of one and of seven students on virtual peers, with simulated
 compute. Seven that hold the teacher must finish 6 times those of one, and with a shared server 2.3
 times. It also runs them with audits and uplinks of 20 Mbit/s.
 
-All parts together take about 30 CPU minutes.
+All parts together take about 25 CPU minutes.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -69,7 +68,7 @@ class Comparison:
     def measure(self, case: Case) -> Iterator[Figure]:
         scores = {}
         seeds = range(self.tuning_seed + 1, self.tuning_seed + 1 + _SEEDS)
-        for method in _RATES:
+        for method in _RATES if case == SCARCE else ("sft", "peers"):
             rate = self._tune(method)
             results = [self.train(case, method, rate, seed) for seed in seeds]
             scores[method] = fmean(result["score"] for result in results)
@@ -77,13 +76,11 @@ class Comparison:
             yield Figure(name, scores[method], "%")
             yield Figure(f"{name}.sampled", fmean(result["sampled"] for result in results), "%")
             yield Figure(f"{name}.learning-rate", rate)
-        gain = scores["peers"] - max(scores["sft"], scores["continued-sft"])
-        gap = scores["trl"] - scores["peers"]
-        is_bounded = case == SCARCE
-        least = _LEAST_GAIN if is_bounded else -math.inf
-        most = _MOST_GAP if is_bounded else math.inf
-        yield Figure(f"{case.name}.gain-over-sft", gain, "points", least=least)
-        yield Figure(f"{case.name}.gap-to-trl", gap, "points", most=most)
+        if case == SCARCE:
+            gain = scores["peers"] - max(scores["sft"], scores["continued-sft"])
+            yield Figure("scarce.gain-over-sft", gain, "points", least=_LEAST_GAIN)
+            gap = scores["trl"] - scores["peers"]
+            yield Figure("scarce.gap-to-trl", gap, "points", most=_MOST_GAP)
 
     def _tune(self, method: str) -> float:
         def score(rate: float) -> float:
