@@ -26,6 +26,7 @@ nav:
       - tutorials/fine-tune.md
       - tutorials/pretrain.md
       - tutorials/grpo.md
+      - tutorials/distill.md
   - How-to:
       - Preparing:
           - how-to/choose.md
