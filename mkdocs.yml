@@ -27,6 +27,7 @@ nav:
       - tutorials/pretrain.md
       - tutorials/grpo.md
       - tutorials/distill.md
+      - tutorials/compare.md
   - How-to:
       - Preparing:
           - how-to/choose.md

@@ -39,12 +39,13 @@ def find_starts(tokens: JoinedTokens) -> Ids:
         offset + np.flatnonzero(tokens[offset : offset + _TOKENS_AT_ONCE] >= READ_ONLY + BEGINS)
         for offset in range(0, len(tokens), _TOKENS_AT_ONCE)
     ]
-    return np.concatenate([*starts, [len(tokens)]])
+    offsets: Ids = np.concatenate([*starts, [len(tokens)]])
+    return offsets
 
 
 def trim_conversation(ids: Ids) -> Ids:
     """Remove a conversation's mark `BEGINS`, and all that follows its last target."""
-    trimmed = ids[: np.flatnonzero(ids >= 0)[-1] + 1].copy()
+    trimmed: Ids = ids[: np.flatnonzero(ids >= 0)[-1] + 1].copy()
     trimmed[0] = ~to_ids(trimmed[0])
     return trimmed
 

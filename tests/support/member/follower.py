@@ -58,6 +58,7 @@ class Follower:
             SignatureChecker(world.state.genesis),
             START_MS,
             anti_entropy_ms=round(1000 * config.network.anti_entropy_s),
+            has_scores=config.objective.traits.has_teacher,
         )
         self.member = MemberCore(member_config, world.state, history, persisted or PersistedState())
         self._timer_ms: int | None = None

@@ -224,7 +224,7 @@ def _train(
         texts = [row.prompt + row.completion + tokenizer.eos_token for row in rows]
         tokens_bt = torch.tensor(tokenizer(texts).input_ids)  # all rows are equally long
         output = model(input_ids=tokens_bt[:, :-1], logits_to_keep=_ANSWER_TOKENS, use_cache=False)
-        loss(output.logits, tokens_bt[:, -_ANSWER_TOKENS:]).backward()
+        loss(output.logits, tokens_bt[:, -_ANSWER_TOKENS:]).backward()  # type: ignore[no-untyped-call]
         torch.nn.utils.clip_grad_norm_(trained, 1.0)
         optimizer.step()
         optimizer.zero_grad()
