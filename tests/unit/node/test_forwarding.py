@@ -72,7 +72,7 @@ def words(*values: int) -> bytes:
 async def founding(folder: Path, url: str) -> AsyncIterator[Contact]:
     clock = SystemClock()
     statements = StatementPool(RUN, lambda _: True, NO_FRONTIER, lambda _: None)
-    served = ServedRun(CONFIG, open_store(folder), statements, clock)
+    served = ServedRun(CONFIG, open_store(folder), statements)
     served.forwarder = Forwarder(CONFIG, url, "vllm")
     credentials = Credentials(HOST.identity, HOST.tls, MemberTrust(clock))
     async with (
