@@ -218,7 +218,7 @@ def test_amended_rate_for_rounds_of_one_sample(world: World) -> None:
     founder.device.tokens_per_s = 8  # so that its share is one sample, also when it is alone
     worker.device.tokens_per_s = 2048
     world.patience_s = 1000
-    timeouts = ("rounds.max_round_train_s=8", "distillation.targets_wait_s=3")
+    timeouts = ("rounds.max_round_train_s=8",)
     world.start_run(tiny_run("rounds.global_batch_size=128", *timeouts, *_STEADY))
     forged = []
 
@@ -263,15 +263,6 @@ def test_claim_of_a_trillion_earlier_tokens(world: World, capsys: Output) -> Non
     _, text = print_findings(world, capsys, model, "--replay", 0)
     assert f"trained       {4 * ROUND_TOKENS:,} tokens" in text
     assert "250004" not in text
-
-
-def test_named_teacher_with_any_model(world: World) -> None:
-    write_checkpoint(world.folder / "teacher", _MODEL, _TARGET)
-    founder = world.add()
-    teacher = world.add(teacher=str(world.folder / "teacher"))
-    taught = ("enabled=true", f'teachers=["{teacher.id}"]', "top_k=8", "start_round=0")
-    world.start_run(tiny_run(lasting(4), *(f"distillation.{key}" for key in taught)))
-    require_gap(world, finish(world, founder), "named teacher")
 
 
 def test_lures_beside_the_true_base_weights_are_named(world: World, capsys: Output) -> None:

@@ -21,7 +21,7 @@ from tests.support.coordinator.world import World, identity, make_config, make_j
 
 EQUAL = rules_of(make_config())
 BY_SPEED = rules_of(make_config(rounds={"equal_batches": False}))
-TAUGHT = rules_of(make_config(distillation={"enabled": True, "targets_wait_s": 30.0}))
+TAUGHT = rules_of(make_config(distillation={"enabled": True}))
 FOUNDED = World.start(make_config(), 24).state
 seeds = st.binary(min_size=32, max_size=32)
 
@@ -98,22 +98,6 @@ def test_students_and_only_students_have_a_full_teacher(crowd: list[Member], see
         else:
             assert slot.teacher in full
     assert all(slot.teacher is None for slot in assign_slots(EQUAL, crowd, seed, 100))
-
-
-@pytest.mark.slow
-@given(crowds(), seeds, st.sets(st.integers(1, 24)))
-def test_named_teachers_teach_all_others_and_train_only_if_alone(
-    crowd: list[Member], seed: bytes, named: set[int]
-) -> None:
-    teachers = frozenset(identity(index).peer_id for index in named)
-    slots = assign_slots(replace(TAUGHT, teachers=teachers), crowd, seed, 1000)
-    here = {peer.peer for peer in crowd}
-    assert {slot.trainer for slot in slots} == (here - teachers or here)
-    able = {peer.peer for peer in crowd if peer.join.tier == 0} & teachers
-    if teachers:
-        for slot in slots:
-            is_taught = bool(able) and slot.trainer not in teachers
-            assert slot.teacher in (able if is_taught else {None})
 
 
 def test_witnesses_without_the_trainer_role_get_no_batch() -> None:

@@ -88,7 +88,7 @@ def _configure(entry: Entry, conditions: Conditions) -> RunConfig:
     except ConfigError as error:
         raise ConfigError(f"{entry.name}: {error}") from error
     require_tiers(conditions.tiers, config)
-    needs_more = config.resume.param_root or config.model.lora.rank or config.distillation.teachers
+    needs_more = config.resume.param_root or config.model.lora.rank
     if needs_more or config.objective != type(config.objective)():
         raise ConfigError("only pre-training from scratch can be compared", "choose a preset")
     if entry.attackers >= len(conditions.tiers):
