@@ -65,7 +65,9 @@ def test_student_plots_the_synergy_schedule(world: World) -> None:
     values = {
         key: [p.loss for p in plot.measurements()] for key, plot in seen.metric_curves.items()
     }
-    assert values.keys() == {key for chart in CHARTS.values() for key in chart}
+    charted = {key for chart in CHARTS.values() for key in chart}
+    of_tiers = {key for key in charted if key.startswith("distillation/")}
+    assert values.keys() == {"suffix_gate_ratio", *of_tiers}
     assert values["suffix_gate_ratio"] == [0, 0, 0.5, 1]
     assert values["distillation/term=beta"] == [0.1, 0.2]
     assert student.seen(events.RunFound)[0].distillation.startswith("on from round 1:")

@@ -6,6 +6,7 @@ import os
 from dataclasses import replace
 
 import pytest
+from lab.sim.__main__ import LIMIT_MS as CAMPAIGN_LIMIT_MS
 from lab.sim.duties import LOAD_MS
 from lab.sim.schedule import (
     Fault,
@@ -99,7 +100,7 @@ def test_equivocating_attacker_is_not_checked_as_an_honest_peer(seed: int) -> No
 @pytest.mark.parametrize("seed", [529, 2226, 21137, 5485])
 def test_run_finishes_when_one_of_two_tier_0_holders_reports_false_roots(seed: int) -> None:
     """Also found by the 10,000: their epochs never ended, as neither of the two is a quorum."""
-    result = World(random_schedule(seed, None, None, rounds=3)).run(LIMIT_MS)
+    result = World(random_schedule(seed, None, None, rounds=3)).run(CAMPAIGN_LIMIT_MS)
     assert result.violations == ()
     assert result.is_finished
 
