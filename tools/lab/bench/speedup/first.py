@@ -31,7 +31,15 @@ from pathlib import Path
 import click
 import torch
 
-from lab.bench.figures import Figure, Result, print_figures, remember, seed_option, shared_options
+from lab.bench.figures import (
+    Figure,
+    RegressionBaseline,
+    Result,
+    print_figures,
+    remember,
+    seed_option,
+    shared_options,
+)
 from lab.bench.network import bench_folder
 from lab.bench.speedup import first_task
 from lab.bench.speedup.first_peers import (
@@ -70,7 +78,9 @@ _UNSEEN_CHATS = 200
 _MIN_NAMED = 7
 _MAX_LOSS_GAP = 0.05
 _MIN_SPEEDUP = 1.2
-_PLAN_TOLERANCE = 0.2
+_MIN_PLANNED = RegressionBaseline(0.75).least
+_MAX_PLANNED = 1.2
+"""The bounds on the speedup that `run create` predicts, as a fraction of the measured one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,8 +235,8 @@ def _compare_tutorial(trial: Trial) -> Iterator[Figure]:
     yield Figure("loop.wall", loop["wall_s"], "s")
     speedup = loop["wall_s"] / peers["wall_s"]
     yield Figure("speedup", speedup, least=_MIN_SPEEDUP)
-    margin = _PLAN_TOLERANCE * speedup
-    yield Figure("planned", peers["planned_speedup"], least=speedup - margin, most=speedup + margin)
+    planned = peers["planned_speedup"]
+    yield Figure("planned", planned, least=_MIN_PLANNED * speedup, most=_MAX_PLANNED * speedup)
 
 
 def _measure_part(

@@ -24,7 +24,14 @@ from pathlib import Path
 import click
 import torch
 
-from lab.bench.figures import Figure, Result, print_figures, remember, shared_options
+from lab.bench.figures import (
+    Figure,
+    RegressionBaseline,
+    Result,
+    print_figures,
+    remember,
+    shared_options,
+)
 from lab.bench.network import bench_folder
 from lab.bench.speedup.contest import make_config
 from lab.simulate_training import Setting, Simulation
@@ -118,7 +125,7 @@ def list_figures(seed: int, folder: Path, *, quick: bool) -> Iterator[Figure]:
     if quick:
         arms = [replace(arm, name=f"{arm.name}_quick", batch=arm.batch // 3) for arm in arms]
     untuned, tuned = (train(arm, seed, folder) for arm in arms)
-    yield Figure(f"seed{seed}.gain", untuned - tuned, "nats", least=0.05)
+    yield Figure(f"seed{seed}.gain", untuned - tuned, "nats", least=RegressionBaseline(0.041).least)
     if quick:
         return
     two_peers = train(TWO_PEERS, seed, folder)
