@@ -82,6 +82,7 @@ class LongRun:
             machine.driver_type = Observed
             # A real round has far more samples than the held-out set, and this one has fewer.
             machine.device.evaluation_share = 0.0
+            machine.device.pauses_anywhere = True
         world.start_run(config)
         self.until_state(lambda state: state.phase is Phase.TRAIN)
         return list(world.machines)
@@ -314,7 +315,6 @@ def start_with_slow_replays(run: LongRun) -> list[Machine]:
     machines = run.start(4, "committee.audit_fraction=0.15", training_s=EXACT_S)
     for machine in machines:
         machine.device.replay_factor = 1.6
-        machine.device.pauses_anywhere = True
     return machines
 
 

@@ -107,7 +107,7 @@ def test_slowdown_of_all_gpus_makes_none_give_up(run: Community) -> None:
 def test_sleeper_abandons_the_round_that_has_closed_and_counts_in_the_next(run: Community) -> None:
     *_, sleeper = run.start(3, parameters=PARAMETERS / 10)
     world = run.world
-    world.wait(100)
+    world.wait(220)  # so late that it is not yet absent when the next round opens
     sleeper.close_lid()
     world.until_round(0)
     world.wait(10)  # so it finishes after the others, and the round does not expect it
@@ -115,6 +115,19 @@ def test_sleeper_abandons_the_round_that_has_closed_and_counts_in_the_next(run: 
     world.until_round(1)
     assert not sleeper.seen(events.Trained, round=0)
     assert sleeper.id in world.rounds[1].trainers
+
+
+def test_absent_sleeper_gets_no_samples_and_no_advice_about_that(run: Community) -> None:
+    *_, sleeper = run.start(3, parameters=PARAMETERS / 10)
+    world = run.world
+    world.wait(100)
+    sleeper.close_lid()
+    world.until_round(0)
+    sleeper.open_lid()
+    world.until_round(2)
+    assert not world.rounds[1].missed
+    assert sleeper.id in world.rounds[2].trainers
+    assert not sleeper.seen(events.Idle)
 
 
 def test_nobody_waits_for_a_trainer_whose_early_steps_were_lost_with_its_update(

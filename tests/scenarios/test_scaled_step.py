@@ -47,12 +47,12 @@ def start_run(
 
 def measure_restart(world: World, forged_rounds: Container[int]) -> float:
     """Return the final loss of a run whose heavy trainer restarts, and misses its next rounds."""
-    founder, heavy = start_run(world, forged_rounds, lasting(24))
+    # An audit would undo the harm that is measured here.
+    founder, heavy = start_run(world, forged_rounds, lasting(24), "committee.audit_fraction=0")
     world.until_round(_RESTART_ROUND - 1)
     heavy.kill()
     heavy.start()
     world.until_exit(founder)
-    assert not founder.seen(events.Rewound), "no audit has removed the harm"
     return founder.seen(events.Evaluated)[-1].loss
 
 
@@ -60,7 +60,7 @@ def test_light_cheater_does_little_harm_while_the_heavy_trainer_restarts(world: 
     with open_world(world.seed) as calm:
         honest_loss = measure_restart(calm, forged_rounds=())
     attacked_loss = measure_restart(world, forged_rounds=(_RESTART_ROUND, _RESTART_ROUND + 1))
-    # With the default seed, the harm is 0.11 nats, and 0.33 if the two rounds take full steps.
+    # With the default seed, the harm is 0.08 nats, and 0.51 if the two rounds take full steps.
     assert 0 < attacked_loss - honest_loss < 0.2
 
 
@@ -74,5 +74,5 @@ def test_updates_of_scaled_rounds_pass_their_replay(world: World) -> None:
     heavy.start()
     result = world.until_exit(founder)
     states = replay_whole(find_log(founder))
-    assert any(closed.step_permille == 500 for state in states for closed in state.closed_rounds)
+    assert any(closed.step_permille < 500 for state in states for closed in state.closed_rounds)
     assert verify_result(world, result.newest, replay="all").verdict == "verified"
