@@ -1,4 +1,4 @@
-"""A peer in this process, with its event log, dashboard and trackers."""
+"""A peer in this process, with its event log, dashboard, trackers and webhook."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from psyche_p2p.api.discovery import find_lan_run
+from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.errors import ConfigError, ExitCode, PsycheError
 from psyche_p2p.common.events import Event, Restarted, Stopped
 from psyche_p2p.common.log import activity, get_logger
@@ -26,8 +27,10 @@ from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.observe.dashboard import Dashboard, write_report
 from psyche_p2p.observe.event_log import EventLog, follow_events
+from psyche_p2p.observe.notifier import Notifier
 from psyche_p2p.observe.telemetry import export_telemetry
 from psyche_p2p.observe.tracking import Tracking, find_tracker
+from psyche_p2p.observe.webhook import Webhook
 
 if TYPE_CHECKING:
     from psyche_p2p.node.peer import Peer
@@ -166,6 +169,9 @@ def open_session(
         if tracker is not None:
             tracking = Tracking(find_tracker(tracker, options.home), follow_events(events))
             session.listeners.append(stack.enter_context(tracking).on_event)
+        if options.notify_url is not None:
+            webhook = stack.enter_context(Webhook(options.notify_url))
+            session.listeners.append(Notifier(webhook.post, events, SystemClock()).on_event)
         if any(run.consent.exists() for run in home.list_runs()):
             log.write(Restarted("node", "started again in its home"))
         yield session

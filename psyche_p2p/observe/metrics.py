@@ -19,6 +19,7 @@ HELP: Mapping[str, str] = {
     "psyche_tokens_total": "Tokens that the run has trained on.",
     "psyche_tokens_per_second": "The run's throughput, median over recent rounds.",
     "psyche_remaining_seconds": "Estimated time until the run ends.",
+    "psyche_halted": "1 while this peer sees the run halted, as without a quorum; otherwise 0.",
     "psyche_loss": "Training loss of the last round, median over trainers; or 1 minus reward.",
     "psyche_heldout_loss": "Latest held-out loss, by tier; or 1 minus reward.",
     "psyche_heldout_span_loss": "Loss of reasoning and of answers, on a trainer's held-out share.",
@@ -134,7 +135,9 @@ def _measure_all(
         )
     for history in histories:
         if history.peer:
-            yield {"peer": history.peer}, measure_network(history) | history.run_history.metrics
+            # In a partition, only the peers on one side may see a halt.
+            own = measure_network(history) | {"halted": int(history.run_history.halt is not None)}
+            yield {"peer": history.peer}, own | history.run_history.metrics
 
 
 def _parse_key(key: str) -> tuple[str, dict[str, str]]:

@@ -81,6 +81,8 @@ class Machine:
         self.stretch: Callable[[str, float], float] | None = None
         """See `VirtualLoop.stretch`."""
         self.log: list[str] = []
+        self.listeners: list[Callable[[events.Event], None]] = []
+        """Each receives every event on the peer's loop, as the listeners of a session do."""
         self.operator: Callable[[str], str | None] | None = None
         """Answers a prompt, or leaves it open with None. Without one there is no terminal."""
         self.process: asyncio.Task[Any] | None = None
@@ -246,6 +248,8 @@ class Machine:
             if self.process is not None:
                 event_log.write(event)
                 self._events[type(event)].append(event)
+                for listener in self.listeners:
+                    listener(event)
                 self._report(self, event)
 
         with EventLog.open(self.options.event_log, self.clock) as event_log:
