@@ -30,6 +30,24 @@ jobs:
           cache-dependency-path: constraints.txt
       - run: tools/test
 
+  build:
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.12"
+      - run: pip install --constraint constraints.txt build mkdocs-material
+      - run: python -m build # the sdist, and from it the wheel
+      - run: python -m mkdocs build --strict
+      - uses: actions/upload-artifact@v4
+        with:
+          name: wheel-and-site
+          path: |
+            dist/
+            site/
+
   audit:
     runs-on: ubuntu-latest
     timeout-minutes: 10

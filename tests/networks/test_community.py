@@ -30,9 +30,11 @@ from lab.wan.switch import DEVICE_NAME
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.observe.event_log import read_events
+from psyche_p2p.runs.verification.history import read_lineage
 from tests.networks.test_readme import watch
 from tests.support.data.fineweb_hub import COMMIT, DATASET, FineWebHub, name_file, write_speeches
 from tests.support.data.web_server import Request, WebServer
+from tests.support.observe.chat_server import HANG, Chat, find_secret, serve_chat
 from tests.support.paths import ROOT
 from tests.support.readme import Machine, Window
 from tests.support.real_peers import TIMEOUT_S, wait_until
@@ -74,13 +76,20 @@ def _install(folder: Path) -> Path:
     return install_wheel(folder, wheel)
 
 
-def _serve_data(internet: Internet, folder: Path) -> tuple[FineWebHub, WebServer]:
-    """Start the Hub and a mirror on the last site. The calling thread stays in its namespace."""
+def _serve(
+    internet: Internet, folder: Path, stack: ExitStack
+) -> tuple[FineWebHub, WebServer, Chat]:
+    """Start the Hub, a mirror and a chat on the last site.
+
+    The calling thread stays in that site's namespace. The chat never answers its first request.
+    """
     _, option, _ = internet.command(len(_HOMES), ())
     with Path(option.removeprefix("--net=")).open() as namespace:
         assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
     ip = internet.addresses[-1]
-    return FineWebHub(folder / "hub", ip), WebServer(folder / "mirror", ip=ip)
+    hub = stack.enter_context(closing(FineWebHub(folder / "hub", ip)))
+    mirror = stack.enter_context(closing(WebServer(folder / "mirror", ip=ip)))
+    return hub, mirror, stack.enter_context(serve_chat(HANG, ip=ip))
 
 
 class Community:
@@ -95,9 +104,8 @@ class Community:
         programs = _install(folder)
         self._internet = self._enter(Internet([*_HOMES.values(), Nat.PUBLIC]))
         with ThreadPoolExecutor(1) as thread:
-            self.hub, self.mirror = thread.submit(_serve_data, self._internet, folder).result()
-        stack.callback(self.hub.close)
-        stack.callback(self.mirror.close)
+            servers = thread.submit(_serve, self._internet, folder, stack).result()
+        self.hub, self.mirror, self.chat = servers
         write_speeches(self.hub.folder, _FILE_TOKENS, files=48)
         shutil.copytree(self.hub.folder, folder / "mirror" / DATASET / "resolve" / COMMIT)
         self.allow = f"--allow-host {self.hub.cdn.host}"
@@ -109,6 +117,7 @@ class Community:
             machine.environment["HF_ENDPOINT"] = server.address[:-1]
             self.machines[name] = machine
         self.machines["cheating"].environment["PYTHONPATH"] = str(ROOT / "tools")
+        self.machines["relayed"].environment["PSYCHE_NOTIFY"] = self.chat.url
         self.organizer = self.machines["organizer"]
         self.windows: dict[str, Window] = {}
         self.peers: dict[str, Peer] = {}
@@ -119,7 +128,7 @@ class Community:
         create = _read_command("run create .* --out commons").replace("600m", "124m")
         self.organizer.do(f"{create} {_SMALL} {self.allow}")
         start = _read_command("start commons").replace("203.0.113.7", self._internet.addresses[0])
-        self._start("organizer", start)
+        self._start("organizer", f"{start} --notify {self.chat.url}")
         self.wait("the code is shown", lambda: self.windows["organizer"].has_shown("join psyche:"))
 
     def invite(self) -> str:
@@ -265,6 +274,16 @@ def wait_for_the_hub(community: Community) -> None:
     assert status.startswith("run fineweb-124m:"), "no log line comes first"
 
 
+def read_the_chat(community: Community) -> None:
+    """Both peers with the webhook have posted the ejection and the result, and kept its URL."""
+    texts = set(community.chat.read_texts())  # the request that hung was sent again
+    for news in ("cheating was ejected", "The run has finished"):
+        posted = [text for text in texts if news in text]
+        assert sorted("as seen by relayed:" in text for text in posted) == [False, True], texts
+    for name in ("organizer", "relayed"):
+        assert find_secret(community.machines[name].home) == []
+
+
 def verify_as_outsider(community: Community) -> None:
     """The model passes, and is tainted if any of the cheater's updates stayed, which are named."""
     outsider = community.machines["outsider"]
@@ -322,3 +341,6 @@ def test_an_unattended_community_finishes_and_an_outsider_verifies_its_model(
     score = community.organizer.do(f"{_read_command('eval commons')} {community.allow}")
     assert float(re.findall(r": +loss (\S+),", score)[0]) < 10.7
     verify_as_outsider(community)
+    read_the_chat(community)
+    (run,) = read_lineage(community.organizer.home / "archive", None)
+    assert any(logged.closed.lookahead for logged in run.list_rounds()), "no rounds overlapped"

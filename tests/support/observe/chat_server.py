@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
@@ -29,9 +30,19 @@ class Chat:
         """Wait for the next request, and return its body."""
         return self.requests.get(timeout=60)[1]
 
+    def read_texts(self) -> list[str]:
+        """Return the texts of the requests that have arrived, without waiting."""
+        return [self.read()["text"] for _ in range(self.requests.qsize())]
+
+
+def find_secret(folder: Path) -> list[Path]:
+    """Return the files in a directory that contain the secret part of the webhook's URL."""
+    files = (path for path in folder.rglob("*") if path.is_file())
+    return [path for path in files if SECRET.encode() in path.read_bytes()]
+
 
 @contextmanager
-def serve_chat(*statuses: int) -> Iterator[Chat]:
+def serve_chat(*statuses: int, ip: str = "127.0.0.1") -> Iterator[Chat]:
     """Answer the first requests with these statuses, and all later ones with Discord's 204."""
     chat = Chat()
     pending = iter(statuses)
@@ -57,8 +68,8 @@ def serve_chat(*statuses: int) -> Iterator[Chat]:
         def log_message(self, *_: Any) -> None:
             pass
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        chat.url = f"http://127.0.0.1:{server.server_port}/api/webhooks/1/{SECRET}"
+    with ThreadingHTTPServer((ip, 0), Handler) as server:
+        chat.url = f"http://{ip}:{server.server_port}/api/webhooks/1/{SECRET}"
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
             yield chat
