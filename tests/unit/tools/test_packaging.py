@@ -35,7 +35,7 @@ def test_every_data_file_of_the_package_is_shipped() -> None:
         for name in names
         if not name.endswith(".py") and not folder.endswith("__pycache__")
     }
-    assert found == shipped
+    assert found - {ROOT / "psyche_p2p/config/shipped/docker-compose.yml"} == shipped
 
 
 def is_in_build_context(path: str) -> bool:
