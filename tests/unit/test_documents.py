@@ -16,6 +16,7 @@ import click
 import pytest
 
 from psyche_p2p.cli.main import cli
+from psyche_p2p.common.events import Sampled
 from psyche_p2p.net.dht.records import CLOCK_TOLERANCE_S
 from tests.support.paths import ROOT
 
@@ -167,6 +168,16 @@ def test_links_in_messages_and_help_resolve() -> None:
         ("image model", "causal language models"),
         ("stream a dataset", "held-out"),
         ("when I disconnect", "tmux"),
+        ("tool calls", "`tool_calls`"),
+        ("same result twice", "`data.shuffle_seed`"),
+        ("GRPO's completions", f"`{Sampled.NAME}`"),
+        ("Which turns", "Every assistant turn"),
+        ("add tokens", "never grows"),
+        ("my cores", "--threads"),
+        ("WSL2", "mirrored networking"),
+        ("Colab", "free tier"),
+        ("AMD", "ROCm"),
+        ("several peers", "--home"),
     ],
 )
 def test_faq_answers_what_users_of_other_systems_have_asked(question: str, answer: str) -> None:
