@@ -7,8 +7,8 @@ unpinned ones, oldest first, and then the blobs of the earliest rounds, which ca
 audited. The snapshots that are pinned for `ALWAYS` stay, and so do the blobs of the latest rounds
 that no such snapshot includes. If eviction cannot free enough space, nothing is evicted.
 
-See `folders.py` for the files, and docs/internals/decisions.md, "Blobs", for what each crash leaves
-behind.
+A crash leaves at most a partial blob, whose download resumes, or a corrupted manifest, which the
+next reader cleans up. See `folders.py` for the files.
 """
 
 from __future__ import annotations

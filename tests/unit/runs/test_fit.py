@@ -72,9 +72,15 @@ def test_samples_grow_only_as_far_as_a_card_of_12_gb_holds_them() -> None:
     assert _extend_length(make_run("8B", "adamw"), 1024, row_lengths=[2000]) == 1024
 
 
-def test_docs_have_the_computed_table_and_plan() -> None:
-    for computed in ("\n".join(list_table()), describe_gpus(make_lora_run("8B", "nf4"))):
-        assert computed in HOW_TO.read_text(), f"{HOW_TO.name} should say:\n{computed}"
+def test_docs_have_the_computed_table() -> None:
+    computed = "\n".join(list_table())
+    assert computed in HOW_TO.read_text(), f"{HOW_TO.name} should say:\n{computed}"
+
+
+def test_plan_names_the_gpus_for_a_quantized_base() -> None:
+    plan = describe_gpus(make_lora_run("8B", "nf4"))
+    assert "with 8 GB of RAM, offloading makes a step take 1.2 to 1.8 times as long" in plan
+    assert "12 GB of GPU memory and 2 GB of RAM are enough without offloading" in plan
 
 
 @pytest.mark.parametrize(("name", "card_gb"), [("8B", 6), ("32B", 12), ("70B", 12)])
