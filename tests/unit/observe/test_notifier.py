@@ -51,7 +51,7 @@ async def play(folder: Path, *steps: Event | float) -> list[str]:
 async def test_only_a_lasting_halt_is_posted_and_only_once(tmp_path: Path) -> None:
     short = (NO_QUORUM, HALT_DELAY_S - 1, MOVING, LONG_S)
     assert await play(tmp_path, *round_events(0), *short) == []
-    lasting = (NO_QUORUM, LONG_S, TOO_FEW, LONG_S, MOVING, *round_events(1))
+    lasting: list[Event | float] = [NO_QUORUM, LONG_S, TOO_FEW, LONG_S, MOVING, *round_events(1)]
     assert await play(tmp_path, *lasting) == [HALTED, RESUMED]
 
 
