@@ -35,7 +35,7 @@ def test_every_data_file_of_the_package_is_shipped() -> None:
         for name in names
         if not name.endswith(".py") and not folder.endswith("__pycache__")
     }
-    assert found == shipped
+    assert found - {ROOT / "psyche_p2p/config/shipped/docker-compose.yml"} == shipped
 
 
 def is_in_build_context(path: str) -> bool:
@@ -74,6 +74,7 @@ def test_image_gets_every_file_that_the_build_reads() -> None:
             # Docker copies a link as it is, so the presets must be at the link's target.
             needed += [str(Path(folder, name).resolve().relative_to(ROOT)) for name in names]
     assert "configs/nano.toml" in needed
+    needed.remove("configs/docker-compose.yml")  # the wheel has only the presets
     assert [path for path in needed if not is_in_build_context(path)] == []
 
 
