@@ -9,11 +9,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import re
 import sys
+import textwrap
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from enum import IntEnum, auto
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -21,7 +25,6 @@ from typing import Any
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.panel import Panel
-from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 from typing_extensions import Self
@@ -42,6 +45,7 @@ from psyche_p2p.common.text import make_printable, show_duration
 from psyche_p2p.observe.dashboard import Watcher
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.observe.summary import (
+    Fact,
     Row,
     Summary,
     describe_own_verified,
@@ -59,12 +63,23 @@ _MAX_WIDTH = 80
 """The panel's greatest width, in columns. A wider panel would wrap, and leave lines behind, when
 the window is narrowed.
 """
-_MAX_MEMBERS = 6
+_LOG_LINES = 3
+"""The terminal's lines that the panel leaves to the newest lines of the log."""
+_BORDER_LINES = 2
+_BORDER_COLUMNS = 4
+_FIRST_MEMBERS = 4
+"""The number of members that are listed before any figure gets room."""
+_MAX_ALARM_CHARACTERS = 170
+"""About three lines. A longer cause must not take the room of all figures."""
+_LABEL_WIDTH = 13
+_MAX_ALIGNED_LABEL = 16
+"""A longer label shifts only its own value, so that it does not make all other values wrap."""
+_NUMBER = re.compile(r"-?[\d.]+")
 _BAR_WIDTH = 16
 _SPARK_WIDTH = 24
 _SPARKS = "▁▂▃▄▅▆▇█"
 _TONES = {"good": "bold green", "bad": "bold red", "own": "bold", "": ""}
-_COLUMN_WIDTHS = (28, 7, 14, 9, 10)
+_COLUMN_WIDTHS = (25, 10, 14, 9, 10)
 """The greatest widths of the first columns of the members' table. The others do not fit."""
 _ESCAPES = str.maketrans({"\n": r"\n", "\t": r"\t"})
 """A model's line breaks and tabs, in a form that keeps the panel's height."""
@@ -176,7 +191,9 @@ class PeerView(logging.Handler):
         return history
 
     def _draw(self, history: PeerHistory) -> None:
-        panel = render_status(history, _find_activity(history), self.dashboard_url, self._width)
+        activity = _find_activity(history)
+        height = self._console.height - _LOG_LINES
+        panel = render_status(history, activity, self.dashboard_url, self._width, height)
         with self._drawing, suppress(OSError):
             if self._asking.locked() or not is_foreground(self._stream):
                 return
@@ -215,74 +232,174 @@ def log_status(history: PeerHistory, activity: Activity | None) -> None:
 
 def render_configuration(fields: dict[str, Any], width: int) -> Panel:
     """Render the configuration summary."""
-    grid = _make_grid()
+    grid = Table.grid(padding=(0, 2))
+    grid.add_column(style="dim", min_width=_LABEL_WIDTH, no_wrap=True)
+    grid.add_column(overflow="fold")
     for key, value in fields.items():
         grid.add_row(_LABELS.get(key, key.replace("_", " ")), _text(str(value)))
     return Panel(grid, title="Configuration", title_align="left", width=width, border_style="dim")
 
 
+class _Rank(IntEnum):
+    """The order in which the panel's rows get room. The remaining members come after `HISTORY`."""
+
+    STATUS = auto()
+    ALARM = auto()
+    FIGURE = auto()
+    HISTORY = auto()
+    """Ejections and rollbacks."""
+    REMEDY = auto()
+    ROLLOUT = auto()
+    CHECK = auto()
+    """Hashes, and the counts of what was verified."""
+
+
+@dataclass(frozen=True, slots=True)
+class _PanelRow:
+    rank: _Rank
+    label: str
+    value: Text
+
+
 def render_status(
-    history: PeerHistory, activity: Activity | None, url: str | None, width: int
+    history: PeerHistory, activity: Activity | None, url: str | None, width: int, height: int
 ) -> Panel:
-    """Render the live panel."""
+    """Render the live panel in at most `height` lines, leaving out the least important rows."""
     if history.is_starting:  # until this process has connected, the events may be of another run
         history = PeerHistory()
-    grid = _make_grid()
     summary = summarize([history], history.seen_ms)
-    # A stall has a row of its own, and its cause may take several lines.
-    stall = history.run_history.stall
-    is_shown = stall is not None and any(fact.value == stall.cause for fact in summary.figures)
-    wait = "waiting" if is_shown else describe_wait(history)
-    grid.add_row("this peer", _render_activity(activity) if activity else wait)
-    parts: list[RenderableType] = [grid]
+    rows = [_PanelRow(_Rank.STATUS, "this peer", _render_activity(history, summary, activity))]
+    members: list[Row] = []
     if history.run_history.phase is not None:
-        for label, value in _render_run(summary):
-            grid.add_row(_text(label), value)
-        seen = history.run_history
-        if summary.verified and seen.run is not None:
-            with_audits = seen.run.has_audits and not history.is_witness
-            own = describe_own_verified(seen.verification.count_peer(), with_audits=with_audits)
-            for fact in (*summary.verified, *own):
-                grid.add_row(fact.label, _text(fact.value, _TONES[fact.tone]))
-        if summary.members:
-            parts += [Text(), _render_members(summary.members)]
+        rows += _list_figures(summary)
+        rows += _list_checks(history, summary)
+        members = summary.members
+    wrapped = _wrap_rows(rows, width - _BORDER_COLUMNS)
+    shown, member_count = _choose_rows(rows, wrapped, len(members), height - _BORDER_LINES)
+    parts: list[RenderableType] = [line for index in sorted(shown) for line in wrapped[index]]
+    if members:
+        parts += _render_members(members, member_count)
+    hints = [url] if url else []
+    if len(shown) < len(rows) or member_count < len(members):
+        hints.append("more: psyche-peer run status")
     return Panel(
         Group(*parts),
         title=_text(summary.name or "psyche-p2p", "bold"),
         title_align="left",
-        subtitle=Text(f"{url}  Ctrl-C leaves" if url else "Ctrl-C leaves"),
+        subtitle=Text("  ".join([*hints, "Ctrl-C leaves"])),
         subtitle_align="right",
         width=width,
         border_style="blue",
     )
 
 
-def _render_activity(activity: Activity) -> RenderableType:
-    doing = Text(activity.what)
-    elapsed = Text(show_duration(round(time.monotonic() - activity.began_s)), "dim")
-    if not activity.total:
-        return _side_by_side(doing, elapsed)
-    bar = ProgressBar(activity.total, activity.done, _BAR_WIDTH, complete_style="blue")
-    return _side_by_side(
-        doing, bar, Text(f"{activity.done}/{activity.total} {activity.unit}"), elapsed
-    )
+def _choose_rows(
+    rows: Sequence[_PanelRow], wrapped: Sequence[list[Text]], members: int, room: int
+) -> tuple[set[int], int]:
+    """Return the indices of the rows, and the number of members, that fit into `room` lines.
+
+    A row is shown whole or not at all, since a part of a command could do something else.
+    """
+    shown: set[int] = set()
+
+    def add_rows(*ranks: _Rank) -> None:
+        nonlocal room
+        for rank in ranks:
+            for index, row in enumerate(rows):
+                # A remedy stands below its alarm, and would be misread below another row.
+                is_orphan = row.rank is _Rank.REMEDY and index - 1 not in shown
+                if row.rank is rank and not is_orphan and len(wrapped[index]) <= room:
+                    shown.add(index)
+                    room -= len(wrapped[index])
+
+    listed = min(members, _FIRST_MEMBERS)
+    room -= _count_member_lines(members, listed)
+    add_rows(_Rank.STATUS, _Rank.ALARM, _Rank.FIGURE, _Rank.HISTORY)
+    room += _count_member_lines(members, listed)
+    fitting = (n for n in range(listed, members + 1) if _count_member_lines(members, n) <= room)
+    listed = max(fitting, default=listed)
+    room -= _count_member_lines(members, listed)
+    add_rows(_Rank.REMEDY, _Rank.ROLLOUT, _Rank.CHECK)
+    return shown, listed
 
 
-def _render_run(summary: Summary) -> Iterator[tuple[str, RenderableType]]:
-    bar = ProgressBar(1, summary.done, _BAR_WIDTH, complete_style="blue")
-    yield "run", _side_by_side(Text(summary.progress), bar)
+def _count_member_lines(members: int, listed: int) -> int:
+    """Count the lines of `_render_members`: a gap, the header, the rows, and one for the rest."""
+    if not members:
+        return 0
+    return 2 + listed if listed == members else 3 + listed
+
+
+def _wrap_rows(rows: Sequence[_PanelRow], width: int) -> list[list[Text]]:
+    """Return each row's lines: its label, and its value wrapped beside it."""
+    console = Console(width=width)
+    lengths = (len(row.label) for row in rows if len(row.label) <= _MAX_ALIGNED_LABEL)
+    label_width = max(_LABEL_WIDTH, *lengths)
+    wrapped = []
+    for row in rows:
+        label = _text(f"{row.label:{label_width}}  ", "dim")
+        indent = " " * label.cell_len
+        first, *rest = row.value.wrap(console, max(1, width - len(indent)), overflow="fold")
+        lines = [Text.assemble(label, first), *(Text.assemble(indent, line) for line in rest)]
+        for line in lines:
+            line.truncate(width)  # only a space, unless the label alone is too wide
+        wrapped.append(lines)
+    return wrapped
+
+
+def _render_activity(history: PeerHistory, summary: Summary, activity: Activity | None) -> Text:
+    if activity is None:
+        # A stall has a row of its own, and its cause may take several lines.
+        stall = history.run_history.stall
+        is_shown = stall is not None and any(fact.value == stall.cause for fact in summary.figures)
+        return _text("waiting" if is_shown else describe_wait(history))
+    parts = [_text(activity.what)]
+    if activity.total:
+        parts.append(_draw_bar(activity.done / activity.total))
+        parts.append(Text(f"{activity.done}/{activity.total} {activity.unit}"))
+    parts.append(Text(show_duration(round(time.monotonic() - activity.began_s)), "dim"))
+    return Text(" ").join(parts)
+
+
+def _list_figures(summary: Summary) -> Iterator[_PanelRow]:
+    progress = Text.assemble(summary.progress, " ", _draw_bar(summary.done))
+    yield _PanelRow(_Rank.STATUS, "run", progress)
     training_label, curve = summary.training
-    for label, value, note, tone in summary.figures:
-        text = Text.assemble(_text(value, _TONES[tone]), " ", _text(note))
-        if label == training_label:
+    for fact in summary.figures:
+        # A loss that has risen is bad too, but its note only continues the number.
+        if fact.tone == "bad" and not _NUMBER.fullmatch(fact.value):
+            yield _PanelRow(_Rank.ALARM, fact.label, _shorten(fact))
+            if fact.note:
+                yield _PanelRow(_Rank.REMEDY, "", _text(fact.note))
+            continue
+        text = Text.assemble(_text(fact.value, _TONES[fact.tone]), " ", _text(fact.note))
+        if fact.label == training_label:
             text.append(f" {_draw_sparkline([point.value for point in curve])}", "blue")
-        yield label, text
+        yield _PanelRow(_Rank.FIGURE, fact.label, text)
     for moment, asked, reply in summary.rollouts:
         prompt_end = _text(asked[-40:].translate(_ESCAPES), "dim")
-        yield moment, Text.assemble(prompt_end, _text(reply[:120].translate(_ESCAPES)))
+        text = Text.assemble(prompt_end, _text(reply[:120].translate(_ESCAPES)))
+        yield _PanelRow(_Rank.ROLLOUT, moment, text)
 
 
-def _render_members(members: Sequence[Row]) -> Table:
+def _list_checks(history: PeerHistory, summary: Summary) -> Iterator[_PanelRow]:
+    seen = history.run_history
+    if not summary.verified or seen.run is None:
+        return
+    with_audits = seen.run.has_audits and not history.is_witness
+    own = describe_own_verified(seen.verification.count_peer(), with_audits=with_audits)
+    for fact in (*summary.verified, *own):
+        rank = _Rank.HISTORY if fact.tone == "bad" else _Rank.CHECK
+        yield _PanelRow(rank, fact.label, _text(fact.value, _TONES[fact.tone]))
+
+
+def _shorten(alarm: Fact) -> Text:
+    value = textwrap.shorten(make_printable(alarm.value), _MAX_ALARM_CHARACTERS, placeholder=" …")
+    return Text(value, _TONES[alarm.tone])
+
+
+def _render_members(members: Sequence[Row], count: int) -> Iterator[RenderableType]:
+    """Render a table of the first `count` members, and a line with the names of the others."""
     table = Table(box=None, pad_edge=False, header_style="dim")
     columns = dict(zip(members[0], _COLUMN_WIDTHS, strict=False))
     for column, width in columns.items():
@@ -292,11 +409,18 @@ def _render_members(members: Sequence[Row]) -> Table:
             no_wrap=True,
             max_width=width,
         )
-    for row in members[:_MAX_MEMBERS]:
+    for row in members[:count]:
         table.add_row(*(_text(row[column].text, _TONES[row[column].tone]) for column in columns))
-    if len(members) > _MAX_MEMBERS:
-        table.add_row(f"and {len(members) - _MAX_MEMBERS} more", style="dim")
-    return table
+    yield Text()
+    yield table
+    if others := [row["peer"].text for row in members[count:]]:
+        line = make_printable(f"and {len(others)} more: {', '.join(others)}")
+        yield Text(line, "dim", no_wrap=True, overflow="ellipsis")
+
+
+def _draw_bar(fraction: float) -> Text:
+    done = round(min(fraction, 1) * _BAR_WIDTH)
+    return Text.assemble(("━" * done, "blue"), ("─" * (_BAR_WIDTH - done), "dim"))
 
 
 def _draw_sparkline(values: Sequence[float]) -> str:
@@ -306,19 +430,6 @@ def _draw_sparkline(values: Sequence[float]) -> str:
     low = min(shown)
     span = (max(shown) - low) or 1.0  # a flat curve has no range to divide by
     return "".join(_SPARKS[round((value - low) / span * (len(_SPARKS) - 1))] for value in shown)
-
-
-def _make_grid() -> Table:
-    grid = Table.grid(padding=(0, 2))
-    grid.add_column(style="dim", min_width=13, no_wrap=True)
-    grid.add_column(overflow="fold")
-    return grid
-
-
-def _side_by_side(*cells: RenderableType) -> Table:
-    row = Table.grid(padding=(0, 1))
-    row.add_row(*cells)
-    return row
 
 
 def _text(untrusted: str, style: str = "") -> Text:

@@ -47,7 +47,7 @@ def read_displays(machine: Machine) -> list[str]:
     console = Console(width=400)
     history = fold_events(follow_events(machine.options.event_log))
     with console.capture() as panel:
-        console.print(render_status(history, None, None, 400))
+        console.print(render_status(history, None, None, 400, 100))
     page = read_report(machine)
     folder = machine.open_home().newest_run()
     assert folder is not None

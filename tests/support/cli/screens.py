@@ -21,7 +21,7 @@ def read_screens(world: World, machine: Machine) -> dict[str, str]:
     history, panel = PeerHistory(), io.StringIO()
     for recorded in follow_events(machine.options.event_log):
         history.on_event(recorded)
-    Console(file=panel, width=400).print(render_status(history, None, "", 400))
+    Console(file=panel, width=400).print(render_status(history, None, "", 400, 100))
     page = summarize([history], history.seen_ms)
     report = world.visit(lambda client: fetch_report(client, machine.options.home))
     return {

@@ -7,6 +7,7 @@ import io
 import logging
 import os
 import queue
+import re
 import select
 import sys
 from collections.abc import Callable, Iterator
@@ -22,6 +23,7 @@ from rich.console import Console
 from psyche_p2p.cli import peer_view
 from psyche_p2p.cli.peer_view import PeerView, render_status
 from psyche_p2p.common.events import (
+    Audited,
     DataAwaited,
     Evaluated,
     Event,
@@ -29,15 +31,24 @@ from psyche_p2p.common.events import (
     Recorded,
     Restarted,
     Sampled,
+    Slowdown,
     Stalled,
 )
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.common.log import PROGRESS_LOGGER, ROOT_LOGGER, Activity, activity, get_logger
 from psyche_p2p.node.permission.consent import confirm
 from psyche_p2p.observe.run_history import PeerHistory
-from tests.support.observe.run_events import grpo_events, resume, run_events, to_lines
+from tests.support.observe.run_events import GENESIS, ME, grpo_events, resume, run_events, to_lines
 
 HANG_S = 60
 HOSTILE = "[red]\x1b]0;x\x07\x1b[2J[/]\u202e"
+SLOW = Slowdown(
+    factor=1.22,
+    cause="a round takes 0.60 s, and " + "the rest is overhead, " * 6,
+    remedy="free some CPU cores on every machine, or create a run with a larger --batch-size",
+)
+STALL = Stalled("waiting for the full model", "start its peer again, " * 9, "full model away")
+FAILED = [Audited(PeerId(f"peer{n}"), 3, "update", 2.0, 0.1, "fail", 1.0) for n in range(1, 12)]
 
 
 @pytest.fixture
@@ -54,13 +65,18 @@ def events(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     logger.setLevel(level)
 
 
-def draw(width: int, *more: Event, run: Callable[[int], Iterator[Recorded]] = run_events) -> str:
+def draw(
+    width: int,
+    *more: Event,
+    run: Callable[[int], Iterator[Recorded]] = run_events,
+    height: int = 21,
+) -> str:
     history = PeerHistory()
     for recorded in (*run(20), *(Recorded(20_000, event) for event in more)):
         history.on_event(recorded)
     training = Activity("training", total=8, unit="samples", done=5)
     screen = io.StringIO()
-    panel = render_status(history, training, "http://127.0.0.1:80/", width)
+    panel = render_status(history, training, "http://127.0.0.1:80/", width, height)
     Console(file=screen, width=width).print(panel)
     return screen.getvalue()
 
@@ -112,6 +128,44 @@ def test_hostile_names_are_neither_markup_nor_escapes_and_fit(width: int) -> Non
     assert "[red]" in text
     assert not {"\x1b", "\x07", "\u202e"} & set(text)
     assert set(map(cell_len, text.splitlines())) == {width}
+
+
+def list_members(count: int) -> MembersListed:
+    peers = (ME, *(PeerId(f"peer{number}") for number in range(1, count)))
+    names = tuple(f"pc-{number:02}" for number in range(count))
+    columns = ((value,) * count for value in (0, "RTX 4090", 900, 8, 7, 0))
+    return MembersListed(peers, names, *columns)
+
+
+@pytest.mark.parametrize("height", [21, 27, 37, 70])
+@pytest.mark.parametrize("members", [1, 4, 5, 16, 32])
+@pytest.mark.parametrize("trouble", [(), (SLOW,), (SLOW, STALL, *FAILED)])
+def test_panel_fits_and_lists_members_before_hashes_and_remedies(
+    height: int, members: int, trouble: tuple[Event, ...]
+) -> None:
+    text = draw(80, GENESIS, list_members(members), *trouble, height=height)
+    assert len(text.splitlines()) <= height
+    assert set(map(cell_len, text.splitlines())) == {80}
+    assert "http://127.0.0.1:80/" in text
+    listed = text.count("RTX 4090")
+    assert listed >= min(members, 4)
+    if listed < members:
+        assert f"and {members - listed} more: pc-{listed:02}" in text
+        assert len(text.splitlines()) == height
+        assert not any(word in text for word in ("schema hash", "Remedy", "run ban"))
+        assert "more: psyche-peer run status" in text
+    assert ("1.22 times as long" in text) == (SLOW in trouble)
+    assert (STALL.cause in text) == (STALL in trouble)
+
+
+def test_remedy_has_its_own_lines_and_is_shown_whole_or_not_at_all() -> None:
+    roomy = draw(80, GENESIS, list_members(4), SLOW, height=40)
+    assert re.search(r"1.22 times as long +│\n│ +a round takes 0.60 s", roomy)
+    assert all(word in roomy for word in ("--batch-size", "schema hash"))
+    assert "run status" not in roomy
+    for height in range(16, 24):
+        text = draw(80, GENESIS, list_members(4), SLOW, height=height)
+        assert ("a round takes" in text) == ("--batch-size" in text)
 
 
 def test_pipe_gets_a_status_line_while_the_peer_is_blocked(
@@ -181,7 +235,7 @@ def test_panel_states_the_cause_of_a_stall_once() -> None:
     for recorded in (*run_events(20), Recorded(20_000, DataAwaited("status 503"))):
         history.on_event(recorded)
     screen = io.StringIO()
-    Console(file=screen, width=80).print(render_status(history, None, None, 80))
+    Console(file=screen, width=80).print(render_status(history, None, None, 80, 21))
     assert screen.getvalue().count("waiting for the training data: status 503") == 1
 
 
@@ -210,6 +264,9 @@ def test_terminal_gets_the_panel_which_gives_way_to_a_question(
     async def ask(view: PeerView) -> bool:
         return (await asyncio.gather(confirm(view.prompt, "Admit?"), asyncio.to_thread(answer)))[0]
 
+    events.write_bytes(to_lines([*run_events(20), Recorded(20_000, list_members(32))]))
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("LINES", "24")
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setattr(peer_view, "_TICK_S", 0.2)
     with (
