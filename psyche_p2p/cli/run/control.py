@@ -20,6 +20,7 @@ from psyche_p2p.cli.network import (
     run_option,
 )
 from psyche_p2p.cli.options import PATH, with_options
+from psyche_p2p.cli.run.confirmation import ConfirmingRun, yes_option
 from psyche_p2p.cli.run.report import run_sheets
 from psyche_p2p.cli.terminal import print_sheets
 from psyche_p2p.common.ids import PeerId, RoundIndex, public_key_from_peer_id
@@ -46,8 +47,9 @@ directory_argument = click.argument("directory", metavar="[RUN_DIR]", type=PATH,
 
 
 def find_target(args: Mapping[str, Any]) -> Run:
-    """Return the run that a command's options name."""
-    return Run(
+    """Return the run that a command's options name. Only --yes skips its confirmations."""
+    kind = Run if args.get("assume_yes") else ConfirmingRun
+    return kind(
         args.get("directory"), args["home"], args["bootstrap"], args.get("run"), args["key_path"]
     )
 
@@ -92,12 +94,14 @@ def status(
     help="A round in which the peer cheated. The run is then rolled back to well before that "
     "round, however small the peer's share was.",
 )
+@yes_option
 @owners_options
 def ban(peer: str, failed_round: RoundIndex | None, **args: Any) -> None:
     """Ban PEER from a run permanently, as the run's owner. PEER need not have joined yet.
 
     The peer loses its voting rights, and its points (credit for work) that have not vested yet. The
-    invite code that admitted it is revoked. Only `psyche-peer run invite PEER` lifts a ban.
+    invite code that admitted it is revoked. Only `psyche-peer run invite PEER` lifts a ban. The
+    command asks for confirmation.
 
     Exit codes: as for `psyche-peer run amend`.
     """
@@ -106,6 +110,7 @@ def ban(peer: str, failed_round: RoundIndex | None, **args: Any) -> None:
 
 @click.command(epilog="Example: psyche-peer run rewind 200")
 @click.argument("to_round", metavar="ROUND", type=click.IntRange(0))
+@yes_option
 @owners_options
 def rewind(to_round: RoundIndex, **args: Any) -> None:
     """Roll a run back to its last rewind point at or before ROUND. Requires the owner's key.
@@ -115,7 +120,8 @@ def rewind(to_round: RoundIndex, **args: Any) -> None:
 
     The weights, optimizer state, data position, learning rate schedule and budget are restored, and
     later checkpoints are deleted. Round numbers keep counting up, and points and bans are kept. A
-    paused run is rolled back when it resumes.
+    paused run is rolled back when it resumes. The command says how much it undoes, and asks for
+    confirmation.
 
     Exit codes: as for `psyche-peer run amend`.
     """

@@ -212,7 +212,7 @@ def test_commands_that_need_no_model_run_without_torch(tmp_path: Path) -> None:
         run_without_torch("run", "status", *home)
         run_without_torch("run", "invite", *home)
         run_without_torch("run", "amend", "--learning-rate", 0.001, *home)
-        run_without_torch("run", "ban", OUTSIDER, *home)
+        run_without_torch("run", "ban", OUTSIDER, "--yes", *home)
         run_without_torch("run", "payout", "--amount", 100, *home)
         run_without_torch("dashboard", "--report", tmp_path / "report.html", *home)
         run_without_torch("inspect", "log", "--verify", founder.home)
@@ -294,10 +294,11 @@ def test_owner_invites_pauses_pays_amends_rewinds_and_resumes(
         spent = max(event.tokens for event in recorded if isinstance(event, RoundClosed))
         tokens = spent + 8 * make_config().round_tokens
         run_json(capsys, "run", "amend", "--tokens", tokens, "--learning-rate", 2**-16, *remote)
-        ban = ("run", "ban", OUTSIDER, *remote, "--failed-round")
+        ban = ("run", "ban", OUTSIDER, "--yes", *remote, "--failed-round")
         assert run(*ban, status["round"]) == ExitCode.REJECTED, "that round is not closed"
         assert run_json(capsys, *ban, 0)["rewind_target"] is None, "it has never trained"
-        assert run_json(capsys, "run", "rewind", 1, *remote)["rewind_target"] == 1
+        assert run("run", "rewind", 1, *remote) == ExitCode.CONFIG, "it cannot ask"
+        assert run_json(capsys, "run", "rewind", 1, "--yes", *remote)["rewind_target"] == 1
         run_json(capsys, "run", "amend", "--resume", *remote)
         printed, _ = founder.process.communicate(timeout=WAIT_S)
     assert f"psyche-peer generate {tmp_path} --prompt" in printed

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import re
 import shlex
@@ -28,6 +29,7 @@ from psyche_p2p.node.run_directory import write_run_file
 from psyche_p2p.node.storage.home import Home
 
 START = "start 'my run'"
+_THINKING_S = 2.0
 _OF_THE_WORLD = ("name", "listen", "device", "threads", "micro_batch", "store_bytes", "assume_yes")
 
 
@@ -45,6 +47,9 @@ class Terminal:
     def __init__(self, world: World, machine: Machine) -> None:
         self.machine = machine
         self.screen = io.StringIO()
+        self.answer: str | None = "y"
+        """The answer to every question of a command; None if the shell has no terminal."""
+        self.questions: list[str] = []
         self._world = world
         self._restart: str | None = None
 
@@ -66,6 +71,8 @@ class Terminal:
             "api.run.SystemHost": lambda: self._process,
             "api.run.os": SimpleNamespace(kill=lambda *_: self.stop()),
             "cli.main.configure_logging": lambda **_: None,
+            "cli.run.confirmation.has_terminal": lambda: self.answer is not None,
+            "cli.run.confirmation.prompt": self._answer,
             "cli.run.invitations.SystemClock": lambda: self.machine.clock,
             "cli.run.resume.run_peer": self._start,
             "cli.start.run_peer": self._start,
@@ -97,6 +104,11 @@ class Terminal:
         with redirect_stdout(self.screen):
             conclude(trained, log, trained.result_dir, restart=self._restart)
         return self.screen.getvalue()
+
+    async def _answer(self, question: str) -> str | None:
+        self.questions.append(question)
+        await asyncio.sleep(_THINKING_S)
+        return self.answer
 
     @cached_property
     def _process(self) -> Machine:

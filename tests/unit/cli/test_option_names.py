@@ -51,6 +51,7 @@ _MEANINGS = {
     "--tokens": "total budget",
     "--upnp": "router",
     "--verify": "Verify|checking",
+    "--yes": "without a prompt",
 }
 """What every help of an option must say, if commands word it differently."""
 _MOST_IN_ONE_LIST = 10

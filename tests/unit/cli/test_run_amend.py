@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock, patch
 import pytest
 
 from psyche_p2p.api.run import Run
+from psyche_p2p.cli.run.confirmation import describe_consequences
 from psyche_p2p.cli.run.report import describe_amendment
 from psyche_p2p.common.errors import ConfigError, ExitCode
 from psyche_p2p.config import DataConfig, RunConfig, run_id
@@ -22,7 +23,7 @@ from psyche_p2p.node.blocks.stopped_run import read_local_state
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.observe.units import Units
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.messages import Amendment, OwnerOrder
+from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder
 from tests.support.cli import shell
 from tests.support.cli.stopped_run import CONFIG, ROUND, StoppedRun
 
@@ -110,6 +111,20 @@ def test_budget_beyond_the_pinned_data_says_how_often_it_repeats(
         assert "pinned" not in capsys.readouterr().err
         assert stopped.call("amend", "--tokens", 50_000) == ExitCode.OK
     assert "2.50 times the 20k tokens that the run has pinned" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("tokens", "epoch_tokens", "is_asked"),
+    [(9 * ROUND, ROUND, True), (9 * ROUND, 9 * ROUND, False), (5 * ROUND, ROUND, False)],
+)
+def test_only_a_larger_budget_beyond_the_pinned_data_needs_confirmation(
+    stopped: StoppedRun, tokens: int, epoch_tokens: int, is_asked: bool
+) -> None:
+    state = read_local_state(Home(stopped.home).locate_run(run_id(CONFIG)))
+    order = OwnerOrder(OwnerAction.AMEND, 1, amendment=Amendment(total_tokens=tokens))
+    config = with_changes(CONFIG, {"data.truncated": True})
+    with patch.object(DataConfig, "epoch_tokens", epoch_tokens):
+        assert bool(describe_consequences(config, state, order)) == is_asked
 
 
 @pytest.mark.slow

@@ -86,7 +86,7 @@ def test_decay_shrinks_to_fit_a_smaller_budget(world: World) -> None:
         world, 0, changes={f"schedule.{key}": value for key, value in schedule.items()}
     )
     out = world.folder / "shorter"
-    options = ("--round", 1, "--more-tokens", ROUND_TOKENS, "--out", out, "--no-start")
+    options = ("--round", 1, "--yes", "--more-tokens", ROUND_TOKENS, "--out", out, "--no-start")
     assert run("--home", founder.options.home, *options) == ExitCode.OK
     config = load_run_config(out / "run.toml")
     assert config.schedule.decay_tokens == ROUND_TOKENS
