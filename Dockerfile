@@ -1,8 +1,9 @@
 # A peer in a container. Its folder is a volume, so that it stays the same peer:
 #
 #     docker build -t psyche-p2p .
-#     docker run -it --network host -v psyche:/home/peer psyche-p2p join psyche:...
+#     docker run -it --network host -v psyche:/home/peer psyche-p2p join psyche:... --name my-pc
 #
+# Without --name, the other members may see only the container's id.
 # Without --network host, publish the one port: -p 4001:4001 -p 4001:4001/udp, and --listen 0.0.0.0:4001.
 # Without a terminal (-it), add --yes to accept the run's downloads.
 #

@@ -6,13 +6,14 @@ import os
 import shutil
 import tempfile
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
 from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.text import show_all
 from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig
 from psyche_p2p.config.schema import HubConfig
 from psyche_p2p.data.builtin import load_builtin_samples
@@ -149,32 +150,48 @@ def pin_heldout_rows(config: RunConfig, data_dir: Path | None, downloads: Downlo
 
     Raises DataError if a corpus was packed for another sequence length.
     """
+    places = (config.data, *config.data.parts)
+    infos = [read_packing(place, data_dir, downloads) for place in places]
+    _require_packed_length(config.data, zip(places, infos, strict=True))
 
-    def pin(place: _Place) -> _Place:
-        info = read_packing(place, data_dir, downloads)
+    def pin(place: _Place, info: DatasetInfo | None) -> _Place:
         if info is None:
             return place
-        _require_packed_length(config.data, place, info)
         return place.model_copy(update={"heldout_tail": info.heldout_tail or place.heldout_tail})
 
-    parts = tuple(map(pin, config.data.parts))
-    data = pin(config.data).model_copy(update={"parts": parts})
+    parts = tuple(map(pin, config.data.parts, infos[1:]))
+    data = pin(config.data, infos[0]).model_copy(update={"parts": parts})
     return config.model_copy(update={"data": data})
 
 
 def _require_packed_length(
-    data: DataConfig, place: DataConfig | DataPartConfig, info: DatasetInfo
+    data: DataConfig, corpora: Iterable[tuple[DataConfig | DataPartConfig, DatasetInfo | None]]
 ) -> None:
     """Raise DataError if samples would begin inside rows, and cut replies from their prompts."""
-    if info.sample_tokens == data.slot_length:
+    length = data.sequence_length
+    packed = {
+        ", ".join(place.files or place.mirrors): info.sample_tokens - data.row_bytes
+        for place, info in corpora
+        if info is not None
+    }
+    lengths = set(packed.values())
+    if lengths <= {length}:
         return
-    packed = info.sample_tokens - data.row_bytes
+    listed = show_all(
+        [f"{name} was packed for a sequence length of {each}" for name, each in packed.items()]
+    )
+    longest = max(lengths)
+    if len(lengths) == 1:
+        target = length
+        remedy = f"set it to {longest}, or pack the same input"
+    else:  # a shorter length would truncate rows
+        target = longest
+        shorter = show_all([name for name, each in packed.items() if each < longest])
+        remedy = f"use the longest, {longest}, and pack the input of {shorter}"
     raise DataError(
-        f"{', '.join(place.files or place.mirrors)} was packed for a sequence length of {packed}, "
-        f"but data.sequence_length is {data.sequence_length}",
-        f"set it to {packed}, or pack the same input into a new directory and use that: "
-        f"psyche-peer data prepare IN --tokenizer FILE --sample-tokens {data.sequence_length} "
-        "--out DIR",
+        f"{listed}, but data.sequence_length is {length}",
+        f"{remedy} into a new directory and use that: "
+        f"psyche-peer data prepare IN --tokenizer FILE --sample-tokens {target} --out DIR",
     )
 
 
@@ -300,7 +317,7 @@ class _Loader:
         folder = self._require_folder("token")
         # A run file can be edited after `run create`, or started without it.
         if (info := find_packing(folder, place.files)) is not None:
-            _require_packed_length(self.data, place, info)
+            _require_packed_length(self.data, [(place, info)])
             if info.heldout_tail not in (0, place.heldout_tail):
                 raise DataError(
                     f"the held-out rows fill the last {info.heldout_tail} samples of the data",

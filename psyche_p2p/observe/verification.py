@@ -49,7 +49,7 @@ class RunCounts:
     since_round: int
     """The first round that `rounds_attested` and `rollbacks` cover; 0 in most runs."""
     rounds_attested: int
-    """The rounds that closed on their witnesses' attestations, including undone rounds."""
+    """The rounds that closed on attestations, including undone rounds and each rollback's own."""
     rounds_observed: int
     """The number of rounds that this peer saw close."""
     updates_accepted: int
@@ -131,6 +131,9 @@ class Verification:
                 self._rounds_closed = event.round + 1
                 self._rounds_observed += 1
                 self._updates_accepted += event.accepted
+            case events.Rewound() if event.round >= self._rounds_closed:
+                self._rounds_closed = event.round + 1
+                self._rounds_observed += 1
             case events.Received():
                 self._validated.add(event.round, event.peer)
             case events.PeerFaulted(rejected_round=int(index)):
@@ -144,7 +147,6 @@ class Verification:
         """Return the run's counts; None until the peer has synced the block log."""
         if (log := self._log) is None:
             return None
-        rollbacks = list_rollbacks(log)
         tier, root = _find_largest_held(self._agreed.roots)
         return RunCounts(
             schema_hash=log.schema_hash,
@@ -152,15 +154,14 @@ class Verification:
             param_tier=tier,
             param_round=self._agreed.param_round,
             since_round=log.since_round,
-            # Each rollback takes the number of a round, which has no updates to attest.
-            rounds_attested=self._rounds_closed - log.since_round - len(rollbacks),
+            rounds_attested=self._rounds_closed - log.since_round,
             rounds_observed=self._rounds_observed,
             updates_accepted=self._updates_accepted,
             trainers_passed=log.passed,
             trainers_convicted=len(log.convicted),
             trainers_unaudited=log.unaudited,
             ejected=log.ejected,
-            rollbacks=rollbacks,
+            rollbacks=list_rollbacks(log),
             kept_work=dict(zip(log.kept_peers, log.kept_rounds, strict=False)),
             unconfirmed=self.find_unconfirmed(tier=0),
         )
@@ -188,6 +189,12 @@ class Verification:
 def list_rollbacks(log: events.LogSummarized) -> tuple[Rollback, ...]:
     """Return the run's rollbacks, oldest first."""
     return tuple(map(Rollback, log.rewound_in, log.rewound_to))
+
+
+def show_rounds(total: int, kept: int) -> str:
+    """Format a number of rounds, with the number that rollbacks have left in the weights."""
+    text = "1 round" if total == 1 else f"{total:,} rounds"
+    return text if kept == total else f"{text} ({kept:,} kept after rollbacks)"
 
 
 def _find_largest_held(roots: Sequence[str]) -> tuple[int, str | None]:

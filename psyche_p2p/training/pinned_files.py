@@ -55,7 +55,8 @@ def complete_model(model: PinnedModel, download: Download, allowed_hosts: Sequen
         except ModelError as error:
             if download.peers is None:
                 raise
-            _log.warning(f"downloading the {model.title} from the run's peers", cause=str(error))
+            # The error's remedy is left out, since the operator need not do anything.
+            _log.info(f"downloading the {model.title} from the run's peers", cause=error.cause)
     if download.peers is not None:
         fetch_model(folder, model, download.peers)
     write_file_index(folder, model)

@@ -176,7 +176,8 @@ def test_helper_rollback_amendment_and_successor(world: World, archive: Path) ->
     stopped = world.until_exit(founder)
     *_, model = export_result(stopped, world.folder)
     found = require_verified(world, model)
-    assert has_line(found.proved, f"the steps of {stopped.rounds - undone.round - 1} rounds")
+    kept = stopped.rounds - undone.round - 1
+    assert has_line(found.proved, f"{stopped.rounds} rounds ({kept} kept after rollbacks)")
     assert has_line(found.not_excluded, "the log is not finished")
 
     helper.kill()

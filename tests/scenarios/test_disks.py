@@ -15,6 +15,9 @@ from psyche_p2p.common.errors import DiskFull
 from psyche_p2p.node.jobs.snapshots import read_offers
 from psyche_p2p.node.storage.home import RunFolder
 from psyche_p2p.node.storage.wal import FileWal
+from psyche_p2p.observe.event_log import follow_events
+from psyche_p2p.observe.run_history import fold_events
+from psyche_p2p.observe.summary import describe_progress
 
 
 def start_one_by_one(world: World, count: int) -> list[Machine]:
@@ -84,7 +87,10 @@ def test_round_whose_block_cannot_be_stored_is_not_applied(
         world.until(lambda: founder.has_logged("until there is enough free disk space"))
     stored = founder.seen(events.RoundClosed)[-1].round + 1
     assert founder.seen(events.Applied)[-1].param_round == stored
+    log = founder.options.event_log
+    assert "left" not in describe_progress(fold_events(follow_events(log)).run_history)
     world.until_training(founder)
+    assert "left" in describe_progress(fold_events(follow_events(log)).run_history)
     world.expect_one_root()
 
 

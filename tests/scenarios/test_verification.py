@@ -31,7 +31,7 @@ from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.observe.event_log import follow_events
 from psyche_p2p.observe.run_history import UpdateFate, fold_events
 from psyche_p2p.observe.summary import Summary, summarize
-from psyche_p2p.wire.commands import CloseRound
+from psyche_p2p.wire.commands import CloseRound, Rewind
 from psyche_p2p.wire.messages import OwnerAction
 from tests.scenarios.test_audits import OFTEN, expect_ejection, list_accusations
 from tests.support.cli.terminal import Terminal
@@ -67,7 +67,7 @@ def replay(machine: Machine) -> list[State]:
 
 
 def count_closed(machine: Machine) -> int:
-    return sum(isinstance(command, CloseRound) for command in read_commands(machine))
+    return sum(isinstance(command, CloseRound | Rewind) for command in read_commands(machine))
 
 
 def expect_from_log(archive: Machine, viewer: Machine) -> list[str]:
@@ -78,6 +78,7 @@ def expect_from_log(archive: Machine, viewer: Machine) -> list[str]:
         old.round: len(old.accepted) for state in states for old in state.closed_rounds
     }
     seen = {event.round for event in viewer.seen(events.RoundClosed)}
+    seen |= {event.round for event in viewer.seen(events.Rewound)}
     rounds = count_closed(archive)
     work = f" {rounds} rounds attested, {sum(accepted[index] for index in seen)} updates accepted"
     if len(seen) < rounds:

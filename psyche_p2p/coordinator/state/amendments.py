@@ -72,9 +72,10 @@ def _require_possible(state: State, amendment: Amendment) -> None:
     spent = count_committed(state) * rules.sequence_length
     least = max(spent + 1, rules.schedule.warmup_tokens)
     if tokens is not None and not least <= tokens <= MAX_INTEGER:
+        bound = f"at least {least:,}" if tokens < least else f"at most {MAX_INTEGER:,}"
         raise Rejected(
             f"a budget of {tokens:,} tokens, of which {spent:,} are spent or being trained on",
-            f"the budget is the run's total: choose {least:,} to {MAX_INTEGER:,}",
+            f"the budget is the run's total: choose {bound}",
         )
     if rate is not None and not 0 < rate <= MAX_FLOAT:
         raise Rejected(f"a learning rate of {rate:g}", f"choose one above 0, up to {MAX_FLOAT:g}")

@@ -114,5 +114,30 @@ def measure_free_bytes(home: Path) -> int:
     return shutil.disk_usage(nearest).free
 
 
+def describe_disk(config: RunConfig, footprint: Footprint) -> str:
+    """State a peer's limit on disk use, after an estimate if the run is too short to reach it.
+
+    The operator consents to the limit, since more trainers may join, and the budget may be raised.
+    """
+    limit = show_bytes(footprint.disk_bytes)
+    outside_store_bytes = footprint.disk_bytes - footprint.store_bytes
+    planned_bytes = outside_store_bytes + estimate_stored_bytes(config, footprint)
+    if 2 * planned_bytes > footprint.disk_bytes:
+        return f"up to {limit}"
+    trainers = count_expected_trainers(config)
+    return f"up to {show_bytes(planned_bytes)} with {trainers} trainers (limit: {limit})"
+
+
+def describe_downloads(footprint: Footprint) -> str:
+    """State what a joining peer downloads, apart from the updates of each round."""
+    sizes = {
+        "weights": footprint.weights_bytes,
+        **{model.pinned.title: model.download_bytes for model in footprint.models},
+        "data": footprint.data_bytes,
+    }
+    parts = ", ".join(f"{name} {show_bytes(size)}" for name, size in sizes.items() if size)
+    return f"up to {show_bytes(footprint.download_bytes)} ({parts})"
+
+
 def show_bytes(size: int) -> str:
     return f"{round_off(size / 1e9)} GB" if size >= 1e9 else f"{round_off(size / 1e6)} MB"

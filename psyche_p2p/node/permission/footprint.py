@@ -120,12 +120,29 @@ def compute_footprint(
         ConfigError: The run does not pin its data.
         ModelError: The run needs a pinned model, and there is no source for it.
     """
+    if options.tier is not None:
+        _require_pinned(config)
+    footprint = estimate_footprint(config, options, cached)
+    for model in footprint.models:
+        role = model.pinned.role
+        if not (options.find_own_model(role) or model.cached or model.url or model.from_peers):
+            raise ModelError(
+                f"this run needs a {model.pinned.title}, and neither its peers nor a hub provide "
+                "it",
+                f"give the model's directory with --{role}",
+            )
+    return footprint
+
+
+def estimate_footprint(
+    config: RunConfig, options: PeerOptions, cached: Mapping[Role, CachedModel] | None = None
+) -> Footprint:
+    """Compute the footprint without checking that the peer can join, as for a run's plan."""
     model = config.model
     data = config.data
     store_bytes = options.store_bytes or choose_store_bytes(config)
     if options.tier is None:
         return Footprint(store_bytes, HostPolicy((), ()))
-    _require_pinned(config)
     places = list_places(data)
     data_from_peers = data.serve_to_peers and options.data_dir is None
     downloaded = [place for place in places if place.provider == "http" or data_from_peers]
@@ -176,7 +193,7 @@ def has_server(config: RunConfig) -> bool:
 def _plan_model(
     config: RunConfig, options: PeerOptions, pinned: PinnedModel, cached: CachedModel | None
 ) -> ModelFootprint:
-    """Choose a pinned model's sources; raise ModelError if it has none."""
+    """Choose a pinned model's sources."""
     from_peers = config.data.serve_to_peers
     is_shared = from_peers and options.shares_model(pinned.role)
     if options.find_own_model(pinned.role):
@@ -184,11 +201,6 @@ def _plan_model(
     url = None
     if pinned.name and options.hub:
         url = f"{options.hub}/{pinned.name}/resolve/{pinned.revision or 'main'}/"
-    if not (cached or url or from_peers):
-        raise ModelError(
-            f"this run needs a {pinned.title}, and neither its peers nor a hub provide it",
-            f"give the model's directory with --{pinned.role}",
-        )
     if cached is None:
         return ModelFootprint(
             pinned, sum_sizes(pinned.all_files), url, from_peers, None, from_peers

@@ -31,6 +31,7 @@ from psyche_p2p.node.founding import is_announced
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.observe.notices import advise_ban
+from psyche_p2p.observe.verification import show_rounds
 from psyche_p2p.runs.audit import Replayer
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.result import find_stamp
@@ -250,12 +251,13 @@ class _Verifier:
             state = self._start(run, state)
             self._repeat(run, state, setup, progress)
         assert state is not None, "there is a run"
-        rounds = sum(run.count_rounds() for run in runs)
+        total = runs[-1].end - runs[0].config.resume.round
+        rounds = show_rounds(total, kept=sum(run.count_rounds() for run in runs))
         if self._incomplete_rounds:
             found.gaps.append(f"the updates of {self._incomplete_rounds} rounds are incomplete")
         else:
             found.proved.append("every accepted update is well-formed, and every sum is correct")
-        found.proved.append(f"the steps of {rounds} rounds lead to the roots in the log")
+        found.proved.append(f"the steps of {rounds} lead to the roots in the log")
         self._describe_sample(count)
         form = compare_model(self._model, state, self._base, self._scratch)
         later = runs[-1].last.closed_count - runs[-1].end

@@ -158,6 +158,19 @@ def test_other_length_is_refused_and_the_advised_command_repacks(
     assert create(describe("repacked")) == ExitCode.OK
 
 
+def test_parts_of_different_lengths_are_all_named_and_the_longest_is_advised(
+    capsys: Output,
+) -> None:
+    prepare = ("data", "prepare", "b.jsonl", "--tokenizer", TOKENIZER, "--sample-tokens", 200)
+    assert shell.run(*prepare, "--out", "long") == ExitCode.OK
+    parts = mix(name_files("a"), name_files("long"))
+    for length in (LENGTH, 200):
+        assert create(f"sequence_length = {length}\n{parts}") == ExitCode.DATA
+        error = " ".join(capsys.readouterr().err.split())
+        assert re.search(r"a/\S+ was packed .* of 160 and long/\S+ was packed .* of 200", error)
+        assert re.search(r"longest, 200, and pack the input of a/\S+ into .*-tokens 200 ", error)
+
+
 def test_plain_text_suits_any_length() -> None:
     Path("text.txt").write_text("Some words. " * 1000)
     assert shell.run("data", "prepare", "text.txt", "--bytes", "--out", "text") == ExitCode.OK

@@ -143,7 +143,7 @@ def test_passes_and_minutes_become_tokens(
 @pytest.mark.parametrize(
     ("options", "code", "message"),
     [
-        (("--tokens", ROUND), ExitCode.REJECTED, "the budget is the run's total: choose"),
+        (("--tokens", ROUND), ExitCode.REJECTED, "the budget is the run's total: choose at least"),
         (("--tokens", 9 * ROUND, "--period", 0), ExitCode.REJECTED, "choose period 1"),
     ],
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from random import Random
 
@@ -16,6 +17,9 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.crypto.identity import load_key
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.node.founding import found_run
+from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.permission.consent import describe_footprint
+from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.node.storage.home import Home
 from tests.support.paths import ROOT
 
@@ -63,8 +67,13 @@ def test_create_reports_the_traffic_and_the_disk_requirement(tmp_path: Path) -> 
     assert "training begins once 2 machines have joined\n" in output
     assert "with 3 machines of speeds 4:1:1 at 0.01 Mbit/s" in output
     assert "each machine sends and receives 0.6 MB per round (2-bit updates)" in output
-    assert "a limit of 17 GB for updates and weights" in output
-    assert "13 MB of checkpoints" in output
+    config = load_run_config(tmp_path / "run" / "run.toml")
+    joiner = PeerOptions()
+    prompt = "\n".join(describe_footprint(config, joiner, compute_footprint(config, joiner)))
+    (download,) = re.findall("download: (.*)", prompt)
+    (disk,) = re.findall("disk: +(.*) in ", prompt)
+    assert f"a machine that joins downloads {download}\n" in output
+    assert f"each trainer needs {disk}\n" in output
 
 
 def test_existing_directory_is_left_untouched(tmp_path: Path) -> None:

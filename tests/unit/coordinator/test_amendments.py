@@ -142,7 +142,7 @@ def test_decay_keeps_its_share_of_the_budget_on_every_peer() -> None:
         assert state.rules.schedule.decay_tokens == decay_rounds * ROUND
         assert decode_state(encode_state(state), DECAYING).rules == state.rules
         assert restore_state(encode_state(state), before).rules == state.rules
-    with pytest.raises(Rejected, match=f"choose {5 * ROUND:,} to"):
+    with pytest.raises(Rejected, match=f"choose at least {5 * ROUND:,}"):
         amend(world, total_tokens=4 * ROUND)
 
 

@@ -74,7 +74,7 @@ def test_malformed_address_of_a_hub_is_refused() -> None:
         (False, (), (), "127.0.0.1", False),
     ],
 )
-def test_founder_without_a_hub_is_told_of_a_vpn_and_ssh_before_a_port(
+def test_founder_without_a_hub_is_told_of_a_vpn_before_a_port(
     is_hub: bool,
     in_vpn: tuple[Multiaddr, ...],
     bootstrap: tuple[Multiaddr, ...],
@@ -87,8 +87,9 @@ def test_founder_without_a_hub_is_told_of_a_vpn_and_ssh_before_a_port(
     advertiser = SimpleNamespace(_network=network, _options=options)
     caplog.set_level(logging.INFO)
     Advertiser.advise_if_unreachable(cast("Advertiser", advertiser))
-    advice = re.search("only this LAN.*Tailscale.*ssh, see.*forward port 4711", caplog.text)
+    advice = re.search("only this LAN.*Tailscale.*forward port 4711", caplog.text)
     assert bool(advice) == is_advised
+    assert all(len(line) < 200 and "docs/" not in line for line in caplog.messages)
     assert "WARNING" not in caplog.text, "a run within one LAN is healthy"
 
 

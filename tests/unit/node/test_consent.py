@@ -79,7 +79,7 @@ async def test_question_shows_the_whole_footprint(options: PeerOptions) -> None:
         "a.example, b.example:81, huggingface.co; redirects may lead to *.huggingface.co, *.hf.co",
         "up to 100 MB",
         "base model 70 MB, data 30 MB",
-        f"up to 1.2 GB in {options.home}",
+        f"(limit: 1.2 GB) in {options.home}",
         "MB on a CPU, and more for audits (--max-memory)",
         "reads:    *.parquet in /datasets",
     ):
@@ -88,7 +88,7 @@ async def test_question_shows_the_whole_footprint(options: PeerOptions) -> None:
 
 @pytest.mark.parametrize(
     ("rounds", "disk"),
-    [(20, r"about \d\d MB with 2 trainers; up to 17 GB"), (20_000, "up to 17 GB")],
+    [(20, r"up to \d\d MB with 2 trainers \(limit: 17 GB\)"), (20_000, "up to 17 GB")],
 )
 async def test_only_a_short_run_has_an_estimate_of_its_disk_use(
     options: PeerOptions, rounds: int, disk: str

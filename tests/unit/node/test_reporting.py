@@ -97,6 +97,10 @@ def test_progress_counts_the_epochs_that_a_budget_asked_for() -> None:
     history.tokens = count_epoch_tokens(config, 0.45)
     assert format_progress(history) == "round 10, epoch 0.45 of 2"
     assert describe_progress(history)["epoch"] == 0.45
+    for epochs, shown in ((2.04, "2"), (1.98, "2"), (1.5, "1.5"), (0.04, "0.04")):
+        history.tokens = count_epoch_tokens(config, epochs)
+        history.run = replace(history.run, total_tokens=history.tokens)
+        assert format_progress(history) == f"round 10, epoch {shown} of {shown}"
 
 
 def test_new_batch_size_is_logged_and_new_bits_are_not(caplog: pytest.LogCaptureFixture) -> None:

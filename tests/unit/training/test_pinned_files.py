@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -22,7 +24,12 @@ from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.pinned import PinnedModel
 from psyche_p2p.training.ipc.messages import Download
 from psyche_p2p.training.lora_base import open_frozen_base
-from psyche_p2p.training.pinned_files import download_model, fetch_model, write_file_index
+from psyche_p2p.training.pinned_files import (
+    complete_model,
+    download_model,
+    fetch_model,
+    write_file_index,
+)
 from tests.support.data.web_server import Request, WebServer
 from tests.support.model.configs import tiny_config
 from tests.support.model.pretrained_models import make_pretrained_run
@@ -167,6 +174,22 @@ def test_hub_file_that_is_not_the_pinned_one_is_not_kept(
     with pytest.raises(ModelError, match=reason):
         download_model(tmp_path / "base", model, hub.address, [hub.host])
     assert not any(path.stat().st_size for path in (tmp_path / "base").iterdir())
+
+
+def test_download_from_peers_in_place_of_the_hub_asks_for_nothing(
+    tmp_path: Path, model: PinnedModel, hub: WebServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO)
+    download = Download(tmp_path / "base", hub.address, peers="http://127.0.0.1:1/")
+    with (
+        patch("psyche_p2p.training.pinned_files.fetch_model") as fetch,
+        patch("psyche_p2p.training.pinned_files.write_file_index"),
+    ):
+        complete_model(model, download, [hub.host])
+    fetch.assert_called_once()
+    record = caplog.records[-1]
+    assert record.getMessage() == "downloading the base model from the run's peers"
+    assert "hf download" not in str(vars(record)["fields"])
 
 
 @pytest.mark.slow

@@ -7,16 +7,16 @@ import time
 from collections.abc import Sequence
 from typing import Protocol, TextIO
 
-from rich.box import SIMPLE_HEAD
-from rich.console import Console
+from rich.console import Console, Group
 from rich.live import Live
 from rich.table import Table
+from rich.text import Text
 
 from lab.localnet.peer import Peer
 
 _LINE_EVERY_S = 3.0
 _TABLE_EVERY_S = 0.5
-_COLUMNS = ("peer", "tier", "phase", "round", "loss", "tok/s", "MB out", "MB in", "root", "kills")
+_COLUMNS = ("peer", "role", "phase", "round", "loss", "tok/s", "MB out", "MB in", "root", "kills")
 
 
 class Display(Protocol):
@@ -69,12 +69,12 @@ class LiveTable:
         self._next_s = time.monotonic() + _TABLE_EVERY_S
         self._live.start()
         title = f"{seconds:.0f} s  {progress(peers, self._total_tokens)}"
-        table = Table(title=title, title_justify="left", box=SIMPLE_HEAD, padding=(0, 1, 0, 0))
+        table = Table(box=None, padding=(0, 1, 0, 0))
         for name in _COLUMNS:
             table.add_column(name, no_wrap=True)
         for peer in peers:
             table.add_row(*_row(peer))
-        self._live.update(table, refresh=True)
+        self._live.update(Group(Text(title), table), refresh=True)
 
     def print_line(self, line: str) -> None:
         self._live.console.print(line, markup=False, highlight=False)
@@ -127,8 +127,8 @@ def _row(peer: Peer) -> tuple[str, ...]:
     tally = peer.tally
     roots = tally.roots.get(tally.param_round) if tally.param_round is not None else None
     return (
-        f"{peer.name} (cheater)" if peer.is_cheater else peer.name,
-        str(tally.tier) if tally.role == "trainer" else "witness",
+        peer.name,
+        _role(peer),
         _state(peer),
         _known(tally.last_round),
         f"{tally.losses[max(tally.losses)]:.4f}" if tally.losses else "-",
@@ -140,9 +140,17 @@ def _row(peer: Peer) -> tuple[str, ...]:
     )
 
 
+def _role(peer: Peer) -> str:
+    if peer.is_cheater:
+        return "cheater"
+    return f"tier {peer.tally.tier}" if peer.tally.role == "trainer" else "witness"
+
+
 def _state(peer: Peer) -> str:
     if not peer.is_up:
         return "-" if peer.exit_code is None else f"exit {peer.exit_code}"
+    if peer.tally.phase == "WAITING_FOR_MEMBERS":  # too wide for a terminal of 80 columns
+        return "WAITING"
     return peer.tally.phase or ("joining" if peer.tally.addresses else "starting")
 
 

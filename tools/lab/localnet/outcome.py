@@ -42,6 +42,7 @@ class Outcome:
     interrupted: bool
     problems: tuple[str, ...]
     rounds: int
+    rounds_kept: int
     tokens: int
     roots_equal: bool
     param_root: str
@@ -76,7 +77,7 @@ def evaluate_run(
     all_problems = [*problems, *differences[:_MOST_SHOWN], *_final_checks(honest, cheater)]
     if cheater is not None and not is_interrupted:
         all_problems += islice(check_conviction(cheater, honest), _MOST_SHOWN)
-    rounds = len(_closed_rounds(tallies))
+    rounds = len(_closed_rounds(tallies).union(*(tally.rollback_rounds for tally in tallies)))
     tokens = max(tally.history.run_history.tokens for tally in tallies)
     if not all_problems and tokens < tokens_wanted:
         all_problems.append(f"{tokens:,} tokens were trained, but {tokens_wanted:,} were expected")
@@ -88,6 +89,7 @@ def evaluate_run(
         interrupted=is_interrupted,
         problems=tuple(all_problems),
         rounds=rounds,
+        rounds_kept=len(_closed_rounds(tallies).difference(*(t.undone_rounds for t in tallies))),
         tokens=tokens,
         roots_equal=bool(root) and not differences,
         param_root=root,

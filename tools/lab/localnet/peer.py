@@ -97,6 +97,12 @@ class Tally:
         return {number for each in rollbacks for number in range(each.to_round, each.round)}
 
     @property
+    def rollback_rounds(self) -> set[int]:
+        """The rounds that the rollbacks themselves took. They have no updates."""
+        run = self.verification.count_run()
+        return set() if run is None else {each.round for each in run.rollbacks}
+
+    @property
     def accepted_tokens(self) -> int:
         """The tokens of its updates that the run accepted, and has not undone."""
         kept = self.batch_tokens.keys() - self.undone_rounds

@@ -26,6 +26,7 @@ from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE
 from psyche_p2p.observe.summary import name_samples
+from psyche_p2p.observe.verification import show_rounds
 from psyche_p2p.training.sampling import continue_tokens
 
 _HASH_DIGITS = 16
@@ -35,7 +36,8 @@ _SAMPLE_WIDTH = 76
 
 def describe_training(outcome: Outcome) -> Iterator[str]:
     """Describe the run's rounds, losses, traffic and peers."""
-    yield f"rounds          {outcome.rounds} in {outcome.seconds:.1f} s"
+    rounds = show_rounds(outcome.rounds, outcome.rounds_kept)
+    yield f"trained         {rounds} in {outcome.seconds:.1f} s"
     yield f"tokens          {outcome.tokens:,}"
     if outcome.loss_first is not None and outcome.loss_last is not None:
         yield f"training loss   {outcome.loss_first:.4f} -> {outcome.loss_last:.4f}"

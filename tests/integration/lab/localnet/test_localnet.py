@@ -78,9 +78,9 @@ def test_healthy_network_succeeds(tmp_path: Path) -> None:
     result, outcome = localnet(tmp_path, "--exit-after-rounds", "20")
     assert result.returncode == 0, result.stdout + result.stderr
     assert list(outcome) == [
-        "ok", "interrupted", "problems", "rounds", "tokens", "roots_equal", "param_root",
-        "verified", "loss_first", "loss_last", "loss_leap", "heldout", "bytes_per_peer_round",
-        "training_share", "seconds", "peers", "events",
+        "ok", "interrupted", "problems", "rounds", "rounds_kept", "tokens", "roots_equal",
+        "param_root", "verified", "loss_first", "loss_last", "loss_leap", "heldout",
+        "bytes_per_peer_round", "training_share", "seconds", "peers", "events",
     ]  # fmt: skip
     assert (outcome["ok"], outcome["problems"], outcome["rounds"]) == (True, [], 20)
     assert outcome["roots_equal"] is True

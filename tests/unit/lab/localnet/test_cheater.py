@@ -11,7 +11,7 @@ from lab.localnet.network import LocalNetwork
 from lab.localnet.outcome import Outcome, check_confirmation, evaluate_run
 from lab.localnet.peer import Peer
 from lab.localnet.plan import Plan, identity_of, make_run_config
-from lab.localnet.summary import describe_verification
+from lab.localnet.summary import describe_training, describe_verification
 
 from psyche_p2p.common import events
 from psyche_p2p.config import load_run_config
@@ -95,15 +95,19 @@ def test_network_without_faults_must_end_confirmed_without_a_recount(network: Lo
 
 
 def test_summary_shows_the_conviction_and_what_was_verified(network: LocalNetwork) -> None:
-    outcome = play(network, AUDIT, events.MemberChanged(CHEATER, "ejected", "a reason"), LOG)
+    rewound = events.Rewound(2, 0, 0)
+    outcome = play(
+        network, AUDIT, events.MemberChanged(CHEATER, "ejected", "a reason"), rewound, LOG
+    )
     assert outcome.ok
+    assert "4 rounds (1 kept after rollbacks)" in next(describe_training(outcome))
     assert list(describe_verification(outcome, network)) == [
         "failed audit    peer 0 replayed round 1 of peer 2: relative error 2.00",
         "failed audit    peer 1 replayed round 1 of peer 2: relative error 2.00",
         "ejected         peer 2: a reason",
         "rollback        rounds 0 to 1 undone, including 2 of the cheater's 2 updates",
         "schema hash     5c5c5c5c5c5c5c5c",
-        "attested        8 updates in 3 rounds, each by a quorum",
+        "attested        8 updates in 4 rounds, each by a quorum",
         "audits          0 passed, 2 failed, 0 abstained, summed over the peers",
         "parameters      the same on every honest peer, root bb, confirmed",
     ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 from pathlib import Path
 
 import pytest
@@ -42,6 +43,20 @@ def test_progress_describes_the_network(
     assert "killing [peer]" in text
     assert ("witness" in text) is (kind is LiveTable)
     assert ("11111111" in text) is (kind is LiveTable)
+
+
+def test_table_fits_80_columns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    cheater, witness = peers(tmp_path)
+    cheater.is_cheater = True
+    cheater.is_up = witness.is_up = True
+    witness.tally.on_event(Recorded(0, PhaseEntered("WAITING_FOR_MEMBERS", 0, 2)))
+    stream = io.StringIO()
+    display = LiveTable(stream, 64)
+    display.show([cheater, witness], 12.0)
+    display.close()
+    assert re.search(r"peer 1 +witness +WAITING ", stream.getvalue())
+    assert "…" not in stream.getvalue()
 
 
 def test_progress_lines_are_rate_limited(tmp_path: Path) -> None:
