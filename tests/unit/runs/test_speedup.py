@@ -82,7 +82,7 @@ def test_creating_a_run_and_evaluating_it_are_not_charged_to_the_script() -> Non
 
 def test_audits_and_every_received_update_cost_time() -> None:
     audited = predict("2", 1e6, IDEAL, **{"committee.audit_fraction": 0.05})
-    assert audited.speedup == pytest.approx(2 / 1.05)
+    assert audited.speedup == pytest.approx(2 * 0.95)
     on_cpu = replace(IDEAL, is_on_cpu=True, receive_s=4)
     assert predict("3", measured=on_cpu).speedup == pytest.approx(48 / (16 + 12), rel=0.01)
 
