@@ -32,7 +32,7 @@ def test_rewind(world: World, answer: str | None, option: str) -> None:
     assert "is not closed" in refuse(owner, f"run rewind 9999 {owner.home}")
     assert not owner.questions
     decline(owner, f"run rewind 0 {owner.home}")
-    assert re.search(r"from round \d+ to round 0\. That undoes 100% ", owner.questions[0])
+    assert re.search(r"from round \d+ to round 0\. It undoes 100% ", owner.questions[0])
     world.pass_rounds(2)
     assert not owner.machine.seen(events.Rewound)
 
@@ -50,9 +50,9 @@ def test_ban_names_the_peer_and_any_rollback(world: World) -> None:
     ban = f"run ban {friend.machine.id} {owner.home}"
     decline(owner, ban)
     assert f"This bans {friend.machine.options.name} (" in owner.questions[-1]
-    assert "rolled back" not in owner.questions[-1]
+    assert "rolls the run back" not in owner.questions[-1]
     decline(owner, f"{ban} --failed-round {world.last_round - 1}")
-    assert "rolled back" in owner.questions[-1]
+    assert "rolls the run back" in owner.questions[-1]
     assert not owner.machine.seen(events.MemberChanged, what="ejected")
 
 
@@ -61,6 +61,6 @@ def test_only_a_successor_of_an_earlier_round_asks(world: World) -> None:
     owner.finish()
     command = f"run continue --no-start --out next {owner.home}"
     decline(owner, f"{command} --round 1")
-    assert "reached round 3. Its successor starts from round 1" in owner.questions[0]
+    assert "reached round 3. Its successor will start from round 1" in owner.questions[0]
     assert not (world.folder / "next").exists()
     assert "continues after 3 of 3 rounds" in owner.enter(f"{command} --round 3")

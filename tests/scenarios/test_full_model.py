@@ -248,7 +248,7 @@ def test_advised_order_drops_the_full_model(world: World, pair: tuple[Terminal, 
     owner.stop()
     key = owner.machine.open_home().owner_path
     assert "accepted" in friend.enter(f"{friend.read('run amend')} --key '{key}'")
-    assert "stops training the full model" in friend.questions[0]
+    assert "stop training the full model" in friend.questions[0]
     until_trained(world, friend)
     assert friend.machine.has_logged("the run has dropped the full model")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import io
 import re
 import shlex
@@ -29,7 +28,6 @@ from psyche_p2p.node.run_directory import write_run_file
 from psyche_p2p.node.storage.home import Home
 
 START = "start 'my run'"
-_THINKING_S = 2.0
 _OF_THE_WORLD = ("name", "listen", "device", "threads", "micro_batch", "store_bytes", "assume_yes")
 
 
@@ -107,7 +105,6 @@ class Terminal:
 
     async def _answer(self, question: str) -> str | None:
         self.questions.append(question)
-        await asyncio.sleep(_THINKING_S)
         return self.answer
 
     @cached_property

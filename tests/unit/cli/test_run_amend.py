@@ -109,7 +109,9 @@ def test_budget_beyond_the_pinned_data_says_how_often_it_repeats(
     with patch.object(DataConfig, "epoch_tokens", 20_000):
         assert stopped.call("amend", "--tokens", 20_000) == ExitCode.OK
         assert "pinned" not in capsys.readouterr().err
-        assert stopped.call("amend", "--tokens", 50_000) == ExitCode.OK
+        assert stopped.call("amend", "--tokens", 50_000) == ExitCode.CONFIG
+        assert "will repeat its samples" in capsys.readouterr().err
+        assert stopped.call("amend", "--tokens", 50_000, "--yes") == ExitCode.OK
     assert "2.50 times the 20k tokens that the run has pinned" in capsys.readouterr().err
 
 
