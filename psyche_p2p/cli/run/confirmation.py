@@ -56,8 +56,8 @@ def confirm_earlier_state(state: State, at_most: int) -> None:
     """Raise ConfigError unless the user confirms a successor that leaves out later rounds."""
     if at_most < state.closed_count:
         text = (
-            f"The run has reached round {state.closed_count:,}. Its successor will start from round "
-            f"{at_most:,} or before, without the training since then."
+            f"The run has reached round {state.closed_count:,}. Its successor will start from "
+            f"round {at_most:,} or before, without the training since then."
         )
         _require_confirmation(text)
 
