@@ -150,7 +150,7 @@ def pin_heldout_rows(config: RunConfig, data_dir: Path | None, downloads: Downlo
 
     Raises DataError if a corpus was packed for another sequence length.
     """
-    places = (config.data, *config.data.parts)
+    places: list[DataConfig | DataPartConfig] = [config.data, *config.data.parts]
     infos = [read_packing(place, data_dir, downloads) for place in places]
     _require_packed_length(config.data, zip(places, infos, strict=True))
 

@@ -15,6 +15,7 @@ from contextlib import closing
 from dataclasses import replace
 from logging.handlers import QueueHandler
 from pathlib import Path
+from typing import Any
 
 import pytest
 from rich.cells import cell_len
@@ -133,7 +134,7 @@ def test_hostile_names_are_neither_markup_nor_escapes_and_fit(width: int) -> Non
 def list_members(count: int) -> MembersListed:
     peers = (ME, *(PeerId(f"peer{number}") for number in range(1, count)))
     names = tuple(f"pc-{number:02}" for number in range(count))
-    columns = ((value,) * count for value in (0, "RTX 4090", 900, 8, 7, 0))
+    columns: list[Any] = [(value,) * count for value in (0, "RTX 4090", 900, 8, 7, 0)]
     return MembersListed(peers, names, *columns)
 
 
