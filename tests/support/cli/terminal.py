@@ -45,6 +45,9 @@ class Terminal:
     def __init__(self, world: World, machine: Machine) -> None:
         self.machine = machine
         self.screen = io.StringIO()
+        self.answer: str | None = "y"
+        """The answer to every question of a command; None if the shell has no terminal."""
+        self.questions: list[str] = []
         self._world = world
         self._restart: str | None = None
 
@@ -66,6 +69,8 @@ class Terminal:
             "api.run.SystemHost": lambda: self._process,
             "api.run.os": SimpleNamespace(kill=lambda *_: self.stop()),
             "cli.main.configure_logging": lambda **_: None,
+            "cli.run.confirmation.has_terminal": lambda: self.answer is not None,
+            "cli.run.confirmation.prompt": self._answer,
             "cli.run.invitations.SystemClock": lambda: self.machine.clock,
             "cli.run.resume.run_peer": self._start,
             "cli.start.run_peer": self._start,
@@ -97,6 +102,10 @@ class Terminal:
         with redirect_stdout(self.screen):
             conclude(trained, log, trained.result_dir, restart=self._restart)
         return self.screen.getvalue()
+
+    async def _answer(self, question: str) -> str | None:
+        self.questions.append(question)
+        return self.answer
 
     @cached_property
     def _process(self) -> Machine:
