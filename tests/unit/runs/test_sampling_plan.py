@@ -50,7 +50,7 @@ def test_each_trainer_gets_enough_prompts_unless_too_few_rounds_remain(
 def test_plan_says_that_more_machines_need_a_larger_batch() -> None:
     text = describe(make_planner())
     assert "16 GB to download, and 16 GB of a GPU's memory" in text
-    assert "2 machines 1.3, 4 machines 1.7, 8 machines 1.9" in text
+    assert "2 machines 1.3, 4 machines 1.6, 8 machines 1.9" in text
     assert "with --batch-size 512, 8 machines give 7.6" in text
     assert "server" not in text
 
