@@ -19,7 +19,7 @@ from psyche_p2p.common import events
 from psyche_p2p.common.errors import ResourceError, RootContradicted
 from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.coordinator import State
-from psyche_p2p.member.effects import AppendBlock, Effect
+from psyche_p2p.member.effects import AppendBlock, AuditAtOnce, Effect
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import ShardSum
 
@@ -45,6 +45,8 @@ class LongRun:
         self.states: list[State] = []
         """The state after each block."""
         self.forged: set[ShardSum] = set()
+        self.last_audits: list[AuditAtOnce] = []
+        """The last audits that all machines have begun."""
 
     def start(
         self,
@@ -75,6 +77,8 @@ class LongRun:
                 super()._perform(effect)
                 if isinstance(effect, AppendBlock) and effect.after.height > len(run.states):
                     run.states.append(effect.after)
+                elif isinstance(effect, AuditAtOnce) and effect.last_rounds:
+                    run.last_audits.append(effect)
 
         scaled = self._stack.enter_context(scale_up(world, config, parameters))
         for _ in range(peers):
@@ -319,17 +323,17 @@ def start_with_slow_replays(run: LongRun) -> list[Machine]:
 
 
 def test_one_member_audits_a_leaver_and_delays_no_round(run: LongRun) -> None:
-    *_, leaver = machines = start_with_slow_replays(run)
+    *_, leaver = start_with_slow_replays(run)
     run.time_round()
     leaver.interrupt()
     run.world.until_exit(leaver)
     run.world.until_round(2)
-    while not any(each.has_logged("auditing one of a trainer's last rounds") for each in machines):
-        run.time_round()
+    run.world.until(lambda: run.last_audits)
+    run.time_round()
     for _ in range(4):
         training_s = run.states[-1].open_rounds[0].planned_ms / 1000
         assert run.time_round() <= training_s + MOST_LOST_S
-    assert sum(each.has_logged("auditing one of a trainer's last rounds") for each in machines) == 1
+    assert [request.peer for request in run.last_audits] == [leaver.id]
 
 
 @pytest.mark.nightly
