@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import html
 import json
 import math
 import sys
@@ -196,7 +197,7 @@ class Dashboard:
 def write_report(paths: Sequence[Path], target: Path) -> None:
     """Write the dashboard of these event logs as one HTML file that loads nothing else.
 
-    The report leaves out the invite code and local paths. Raises StorageError.
+    The report leaves out the invite code, local paths and samples of the data. Raises StorageError.
     """
     histories = [fold_events(follow_events(path)) for path in paths]
     summary = summarize(histories, max(history.seen_ms for history in histories), is_report=True)
@@ -210,13 +211,24 @@ def write_report(paths: Sequence[Path], target: Path) -> None:
     # The data holds peers' text. With every `<` escaped, none of it can end its script element.
     inlined = (
         f'<meta http-equiv="Content-Security-Policy" content="{policy}; base-uri \'none\'">',
+        *_make_link_preview(summary),
         f"<style>{style}</style>",
         '<script type="application/json" id="report">' + data.replace("<", "\\u003c") + "</script>",
         f'<script type="module">{script}</script>',
     )
-    # The inlined elements replace the end of the page's head, which loads the other files.
-    head, rest = page.split('<link rel="icon"')
+    # The inlined elements replace the end of the page's head: its title, and the other files.
+    head, rest = page.split("<title>")
     write_atomically(target, "\n".join([head, *inlined, rest[rest.index("</head>") :]]).encode())
+
+
+def _make_link_preview(summary: Summary) -> Iterator[str]:
+    """Yield what a chat app shows of a link. It quotes no member's name and no generated text."""
+    title = html.escape(summary.name)
+    description = html.escape(f"{summary.opening.model}. {summary.opening.story}")
+    yield f"<title>{title}</title>"
+    yield f'<meta property="og:title" content="{title}">'
+    yield f'<meta property="og:description" content="{description}">'
+    yield '<meta property="og:site_name" content="psyche-p2p">'
 
 
 def _digest(source: str) -> str:

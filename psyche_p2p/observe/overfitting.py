@@ -12,7 +12,7 @@ _HELDOUT_SHARE = 0.03
 """The held-out loss counts as risen once it exceeds its minimum both by `_HELDOUT_NATS` nats and by
 the fraction `_HELDOUT_SHARE`.
 """
-_GENERAL_NATS = 0.2
+FORGETTING_NATS = 0.2
 """The rise of the loss on general text, in nats, that counts as forgetting: 22% in perplexity."""
 _OVERFITTING = "the model overfits, or the learning rate is too high"
 # Weighted cross-entropy is minimized by the data's distribution times the weights.
@@ -55,7 +55,7 @@ def _warn_of_rise(explanation: str, curve: Sequence[Point]) -> str | None:
 def _warn_of_forgetting(curve: Sequence[Point]) -> str | None:
     first = curve[0]
     last = curve[-1]
-    if last.loss - first.loss <= _GENERAL_NATS:
+    if last.loss - first.loss <= FORGETTING_NATS:
         return None
     return (
         f"the loss on general text has risen from {first.loss:.2f} to {last.loss:.2f}: the model "

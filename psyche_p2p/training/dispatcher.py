@@ -26,6 +26,7 @@ from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.cancellation import RoundCancelled
 from psyche_p2p.training.ipc.messages import (
+    Answer,
     Apply,
     Cancel,
     Cancelled,
@@ -151,6 +152,8 @@ def _compute(trainer: Trainer, audits: AuditExecutor, command: object) -> object
             return trainer.evaluate(command)
         case Generate():
             return trainer.generate(command)
+        case Answer():
+            return trainer.answer(command)
         case _:
             return trainer.execute(command)
 

@@ -1,10 +1,12 @@
-"""Sample generations of the model in training, for the dashboard."""
+"""Text from the model in training, for the dashboard and the report."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -33,8 +35,8 @@ _PROMPT_TOKENS = 16
 _MAX_PROMPT_TOKENS = 256
 _MIN_QUESTION_TOKENS = 4
 """The fewest tokens before a reply that count as a prompt."""
-_NEW_TOKENS = 64
-_NEW_BYTES = 200
+_NEW_TOKENS = 48
+_NEW_BYTES = 150
 """The number of tokens to generate with a byte-level model, in place of `_NEW_TOKENS`."""
 _MAX_CHARACTERS = 2000
 _REMEDY = "try a checkpoint: psyche-peer generate CHECKPOINT --prompt TEXT"
@@ -49,6 +51,81 @@ class _OutOfTime(Exception):
     """Stops a generation between two tokens."""
 
 
+class Continuation(NamedTuple):
+    """A prompt and the text that a model has added to it."""
+
+    prompt: str
+    text: str
+    is_cut: bool
+    """True if a limit ended the text, and not the model."""
+
+
+@dataclass(frozen=True, slots=True)
+class TextGenerator:
+    """Generates text with a trainer's working weights. A failed tokenizer raises DataError."""
+
+    state: TrainingState
+    tokenizer: SafeTokenizer | None
+    """None for a model whose tokens are bytes."""
+    eos_ids: frozenset[int]
+
+    @classmethod
+    def open(cls, state: TrainingState) -> TextGenerator | None:
+        """Return the generator of a trainer; None if its tokens cannot be turned into text."""
+        files = state.read_tokenizer_files()
+        eos_ids = read_eos_tokens(files)
+        is_builtin = state.config.data.provider == "builtin"
+        if TOKENIZER_FILE in files and not is_builtin:
+            return cls(state, SafeTokenizer(files[TOKENIZER_FILE]), eos_ids)
+        if is_builtin or is_byte_level(state.config.model):
+            return cls(state, None, eos_ids)
+        return None
+
+    def encode(self, text: str, *, add_special_tokens: bool = True) -> list[int]:
+        """Return the tokens of a prompt, or of its end if it is long."""
+        if self.tokenizer is None:
+            tokens = list(text.encode())
+        else:
+            tokens = self.tokenizer.encode(text, add_special_tokens=add_special_tokens)
+        return tokens[-_MAX_PROMPT_TOKENS:]
+
+    def continue_prompt(self, prompt: list[int], limit_s: float) -> Continuation:
+        """Generate a few sentences, for about `limit_s` at most."""
+        state = self.state
+        count = _NEW_BYTES if self.tokenizer is None else _NEW_TOKENS
+        tokens: list[int] = []
+        times_s: list[float] = []
+
+        def on_token(token: int) -> None:
+            tokens.append(token)
+            times_s.append(time.monotonic())
+            if times_s[-1] - times_s[0] >= limit_s:  # counted from the first token, not the imports
+                raise _OutOfTime
+
+        is_small = count_parameters(without_adapter(state.config.model)) < _UNCACHED_PARAMETERS
+        generate = _generate_uncached if is_small or len(state.devices) > 1 else generate_tokens
+        # A CPU compiles and caches bf16 kernels for each context length: 200 MB for one sample.
+        is_float32 = is_small and state.device.type == "cpu" and len(state.devices) == 1
+        precision = Precision.FLOAT32 if is_float32 else state.precision
+        is_cut = True
+        with suppress(_OutOfTime), torch.no_grad(), precision.autocast(state.device):
+            generate(state.model, prompt, _SAMPLING, count, self.eos_ids, on_token)
+            is_cut = len(tokens) == count
+        # They are decoded together, because a token's text depends on the one before.
+        both = (prompt, prompt + tokens)
+        start, whole = self.tokenizer.decode(both) if self.tokenizer else map(_decode_bytes, both)
+        return Continuation(start[-_MAX_CHARACTERS:], whole[len(start) :][:_MAX_CHARACTERS], is_cut)
+
+
+@contextmanager
+def translate_runtime_errors() -> Iterator[None]:
+    """Raise ModelError if torch cannot generate, as for lack of memory."""
+    try:
+        yield
+    except RuntimeError as error:
+        raise ModelError(f"no text sample: {describe_error(error)}", _REMEDY) from error
+
+
 def generate_sample(state: TrainingState, limit_s: float) -> Generated:
     """Continue a prompt from the run's data with the working weights, for about `limit_s` at most.
 
@@ -56,44 +133,16 @@ def generate_sample(state: TrainingState, limit_s: float) -> Generated:
         DataError: The run's tokenizer fails.
         ModelError: The model has no text, or cannot generate.
     """
-    try:
-        return _generate_sample(state, limit_s)
-    except RuntimeError as error:  # such as too little memory
-        raise ModelError(f"no text sample: {describe_error(error)}", _REMEDY) from error
-
-
-def _generate_sample(state: TrainingState, limit_s: float) -> Generated:
-    files = state.read_tokenizer_files()
-    tokenizer = None
-    if state.config.data.provider == "builtin":
-        prompt = list(BUILTIN_PROMPT.encode())
-    elif TOKENIZER_FILE in files:
-        prompt = choose_prompt(state.samples.heldout_samples(0, 1)[0])
-        tokenizer = files[TOKENIZER_FILE]
-    elif is_byte_level(state.config.model):
-        prompt = choose_prompt(state.samples.heldout_samples(0, 1)[0])
-    else:
+    generator = TextGenerator.open(state)
+    if generator is None:
         raise ModelError("no text sample: the model has no tokenizer", _REMEDY)
-    count = _NEW_BYTES if tokenizer is None else _NEW_TOKENS
-    tokens: list[int] = []
-    times_s: list[float] = []
-
-    def on_token(token: int) -> None:
-        tokens.append(token)
-        times_s.append(time.monotonic())
-        if times_s[-1] - times_s[0] >= limit_s:  # counted from the first token, not the imports
-            raise _OutOfTime
-
-    is_small = count_parameters(without_adapter(state.config.model)) < _UNCACHED_PARAMETERS
-    generate = _generate_uncached if is_small or len(state.devices) > 1 else generate_tokens
-    # A CPU compiles and caches bf16 kernels for each context length: 200 MB for one sample.
-    is_float32 = is_small and state.device.type == "cpu" and len(state.devices) == 1
-    precision = Precision.FLOAT32 if is_float32 else state.precision
-    with suppress(_OutOfTime), torch.no_grad(), precision.autocast(state.device):
-        generate(state.model, prompt, _SAMPLING, count, read_eos_tokens(files), on_token)
-    both = (prompt, prompt + tokens)  # decoded together: a token's text depends on the one before
-    start, whole = SafeTokenizer(tokenizer).decode(both) if tokenizer else map(_decode_bytes, both)
-    return Generated(start[-_MAX_CHARACTERS:], whole[len(start) :][:_MAX_CHARACTERS])
+    if state.config.data.provider == "builtin":
+        prompt = generator.encode(BUILTIN_PROMPT)
+    else:
+        prompt = choose_prompt(state.samples.heldout_samples(0, 1)[0])
+    with translate_runtime_errors():
+        made = generator.continue_prompt(prompt, limit_s)
+    return Generated(made.prompt, made.text)
 
 
 def continue_tokens(model: Transformer, prompt: list[int]) -> list[int]:

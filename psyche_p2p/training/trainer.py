@@ -46,6 +46,8 @@ from psyche_p2p.training.devices.select import describe_devices, describe_enviro
 from psyche_p2p.training.forgetting import measure_general_loss, read_canary
 from psyche_p2p.training.gradients import Emit, GradientAccumulator
 from psyche_p2p.training.ipc.messages import (
+    Answer,
+    Answered,
     Cancel,
     ComputeUpdate,
     Evaluate,
@@ -65,6 +67,7 @@ from psyche_p2p.training.ipc.rounds import make_commitment
 from psyche_p2p.training.pipeline import Start, Unstored, UpdatePipeline
 from psyche_p2p.training.ranks.sharded import ShardedAccumulator, ShardedModel
 from psyche_p2p.training.replicator import Replicator
+from psyche_p2p.training.replies import compare_replies
 from psyche_p2p.training.sampling import generate_sample
 from psyche_p2p.training.speed import measure_speed
 from psyche_p2p.training.state import TrainingState
@@ -323,6 +326,12 @@ class Trainer(Replicator):
         """Continue a prompt with the master weights."""
         self._load_masters()
         return generate_sample(self._state, command.limit_s)
+
+    def answer(self, command: Answer) -> Answered:
+        """Reply to prompts with the master weights, and with the run's initial weights."""
+        self._load_masters()
+        self.has_begun.set()  # a peer that lacks the result need not wait for the replies
+        return compare_replies(self._state, command)
 
     def measure_steps(self) -> dict[str, float]:
         """Return the metrics of the time since the last call, and begin the next interval.

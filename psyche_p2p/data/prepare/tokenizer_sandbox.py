@@ -40,8 +40,8 @@ class SafeTokenizer:
         # The child learns the size first, to limit its memory before it reads the tokenizer.
         self._worker = Worker(__name__, f"{len(source)}\n".encode() + source)
 
-    def encode(self, text: str) -> list[int]:
-        return self._call({"encode": text})
+    def encode(self, text: str, *, add_special_tokens: bool = True) -> list[int]:
+        return self._call({"encode": text, "special": add_special_tokens})
 
     def decode(self, sequences: Sequence[Sequence[int]]) -> list[str]:
         """Return the texts, without special tokens."""
@@ -71,7 +71,7 @@ def _serve() -> None:
         signal.setitimer(signal.ITIMER_PROF, _CPU_S)
         reply: list[int] | list[str]
         if "encode" in request:
-            reply = tokenizer.encode(request["encode"]).ids
+            reply = tokenizer.encode(request["encode"], add_special_tokens=request["special"]).ids
         else:
             reply = [tokenizer.decode(ids) for ids in request["decode"]]
         if len(json.dumps(reply)) > _OUTPUT_BYTES + _OUTPUT_GROWTH * len(json.dumps(request)):

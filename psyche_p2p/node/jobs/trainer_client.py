@@ -65,6 +65,7 @@ _ACTIVITIES = {
     "Measure": "measuring this machine's speed",
     "Evaluate": "evaluating on held-out data",
     "Generate": "generating a text sample",
+    "Answer": "generating replies for the report; Ctrl-C skips this",
     "Save": "saving a checkpoint",
     "Snapshot": "storing the weights",
     "Load": "loading the weights",
@@ -372,7 +373,8 @@ class TrainerClient:
     def _require_valid_data(self, failed: TrainerFailed) -> None:
         """Stop for a bad file on the Hub. Unlike a peer's bad chunk, no attacker can cause one."""
         assert self._setup is not None, "set up"
-        reads_hub = self._setup.data_hub is not None and failed.command != "Generate"
+        runs_tokenizer = failed.command in ("Generate", "Answer")  # whose failures have this code
+        reads_hub = self._setup.data_hub is not None and not runs_tokenizer
         if reads_hub and failed.exit_code is ExitCode.DATA:
             raise failed.as_local_error() from failed
 

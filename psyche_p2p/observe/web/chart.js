@@ -30,8 +30,7 @@ function logTicks(low, high) {
 }
 
 // series: [{name, points: [[x, y], ...]}]; few points are shown as dots as well.
-// Values above `ceiling` lie outside the picture.
-export function drawChart(holder, series, { formatX, units, formatY, isLog, label, ceiling }) {
+export function drawChart(holder, series, { formatX, units, formatY, isLog, label }) {
   const warp = isLog ? Math.log10 : (y) => y;
   const shown = series.map((curve) => ({ ...curve, points: curve.points.filter(([, y]) => Number.isFinite(warp(y))) }))
     .filter(({ points }) => points.length);
@@ -40,7 +39,7 @@ export function drawChart(holder, series, { formatX, units, formatY, isLog, labe
   const width = Math.max(holder.clientWidth, 200);
   const [xs, ys] = [0, 1].map((place) => all.map((point) => point[place]));
   const [left, right] = [Math.min(...xs), Math.max(...xs)];
-  const [low, high] = [Math.min(...ys), ceiling ?? Math.max(...ys)].map(warp);
+  const [low, high] = [Math.min(...ys), Math.max(...ys)].map(warp);
   const spare = (high - low || 1) * 0.05;
   const toX = scale(left, right, MARGIN.left, width - MARGIN.right);
   const fromWarped = scale(low - spare, high + spare, HEIGHT - MARGIN.bottom, MARGIN.top);

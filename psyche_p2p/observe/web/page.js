@@ -5,7 +5,6 @@ import { drawChart } from "./chart.js";
 
 const PAUSE_MS = 2000;
 const MOST_ROWS = 32;
-const FEWEST_ZOOMED_POINTS = 10;
 const TIMES = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200, 86400, 172800, 604800];
 
 const byId = (id) => document.getElementById(id);
@@ -52,16 +51,39 @@ function terms(facts) {
     element("dd", { className: tone }, value, note ? element("small", { textContent: note }) : "")));
 }
 
-function showRun({ name, phase, progress, done, seen_ms, facts, figures, verified, checks }) {
+function showRun({ name, phase, progress, done, seen_ms, facts, figures, verified, checks, verify_command }) {
   byId("name").textContent = name;
-  document.title = `${progress}, ${name}`;
+  if (!report) document.title = `${progress}, ${name}`;
   byId("phase").textContent = `${phase || `as of ${new Date(seen_ms).toLocaleString()}`}, ${progress}`;
   byId("progress").value = done;
+  byId("facts").parentElement.hidden = false;
   byId("facts").replaceChildren(...terms(facts));
   byId("figures").replaceChildren(...terms(figures));
   byId("verified").parentElement.hidden = !verified.length;
   byId("verified").replaceChildren(...terms(verified));
   byId("checks").replaceChildren(...terms(checks));
+  byId("verify").parentElement.hidden = !report || !verify_command;
+  byId("verify").textContent = verify_command;
+}
+
+function showOpening({ model, story, contributors, replies, is_chat }) {
+  byId("model").textContent = model;
+  byId("story").textContent = story;
+  byId("contributors").replaceChildren(...contributors.map(([name, share]) =>
+    element("li", {}, element("bdi", { textContent: name }), " ", element("span", { textContent: share }))));
+  byId("replies").parentElement.hidden = !replies.length;
+  byId("replies").replaceChildren(...replies.map((reply) => compareReplies(reply, is_chat)));
+}
+
+// A question stands above its two answers, and the beginning of a text before each continuation.
+function compareReplies([prompt, before, after], isChat) {
+  const quote = (moment, text) => element("figure", { className: moment },
+    element("figcaption", { textContent: `${moment} training` }),
+    element("blockquote", {}, isChat ? "" : element("b", { textContent: prompt }), text));
+  return element("article", {},
+    isChat ? element("h3", { textContent: prompt }) : "",
+    before === null ? "" : quote("before", before),
+    quote("after", after));
 }
 
 // Unchanged samples are not redrawn, so that their text can be selected.
@@ -77,38 +99,24 @@ function showSamples({ samples, can_sample }) {
     element("pre", {}, element("span", { textContent: prompt }), text))));
 }
 
-// The first steep fall of a loss would flatten the rest, where the tiers differ. If the first fifth
-// of the curves takes over half of the height, return the highest later value, and otherwise null.
-function findCeiling(series) {
-  const points = series.flatMap((curve) => curve.points);
-  const xs = points.map(([x]) => x);
-  const ys = points.map(([, y]) => y);
-  const start = 0.8 * Math.min(...xs) + 0.2 * Math.max(...xs);
-  const later = points.filter(([x]) => x >= start).map(([, y]) => y);
-  const ceiling = Math.max(...later);
-  const middle = (Math.min(...ys) + Math.max(...ys)) / 2;
-  return later.length >= FEWEST_ZOOMED_POINTS && ceiling < middle ? ceiling : null;
-}
-
 function showCurves() {
-  const { training, heldout, units: { measure, work } } = summary;
+  const { training, heldout, extended_heldout, units: { measure, work } } = summary;
   byId("measure").textContent = measure[0].toUpperCase() + measure.slice(1);
   byId("axis").firstElementChild.textContent = work;
+  const byTier = (tiers, style) => Object.entries(tiers).map(([tier, [name, points]]) =>
+    ({ kind: `tier${tier % 4} ${style}`, name, points }));
   const curves = [{ kind: "training", name: training[0], points: training[1] },
-    ...Object.entries(heldout).map(([tier, [name, points]]) => ({ kind: `tier${tier % 4}`, name, points }))];
+    ...byTier(heldout, ""), ...byTier(extended_heldout, "extended")];
   const began = Math.min(...curves.flatMap(({ points }) => points.slice(0, 1).map(([time]) => time)));
   const toX = axis === "time" ? ([time]) => (time - began) / 1000 : ([, done]) => done;
   const series = curves.map((curve) => ({
     ...curve, points: curve.points.map((point) => [toX(point), point.at(-1)]),
   }));
-  const ceiling = isLog || measure !== "loss" ? null : findCeiling(series);
-  byId("zoomed").hidden = ceiling === null;
   drawChart(byId("chart"), series, {
     formatX: axis === "time" ? duration : count,
     units: axis === "time" ? TIMES : [],
     formatY: rounded,
     isLog,
-    ceiling,
     label: `Curves of the ${measure}`,
   });
   byId("chart").append(series.some(({ points }) => points.length)
@@ -195,6 +203,7 @@ function showNotices(notices) {
 
 function show() {
   if (summary.name) showRun(summary);
+  showOpening(summary.opening);
   showCurves();
   showSamples(summary);
   showPeers(summary);

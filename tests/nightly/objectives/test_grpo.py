@@ -65,7 +65,8 @@ def test_three_peers_teach_smollm2_the_larger_number(tmp_path: Path, seed: int) 
     assert accuracy[24] >= 0.8
     assert {audit["verdict"] for audit in audits} == {"pass"}
     report = (tmp_path / "run" / "report.html").read_text()
-    assert all(words in report for words in ("held-out reward", "without signal", ", reward "))
+    assert all(words in report for words in ("held-out reward", "without signal"))
+    assert ", reward " not in report, "rollouts quote the run's prompts"
 
 
 def test_smollm2s_bf16_rollouts_pass_and_forged_ones_fail(tmp_path: Path) -> None:

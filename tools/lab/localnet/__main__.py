@@ -49,12 +49,13 @@ from lab.localnet.summary import (
     describe_training,
     describe_verification,
 )
+from psyche_p2p.api.session import REPORT
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.files import storage_error
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.model.spec.tokenizer_files import is_byte_level
-from psyche_p2p.observe.dashboard import Dashboard
+from psyche_p2p.observe.dashboard import Dashboard, write_report
 from psyche_p2p.observe.verify_command import VerifyFiles, format_verify_command
 from psyche_p2p.runs.budget import describe_unfinished_schedule
 from psyche_p2p.runs.creation.plan import count_rounds
@@ -186,8 +187,8 @@ def localnet(
     Each peer is a separate process with its own state directory. The first is the owner's; the
     others find the run by the first peer's address and the run's name. All peers stop when this
     command exits. After a failure, all state directories and logs are kept, and their path is
-    printed. After a success, the trained model and the run's archive are kept until the next
-    localnet replaces them, and the last line is the command that verifies the model.
+    printed. After a success, the trained model, the report and the run's archive are kept until the
+    next localnet replaces them, and the last line is the command that verifies the model.
 
     \b
     Exit codes:
@@ -233,14 +234,18 @@ def localnet(
         network = LocalNetwork(plan, config, work.path, links, arguments=archiving)
         network.assemble()
         # An ejected cheater's events end before the rollback, and are not to be trusted anyway.
-        with Dashboard([peer.events_path for peer in network.honest]) as dashboard:
+        event_logs = [peer.events_path for peer in network.honest]
+        with Dashboard(event_logs) as dashboard:
             click.echo(f"dashboard: {dashboard.address}")
             supervisor = Supervisor(network, display)
             outcome = supervisor.run(config.run.total_tokens if exit_after_rounds else 1)
         work.is_kept = keep is not None or bool(outcome.problems)
         model = None if outcome.problems else _find_model(network.honest)
         archive: Path | None = work.path / "archive"
+        report = work.path / REPORT
+        write_report(event_logs, report)
         if model is not None and keep is None:
+            report = _keep(report, REPORT, work.path) or report
             model = _keep(model, "model", work.path)
             archive = _keep(work.path / "archive", "archive", work.path)
             if has_own_tokens and plan.data_dir is not None:
@@ -255,6 +260,7 @@ def localnet(
             lines.append("model width     matters only in long runs: see docs/benchmarks.md")
     if model is not None:
         lines += _describe_trial(model, has_sample=is_demo or is_byte_level(config.model))
+        lines.append(f"report          {report}")
     lines += ["", *describe_verification(outcome, network)]
     if model is not None and archive is not None:
         lines.append(_advise_verifying(model, archive, config, plan, is_demo=is_demo))
@@ -291,8 +297,8 @@ def _find_model(peers: Sequence[Peer]) -> Path | None:
     return max(checkpoints)[-1] if checkpoints else None
 
 
-def _keep(folder: Path, name: str, work: Path) -> Path | None:
-    """Move a directory to its place in the temporary directory, and the previous one into `work`.
+def _keep(source: Path, name: str, work: Path) -> Path | None:
+    """Move a result to its place in the temporary directory, and the previous one into `work`.
 
     Return the new path, or None if the move fails.
     """
@@ -300,7 +306,7 @@ def _keep(folder: Path, name: str, work: Path) -> Path | None:
     try:
         if target.exists():
             target.rename(work / f"former-{name}")
-        return folder.rename(target)
+        return source.rename(target)
     except OSError as error:  # it may belong to another user
         click.echo(
             f"warning: {storage_error(f'cannot keep the {name} in', target, error)}", err=True

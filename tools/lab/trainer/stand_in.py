@@ -108,6 +108,8 @@ class StandIn:
             case messages.Evaluate(samples=samples, tiers=tiers):
                 losses = (_LOSS,) * len(tiers)
                 return messages.Evaluated(tiers, losses, samples, (_LOSS,) * samples)
+            case messages.Answer():
+                return messages.Answered()
             case messages.Save():
                 return messages.Saved(self._roots[-1])
             case messages.Snapshot():

@@ -97,7 +97,9 @@ def test_healthy_network_succeeds(tmp_path: Path) -> None:
     assert "tier 1 has 65% of the weights, and trained 67% of the tokens" in result.stdout
     model = tmp_path / "localnet-model"
     archive = tmp_path / "localnet-archive"
-    assert set(tmp_path.iterdir()) == {model, archive, tmp_path / "out.json"}
+    report = tmp_path / "localnet-report.html"
+    assert set(tmp_path.iterdir()) == {model, archive, report, tmp_path / "out.json"}
+    assert f"report          {report}\n" in result.stdout
     assert result.stdout.endswith(f"verify {model} --archive {archive}\n")
 
 
