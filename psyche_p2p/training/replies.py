@@ -64,13 +64,15 @@ def compare_replies(state: TrainingState, command: Answer) -> Answered:
         encoded = [generator.encode(chat, add_special_tokens=False) for chat in chats]
     limit_s = command.limit_s / (2 * len(prompts))
 
-    def reply(prompt: list[int]) -> str:
-        _, text, is_cut = generator.continue_prompt(prompt, limit_s)
-        return text + _CUT if is_cut else text
+    def reply_to_all() -> Iterator[str]:
+        # With one seed for all prompts, a weak model would write the same text for each.
+        for seed, prompt in enumerate(encoded):
+            made = generator.continue_prompt(prompt, limit_s, seed)
+            yield made.text + _CUT if made.is_cut else made.text
 
     with translate_runtime_errors():
-        after = tuple(map(reply, encoded))
-        before = tuple(map(reply, encoded)) if _load_initial_weights(state) else ()
+        after = tuple(reply_to_all())
+        before = tuple(reply_to_all()) if _load_initial_weights(state) else ()
     return Answered(prompts, before, after, is_chat=template is not None)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -89,7 +89,7 @@ class TextGenerator:
             tokens = self.tokenizer.encode(text, add_special_tokens=add_special_tokens)
         return tokens[-_MAX_PROMPT_TOKENS:]
 
-    def continue_prompt(self, prompt: list[int], limit_s: float) -> Continuation:
+    def continue_prompt(self, prompt: list[int], limit_s: float, seed: int = 0) -> Continuation:
         """Generate a few sentences, for about `limit_s` at most."""
         state = self.state
         count = _NEW_BYTES if self.tokenizer is None else _NEW_TOKENS
@@ -107,9 +107,10 @@ class TextGenerator:
         # A CPU compiles and caches bf16 kernels for each context length: 200 MB for one sample.
         is_float32 = is_small and state.device.type == "cpu" and len(state.devices) == 1
         precision = Precision.FLOAT32 if is_float32 else state.precision
+        sampling = replace(_SAMPLING, seed=seed)
         is_cut = True
         with suppress(_OutOfTime), torch.no_grad(), precision.autocast(state.device):
-            generate(state.model, prompt, _SAMPLING, count, self.eos_ids, on_token)
+            generate(state.model, prompt, sampling, count, self.eos_ids, on_token)
             is_cut = len(tokens) == count
         # They are decoded together, because a token's text depends on the one before.
         both = (prompt, prompt + tokens)

@@ -94,6 +94,8 @@ def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:
     assert re.search(r"attested +[1-9]\d* updates", summary)
     assert re.search(r"witness +peer 2 validated \d+ updates, and rejected 0", summary)
     assert "  | The people of the" in summary  # so the trained checkpoint has the tokenizer
+    (report,) = re.findall(r"^report +(.+)", summary, re.MULTILINE)
+    assert '"replies": [["The people of the", ' in Path(tmp_path, report).read_text()
     *_, command = summary.partition("psyche-peer verify")
     verify = (sys.executable, "-m", "psyche_p2p.cli", "verify", *shlex.split(command))
     subprocess.run(verify, cwd=tmp_path, check=True)

@@ -13,7 +13,7 @@ from psyche_p2p.annotators.teachers import Api
 from psyche_p2p.api.stages import train_stages
 from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.model.teacher import TEACHER_HELP
-from psyche_p2p.cli.options import PATH, changes_option
+from psyche_p2p.cli.options import PATH, changes_option, make_options
 from psyche_p2p.cli.terminal import show_reading
 from psyche_p2p.config.load import parse_changes
 from psyche_p2p.data.prepare.conversations import open_conversations
@@ -67,6 +67,7 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
     type=PATH,
     help="Out-of-domain text whose loss measures forgetting, as for `psyche-peer start`.",
 )
+@make_options(PeerOptions, "start")["has_replies"]
 @click.option(
     "--device",
     default="auto",
@@ -92,6 +93,7 @@ def distill(
     scored_share: float,
     changes: tuple[str, ...],
     canary: Path | None,
+    has_replies: bool,
     device: str,
     listen: str,
     out: Path,
@@ -120,7 +122,9 @@ def distill(
         teacher=teacher,
         teacher_api=api,
     )
-    options = PeerOptions(device=device, canary=canary, listen=parse_listen(listen))
+    options = PeerOptions(
+        device=device, canary=canary, has_replies=has_replies, listen=parse_listen(listen)
+    )
     progress = Progress(partial(print, file=sys.stderr))
     for model in train_stages(plan, student, options, progress):
         click.echo(model)

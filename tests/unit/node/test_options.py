@@ -13,7 +13,7 @@ import pytest
 from psyche_p2p.cli.start import join, read_peer_options, start, witness
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.model.checkpoint.reader import LoadStrategy
-from psyche_p2p.node.options import Listen, PeerOptions, parse_listen, parse_name
+from psyche_p2p.node.options import Listen, PeerOptions, parse_listen, parse_name, parse_prompt
 from psyche_p2p.training.state import open_training_state
 from tests.support.coordinator.world import make_config
 from tests.support.paths import ROOT
@@ -148,3 +148,10 @@ def test_unprintable_or_long_name_is_refused(text: str) -> None:
     assert parse_name("Anna's PC") == "Anna's PC"
     with pytest.raises(ConfigError, match="cannot be a peer's name"):
         parse_name(text)
+
+
+@pytest.mark.parametrize("text", [" ", "\x1b[31m", "caf\udce9"])
+def test_empty_or_unprintable_report_prompt_is_refused(text: str) -> None:
+    assert parse_prompt("def f():\n\t") == "def f():\n\t"
+    with pytest.raises(ConfigError, match="is not a prompt"):
+        parse_prompt(text)

@@ -29,7 +29,9 @@ from psyche_p2p.common.events import (
     Metrics,
     PeerFaulted,
     Recorded,
+    Replied,
     Rewound,
+    RunFound,
     Sampled,
     Started,
     Stopped,
@@ -295,13 +297,14 @@ def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events:
         terms["expert_load/quantile=1.0"] = 1 + index
         write(events, Metrics(index, terms))
     write(events, Invited("psyche:secret"))
-    write(events, Sampled(0, 0, "def ", breakout), Sampled(20, 30720, "def ", "main():"))
+    write(events, Replied((f"{EVIL} ",), (breakout,), ("main():",)))
+    write(events, Sampled(20, 30720, "private", "text"), Sampled(20, 30720, "private", "text", 1.0))
     write(events, MemberChanged(ME, "admitted", "epoch 1"), CheckpointWritten(20, "/home/anna"))
     write(events, Stopped("cannot write /home/anna", 5))
     report = tmp_path / "report.html"
     run_dashboard = CliRunner().invoke(dashboard, [f"--home={tmp_path}", f"--report={report}"])
     assert run_dashboard.exit_code == 0, run_dashboard.output
-    assert not re.search("psyche:secret|/home/anna", report.read_text())
+    assert not re.search("psyche:secret|/home/anna|private", report.read_text())
 
     def texts(selector: str) -> list[str]:
         nodes = f"[...document.querySelectorAll('{selector}')]"
@@ -315,18 +318,17 @@ def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events:
             "4.810at round 19",
             "3.500at round 20, 3.000 before training",
         ]
-        assert texts("pre") == [f"def {breakout}", "def main():"]
+        assert texts("blockquote") == [f"{EVIL} {breakout}", f"{EVIL} main():"]
+        assert texts("#contributors li") == ["anna 47%", "SecondP2 33%", "<b> 20%"]
         assert texts("#rounds bdi") == ["<b>", "anna", "SecondP2"]
         assert texts("#notices bdi") == ["anna"]
         assert texts("#charts .key span") == ["suffix_gate_ratio", "kd_raw", "1.0"]
         lines = "[...document.querySelectorAll('#charts polyline')]"
         rises = chromium.evaluate(f"{lines}.map(({{points}}) => points[3].y < points[0].y)")
         assert rises == [True, False, True]
-        assert texts("#chart text")[:4] == ["0", "2", "4", "0 "], "the axis omits the first loss"
-        assert texts("#zoomed:not([hidden])")
+        assert texts("#chart text")[:6] == ["0", "50", "100", "0 ", "5 k", "10 k"], "the first loss"
         chromium.evaluate("document.getElementById('log').click()")
         assert texts("#chart text")[:5] == ["0.01", "0.1", "1", "10", "100"]
-        assert texts("#zoomed[hidden]")
         assert chromium.evaluate("performance.getEntriesByType('resource').length") == 0
         assert chromium.evaluate("document.images.length") == 0
         assert chromium.complaints == []
@@ -370,6 +372,52 @@ def test_report_shows_a_rollback_and_a_failed_audit_within_a_phones_width(
         assert "run ban" in chromium.evaluate("document.querySelector('#figures .bad').innerText")
         assert chromium.evaluate("document.documentElement.scrollWidth") == phone["width"]
         assert chromium.complaints == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(browser.PROGRAM is None, reason="there is no Chromium on this machine")
+def test_first_screen_of_a_report_shows_replies_and_contributors(
+    tmp_path: Path, events: Path
+) -> None:
+    found, *_ = resume()
+    assert isinstance(found, RunFound)
+    model = "HuggingFaceTB/SmolLM2-135M-Instruct, 135 million parameters, LoRA of rank 8"
+    command = f"psyche-peer verify MODEL --archive ARCHIVE --base {60 * 'x'}"
+    write(events, replace(found, model=model, verify_command=command))
+    write(events, Replied(3 * (EVIL,), 3 * (60 * "noise ",), 3 * (300 * "W",), is_chat=True))
+    write(events, Evaluated(20, 0, 3.0, 30720, samples=64, is_extended=True))
+    report = tmp_path / "report.html"
+    write_report([events], report)
+    with Browser(tmp_path / "profile") as chromium:
+        for width, height in ((1280, 720), (375, 667)):
+            screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": True}
+            chromium.ask("Emulation.setDeviceMetricsOverride", **screen)
+            chromium.ask("Page.navigate", url=report.as_uri())
+            chromium.wait_for("document.querySelector('#chart .extended circle')")
+            for part in ("#model", "#story", "#contributors", ".before", ".after blockquote"):
+                box = f"document.querySelector('{part}').getBoundingClientRect()"
+                assert 0 < chromium.evaluate(f"{box}.top") < chromium.evaluate(f"{box}.bottom")
+                assert chromium.evaluate(f"{box}.bottom") <= height, (part, width)
+            assert chromium.evaluate("document.documentElement.scrollWidth") == width
+        assert chromium.evaluate("document.querySelector('#replies h3').innerText") == EVIL
+        assert command in chromium.evaluate(
+            "document.querySelector('main > :last-child').innerText"
+        )
+        assert chromium.complaints == []
+
+
+def test_link_preview_is_escaped_and_quotes_no_member_or_reply(
+    tmp_path: Path, events: Path
+) -> None:
+    write(events, RunFound("ab" * 32, "</title>", 1, model=f'">{EVIL}'))
+    write(events, replace(ALONE, names=("@everyone",)), Replied(("Hi",), (), ("@everyone",)))
+    write_report([events], tmp_path / "report.html")
+    page = (tmp_path / "report.html").read_text()
+    preview = page[page.index("<title>") : page.index("<style>")]
+    assert preview.startswith("<title>&lt;/title&gt;</title>")
+    assert '"og:description" content="&quot;&gt;&lt;img src=x' in preview
+    assert "@everyone" not in preview
+    assert "<img" not in page
 
 
 def test_dashboard_command_needs_an_event_log(tmp_path: Path) -> None:

@@ -167,6 +167,21 @@ def test_undone_rounds_take_time_and_add_no_tokens() -> None:
     assert history.run_history.whole_run.tokens_per_s == 5 * ROUND_TOKENS / 10
 
 
+@pytest.mark.parametrize(("loss", "tone"), [(2.9, "good"), (3.018, ""), (3.3, "bad")])
+def test_only_a_clear_rise_of_the_loss_on_general_text_is_bad(loss: float, tone: str) -> None:
+    history = history_of(Evaluated(0, 0, 4.0, 0, 3.0), Evaluated(9, 0, 2.0, 100, loss))
+    tones = {figure.label: figure.tone for figure in summarize_at(history).figures}
+    assert tones["loss on general text"] == tone
+
+
+def test_long_curve_is_drawn_from_its_first_point() -> None:
+    history = history_of(*resume(), *round_events(0, loss=11.0))
+    for number in range(1, 1001):
+        history_of(*round_events(number, loss=3.0), history=history)
+    _, curve = summarize_at(history).training
+    assert [point.value for point in curve[:3]] == [11.0, 7.0, 3.0]
+
+
 def test_figures_compare_only_losses_on_the_same_samples() -> None:
     history = after(40)
 

@@ -64,6 +64,6 @@ def distill_on_peers(
         for peer in peers:
             stack.enter_context(closing(peer))
         stack.callback(end_all, peers)
-        start_peer(peers[0], "start", str(run), "--no-archive", own_teacher)
+        start_peer(peers[0], "start", str(run), "--no-archive", "--no-replies", own_teacher)
         follow_peers(peers, run / MODEL_FOLDER, rounds, joiner_flags=[own_teacher])
     return run / MODEL_FOLDER

@@ -37,7 +37,7 @@ def train(name: str, machines: Sequence[Machine], work: Path) -> list[Peer]:
         return _INVITATION.findall(founder.log_path.read_text())
 
     try:
-        start(founder, "start", work / "run", "--no-archive")
+        start(founder, "start", work / "run", "--no-archive", "--no-replies")
         for friend in friends:
             follow([founder], lambda: bool(list_codes()))
             start(friend, "join", list_codes()[0], "--base", work / "base")

@@ -131,7 +131,9 @@ def _time_peers(trial: Trial, machines: int) -> Result:
         for peer in peers:
             stack.enter_context(closing(peer))
         stack.callback(end_all, peers)
-        start_peer(peers[0], "start", str(trial.run), "--name", "pc", "--no-archive")
+        start_peer(
+            peers[0], "start", str(trial.run), "--name", "pc", "--no-archive", "--no-replies"
+        )
         steps = count_rounds(load_run_config(trial.run / RUN_FILE))
         follow_peers(peers, trial.run / ADAPTER_FOLDER, steps, ("--name", "laptop"))
     wall_s = time.monotonic() - began_s

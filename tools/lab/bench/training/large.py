@@ -196,7 +196,7 @@ class Trial:
 
     def _train(self) -> Iterator[Figure]:
         founder = self._founder
-        self._start_peer(founder, "start", str(self._run), "--no-archive")
+        self._start_peer(founder, "start", str(self._run), "--no-archive", "--no-replies")
         self._wait(lambda: bool(founder.tally.phase and self._find_invitation()))
         yield from self._end_stage("start")
         self._start_peer(self._joiner, "join", self._find_invitation(), "--base", str(self._base))
@@ -207,7 +207,7 @@ class Trial:
         # Of two machines the founder decides, so the run waits for it and cannot end meanwhile.
         founder.kill()
         quantized = self._stamp_quantized()
-        self._start_peer(founder, "start", str(self._run), "--no-archive")
+        self._start_peer(founder, "start", str(self._run), "--no-archive", "--no-replies")
         self._wait(lambda: bool(founder.tally.phase))
         yield from self._end_stage("restart")
         self._wait(lambda: len(founder.tally.accepted) >= 2)
