@@ -82,11 +82,13 @@ class TextGenerator:
         return None
 
     def encode(self, text: str, *, add_special_tokens: bool = True) -> list[int]:
-        """Return the tokens of a prompt, or of its end if it is long."""
+        """Return the tokens of a prompt, or of its end if it is long. May raise ModelError."""
         if self.tokenizer is None:
             tokens = list(text.encode())
         else:
             tokens = self.tokenizer.encode(text, add_special_tokens=add_special_tokens)
+        if not tokens or max(tokens) >= self.state.config.model.vocab_size:
+            raise ModelError("the model's vocabulary cannot express a prompt", "give another one")
         return tokens[-_MAX_PROMPT_TOKENS:]
 
     def continue_prompt(self, prompt: list[int], limit_s: float, seed: int = 0) -> Continuation:

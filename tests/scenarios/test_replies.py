@@ -24,7 +24,7 @@ def test_only_the_founder_replies_and_can_withdraw_its_replies(
 ) -> None:
     monkeypatch.setattr(sampling, "_NEW_BYTES", 20)
     founder, friend = (world.add(has_replies=True, report_prompts=("We",)) for _ in range(2))
-    world.start_run(tiny_run(lasting(3)))
+    world.start_run(tiny_run(lasting(5)))
     for machine in world.machines:
         world.until_exit(machine)
     (reply,) = read_replies(founder)
@@ -45,6 +45,6 @@ def test_failure_to_reply_does_not_cost_the_result(
 
     monkeypatch.setattr(sampling, "_generate_uncached", fail)
     founder = world.add(has_replies=True)
-    world.start_run(tiny_run(lasting(2)))
+    world.start_run(tiny_run(lasting(5)))
     assert world.until_exit(founder).is_finished
     assert founder.has_logged("skipping the replies")

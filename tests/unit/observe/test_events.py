@@ -84,7 +84,7 @@ def test_event_names_are_stable() -> None:
         "idle", "invited", "join_refused", "joiner_helped", "log_summary",
         "member", "members", "metrics", "paths",
         "peer_fault", "phase", "received", "reduced", "reducing_resumed", "reducing_stopped",
-        "restarted", "resynced", "rewound", "root_agreed",
+        "replied", "restarted", "resynced", "rewound", "root_agreed",
         "round_closed", "round_resized", "run_found", "sampled", "scores_disputed", "slowdown",
         "slowdown_ended",
         "speeds_capped", "stalled", "started", "stopped", "suspected",

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import load_run_config
 from psyche_p2p.training import sampling
 from psyche_p2p.training.ipc.messages import Answer
@@ -26,7 +27,7 @@ def open_pretrained(folder: Path, lora: int) -> TrainingState:
     places = {"base": str(folder / "known")} if lora else {"checkpoint": folder / "run/checkpoint"}
     state = open_training_state(make_setup(folder, config, 0, data_dir=folder / "tokens", **places))
     assert state.tokenizer_dir is not None
-    write_tokenizer(state.tokenizer_dir / "tokenizer.json")
+    write_tokenizer(state.tokenizer_dir / "tokenizer.json", vocab_size=257)  # without merges
     return state
 
 
@@ -69,3 +70,11 @@ def test_chat_model_gets_each_prompt_in_its_template(
     generator = TextGenerator.open(state)
     assert generator is not None
     assert asked == 2 * [generator.encode("Q: The quick A:")]
+
+
+@pytest.mark.slow
+def test_token_beyond_the_vocabulary_does_not_crash_the_trainer(tmp_path: Path) -> None:
+    state = open_pretrained(tmp_path, lora=4)
+    write_tokenizer(tmp_path / "known" / "tokenizer.json", vocab_size=300)
+    with pytest.raises(ModelError, match="cannot express a prompt"):
+        Trainer(state, lambda _: None).answer(ASK)
