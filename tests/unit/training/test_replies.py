@@ -26,9 +26,8 @@ def open_pretrained(folder: Path, lora: int) -> TrainingState:
     config = make_pretrained_run(folder, "llama", lora=lora)
     places = {"base": str(folder / "known")} if lora else {"checkpoint": folder / "run/checkpoint"}
     state = open_training_state(make_setup(folder, config, 0, data_dir=folder / "tokens", **places))
-    assert state.tokenizer_dir is not None
-    write_tokenizer(state.tokenizer_dir / "tokenizer.json", vocab_size=257)  # without merges
-    return state
+    write_tokenizer(folder / "known" / "tokenizer.json", vocab_size=257)  # without merges
+    return replace(state, tokenizer_dir=folder / "known")
 
 
 def test_three_default_prompts_share_the_time_limit(tmp_path: Path) -> None:
