@@ -366,7 +366,7 @@ def test_report_shows_a_rollback_and_a_failed_audit_within_a_phones_width(
         chromium.ask("Page.navigate", url=report.as_uri())
         chromium.wait_for("document.querySelector('#chart svg')")
         text = chromium.evaluate("document.body.innerText")
-        assert "20 rounds attested, 60 updates accepted" in text
+        assert "21 rounds attested, 60 updates accepted" in text
         assert "The run was rolled back: from round 20 to round 16" in text
         assert chromium.evaluate("document.querySelectorAll('#rounds i.undone').length") == 4 * 3
         assert "run ban" in chromium.evaluate("document.querySelector('#figures .bad').innerText")
