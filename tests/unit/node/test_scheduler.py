@@ -84,8 +84,6 @@ class Harness:
         """If True, training ends only after a round was applied concurrently."""
         self.trains, self.has_applied = asyncio.Event(), asyncio.Event()
         self.replays = asyncio.Event()
-        self.seen: dict[str, Any] = {}
-        """Extra fields of the trainer's responses."""
         self.blob = BLOB
         """The hash of the trainer's updates."""
         self.snapshot_s = 0.0
@@ -174,7 +172,7 @@ class Harness:
                 assert on_computed is not None
                 return await self._train(command, on_computed)
             case MakeTargets():
-                return messages.TargetsStored(commit(command), **self.seen)
+                return messages.TargetsStored(commit(command))
             case messages.Rebuild():
                 return messages.Rebuilt(is_done=True)
             case messages.Reexecute():
@@ -203,7 +201,7 @@ class Harness:
         on_computed(messages.Computed(needs_previous=command.previous is not None))
         made = replace(commit(command), blob_hash=self.blob)
         speed = messages.Measured(400.0, 0.5)
-        return messages.UpdateStored(made, 2.5, 600, 2.0, speed, **self.seen)
+        return messages.UpdateStored(made, 2.5, 600, 2.0, speed)
 
     # The member, the contributions, the snapshots, and the others' parameters
 
@@ -612,14 +610,6 @@ def test_targets_are_committed(tmp_path: Path) -> None:
     harness.work(MakeTargets(harness.world.state.epoch, RoundIndex(0), batch))
     commitment = Commitment(harness.world.state.epoch, RoundIndex(0), batch, BLOB, 1000, PAYLOAD, 0)
     assert harness.dispatched[-1] == TargetsMade(commitment)
-
-
-def test_metrics_of_a_teacher_are_emitted(tmp_path: Path) -> None:
-    teacher = Harness(tmp_path)
-    teacher.seen = {"metrics": {"rollouts/mode=low": 5}}
-    batch = head(teacher.world).slots[0].batch
-    teacher.work(MakeTargets(teacher.world.state.epoch, RoundIndex(0), batch))
-    assert events.Metrics(0, {"rollouts/mode=low": 5}) in teacher.dispatched
 
 
 def test_urgent_audit_runs_without_own_work_and_alternates_with_it(tmp_path: Path) -> None:
