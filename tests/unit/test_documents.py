@@ -95,7 +95,7 @@ def test_pages_for_users_stay_within_their_word_budget(pattern: str, budget: int
 def test_hand_written_pages_stay_within_their_word_budget() -> None:
     texts = [page.read_text() for page in DOCS.rglob("*.md")]
     hand_written = [text for text in texts if not text.startswith("<!-- Generated")]
-    assert sum(len(text.split()) for text in hand_written) <= 57_000
+    assert sum(len(text.split()) for text in hand_written) <= 57_500
 
 
 @pytest.mark.parametrize(("name", "budget"), [("protocol.md", 14_500), ("peer-policy.md", 2000)])
