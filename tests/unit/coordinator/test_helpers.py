@@ -13,7 +13,7 @@ from psyche_p2p.coordinator.epochs import ready_statement
 from psyche_p2p.coordinator.membership import contribution_points
 from psyche_p2p.wire.commands import Enter, PeerSignature
 from psyche_p2p.wire.messages import Phase
-from tests.support.coordinator.audits import account_of, make_verdict, record
+from tests.support.coordinator.audits import make_verdict, record
 from tests.support.coordinator.closing import points_of
 from tests.support.coordinator.invited import withdraw
 from tests.support.coordinator.world import (
@@ -103,8 +103,8 @@ def test_a_colluder_cannot_become_the_only_judge_by_naming_wider_work(named: Hel
     colluder, cheater = identity(1).peer_id, identity(2).peer_id
     with pytest.raises(Rejected, match="never trained that much"):
         record(world, [colluder], replace(make_verdict(cheater, 0), helper=named))
-    record(world, [colluder], replace(make_verdict(cheater, 0), helper=HELPER))
-    assert not account_of(world, cheater).has_passed_audits
+    trained = replace(make_verdict(cheater, 0), helper=HELPER)
+    assert list_judges(world.state, cheater, trained) > {colluder}
 
 
 def test_member_that_could_withdraw_cannot_end_the_epoch_by_asking_for_other_work() -> None:

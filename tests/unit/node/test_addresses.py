@@ -90,7 +90,7 @@ def test_founder_without_a_hub_is_told_of_a_vpn_before_a_port(
     advice = re.search("only this LAN.*Tailscale.*forward port 4711", caplog.text)
     assert bool(advice) == is_advised
     assert all(len(line) < 200 and "docs/" not in line for line in caplog.messages)
-    assert "WARNING" not in caplog.text, "a run within one LAN is healthy"
+    assert "WARN" not in caplog.text, "a run within one LAN is healthy"
 
 
 def pretend_interfaces(monkeypatch: pytest.MonkeyPatch, *lines: str) -> None:

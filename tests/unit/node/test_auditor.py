@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
@@ -366,7 +367,7 @@ async def test_missing_snapshot_is_a_warning_only_for_a_round_in_which_this_peer
     harness.has_snapshot = False
     harness.peer = ME if has_trained else identity(9).peer_id
     assert await harness.judge(work_of(THIRD)) == [None]
-    assert ("WARNING" in caplog.text) == has_trained
+    assert any(record.levelno == logging.WARNING for record in caplog.records) == has_trained
 
 
 @pytest.mark.slow
