@@ -90,6 +90,14 @@ def test_the_target_is_the_oldest_heavy_point_before_the_failure(
     assert list_kept_work(world.state) == {CHEAT: 0}
 
 
+def test_at_the_end_a_light_cheaters_failed_round_is_undone_and_no_more() -> None:
+    world = start_muloco()
+    train(world, 110, {CHEAT: 2})
+    world.state = replace(world.state, trained_samples=world.state.rules.total_samples)
+    assert convict(world, CHEAT, 109).rewind_target == 96
+    assert list_kept_work(world.state) == {CHEAT: 0}
+
+
 def test_a_point_without_roots_is_no_target() -> None:
     world = start_muloco()
     train(world, 32, {})
