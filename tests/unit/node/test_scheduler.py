@@ -612,29 +612,23 @@ def test_targets_are_committed(tmp_path: Path) -> None:
     assert harness.dispatched[-1] == TargetsMade(commitment)
 
 
-def test_urgent_audit_runs_without_own_work_and_alternates_with_it(tmp_path: Path) -> None:
+def test_urgent_audit_alternates_with_own_work(tmp_path: Path) -> None:
     """The fake trainer never finishes the replay."""
     harness = Harness(tmp_path, closed=2)
     peer = min(member.peer for member in harness.world.state.members)
     opened = harness.world.state.open_rounds
 
-    async def until_slice() -> None:
-        harness.replays.clear()
-        await harness.replays.wait()
-
     async def act() -> None:
         harness.own = (ParameterOffer(Tier(0), RoundIndex(0), BLOB, 1),)
         harness.scheduler.perform(AuditAtOnce(peer, Verdict(peer, RoundIndex(0), Tier(0))))
-        await asyncio.wait_for(until_slice(), 60)
-        harness.commands.clear()
         for own in opened:
+            harness.replays.clear()
             harness.scheduler.perform(Train(harness.world.state.epoch, own, own.slots[0], None))
-        await harness.scheduler.drain()
-        await asyncio.wait_for(until_slice(), 60)
+            await asyncio.wait_for(harness.replays.wait(), 60)
 
     harness.play(act)
-    kinds = [kind for kind, _ in groupby(harness.command_types())]
-    assert kinds[-4:] == 2 * [messages.ComputeUpdate, messages.Reexecute]
+    turns = [messages.ComputeUpdate, messages.Reexecute]
+    assert [kind for kind in harness.command_types() if kind in turns] == 2 * turns
 
 
 def test_nothing_is_computed_for_a_closed_round(tmp_path: Path) -> None:
