@@ -106,8 +106,9 @@ class SyncLimiter:
 
     Snapshots have a bandwidth limit. They also *yield*, as does any blob for a peer that the run
     does not wait for: while this peer sends updates to members, those callers get only enough
-    chunks not to give up. They yield for at most half of each round, since an exchange that
-    overlaps training may never pause.
+    chunks not to give up. They yield for at most half of a round's usual duration, since an
+    exchange that overlaps training may never pause. A round that has outlasted that duration is
+    about to lose updates, so they also yield until its grace period ends.
     """
 
     def __init__(self, bytes_per_s: float, is_snapshot: Callable[[BlobHash], bool]) -> None:
@@ -120,13 +121,17 @@ class SyncLimiter:
         self._round: int | None = None
         self._yield_left_s = 0.0
         self._yielded_until = -math.inf
+        self._late_from = math.inf
+        self._late_until = math.inf
 
-    def follow(self, members: Container[PeerId], index: int, round_s: float) -> None:
+    def follow(self, members: Container[PeerId], index: int, round_s: float, now: float) -> None:
         """Note the peers that the run waits for, its oldest open round, and a round's duration."""
         self._members = members
         if index != self._round:
             self._round = index
             self._yield_left_s = round_s / 2
+            self._late_from = now + round_s
+            self._late_until = now + 2 * round_s
 
     def _is_exchange(self, blob_hash: BlobHash, peer: PeerId | None) -> bool:
         return peer in self._members and not self._is_snapshot(blob_hash)
@@ -152,7 +157,8 @@ class SyncLimiter:
         Callers without a peer id count as one, since their addresses cost nothing.
         """
         is_exchanging = self._exchanging_calls > 0 or now < self._exchanged_at + _EXCHANGE_GAP_S
-        has_time = self._yield_left_s >= _EXCHANGE_GAP_S
+        is_late = self._late_from <= now < self._late_until
+        has_time = is_late or self._yield_left_s >= _EXCHANGE_GAP_S
         if not is_exchanging or not has_time or self._is_exchange(blob_hash, peer):
             return 0.0
         # A peer downloads many updates at once, and each download fails without progress.

@@ -147,6 +147,43 @@ def test_nobody_waits_for_a_trainer_whose_early_steps_were_lost_with_its_update(
     assert not list_dropped(world)
 
 
+def test_one_trainers_miss_does_not_cut_off_the_next_upload_of_another(run: Community) -> None:
+    *_, straggler, late = run.start(4, parameters=PARAMETERS / 10)
+    world = run.world
+
+    def drop_chunks(method: str, data: bytes) -> bytes | None:
+        return None if method == "Fetch" else data
+
+    world.until_round(1)
+    usual_s = run.list_durations_s()[-1]
+    straggler.link.tamper = drop_chunks
+    world.until_round(2)
+    straggler.link.tamper = None
+    late.link.tamper = drop_chunks
+    world.wait(1.6 * usual_s)  # the shorter grace period is 1.5 rounds, and the whole one 2
+    late.link.tamper = None
+    world.until_round(3)
+    assert run.list_missed() == [straggler]
+
+
+@pytest.mark.nightly
+def test_two_returners_downloads_cost_the_members_no_update(run: Community) -> None:
+    """The exchange fills almost half of a round, and each returner fetches many updates at once."""
+    machines = run.start(6)
+    stayers, returners = machines[:4], machines[4:]
+    world = run.world
+    for machine in machines:
+        machine.device.tokens_per_s = 2.3 * TOKENS_PER_S
+    for machine in returners:
+        world.pass_rounds(2)
+        machine.close_lid()
+    world.pass_rounds(6)
+    for machine in returners:
+        machine.open_lid()
+    world.until_training(*returners)
+    assert set(run.list_missed()).isdisjoint(stayers)
+
+
 @pytest.mark.nightly
 def test_four_suspensions_within_five_minutes_lose_one_update_at_most(run: Community) -> None:
     """They halt the run. An update counts as lost if its trainer was awake for all of its round."""

@@ -107,11 +107,11 @@ class ServedRun:
     def run_id(self) -> RunId:
         return run_id(self.config)
 
-    def follow(self, state: State, view: View, *, is_recovering: bool) -> None:
+    def follow(self, state: State, view: View, now: float, *, is_recovering: bool) -> None:
         """Move the statement pool's frontier to the state's height and open rounds."""
         self.height = state.height
         awaited = {member.peer for member in state.participants}
-        self.sync_limiter.follow(awaited, state.closed_count, state.usual_round_ms / 1000)
+        self.sync_limiter.follow(awaited, state.closed_count, state.usual_round_ms / 1000, now)
         self.statements.move_to(Frontier.from_state(state, view, is_recovering=is_recovering))
 
     def data_files(self) -> bytes:

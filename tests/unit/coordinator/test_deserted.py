@@ -158,6 +158,25 @@ def test_proposer_waits_for_the_upload_of_a_trainer_that_has_just_returned(world
     assert is_due(uploading), "one that withholds its update holds the round no longer than this"
 
 
+@pytest.mark.parametrize("is_stragglers", [False, True])
+def test_shorter_grace_cuts_off_only_the_stragglers_own_upload(is_stragglers: bool) -> None:
+    world = World.start(make_config(rounds={"max_round_train_s": 7200.0, "epoch_s": 14400.0}), 4)
+    world.run_until(Phase.TRAIN)
+    uploading, *others = commitments_of(world)
+    straggler = world.state.find_member((uploading if is_stragglers else others[0]).sender)
+    assert straggler is not None
+    state = with_members(world.state, {straggler.peer: replace(straggler, missed_rounds=1)})
+    world.state = replace(state, usual_round_ms=600_000)
+    attestations = tuple(holding(world, witness, others) for witness in head(world).committee)
+    statements = replace(world.statements(), attestations=attestations)
+
+    def is_due(age_ms: int) -> bool:
+        return bool(due_commands(world.state, statements, world.state.head_since_ms + age_ms))
+
+    assert is_due(900_000) == is_stragglers
+    assert is_due(1_200_000)
+
+
 def test_straggler_shortens_the_grace_and_not_the_wait_for_reducers() -> None:
     rounds = {"max_round_train_s": 7200.0, "epoch_s": 14400.0}
     world = World.start(make_config(committee={"group_size": 2}, rounds=rounds), 4)

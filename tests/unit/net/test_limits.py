@@ -137,7 +137,7 @@ def list_sent_s(limiter: SyncLimiter, callers: list[PeerId | None], until_s: int
 @pytest.mark.parametrize("caller", [MEMBER, None])
 def test_snapshots_yield_to_updates_however_many_calls_ask(caller: PeerId | None) -> None:
     limiter = SyncLimiter(math.inf, lambda blob: blob == SNAPSHOT)
-    limiter.follow({MEMBER}, 0, round_s=60)
+    limiter.follow({MEMBER}, 0, round_s=60, now=0)
     with limiter.serve(UPDATE, MEMBER, lambda: 20.0):
         assert list_sent_s(limiter, [caller] * 16, until_s=20) == [0, 8, 16]
         assert not limiter.yield_s(UPDATE, MEMBER, 20.0)
@@ -146,7 +146,7 @@ def test_snapshots_yield_to_updates_however_many_calls_ask(caller: PeerId | None
 
 def test_updates_for_a_joiner_yield_too_and_are_no_exchange() -> None:
     limiter = SyncLimiter(math.inf, lambda blob: blob == SNAPSHOT)
-    limiter.follow({MEMBER}, 0, round_s=60)
+    limiter.follow({MEMBER}, 0, round_s=60, now=0)
     with limiter.serve(UPDATE, JOINER, lambda: 0.0):
         assert len(list_sent_s(limiter, [None], until_s=2)) == 4
         with limiter.serve(UPDATE, MEMBER, lambda: 2.0):
@@ -155,8 +155,16 @@ def test_updates_for_a_joiner_yield_too_and_are_no_exchange() -> None:
 
 def test_snapshots_yield_for_half_of_each_round_if_the_exchange_never_pauses() -> None:
     limiter = SyncLimiter(math.inf, lambda blob: blob == SNAPSHOT)
-    limiter.follow({MEMBER}, 0, round_s=10)
+    limiter.follow({MEMBER}, 0, round_s=10, now=0)
     with limiter.serve(UPDATE, MEMBER, lambda: 20.0):
         assert list_sent_s(limiter, [None], until_s=7) == [0, 5.5, 6, 6.5]
-        limiter.follow({MEMBER}, 1, round_s=10)
+        limiter.follow({MEMBER}, 1, round_s=10, now=7)
         assert limiter.yield_s(SNAPSHOT, None, 7.0)
+
+
+def test_snapshots_yield_again_while_a_round_is_late_but_not_through_a_halt() -> None:
+    limiter = SyncLimiter(math.inf, lambda blob: blob == SNAPSHOT)
+    limiter.follow({MEMBER}, 0, round_s=10, now=0)
+    with limiter.serve(UPDATE, MEMBER, lambda: 30.0):
+        sent_s = list_sent_s(limiter, [None], until_s=21)
+    assert [now for now in sent_s if now >= 9] == [9, 9.5, 10, 18, 20, 20.5]
