@@ -108,7 +108,7 @@ class SyncLimiter:
     does not wait for: while this peer sends updates to members, those callers get only enough
     chunks not to give up. They yield for at most half of a round's usual duration, since an
     exchange that overlaps training may never pause. A round that has outlasted that duration is
-    about to lose updates, so they also yield until its grace period ends.
+    about to lose updates, so they yield again until it has lasted twice as long.
     """
 
     def __init__(self, bytes_per_s: float, is_snapshot: Callable[[BlobHash], bool]) -> None:
@@ -163,7 +163,9 @@ class SyncLimiter:
             return 0.0
         # A peer downloads many updates at once, and each download fails without progress.
         download = "snapshot" if self._is_snapshot(blob_hash) else blob_hash.hex()
-        if self._yielding.of(f"{peer} {download}").try_take(1, now):
+        # But together their chunks can fill the uplink, so in a late round they count as one.
+        key = str(peer) if is_late else f"{peer} {download}"
+        if self._yielding.of(key).try_take(1, now):
             return 0.0
         # Time in which several calls wait counts once, or one caller could use it up with many.
         until = now + _EXCHANGE_GAP_S

@@ -168,19 +168,19 @@ def test_one_trainers_miss_does_not_cut_off_the_next_upload_of_another(run: Comm
 
 @pytest.mark.nightly
 def test_two_returners_downloads_cost_the_members_no_update(run: Community) -> None:
-    """The exchange fills almost half of a round, and each returner fetches many updates at once."""
+    """Each returner fetches many updates at once, and even their yielded chunks fill the links."""
     machines = run.start(6)
     stayers, returners = machines[:4], machines[4:]
     world = run.world
     for machine in machines:
-        machine.device.tokens_per_s = 2.3 * TOKENS_PER_S
+        machine.device.tokens_per_s = 3 * TOKENS_PER_S
     for machine in returners:
         world.pass_rounds(2)
         machine.close_lid()
-    world.pass_rounds(6)
+    world.pass_rounds(7)
     for machine in returners:
         machine.open_lid()
-    world.until_training(*returners)
+    world.pass_rounds(3)
     assert set(run.list_missed()).isdisjoint(stayers)
 
 

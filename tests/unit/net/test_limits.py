@@ -168,3 +168,12 @@ def test_snapshots_yield_again_while_a_round_is_late_but_not_through_a_halt() ->
     with limiter.serve(UPDATE, MEMBER, lambda: 30.0):
         sent_s = list_sent_s(limiter, [None], until_s=21)
     assert [now for now in sent_s if now >= 9] == [9, 9.5, 10, 18, 20, 20.5]
+
+
+def test_all_downloads_of_a_joiner_count_as_one_while_a_round_is_late() -> None:
+    limiter = SyncLimiter(math.inf, lambda blob: blob == SNAPSHOT)
+    limiter.follow({MEMBER}, 0, round_s=10, now=0)
+    blobs = [BlobHash(bytes([number]) * 32) for number in range(8)]
+    with limiter.serve(UPDATE, MEMBER, lambda: 30.0):
+        sent = [sum(not limiter.yield_s(blob, JOINER, now) for blob in blobs) for now in (1, 11)]
+    assert sent == [8, 1]
