@@ -160,9 +160,8 @@ def test_at_the_largest_growth_honest_work_passes_and_a_cheater_is_ejected(world
     cheater.attack(Attack.OTHER_TEXT)
     expect_ejection(world, cheater)
     failed_round = min(audit.round for audit in list_audits() if audit.verdict == "fail")
-    assert [size for size in founder.seen(events.RoundResized) if size.round <= failed_round][
-        -1
-    ] == grown
+    sizes = [size for size in founder.seen(events.RoundResized) if size.round <= failed_round]
+    assert (sizes[-1].samples, sizes[-1].local_steps) == (samples, 32)
     until_rewound(world, founder, second)
     world.expect_one_root()
 
