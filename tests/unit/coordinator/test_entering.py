@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import compute_quorum, ready_statement
+from psyche_p2p.coordinator.mempool import Statements
+from psyche_p2p.coordinator.proposal import due_commands
 from psyche_p2p.wire import Phase, Role
 from psyche_p2p.wire.commands import Enter, PeerSignature
 from tests.support.coordinator.invited import close_rounds, make_admit, withdraw
@@ -32,6 +36,21 @@ def make_enter(world: World, *peers: PeerId) -> Enter:
     ready = (world.sign(peer, ready_statement(world.state, joins[peer])) for peer in peers)
     signatures = tuple(PeerSignature(signed.sender, signed.signature) for signed in ready)
     return Enter(world.state.epoch, signatures)
+
+
+def test_renewed_join_does_not_make_the_block_of_its_senders_entry_invalid() -> None:
+    """Every proposer would build that block, and the run would halt for good."""
+    world = start(3)
+    (joiner,) = join(world, 1)
+    (applicant,) = world.state.applicants
+    renewed = replace(applicant.join, nonce=applicant.join.nonce + 1000)
+    statements = Statements(
+        joins=(world.sign(joiner, renewed),),
+        warm=(world.sign(joiner, ready_statement(world.state, applicant.join)),),
+    )
+    world.wait(2)
+    commands = due_commands(world.state, statements, world.clock_ms)
+    assert world.decide(*commands).is_voter(joiner)
 
 
 @pytest.mark.parametrize("roles", [BOTH, (Role.WITNESS,)], ids=["trainer", "witness"])
