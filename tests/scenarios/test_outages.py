@@ -180,7 +180,7 @@ def test_saturated_links_with_a_queue_of_3_s_get_no_one_dropped(
 def test_peer_that_reconnects_within_seconds_keeps_its_update(run: LongRun, peers: int) -> None:
     """Its streams end like those of a killed peer, so a closed stream must not end the wait."""
     *others, friend = run.start(peers)
-    friend.device.tokens_per_s *= 0.7  # so that the round waits only for it
+    friend.device.tokens_per_s *= 0.8  # the round waits only for it, and it does not give up
     run.until_trained(others[0])
     run.world.wait(2 * MOST_LOST_S)
     run.world.reset_connections(friend, down_s=12)
@@ -396,7 +396,8 @@ def test_colluders_that_silence_the_others_get_no_forgery_confirmed(run: LongRun
     for silenced in range(1, len(honest) + 1):
         world.partition(*honest[:silenced])
         run.until_voters(7 - silenced)
-    world.until(lambda: run.states[-1].param_round >= 2)
+    # The two colluders now get the samples of all seven.
+    world.until(lambda: run.states[-1].param_round >= 2, 12 * TRAINING_S)
     assert run.states[-1].unconfirmed
 
     world.partition()

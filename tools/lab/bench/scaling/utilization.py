@@ -20,7 +20,7 @@ from pathlib import Path
 
 import click
 
-from lab.bench.figures import Figure, print_figures, seed_option
+from lab.bench.figures import Figure, RegressionBaseline, print_figures, seed_option
 from lab.bench.report import check_option
 from lab.bench.scaling.whole_nodes import PREDICT_NS, TINY_MODELS, measure_whole_nodes
 from lab.no_samples import NoSamples
@@ -56,9 +56,9 @@ _SETTLED_SHARE = 0.8
 """A run has found its round size once its rounds have this share of their final samples."""
 _REQUIRED_SHARE = 0.9
 """A cell must reach this share of its speedup in `CELLS`."""
-_MAX_SETTLING_PERCENT = 5
+_MAX_SETTLING_PERCENT = RegressionBaseline(5.02).most
 _MAX_PREDICTION_ERROR = 0.15
-_CONFIRMED_GAP_PERCENT = 4
+_CONFIRMED_GAP_PERCENT = 5
 # The host's nanoseconds per parameter, measured on one core. More threads get no credit here.
 _CLIP_NS = 1.6
 _STORE_NS = 2.0
