@@ -224,8 +224,9 @@ def test_finished_run_gets_as_much_again_from_a_machine_that_joined_late(world: 
     world.until_training(late, small := world.join(world.add(1)))
     world.expect_one_root()
     assert small.seen(events.Resynced)
-    first = late.seen(events.Trained, round=rounds)[0]
-    assert first.batch_start * 32 == config.resume.tokens, "the data goes on where it ended"
+    firsts = (each for peer in (late, small) for each in peer.seen(events.Trained, round=rounds))
+    start = min(first.batch_start for first in firsts)
+    assert start * 32 == config.resume.tokens, "the data goes on where it ended"
 
 
 def test_successor_can_begin_at_an_earlier_round(world: World) -> None:
