@@ -91,6 +91,7 @@ class Soak:
         is_interrupted = False
         try:
             self._start_all(peers)
+            self._gauge.samples.clear()  # the start connects to every peer, which is no leak
             self._follow(self._limits.seconds, is_calm=False)
             if self._rotation is not None:
                 self._rotation.stop()
