@@ -83,12 +83,12 @@ def test_rewind_point_outlives_a_laptop_that_sleeps_through_it(world: World) -> 
 def test_epochs_end_waits_only_once_for_a_sleeper(
     world: World, voters: int, is_rewound: bool
 ) -> None:
-    founder, *_, laptop = start_run(world, [0] * voters, *ADAMW)
+    short_epochs = ("rounds.epoch_s=20", "rounds.warmup_s=10", "rounds.max_round_train_s=15")
+    changes = () if is_rewound else short_epochs
+    founder, *_, laptop = start_run(world, [0] * voters, *ADAMW, *changes)
     world.until_round(8)  # the usual round no longer includes the first evaluation
     if is_rewound:
         order(world, OwnerAction.REWIND, round=1)
-    else:
-        world.join(world.add(None))
     world.until(lambda: founder.seen(events.PhaseEntered, phase="COOLDOWN"))
     laptop.close_lid()
     # nano rests for 4 s between epochs and 2 s before a rewind, and the sleeper gets 10 s

@@ -177,7 +177,7 @@ def test_an_owner_that_missed_the_end_names_the_colluders_too(world: World) -> N
     assert {each.id for each in colluders} <= set(review.peers)
 
 
-@pytest.mark.ci_cases("0,0,1,1")
+@pytest.mark.ci_cases("0,0,1,1", "1,0,0,0")
 @pytest.mark.parametrize("tiers", ["0,0,1,1", "0,0,0,1,1,1,1", "1,0,0,0", "0,0,0,0,0,0,0"])
 def test_the_owners_peer_or_more_than_f_judges_clear_each_trainer(world: World, tiers: str) -> None:
     for machine in start_run(world, map(int, tiers.split(",")), lasting(4)):
