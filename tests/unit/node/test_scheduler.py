@@ -84,6 +84,8 @@ class Harness:
         """If True, training ends only after a round was applied concurrently."""
         self.trains, self.has_applied = asyncio.Event(), asyncio.Event()
         self.replays = asyncio.Event()
+        self.seen: dict[str, Any] = {}
+        """Extra fields of the trainer's response to an update."""
         self.blob = BLOB
         """The hash of the trainer's updates."""
         self.snapshot_s = 0.0
@@ -201,7 +203,7 @@ class Harness:
         on_computed(messages.Computed(needs_previous=command.previous is not None))
         made = replace(commit(command), blob_hash=self.blob)
         speed = messages.Measured(400.0, 0.5)
-        return messages.UpdateStored(made, 2.5, 600, 2.0, speed)
+        return messages.UpdateStored(made, 2.5, 600, 2.0, speed, **self.seen)
 
     # The member, the contributions, the snapshots, and the others' parameters
 

@@ -52,7 +52,7 @@ _LEAST = {
     "124M-12": {"goodput": 69},
     "605M-16": {"goodput": 56},
 }
-_MOST = {
+_MOST: dict[str, dict[str, float]] = {
     "124M-8": {"audits": 12, "end": 5},
     "124M-12": {"audits": 12},
     "605M-16": {
