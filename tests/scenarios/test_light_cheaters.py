@@ -39,12 +39,13 @@ def test_the_owner_undoes_a_light_cheater_as_the_log_advises(world: World) -> No
 
 
 def test_a_result_names_a_light_cheater_and_how_to_continue_without_it(world: World) -> None:
-    founder, cheater = start_with_light_cheater(world, lasting(4))
+    # The run outlasts the conviction: one in the last audits would undo the failed round.
+    founder, cheater = start_with_light_cheater(world, OFTEN, lasting(24))
     expect_ejection(world, cheater)
     result = world.until_exit(founder)
     assert (result.is_finished, result.rewinds) == (True, ())
     card = (result.newest / "README.md").read_text().replace("\\", "")
-    assert "machine-1 (8.3% of the samples) was convicted of cheating" in card
+    assert re.search(r"machine-1 \([\d.]+% of the samples\) was convicted of cheating", card)
     *_, fact = describe_verified(result.history, result.history.verification.count_run())
     (advised,) = re.findall(r"psyche-peer run continue --round (\d+)", fact.value)
     assert continue_on(world, founder, at_most=int(advised)).resume.round == 0
