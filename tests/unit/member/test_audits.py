@@ -124,6 +124,14 @@ def test_audits_hold_up_the_end_for_two_round_deadlines_at_most() -> None:
     assert list_finals(peer.wait(5000)) == [3]
 
 
+def log_passes(world: World) -> World:
+    """Log a pass of each trainer, without which a notice ends no audit."""
+    for member in world.state.members:
+        auditor = JUDGE if member.peer == FOUNDER else FOUNDER
+        record(world, [auditor], make_verdict(member.peer, 2, member.join.tier))
+    return world
+
+
 def hear_pass(peer: Follower, auditor: PeerId, trainer: PeerId, last: int = 5) -> list[Effect]:
     notice = LastAudit(trainer, RoundIndex(last), has_passed=True)
     return peer.receive(peer.world.sign(auditor, notice))
@@ -155,7 +163,7 @@ def test_members_begin_with_different_trainers_of_about_their_own_speed() -> Non
 def test_one_last_audit_of_another_member_excuses_ours() -> None:
     world = World.start(CONFIG, 6)
     world.run_until(Phase.COOLDOWN)
-    peer = Follower(world, CONFIG, JUDGE)
+    peer = Follower(log_passes(world), CONFIG, JUDGE)
     (request,) = of_kind(AuditAtOnce, peer.start())
     honest, *_ = (other for other in PEERS if other not in (JUDGE, request.peer))
     for auditor in (request.peer, PEERS[9]):
@@ -230,6 +238,8 @@ def test_own_replay_holds_up_the_end_for_longer_but_not_for_ever() -> None:
 def test_an_open_accusation_holds_up_its_signers_and_the_others_recounts() -> None:
     """Two recounts would end the run before the judges are done."""
     world = start(Phase.COOLDOWN)
+    assert list_finals(start_and_hear_all_passes(Follower(world, CONFIG, FOUNDER))) == []
+    log_passes(world)
     assert list_finals(start_and_hear_all_passes(Follower(world, CONFIG, FOUNDER))) == [3]
     record(world, [FOUNDER], failure())
     assert list_finals(start_and_hear_all_passes(Follower(world, CONFIG, FOUNDER))) == []
@@ -240,7 +250,7 @@ def test_an_open_accusation_holds_up_its_signers_and_the_others_recounts() -> No
 
 @pytest.mark.slow
 def test_a_suspicion_holds_up_the_final_attestation_although_others_pass_every_trainer() -> None:
-    peer = Follower(start(Phase.COOLDOWN), CONFIG, FOUNDER)
+    peer = Follower(log_passes(start(Phase.COOLDOWN)), CONFIG, FOUNDER)
     effects = [*peer.start(), *peer.handle(AuditHurried(make_verdict(CHEAT, 5)))]
     for auditor, trainer in product(PEERS[1:4], PEERS[:6]):
         effects += hear_pass(peer, auditor, trainer)
