@@ -100,7 +100,7 @@ def test_overlap_raises_the_estimated_speedup_of_605m_despite_its_staleness(
     planner = make_planner(JOBS["605M"], peers)
     config = planner.plan_preset()
     predicted = planner.predict(config)
-    assert predicted.early_steps >= 21
+    assert predicted.early_steps == (21 if peers == 8 else 24)
     assert predicted.speedup is not None
     assert predicted.speedup >= least
     fresh = estimate_efficiency(config.model, predicted.speeds, predicted.rounds, 32, early_steps=0)

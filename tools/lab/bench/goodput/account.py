@@ -174,7 +174,9 @@ class Accountant:
             case events.RoundClosed() if is_organizers:
                 self._on_closed(event)
             case events.MemberChanged(what="dropped") if is_organizers and not self.is_closed:
-                self._on_dropped(event.peer)
+                if stayer := self._find_stayer(event.peer, self._world.now_s - _REPORTING_S):
+                    self.account.dropped_peers += 1
+                    self._note_mishap(f"{stayer} was dropped")
             case events.Audited() if event.verdict != "abstain":
                 if self.ending_at_s is None and not self.is_closed:
                     self.account.audits += 1
@@ -188,14 +190,6 @@ class Accountant:
             if stayer := self._find_stayer(peer, assigned_s):
                 self.account.lost_updates += 1
                 self._note_mishap(f"round {closed.round} lacks the update of {stayer}")
-
-    def _on_dropped(self, peer: PeerId) -> None:
-        since_s = self._world.now_s - _REPORTING_S
-        # With overlap, a machine can still miss a round that opened before its return.
-        assigned_s = self._assigned_s.get((self._world.last_round, peer), since_s)
-        if stayer := self._find_stayer(peer, min(since_s, assigned_s)):
-            self.account.dropped_peers += 1
-            self._note_mishap(f"{stayer} was dropped")
 
     def _find_stayer(self, peer: PeerId, since_s: float) -> Machine | None:
         """Return a peer's machine if it is honest, and has been online since that time."""

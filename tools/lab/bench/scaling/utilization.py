@@ -58,7 +58,7 @@ _REQUIRED_SHARE = 0.9
 """A cell must reach this share of its speedup in `CELLS`."""
 _MAX_SETTLING_PERCENT = RegressionBaseline(5.02).most
 _MAX_PREDICTION_ERROR = 0.15
-_CONFIRMED_GAP_PERCENT = 5
+_CONFIRMED_GAP_PERCENT = 4
 # The host's nanoseconds per parameter, measured on one core. More threads get no credit here.
 _CLIP_NS = 1.6
 _STORE_NS = 2.0
