@@ -98,6 +98,20 @@ def test_at_the_end_a_light_cheaters_failed_round_is_undone_and_no_more() -> Non
     assert list_kept_work(world.state) == {CHEAT: 0}
 
 
+def test_light_colluders_reopen_the_end_once_each_and_undo_no_more_together() -> None:
+    """Each gets itself convicted in the last audits, the second after the first's rollback."""
+    world = start_muloco(8)
+    for colluder, end in ((CHEAT, 110), (OTHER, 126)):
+        train(world, end, {colluder: 1})
+        world.state = replace(world.state, trained_samples=world.state.rules.total_samples)
+        assert convict(world, colluder, end - 1).rewind_target >= 96
+        with pytest.raises(Rejected):
+            record(world, [FOUNDER], make_verdict(colluder, end - 2, is_failed=True))
+        rewind(world)
+        close_rounds(world, 1)
+        assert colluder not in {slot.trainer for slot in world.state.open_rounds[-1].slots}
+
+
 def test_a_point_without_roots_is_no_target() -> None:
     world = start_muloco()
     train(world, 32, {})
