@@ -210,3 +210,35 @@ def test_joiner_that_is_only_slow_is_awaited(world: World, trouble: str) -> None
         joiner.device.tokens_per_s /= 20
     world.pass_rounds(3)
     assert not any(closed.missed for index, closed in world.rounds.items() if index > first)
+
+
+@pytest.mark.parametrize("is_owner", [True, False])
+def test_slow_machine_gives_up_its_round_only_for_the_returning_owner(
+    world: World, is_owner: bool
+) -> None:
+    """Anyone else could state a false speed, and stop the training whenever it joins."""
+    run = add_machines(world, "built-in", 1, 1)
+    owner, slow, friend = world.machines
+    fast = owner if is_owner else friend
+    for machine in {*world.machines} - {fast}:
+        machine.device.tokens_per_s /= 40
+    world.start_run(run)
+    world.until(lambda: world.last_round >= 3, 2000)
+    fast.interrupt()
+    world.until_exit(fast)
+    world.wait(MOST_LOST_S)  # by now the slow machines train a round of minutes
+    left_in = world.last_round
+    fast.start()
+    world.wait(MOST_LOST_S)
+    later = [closed for index, closed in world.rounds.items() if index > left_in]
+    assert any(fast.id in closed.trainers for closed in later) == is_owner
+    assert any(slow.id in closed.missed for closed in later) == is_owner
+
+
+def test_slow_machine_keeps_its_small_share_of_the_owners_long_rounds(world: World) -> None:
+    run = add_machines(world, "built-in", 1 / 7)
+    for machine in world.machines:
+        machine.device.tokens_per_s /= 8
+    world.start_run(run)
+    world.until(lambda: world.last_round >= 3, 2000)
+    assert {len(closed.trainers) for closed in world.rounds.values()} == {2}
