@@ -7,9 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from psyche_p2p.common.ids import PeerId
-from psyche_p2p.coordinator import (
-    Signed,
-)
+from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import CloseRound
@@ -48,6 +46,20 @@ def commitments_of(world: World) -> list[Signed]:
         world.sign(slot.trainer, make_commitment(world.state, opened, slot))
         for slot in opened.slots
     ]
+
+
+def close_without(world: World, missing: PeerId) -> State:
+    """Close the head round, whose witnesses have all given up on one trainer."""
+    opened = head(world)
+    updates = [
+        (each.sender, each.message) for each in commitments_of(world) if each.sender != missing
+    ]
+    attestations = []
+    for witness in opened.committee:
+        said = replace(world.attestation(opened, updates, witness), is_deserted=True)
+        attestations.append(world.sign(witness, said))
+    statements = replace(world.statements(), attestations=tuple(attestations))
+    return world.decide(make_close_round(world.state, opened, statements))
 
 
 def points_of(world: World, peer: PeerId) -> int:

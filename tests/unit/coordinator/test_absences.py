@@ -20,6 +20,7 @@ from psyche_p2p.wire import Phase, Role, Withdraw
 from psyche_p2p.wire.commands import DatedSignature, RecordAbsence
 from psyche_p2p.wire.messages import Absence
 from tests.support.coordinator.audits import make_verdict
+from tests.support.coordinator.closing import close_without
 from tests.support.coordinator.invited import begin_next_epoch, close_rounds, make_admit
 from tests.support.coordinator.shards import attest_sums
 from tests.support.coordinator.world import World, identity, make_config, make_join
@@ -75,6 +76,18 @@ def test_absent_voter_keeps_its_slot_and_its_join_restores_the_vote_within_the_r
     assert (world.state.open_rounds, world.state.applicants) == (opened, ())
     close_rounds(world, 1)
     assert len(world.state.closed_rounds[0].accepted) == 4
+
+
+def test_returner_may_decline_the_rounds_that_were_open_and_no_later_one() -> None:
+    world = start()
+    close_rounds(world, 3)
+    close_without(world, SLEEPER)
+    fall_asleep(world, SLEEPER)
+    come_back(world, SLEEPER)
+    for _ in range(3):
+        assert SLEEPER in {member.peer for member in world.state.active_members}
+        close_without(world, SLEEPER)
+    assert SLEEPER not in {member.peer for member in world.state.active_members}
 
 
 @pytest.mark.parametrize(("voters", "reporters"), [(3, 1), (4, 2), (7, 4), (8, 4), (8, 5)], ids=str)

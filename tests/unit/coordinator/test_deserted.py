@@ -8,8 +8,6 @@ from dataclasses import replace
 import pytest
 
 from psyche_p2p.common.errors import Rejected
-from psyche_p2p.common.ids import PeerId
-from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.mempool import Statements
 from psyche_p2p.coordinator.proposal import due_commands, make_close_round
@@ -17,7 +15,14 @@ from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import CloseRound
-from tests.support.coordinator.closing import close, commitments_of, head, holding, in_training
+from tests.support.coordinator.closing import (
+    close,
+    close_without,
+    commitments_of,
+    head,
+    holding,
+    in_training,
+)
 from tests.support.coordinator.world import World, make_config
 
 
@@ -89,20 +94,6 @@ def test_trainer_that_attests_and_declines_misses_the_round_unless_it_was_halted
     state = world.decide(make_close_round(world.state, opened, statements))
     assert {m.peer: m.missed_rounds for m in state.members}[shirker.sender] == missed_rounds
     assert sum(member.missed_rounds for member in state.members) == missed_rounds
-
-
-def close_without(world: World, missing: PeerId) -> State:
-    """Close the head round, whose witnesses have all given up on one trainer."""
-    opened = head(world)
-    updates = [
-        (each.sender, each.message) for each in commitments_of(world) if each.sender != missing
-    ]
-    attestations = []
-    for witness in opened.committee:
-        said = replace(world.attestation(opened, updates, witness), is_deserted=True)
-        attestations.append(world.sign(witness, said))
-    statements = replace(world.statements(), attestations=tuple(attestations))
-    return world.decide(make_close_round(world.state, opened, statements))
 
 
 @pytest.mark.parametrize(("has_waited", "rounds"), [(False, 3), (True, 2)])
