@@ -45,6 +45,12 @@ def _simulate(seeds: int = 6, **changes: Any) -> None:
         assert World(schedule).run(60_000).violations == ()
 
 
+def _simulate_early_conviction(peers: int) -> None:
+    """The run outlasts the conviction: one in the last audits is always rolled back."""
+    cheater = (1, (Attack.FALSE_WORK,))
+    _simulate(seeds=1, peers=peers, rounds=48, optimizer="muloco", byzantine=(cheater,))
+
+
 @cache
 def _simulate_attacker(*attacks: Attack) -> Callable[[], None]:
     """Return a check in which each peer attacks in turn, since some attacks need the proposer."""
@@ -236,14 +242,12 @@ DEFECTS = (
     Defect(
         "a heavy cheater is only ejected",
         ((audits, "_MAX_UNDONE_PER_SAMPLE", 1),),
-        lambda: _simulate(seeds=1, optimizer="muloco", byzantine=((1, (Attack.FALSE_WORK,)),)),
+        lambda: _simulate_early_conviction(peers=4),
     ),
     Defect(
         "a light cheater undoes the run",
         ((audits, "_MAX_UNDONE_PER_SAMPLE", 100),),
-        lambda: _simulate(
-            seeds=1, peers=9, optimizer="muloco", byzantine=((1, (Attack.FALSE_WORK,)),)
-        ),
+        lambda: _simulate_early_conviction(peers=9),
     ),
     Defect(
         "a rewind without a cause",
