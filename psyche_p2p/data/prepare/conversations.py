@@ -70,8 +70,8 @@ def open_conversations(
     # Preference pairs look like conversations too, but have no metadata.
     if not (folder / METADATA).exists():
         remedy = (
-            "create it from chats with psyche-peer data prepare --tokenizer MODEL "
-            "--sample-tokens N, or from SYNTH with --format synth"
+            "create it from chats with --tokenizer and --sample-tokens, or from SYNTH with "
+            "psyche-peer data prepare --format synth"
         )
         raise DataError(f"{str(folder)!r} does not contain packed conversations", remedy)
     manifest, tokens = open_token_files(
