@@ -9,6 +9,7 @@ import html
 import json
 import re
 import threading
+from collections.abc import Sequence
 from http import HTTPStatus
 from http.client import HTTPException
 from queue import SimpleQueue
@@ -22,8 +23,6 @@ from psyche_p2p.common.log import get_logger
 from psyche_p2p.common.text import make_printable
 
 _TIMEOUT_S = 10.0
-_RETRY_PAUSES_S = (5.0, 60.0)
-_CLOSE_TIMEOUT_S = 5.0
 _MAX_CHARACTERS = 950
 """Discord refuses more than 2,000 characters, and escaping can double a text."""
 _DISCORD_MARKUP = re.compile(r"[\\*_~`|<\[\]]|:(?=/)")
@@ -60,10 +59,14 @@ class _RefuseRedirects(HTTPRedirectHandler):
 
 
 class Webhook:
-    """A context manager that posts messages in order. Its exit waits for five seconds at most."""
+    """A context manager that posts messages in order. Its exit waits for `closing_s` at most."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(
+        self, url: str, *, retry_pauses_s: Sequence[float] = (5.0, 60.0), closing_s: float = 5.0
+    ) -> None:
         self._url = url
+        self._retry_pauses_s = retry_pauses_s
+        self._closing_s = closing_s
         self._messages: SimpleQueue[str | None] = SimpleQueue()
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._work, name="webhook", daemon=True)
@@ -79,14 +82,14 @@ class Webhook:
     def __exit__(self, *_: object) -> None:
         self._closing.set()
         self._messages.put(None)
-        self._thread.join(_CLOSE_TIMEOUT_S)
+        self._thread.join(self._closing_s)
         if self._thread.is_alive():
             _log.warning("a notification may be lost", cause="the webhook has not answered")
 
     def _work(self) -> None:
         while (text := self._messages.get()) is not None:
             failure = self._send(text)
-            for pause_s in _RETRY_PAUSES_S:
+            for pause_s in self._retry_pauses_s:
                 if failure is None or _is_permanent(failure) or self._closing.wait(pause_s):
                     break
                 failure = self._send(text)

@@ -15,7 +15,6 @@ from psyche_p2p.common.ids import RunId
 from psyche_p2p.common.log import configure_logging
 from psyche_p2p.node.options import PeerOptions, read_options, write_options
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.observe import webhook
 from psyche_p2p.observe.webhook import Webhook, encode_message
 from tests.support.observe.chat_server import HANG, SECRET, serve_chat
 
@@ -70,13 +69,9 @@ def test_long_text_stays_within_discords_limit() -> None:
     ],
 )
 def test_only_a_temporary_failure_is_retried(
-    statuses: tuple[int, ...],
-    warning: str | None,
-    log: io.StringIO,
-    monkeypatch: pytest.MonkeyPatch,
+    statuses: tuple[int, ...], warning: str | None, log: io.StringIO
 ) -> None:
-    monkeypatch.setattr(webhook, "_RETRY_PAUSES_S", (0.0, 0.0))
-    with serve_chat(*statuses) as chat, Webhook(chat.url) as hook:
+    with serve_chat(*statuses) as chat, Webhook(chat.url, retry_pauses_s=(0, 0)) as hook:
         hook.post("first")
         hook.post("second")
         texts = [chat.read()["text"] for _ in range(len(statuses) + 1)]
@@ -85,23 +80,19 @@ def test_only_a_temporary_failure_is_retried(
     assert SECRET not in log.getvalue()
 
 
-def test_webhook_that_hangs_holds_up_neither_a_post_nor_the_exit(
-    log: io.StringIO, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(webhook, "_TIMEOUT_S", None)
-    monkeypatch.setattr(webhook, "_CLOSE_TIMEOUT_S", 0.0)
+def test_webhook_that_hangs_holds_up_neither_a_post_nor_the_exit(log: io.StringIO) -> None:
     with serve_chat(HANG) as chat:
-        with Webhook(chat.url) as hook:
+        with Webhook(chat.url, closing_s=0) as hook:
             hook.post("first")
             chat.read()
         assert "may be lost" in log.getvalue()
 
 
-def test_exit_does_not_wait_for_a_retry(log: io.StringIO, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(webhook, "_RETRY_PAUSES_S", (3600.0,))
+def test_exit_does_not_wait_for_a_retry(log: io.StringIO) -> None:
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
-        with Webhook(f"http://127.0.0.1:{deaf.getsockname()[1]}/{SECRET}") as hook:
+        url = f"http://127.0.0.1:{deaf.getsockname()[1]}/{SECRET}"
+        with Webhook(url, retry_pauses_s=(3600,)) as hook:
             hook.post("first")
     assert "cause=ConnectionRefusedError" in log.getvalue()
     assert SECRET not in log.getvalue()
