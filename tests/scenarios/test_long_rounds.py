@@ -38,7 +38,8 @@ LENGTH = 30
 BATCH = 16
 TOKENS_PER_S = 4
 LOCAL_STEPS = 2  # which stand for 32
-SHORT_ROUNDS = 3  # before the batch grows
+SHORT_ROUNDS = 1  # before the batch grows
+FIRST_STEADY_ROUND = 3  # with early steps, like the round before it
 
 
 def add_gpu(scaled: Scaled) -> Machine:
@@ -62,7 +63,7 @@ def start(world: World, growth: int, rounds: int) -> Iterator[Scaled]:
     sizes = {
         "run.total_tokens": batches * BATCH * LENGTH,
         "rounds.global_batch_size": BATCH,
-        "rounds.max_batch_growth": growth,
+        "rounds.max_batch_growth": 4 * growth,  # overlapping rounds take a quarter of the limit
         "optimizer.local_steps": LOCAL_STEPS,
         "schedule.learning_rate": PRESET.schedule.learning_rate,
     }
@@ -98,7 +99,7 @@ def require_no_timeout(world: World, minutes: int) -> None:
         for time_s, machine, event in world.trace
         if machine is world.machines[0] and isinstance(event, events.RoundClosed)
     ]
-    rounds_min = [(end - begin) / 60 for begin, end in pairwise(closed_s[SHORT_ROUNDS - 1 :])]
+    rounds_min = [(end - begin) / 60 for begin, end in pairwise(closed_s[FIRST_STEADY_ROUND - 1 :])]
     assert rounds_min[0] == pytest.approx(minutes, rel=0.1)
     assert max(rounds_min) < 1.25 * minutes
     for closed in world.rounds.values():
@@ -116,7 +117,7 @@ def require_no_timeout(world: World, minutes: int) -> None:
 
 
 def test_rounds_of_25_minutes_admit_a_joiner_that_applies_the_missed_ones(world: World) -> None:
-    late = play(world, growth=80, missed_rounds=4, rounds=7)
+    late = play(world, growth=88, missed_rounds=4, rounds=7)
     require_no_timeout(world, minutes=25)
     assert all(late.id in world.rounds[index].trainers for index in (5, 6))
 
@@ -124,7 +125,7 @@ def test_rounds_of_25_minutes_admit_a_joiner_that_applies_the_missed_ones(world:
 def test_rounds_of_12_minutes_admit_a_joiner_that_downloads_a_snapshot(world: World) -> None:
     # A joiner would prefer the snapshot only after some twenty rounds, whose sums outweigh it.
     with patch.object(weights, "count_state_bytes", return_value=0):
-        late = play(world, growth=30, missed_rounds=6, rounds=10)
+        late = play(world, growth=42, missed_rounds=6, rounds=10)
     require_no_timeout(world, minutes=12)
     assert late.seen(events.Resynced)
     assert all(late.id in world.rounds[index].trainers for index in (8, 9))
