@@ -8,6 +8,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -87,13 +88,16 @@ def test_machines_knock_and_go_on_without_their_founder(tmp_path: Path) -> None:
         friend = start("friend", "join", code, "--witness", "--yes")
         wait_until([friend], "the friend follows the run", lambda: friend.tally.accepted)
 
+        os.killpg(friend.pid, signal.SIGSTOP)  # or it would be a quorum with the laptop
         pc.kill()
-        assert read_line(laptop, r"waiting for (\w+)\" remedy=.*run continue") == "pc"
-        assert "no quorum: waiting for pc" in call("run", "status", "--home", laptop.home)
+        assert "pc" in read_line(laptop, r'waiting for ([\w ,]+)" remedy=.*run continue')
+        status = call("run", "status", "--home", laptop.home)
+        assert re.search(r"no quorum: waiting for [\w ,]*pc", status)
         shutil.copy(pc.home / "owner.key", laptop.home)
         last_round = max(laptop.tally.accepted)
         successor = stack.enter_context(running(tmp_path, "laptop", "run", "continue"))
         assert int(read_line(successor, r"continues after (\d+) of")) >= last_round - 1
+        os.killpg(friend.pid, signal.SIGCONT)
 
         def has_moved(peer: Peer) -> bool:
             return len({e.run_id for e in peer.tally.noted if isinstance(e, RunFound)}) == 2
@@ -113,7 +117,8 @@ def expect_valid_update(peer: Peer) -> None:
     lines = call("inspect", "log", "--json", "--home", peer.home).splitlines()
     *_, update = (update for line in lines for update in json.loads(line)["updates"])
     _, *program = TOOLS["inspect-blob"]
-    words = (*read_words("tools/inspect-blob <hash", update["blob"]), "--home", str(peer.home))
+    _, _, blob = read_words("inspect blob <hash", update["blob"])
+    words = (blob, "--home", str(peer.home))
     shown = subprocess.check_output([sys.executable, *program, *words], text=True)
     assert "down_proj" in shown
 

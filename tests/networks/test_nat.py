@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
@@ -40,7 +39,7 @@ def test_rented_machine_is_a_hub_through_one_remapped_tcp_port(tmp_path: Path) -
 
 @pytest.mark.nightly
 @pytest.mark.skipif(bool(vpn.why_unavailable()), reason=vpn.why_unavailable())
-def test_printed_code_works_through_wireguard_beside_bridges(tmp_path: Path) -> None:
+def test_code_works_through_wireguard_beside_bridges(tmp_path: Path) -> None:
     """Neither home can be dialed. The public site only forwards WireGuard, and runs no peer."""
     kinds = (Nat.CGNAT, Nat.SYMMETRIC_CGNAT, Nat.PUBLIC)
     with open_homes(kinds, 2, tmp_path, seed=0, changes=SMALL_MODEL, pace=SLOW_MACHINE) as homes:
@@ -53,10 +52,10 @@ def test_printed_code_works_through_wireguard_beside_bridges(tmp_path: Path) -> 
                     f"ip address add 172.{subnet}.0.1/16 dev {bridge}",
                 )
         with vpn.open_vpn(homes.internet, tmp_path) as vpn_hosts:
-            homes.found()
+            code = homes.found()  # this run has no owner, who would also print it
             read_output = homes.trainers[0].log_path.read_text
-            homes.wait("the code is printed", lambda: "psyche-peer join" in read_output())
+            homes.wait("the VPN is named", lambda: "the same VPN" in read_output())
             assert "only this LAN" not in read_output()
             assert vpn_hosts[0] in read_output()
-            homes.join(re.findall(r"psyche-peer join (psyche:[\w:]+)", read_output())[0])
+            homes.join(code)
             expect_progress(homes.trainers)
