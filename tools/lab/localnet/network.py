@@ -12,7 +12,7 @@ from lab.attacks.catalogue import BYZANTINE_PEER, set_attack
 from lab.localnet.cheater import describe_conviction
 from lab.localnet.display import Display, laggards
 from lab.localnet.outcome import Outcome, check_confirmation, evaluate_run
-from lab.localnet.peer import Peer, Tally, end_all
+from lab.localnet.peer import HURRIED_LEAVE_S, LEAVE_S, Peer, Tally, end_all
 from lab.localnet.plan import (
     CHEATER_TIER,
     PSYCHE_PEER,
@@ -185,19 +185,22 @@ class Supervisor:
         """Run the network until it finishes or is interrupted, and evaluate it."""
         self._began_s = self._progressed_s = time.monotonic()
         is_interrupted = False
+        leave_s = HURRIED_LEAVE_S
         peers = self._network.peers
         try:
             self._network.start(peers[0])
             while not self._is_over():
                 self._poll()
                 time.sleep(_TICK_S)
+            if not self._problems:
+                leave_s = LEAVE_S
         except KeyboardInterrupt:
             is_interrupted, tokens_wanted = True, 0
         finally:
             self._display.close()
             if cheater := self._network.cheater:
                 cheater.kill()  # it may have been cut off before it learned of its ejection
-            self._problems += end_all(peers)
+            self._problems += end_all(peers, leave_s)
             for peer in peers:
                 peer.close()
         if not self._problems and not is_interrupted:

@@ -37,7 +37,10 @@ from psyche_p2p.observe.event_log import EventTail
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.observe.verification import Verification
 
-_GRACE_S = 5.0
+HURRIED_LEAVE_S = 5.0
+"""The time that peers get to leave after a failure, or when the user interrupts."""
+LEAVE_S = 60.0
+"""A hang guard for a planned end: a peer that leaves evaluates and writes its model first."""
 _POLL_S = 0.02
 _ERROR_LINE = re.compile(r"\d\d:\d\d:\d\d ERROR |error: |Traceback \(most recent call last\)")
 _INTERRUPTED = 130
@@ -294,7 +297,7 @@ def _interrupt_all(peers: Sequence[Peer], grace_s: float, good_codes: Sequence[i
     return problems
 
 
-def end_all(peers: Sequence[Peer], grace_s: float = _GRACE_S) -> list[str]:
+def end_all(peers: Sequence[Peer], grace_s: float) -> list[str]:
     """Interrupt all peers, twice if need be, kill those left, and return the problems."""
     leaving = [peer for peer in peers if peer.is_up]
     problems: list[str] = []

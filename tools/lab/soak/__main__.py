@@ -22,7 +22,7 @@ from lab.localnet.options import (
     stop_on_signals,
     work_folder,
 )
-from lab.localnet.peer import Peer, end_all
+from lab.localnet.peer import LEAVE_S, Peer, end_all
 from lab.localnet.plan import Plan, make_run_config, require_tiers
 from lab.nat.routers import Internet, Nat
 from lab.soak.attacks import AttackRotation
@@ -37,8 +37,6 @@ _INTERRUPTED = 130
 _ENDLESS = 10**12
 _LEAST_START_S = 60.0
 """The least time for the peers to start and close their first rounds."""
-_LEAVE_S = 60.0
-"""A hang guard: a peer that leaves writes its model and its report first."""
 _SITES = (Nat.PUBLIC, Nat.PRESERVING, Nat.PUBLIC, Nat.SYMMETRIC, Nat.PUBLIC, Nat.CGNAT)
 # Epochs of seconds: a dropped peer rejoins soon, and faults also hit epoch boundaries.
 _CHANGES = (
@@ -101,7 +99,7 @@ class Soak:
         finally:
             self._display.close()
             self._faults.wake_all()
-            self._problems += end_all(peers, _LEAVE_S)
+            self._problems += end_all(peers, LEAVE_S)
             for peer in peers:
                 peer.close()
         return make_report(
