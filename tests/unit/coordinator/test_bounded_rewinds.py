@@ -104,7 +104,7 @@ def test_light_colluders_reopen_the_end_once_each_and_undo_no_more_together() ->
     for colluder, end in ((CHEAT, 110), (OTHER, 126)):
         train(world, end, {colluder: 1})
         world.state = replace(world.state, trained_samples=world.state.rules.total_samples)
-        assert convict(world, colluder, end - 1).rewind_target >= 96
+        assert (convict(world, colluder, end - 1).rewind_target or 0) >= 96
         with pytest.raises(Rejected):
             record(world, [FOUNDER], make_verdict(colluder, end - 2, is_failed=True))
         rewind(world)
