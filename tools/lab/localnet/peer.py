@@ -297,7 +297,7 @@ def _interrupt_all(peers: Sequence[Peer], grace_s: float, good_codes: Sequence[i
     return problems
 
 
-def end_all(peers: Sequence[Peer], grace_s: float) -> list[str]:
+def end_all(peers: Sequence[Peer], grace_s: float = HURRIED_LEAVE_S) -> list[str]:
     """Interrupt all peers, twice if need be, kill those left, and return the problems."""
     leaving = [peer for peer in peers if peer.is_up]
     problems: list[str] = []
