@@ -104,14 +104,15 @@ class Community:
 def test_the_trial_run_ends_with_a_model_in_spite_of_a_changed_file(hub: FineWebHub) -> None:
     community = Community(hub)
     community.do(f"{read_command('run create', _GUIDE)} --tokens {4 * 16 * _LENGTH}")
-    community.train(spoils_file=True)
+    organizer, _ = community.train(spoils_file=True)
     summary = community.organizer.output.read_text()
     assert " 0 convicted" in summary
     loss, tokens = community.evaluate()
     assert loss < 10.7
     assert tokens == _ROWS * _LENGTH
     assert hub.throttled
-    (stated,) = re.findall(r"-> (\S+) \(round 4\), on 64 samples", summary)
+    rounds = max(organizer.accepted) + 1  # the volunteer's stop may cost an update
+    (stated,) = re.findall(rf"-> (\S+) \(round {rounds}\), on 64 samples", summary)
     assert float(stated) == pytest.approx(community.evaluate("--samples 64")[0], abs=1e-3)
     assert community.count_volunteers_vocabulary() == 50257
 
