@@ -26,7 +26,7 @@ from psyche_p2p.node.jobs.snapshots import read_offers
 from psyche_p2p.node.storage.capacity import DIRECTORY_BYTES, choose_store_bytes
 from tests.unit.node.test_store_budget import LLAMA_1B
 
-_PERIOD_ROUNDS = 7
+_PERIOD_ROUNDS = round(1 / LLAMA_1B.committee.audit_fraction)
 _CONFIG = tiny_run(
     "model.hidden_size=96",
     "model.intermediate_size=384",
@@ -34,8 +34,8 @@ _CONFIG = tiny_run(
     "schedule.learning_rate=0.002",
     "rounds.global_batch_size=24",
     "rounds.max_batch_growth=3",
-    "rounds.max_round_train_s=4400",
-    "rounds.epoch_s=4500",  # each epoch ends with a snapshot, so the store fills sooner
+    "rounds.max_round_train_s=2400",
+    "rounds.epoch_s=2500",  # each epoch ends with a snapshot, so the store fills sooner
     "rounds.warmup_s=600",
     "checkpoint.every_rounds=12",
     f"optimizer.bits={LLAMA_1B.optimizer.max_bits}",
@@ -66,7 +66,8 @@ class Story:
 
     def add(self) -> Machine:
         store_bytes = self._budget_bytes + DIRECTORY_BYTES
-        return self._scaled.add(tokens_per_s=0.5, micro_batch=3, store_bytes=store_bytes)
+        # Peers state whole tokens per second, and the audits' turns follow that speed.
+        return self._scaled.add(tokens_per_s=1, micro_batch=3, store_bytes=store_bytes)
 
     def play_until(self, index: int) -> None:
         while self.world.last_round < index:
