@@ -69,6 +69,7 @@ def describe(planner: Planner) -> str:
     return " ".join(" ".join(summarize(planner.plan_preset(), planner).lines).split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("preset", shipped_names())
 @pytest.mark.parametrize("tokens", [None, 10**12])
 def test_growth_keeps_32_local_steps_of_8m_tokens_and_64_rounds(
@@ -82,6 +83,7 @@ def test_growth_keeps_32_local_steps_of_8m_tokens_and_64_rounds(
     assert rules.total_samples / samples >= 64
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "peers", "growth"),
     [("124M", 8, 24), ("124M", 16, 32), ("605M", 8, 32), ("605M", 16, 40), ("605M", 32, 80)],
@@ -93,6 +95,7 @@ def test_batch_limit_has_the_best_speedup(model: str, peers: int, growth: int) -
         assert predict_speedup(given(planner, {GROWTH_KEY: other})) < predict_speedup(planner)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("peers", "least"), [(8, 4.8), (16, 7.0), (32, 7.9)])
 def test_overlap_raises_the_estimated_speedup_of_605m_despite_its_staleness(
     peers: int, least: float
@@ -108,6 +111,7 @@ def test_overlap_raises_the_estimated_speedup_of_605m_despite_its_staleness(
     assert predicted.speedup < 0.95 * fresh * predicted.token_speedup
 
 
+@pytest.mark.slow
 def test_run_without_overlap_gets_no_early_steps_and_a_larger_limit() -> None:
     planner = given(make_planner(JOBS["605M"], 16), {"optimizer.overlap": False})
     config = planner.plan_preset()
@@ -116,6 +120,7 @@ def test_run_without_overlap_gets_no_early_steps_and_a_larger_limit() -> None:
     assert "previous round" not in describe(planner)
 
 
+@pytest.mark.slow
 def test_speed_of_the_creating_machine_changes_only_the_limit_and_the_plan_says_so() -> None:
     planner = make_planner(JOBS["605M"], 16)
     slower = replace(planner, measured=planner.measured.scale(2, 1))
@@ -162,6 +167,7 @@ def test_model_without_a_predicted_speedup_keeps_the_default_limit() -> None:
     assert plan_for_gpus("nanogpt-20m", 32, 10**10).plan_preset().rounds.max_batch_growth == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tokens", "changes", "decay"),
     [
@@ -207,6 +213,7 @@ def test_preset_batch_grows_only_for_many_cpus(peers: int, batch: int) -> None:
     assert replace(planner, measured=cpu).plan_preset().rounds.global_batch_size == batch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "minutes"),
     [({}, 106), ({"rounds.max_round_train_s": 600.0}, 10), ({"rounds.epoch_s": 3600.0}, 30)],
@@ -219,6 +226,7 @@ def test_timeout_follows_the_update_unless_it_is_given(
     assert rounds.epoch_s > rounds.max_round_train_s
 
 
+@pytest.mark.slow
 def test_large_pretraining_gets_an_upper_estimate_at_equal_loss() -> None:
     text = describe(make_planner(JOBS["124M"], 8))
     assert re.search(r"rounds: about 199, each of \d+ \w+ and 32 local steps of 1,536", text)
@@ -249,6 +257,7 @@ def test_plan_of_the_readme_agrees_with_itself(minutes: int | None) -> None:
     assert not re.search(r"\d rounds|speedup|will not help|warning", text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("link_mbit", "changes", "effect"),
     [
@@ -267,6 +276,7 @@ def test_link_that_cannot_carry_the_model_gets_a_warning_with_one_that_can(
     assert advised.predict(advised.plan_preset()).token_speedup > 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("peers", "changes", "bits"),
     [(13, {}, 2), (14, {}, 1.2), (32, {"optimizer.bits": 2}, 2), (32, {"optimizer.bits": 4}, 4)],
@@ -277,6 +287,7 @@ def test_plan_expects_coarse_updates_of_many_peers_unless_the_bits_are_given(
     assert f"({bits}-bit updates)" in describe(given(make_planner(JOBS["124M"], peers), changes))
 
 
+@pytest.mark.slow
 def test_plan_offers_groups_of_two_only_where_they_help() -> None:
     planner = make_planner(JOBS["124M"], 32)
     ((key, size, percent),) = re.findall(
