@@ -242,3 +242,17 @@ def test_slow_machine_keeps_its_small_share_of_the_owners_long_rounds(world: Wor
     world.start_run(run)
     world.until(lambda: world.last_round >= 3, 2000)
     assert {len(closed.trainers) for closed in world.rounds.values()} == {2}
+
+
+def test_no_machine_gives_up_the_short_last_round_of_a_run(world: World) -> None:
+    """The owner would redo it quickly, and its planned time is still that of a whole round."""
+    run = add_machines(world, "built-in", 1, 1)
+    for machine in world.machines:
+        machine.device.tokens_per_s /= 4
+    sizes = {
+        "rounds.global_batch_size": 96,
+        "run.total_tokens": (2 * 96 + 3) * run.data.sequence_length,
+    }
+    world.start_run(with_changes(run, sizes))
+    world.until(lambda: world.last_round >= 2, 2000)
+    assert not any(closed.missed for closed in world.rounds.values())
