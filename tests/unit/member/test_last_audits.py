@@ -117,15 +117,7 @@ def test_a_pass_is_repeated_at_the_end_for_the_members_that_missed_it() -> None:
     passed = published(LastAudit, peer.handle(AuditEnded(make_verdict(LEAVER, 29), request)))
     assert published(LastAudit, peer.follow_until(Phase.COOLDOWN)) == passed != []
 
-
-def test_a_pass_is_repeated_for_a_member_that_restarts_and_audits_again() -> None:
-    world = leave(peers=4, rounds=30)
-    close_rounds(world, 3)
-    (auditor,) = list_auditors(world)
-    peer = Follower(world, CONFIG, auditor)
-    (request,) = of_kind(AuditAtOnce, peer.start())
-    passed = published(LastAudit, peer.handle(AuditEnded(make_verdict(LEAVER, 29), request)))
-    peer.follow_until(Phase.COOLDOWN)
+    # A member that has restarted knows no pass, and audits the work again.
     other = next(m.peer for m in world.state.active_members if m.peer != auditor)
     heartbeat = LastAudit(LEAVER, RoundIndex(29), has_passed=False, time_ms=world.clock_ms)
     assert published(LastAudit, peer.receive(world.sign(other, heartbeat))) == passed
