@@ -678,6 +678,26 @@ def test_stopping_peer_saves_its_weights_while_a_round_is_in_training(tmp_path: 
     harness.play(act)
 
 
+def test_result_stays_in_place_when_the_log_reaches_its_round_afterwards(tmp_path: Path) -> None:
+    """A stopping peer follows the log for a moment longer, and exports its result only then."""
+    harness = Harness(tmp_path, closed=2)
+    results = harness.scheduler.results
+
+    async def act() -> None:
+        harness.close_rounds(1, is_disputed=True)
+        harness.scheduler.perform(ApplyRounds())
+        await harness.scheduler.drain()
+        await results.save_checkpoint()
+        place = results.checkpoints.unproven_place(RoundIndex(3))
+        place.mkdir()
+        assert await results.save_now(freezes=True) == (3, place)
+        harness.close_rounds(2)
+        await results.checkpoints.settle()
+        assert place.is_dir()
+
+    harness.play(act)
+
+
 def test_untrained_weights_are_no_result(tmp_path: Path) -> None:
     harness = Harness(tmp_path)
 
