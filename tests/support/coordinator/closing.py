@@ -48,14 +48,19 @@ def commitments_of(world: World) -> list[Signed]:
     ]
 
 
-def close_without(world: World, missing: PeerId) -> State:
-    """Close the head round, whose witnesses have all given up on one trainer."""
+def close_without(world: World, missing: PeerId, *, is_heard: bool = True) -> State:
+    """Close the head round, whose witnesses have all given up on one trainer.
+
+    Unless `is_heard`, that trainer attests nothing either.
+    """
     opened = head(world)
     updates = [
         (each.sender, each.message) for each in commitments_of(world) if each.sender != missing
     ]
     attestations = []
     for witness in opened.committee:
+        if witness == missing and not is_heard:
+            continue
         said = replace(world.attestation(opened, updates, witness), is_deserted=True)
         attestations.append(world.sign(witness, said))
     statements = replace(world.statements(), attestations=tuple(attestations))

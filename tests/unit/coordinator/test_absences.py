@@ -11,7 +11,7 @@ import pytest
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import Signed, Statements, committee_at, due_commands
-from psyche_p2p.coordinator.absences import ABSENCE_LIFE_MS
+from psyche_p2p.coordinator.absences import ABSENCE_LIFE_MS, ABSENT_AFTER_MS
 from psyche_p2p.coordinator.audits import is_convicting
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.shards.settlement import make_settle_round
@@ -78,7 +78,8 @@ def test_absent_voter_keeps_its_slot_and_its_join_restores_the_vote_within_the_r
     assert len(world.state.closed_rounds[0].accepted) == 4
 
 
-def test_returner_may_decline_the_rounds_that_were_open_and_no_later_one() -> None:
+@pytest.mark.parametrize("is_heard", [True, False], ids=["attesting", "catching up"])
+def test_returner_may_decline_the_rounds_that_were_open_and_no_later_one(is_heard: bool) -> None:
     world = start()
     close_rounds(world, 3)
     close_without(world, SLEEPER)
@@ -86,7 +87,19 @@ def test_returner_may_decline_the_rounds_that_were_open_and_no_later_one() -> No
     come_back(world, SLEEPER)
     for _ in range(3):
         assert SLEEPER in {member.peer for member in world.state.active_members}
-        close_without(world, SLEEPER)
+        close_without(world, SLEEPER, is_heard=is_heard)
+    assert SLEEPER not in {member.peer for member in world.state.active_members}
+
+
+def test_returner_that_is_absent_again_is_not_excused() -> None:
+    world = start()
+    close_rounds(world, 3)
+    close_without(world, SLEEPER)
+    fall_asleep(world, SLEEPER)
+    come_back(world, SLEEPER)
+    world.wait(ABSENT_AFTER_MS / 1000)
+    fall_asleep(world, SLEEPER)
+    close_without(world, SLEEPER, is_heard=False)
     assert SLEEPER not in {member.peer for member in world.state.active_members}
 
 
