@@ -74,7 +74,9 @@ _HOUSEKEEPING = frozenset(
 """The tasks that would take most CPU time in a long round. No round waits for one of them."""
 _HOUSEKEEPING_S = 300.0
 _NOTICE_S = 20.0
-"""With simplified transfers, a download notices within this time that its source is gone."""
+"""With simplified transfers, a download notices within this time that its source is gone, or that
+its own machine has slept. Its timeout, which grows with the chunks, would take many minutes.
+"""
 _ALERT_S = 40.0
 """For this long before its update is ready a machine calls the others at the shipped rate.
 
@@ -229,7 +231,10 @@ class _DirectSwarm(_ScaledSwarm):
         asking = asyncio.create_task(self._ask(source, blob_hash, is_first=True))
         try:
             while not asking.done() and self._holders.is_running(source.peer):
+                began_s = self._holders.now_s
                 await asyncio.wait([asking], timeout=_NOTICE_S)
+                if self._holders.now_s > began_s + 2 * _NOTICE_S:  # this machine has slept
+                    break
             return asking.result() if asking.done() else None
         finally:
             asking.cancel()
@@ -253,6 +258,11 @@ class _Holders:
         self.uploads = Counter[PeerId]()
         self._world = world
         self._stores: dict[PeerId, tuple[Machine, BlobStore]] = {}
+
+    @property
+    def now_s(self) -> float:
+        """The world's time, which unlike an event loop's goes on while a machine sleeps."""
+        return self._world.now_s
 
     def register(self, store: BlobStore) -> None:
         """Note the store of the machine whose code is running."""
