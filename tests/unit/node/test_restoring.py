@@ -11,7 +11,7 @@ from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire.requests import ParameterOffer
-from tests.unit.node.test_scheduler import Harness
+from tests.support.node.scheduler import Harness
 
 
 @pytest.mark.slow

@@ -21,9 +21,9 @@ from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.observe.telemetry import export_telemetry
 from psyche_p2p.observe.tracking import Tracking, find_tracker
 from psyche_p2p.training.ipc.pipe import decode_message, encode_message
+from tests.support.node import scheduler
 from tests.support.observe.otlp_sink import read_points, receiving
 from tests.support.observe.run_events import ME, resume
-from tests.unit.node import test_scheduler
 from tests.unit.observe import test_telemetry
 from tests.unit.observe.test_dashboard import request, write
 from tests.unit.observe.test_run_history import history_of
@@ -40,9 +40,9 @@ def test_unknown_metric_of_the_trainer_reaches_every_sink(
     key, trainer = "novelty_ratio/layer=3", trainer_in(tmp_path, 0, config_with())
     measure = trainer.measure_steps
     monkeypatch.setattr(trainer, "measure_steps", lambda: measure() | {key: 0.25, "bad": math.nan})
-    node = test_scheduler.Harness(tmp_path)
+    node = scheduler.Harness(tmp_path)
     node.seen = {"metrics": decode_message(encode_message(trainer.train(train()))).metrics}
-    node.work(test_scheduler.train(node))
+    node.work(scheduler.train(node))
     (event,) = (event for event in node.dispatched if isinstance(event, Metrics))
 
     monkeypatch.setitem(sys.modules, "wandb", wandb := Library())
