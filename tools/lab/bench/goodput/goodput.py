@@ -33,7 +33,7 @@ from typing import Any
 
 import click
 
-from lab.bench.figures import Figure, RegressionBaseline, print_figures
+from lab.bench.figures import Figure, print_figures
 from lab.bench.goodput.account import Account, Use, find_median_wait_s
 from lab.bench.goodput.cheater import CHEATER, CHEATS, catch_cheater
 from lab.bench.goodput.churn import HOUR_S, RESTART_S, draw_churn, sum_online_s
@@ -55,10 +55,7 @@ _LEAST = {
 _MOST: dict[str, dict[str, float]] = {
     "124M-8": {"audits": 12, "end": 5},
     "124M-12": {"audits": 12},
-    "605M-16": {
-        "length of the end": RegressionBaseline(63.3).most,
-        "first update after a return": 40,
-    },
+    "605M-16": {"length of the end": 60, "first update after a return": 40},
 }
 """The bounds on the medians over the seeds."""
 _STALENESS_COST = 0.28
