@@ -79,7 +79,7 @@ class Soak:
         self._faults = FaultInjector(network, limits.every_s, limits.most_peers, rotation)
         self._gauge = Gauge()
         self._problems: list[str] = []
-        self._last_round = -1
+        self._closed = 0
         self._round_s = self._began_s = 0.0
 
     def run(self) -> Report:
@@ -168,10 +168,11 @@ class Soak:
         )
 
     def _check_progress(self, now_s: float) -> None:
-        newest = max((peer.tally.last_round or 0) for peer in self._network.peers)
-        limit_s = max(self._limits.stall_s, 0.0 if newest else _LEAST_START_S)
-        if newest > self._last_round:
-            self._last_round, self._round_s = newest, now_s
+        last_rounds = (peer.tally.last_round for peer in self._network.peers)
+        closed = max(0 if last is None else last + 1 for last in last_rounds)
+        limit_s = max(self._limits.stall_s, 0.0 if closed else _LEAST_START_S)
+        if closed > self._closed:
+            self._closed, self._round_s = closed, now_s
         elif now_s - self._round_s >= limit_s:
             where = laggards(self._network.peers)
             self._problems.append(f"no round closed for {limit_s:g} s: {where}")
