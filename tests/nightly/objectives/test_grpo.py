@@ -13,6 +13,7 @@ from lab.trainer.audited_run import AuditedRun, Participant
 from lab.virtual.world import open_world
 
 import psyche_p2p
+from psyche_p2p.api.create import NewRun
 from psyche_p2p.common import events
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.nn.precision import Precision
@@ -35,7 +36,7 @@ _AS_ON_AN_IDLE_MACHINE = {
 """What `run create` plans from its timings. They enter the run id, which seeds the rollouts."""
 
 
-def create_larger_number_run(folder: Path, seed: int) -> psyche_p2p.Run:
+def create_larger_number_run(folder: Path, seed: int) -> NewRun:
     """Create the tutorial's run of 24 rounds, for three machines."""
     pairs = [*permutations(range(10, 100), 2)][::7]
     rows = ({"prompt": f"max({a}, {b}) = ", "answer": max(a, b)} for a, b in pairs)
@@ -62,7 +63,7 @@ def test_three_peers_teach_smollm2_the_larger_number(tmp_path: Path, seed: int) 
     run = create_larger_number_run(tmp_path, seed)
     with open_world(seed) as world:
         for _ in range(3):
-            world.add(data_dir=run.path / "tokens", base=str(find_model(MODEL)))
+            world.add(data_dir=tmp_path / "run" / "tokens", base=str(find_model(MODEL)))
         founder = world.machines[0]
         world.start_run(run.created.config)
         assert world.until_exit(founder).is_finished
