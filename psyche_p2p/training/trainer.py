@@ -121,7 +121,7 @@ class Trainer(Replicator):
             pause=self._on_micro_batch,
         )
         self._batches = open_batch_maker(state, self.gradients, emit)
-        self._precision_test = PrecisionTest(state, self.gradients, self._batches, emit)
+        self.precision_test = PrecisionTest(state, self.gradients, self._batches, emit)
         self._on_device: _Round | None = None
         self._paused: _Round | None = None
         """The round whose early steps wait for the true weights."""
@@ -372,7 +372,7 @@ class Trainer(Replicator):
         del paused  # the new round may need its memory
         began_s = time.monotonic()
         start = self.pipeline.begin(command)  # now: a round may be applied while we train
-        self._precision_test.run_if_due(command)
+        self.precision_test.run_if_due(command)
         return _Round(start, test_s=time.monotonic() - began_s)
 
     @contextmanager

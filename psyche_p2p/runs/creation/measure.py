@@ -400,6 +400,7 @@ def _time_round(trainer: Trainer, state: TrainingState, index: int) -> _RoundTim
         _, all_s = _time(lambda: trainer.evaluate(Evaluate(count)))
         evaluate_s = all_s / count
     command = ComputeUpdate(EpochIndex(0), RoundIndex(index), BatchInterval(0, size), rate)
+    trainer.precision_test.run_if_due(command)  # few rounds have it, so it must not be timed
     before = os.times()
     unstored, train_s = _time(lambda: trainer.compute(command))
     assert isinstance(unstored, Unstored), "this round has no early steps"

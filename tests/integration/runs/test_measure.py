@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,11 +13,13 @@ from lab.virtual.scenes import ADAMW, tiny_run
 
 from psyche_p2p.config import LoRAConfig, load_run_config
 from psyche_p2p.data.load import load_samples
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.placement import Placement
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.runs.creation import measure
 from psyche_p2p.runs.progress import SILENT
+from psyche_p2p.training.audits import precision
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.state import TrainingState
 from psyche_p2p.training.trainer import Trainer
@@ -66,6 +69,27 @@ def test_samples_of_each_timed_pass(
     config = config.model_copy(update={"model": model})
     measure.measure_model(config, load_samples(config), None, SILENT)
     assert passes == expected
+
+
+def test_precision_self_test_does_not_count_as_the_cost_of_every_round(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The self-test takes so long that only one round is timed, as for SmolLM2 on a CPU."""
+    tests_s: list[float] = []
+
+    def take_an_hour(*_: object) -> float:
+        tests_s.append(3600.0)
+        return 0.0
+
+    clock = SimpleNamespace(perf_counter=lambda: time.perf_counter() + sum(tests_s))
+    monkeypatch.setattr(measure, "time", clock)
+    monkeypatch.setattr(measure, "choose_device", lambda _: torch.device("cpu"))
+    monkeypatch.setattr(TrainingState, "precision", Precision.BFLOAT16)
+    monkeypatch.setattr(precision, "measure_rounding", take_an_hour)
+    config = tiny_run(*ADAMW)
+    measured = measure.measure_model(config, load_samples(config), None, SILENT)
+    assert tests_s == [3600.0]
+    assert measured.encode_s < 1800
 
 
 @pytest.mark.parametrize(("enough_s", "expected_s"), [(0, 1.5), (1e9, 2.0)], ids=["one", "several"])
