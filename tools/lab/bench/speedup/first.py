@@ -62,6 +62,7 @@ from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.model.checkpoint.pretrained import find_model
+from psyche_p2p.model.nn.precision import is_bfloat16_fast
 from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.node.options import ADAPTER_FOLDER, RUN_FILE, TOKENS_FOLDER
@@ -77,8 +78,8 @@ _MICRO_BATCH = 4
 _UNSEEN_CHATS = 200
 _MIN_NAMED = 7
 _MAX_LOSS_GAP = 0.05
-_MIN_SPEEDUP = 1.2
-_MIN_PLANNED = RegressionBaseline(0.75).least
+_MIN_SPEEDUP = RegressionBaseline(1.0).least
+_MIN_PLANNED = 0.8
 _MAX_PLANNED = 1.2
 """The bounds on the speedup that `run create` predicts, as a fraction of the measured one."""
 
@@ -211,7 +212,9 @@ def _time_loop(trial: Trial) -> Result:
     # Without their marks, packed chats attend to each other. Only the loop's time is used.
     work["rounds"] = [(rate, to_ids(inputs), targets) for rate, inputs, targets in work["rounds"]]
     torch.save(work, job)
-    return _time_module("peft_alone", job)
+    # The peers choose their precision in the same way.
+    dtype = "bfloat16" if is_bfloat16_fast(torch.device("cpu")) else "float32"
+    return _time_module("peft_alone", job, dtype)
 
 
 def _time_module(name: str, *arguments: object) -> Result:

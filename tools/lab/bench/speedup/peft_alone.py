@@ -1,5 +1,6 @@
-"""The fine-tuning rival: peft and `torch.optim.AdamW` on one machine. Its argument is a job's file.
+"""The fine-tuning rival: peft and `torch.optim.AdamW` on one machine.
 
+Its arguments are a job's file and the base model's dtype.
 It imports nothing of psyche-p2p, whose start-up would count against it.
 """
 
@@ -31,15 +32,15 @@ class Job(TypedDict):
     """Each step's learning rate, inputs and targets."""
 
 
-def load_base(base: str) -> Any:
-    return AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32, trust_remote_code=False)
+def load_base(base: str, dtype: str = "float32") -> Any:
+    return AutoModelForCausalLM.from_pretrained(base, dtype=dtype, trust_remote_code=False)
 
 
-def add_adapters(job: Job) -> Any:
+def add_adapters(job: Job, dtype: str = "float32") -> Any:
     """Load the base model, and give it new adapters."""
     torch.manual_seed(job["seed"])
     lora = LoraConfig(r=job["rank"], lora_alpha=job["alpha"], target_modules="all-linear")
-    return get_peft_model(load_base(job["base"]), lora)
+    return get_peft_model(load_base(job["base"], dtype), lora)
 
 
 def split_loss(model: Any, inputs_bt: Tensor, targets_bt: Tensor, size: int) -> Iterator[Tensor]:
@@ -69,6 +70,7 @@ def train(model: Any, job: Job) -> None:
 if __name__ == "__main__":
     torch.set_num_threads(1)
     path = Path(sys.argv[1])
-    adapted = add_adapters(loaded := torch.load(path))
+    loaded = torch.load(path)
+    adapted = add_adapters(loaded, dtype=sys.argv[2])
     train(adapted, loaded)
     adapted.save_pretrained(path.with_name("adapter"))
