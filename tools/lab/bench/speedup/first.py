@@ -62,8 +62,8 @@ from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.model.checkpoint.pretrained import find_model
-from psyche_p2p.model.nn.precision import is_bfloat16_fast
 from psyche_p2p.model.nn.loss import split_tokens
+from psyche_p2p.model.nn.precision import is_bfloat16_fast
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.node.options import ADAPTER_FOLDER, RUN_FILE, TOKENS_FOLDER
 from psyche_p2p.runs.creation.plan import count_rounds
