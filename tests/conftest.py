@@ -11,6 +11,7 @@ import re
 import signal
 import sys
 from collections.abc import Generator, Iterator
+from functools import cache
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -155,8 +156,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Exempt the imported modules from garbage collection, which every audit triggers."""
+    # Exempt the imported modules from garbage collection, which every audit triggers.
     gc.freeze()
+    # One sandbox describes all models of this process, since a new one imports for five seconds.
+    if sandbox := sys.modules.get("psyche_p2p.model.hf.sandbox"):
+        vars(sandbox)["open_sandbox"] = cache(sandbox.open_sandbox)
 
 
 def _turn(item: pytest.Item) -> int:

@@ -33,7 +33,7 @@ _LARGEST_SHOWN_BOUND = 1 << 40  # larger ones only keep a number representable
 _RECORDS = (
     *("run.protocol_version", "run.founder", "run.nonce", "run.signature"),
     *("resume", "network.max_blob_bytes"),
-    *("model.pretrained", "model.lora.files", "model.lora.multimodal"),
+    *("model.pretrained", "model.lora.files"),
     *("data.title", "data.manifest", "data.size_bytes", "data.bos_token_id", "data.hub.files"),
     *("objective.reward_hash", "objective.stop_tokens"),
 )

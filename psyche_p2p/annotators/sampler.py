@@ -24,12 +24,14 @@ from blake3 import blake3
 from torch import Tensor
 
 from psyche_p2p.common.ids import RunId
-from psyche_p2p.model.nn.generation import select_own_width, share_modules
+from psyche_p2p.model.nn.generation import select_own_width, share_decoder
 from psyche_p2p.model.nn.transformer import Transformer
 
 Ids = npt.NDArray[np.int64]
 _WINDOWS = 1 << 18
 """The number of places in a round's table at which a token's noise can begin."""
+_CACHE_NAMES = ("cache", "past_key_values", "cache_params")
+"""What models and versions of transformers call their cache."""
 _STATIC_DEVICES = ("cuda", "mps")
 """The devices with a static cache. A CPU would lose more by attending to its empty places."""
 _STATIC_LAYERS = frozenset({"full_attention", "sliding_attention"})
@@ -109,7 +111,7 @@ class CachedSampler:
 
     @cached_property
     def _decoder(self) -> Any:
-        return share_modules(self._model).base_model
+        return share_decoder(self._model)
 
     @torch.no_grad()
     def sample(self, prompts: Sequence[Prompt], decoding: Decoding) -> list[Ids]:
@@ -117,8 +119,8 @@ class CachedSampler:
         decoder = self._decoder
         device = self._model.output_weight.device
         select_own_width(self._model)
-        is_renamed = "cache" in signature(decoder.forward).parameters  # by newer transformers
-        cache_name = "cache" if is_renamed else "past_key_values"
+        accepted = signature(decoder.forward).parameters
+        cache_name = next((name for name in _CACHE_NAMES if name in accepted), _CACHE_NAMES[0])
         windows = [
             decoding.noise.locate(prompt.sample, rollout, prompt.max_new_tokens)
             for prompt in prompts

@@ -26,7 +26,7 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
-from psyche_p2p.model.nn.hub import hub_offline
+from psyche_p2p.model.hf.hub import hub_offline
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.training.devices.health import describe_error, require_sound_device
 from psyche_p2p.training.devices.memory import available_bytes, return_freed_memory

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from psyche_p2p.common.errors import VersionError
 
-PROTOCOL_VERSION = 15
+PROTOCOL_VERSION = 16
 MAX_PROTOCOL_VERSION = 999_999_999
 VERSION_PATTERN = r"[1-9][0-9]{0,8}"
 """A regular expression for a version in text: decimal, 1 to MAX_PROTOCOL_VERSION."""

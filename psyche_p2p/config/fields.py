@@ -89,13 +89,14 @@ Name = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}$")]
 
 RewardName = Literal["exact-match", "last-number", "choice", "tags", "length", "json", "own"]
 RewardWeight = Annotated[float, Field(ge=-1e3, le=1e3, allow_inf_nan=False)]
+_LAYER_TENSOR = r"model\.layers\.(\*|[0-9]{1,4}(,[0-9]{1,4}){0,1023})\.[A-Za-z0-9_.]{1,256}"
+_SIZES = r"( [1-9][0-9]{0,8}){0,8}"
+_ROLE = r"( linear| transposed| frozen| router)?"
 TensorLine = Annotated[
-    str,
-    Field(
-        pattern=r"^(model\.layers\.[0-9,]{1,4096})?[A-Za-z0-9_.*]{1,256}( [1-9][0-9]{0,11}){1,8}$"
-    ),
+    str, Field(pattern=rf"^({_LAYER_TENSOR}{_SIZES}{_ROLE}|[A-Za-z0-9_.]{{1,256}}{_SIZES})$")
 ]
-"""`NAME SIZE...`: a tensor's name and shape."""
+"""`NAME SIZE... [ROLE]`: a tensor's name, shape and role (`config/pretrained.py`)."""
+LibraryVersion = Annotated[str, Field(pattern=r"^([0-9][0-9a-z.]{0,31})?$")]
 _TOKENIZER_FILE = (
     r"(generation_config|tokenizer|tokenizer_config|special_tokens_map|added_tokens|vocab)\.json"
     r"|tokenizer\.model|merges\.txt|chat_template\.jinja"

@@ -114,7 +114,7 @@ class Policy:
         model = self.model
         hidden_nd, labels_n = self._run(tokens_bt)
         return linear_cross_entropy(
-            hidden_nd, model.output_weight, labels_n, model.softcap, weights_bt.flatten()
+            hidden_nd, model.output_weight, labels_n, model.finish, weights_bt.flatten()
         )
 
     def logprobs(self, tokens_bt: Tensor) -> Tensor:
@@ -123,7 +123,7 @@ class Policy:
         hidden_nd, labels_n = self._run(tokens_bt)
         kept_n = labels_n != IGNORED
         found = linear_logprobs(
-            hidden_nd[kept_n], model.output_weight, labels_n[kept_n], model.softcap
+            hidden_nd[kept_n], model.output_weight, labels_n[kept_n], model.finish
         )
         return found.new_zeros(len(kept_n)).masked_scatter(kept_n, found).view(len(tokens_bt), -1)
 
@@ -139,12 +139,12 @@ class Policy:
         kept_bt = weights_bt != 0  # the other positions never reach the LM head
         hidden_nd = self._run(tokens_bt)[0][kept_bt.flatten()]
         loss = _TokenLoss(weights_bt[kept_bt], formula, [column[kept_bt] for column in columns])
-        return linear_loss(hidden_nd, model.output_weight, loss, model.softcap)
+        return linear_loss(hidden_nd, model.output_weight, loss, model.finish)
 
     def reduce(self, tokens_bt: Tensor, loss: LogitsLoss) -> Tensor:
         """Return the value of a `LogitsLoss`, which computes its own gradient, at all positions."""
         model = self.model
-        return linear_loss(self._run(tokens_bt)[0], model.output_weight, loss, model.softcap)
+        return linear_loss(self._run(tokens_bt)[0], model.output_weight, loss, model.finish)
 
     @contextmanager
     def as_reference(self) -> Iterator[None]:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from psyche_p2p.common.errors import DataError, PsycheError, require_library
-from psyche_p2p.model.nn.hub import hub_offline_if_unreachable
+from psyche_p2p.model.hf.hub import hub_offline_if_unreachable
 
 
 class Harness:

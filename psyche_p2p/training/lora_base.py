@@ -86,8 +86,10 @@ def _require_declared_model(model: ModelConfig, base: Checkpoint) -> None:
     """
     declared = model_schema(without_adapter(model))
     stored = model_schema(base.config)
-    if base.is_sliced or declared != stored:
-        difference = describe_schema_difference(stored, declared)[:200] or "it is a slice"
+    is_renamed = model.pretrained.layers_path != base.config.pretrained.layers_path
+    if base.is_sliced or is_renamed or declared != stored:
+        other = "it is a slice" if base.is_sliced else "its layers have another name"
+        difference = describe_schema_difference(stored, declared)[:200] or other
         raise ModelError(
             f"the run's base model is not the model that its configuration declares: {difference}",
             "do not join this run; its founder can create it again with `run create`",

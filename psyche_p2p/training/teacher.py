@@ -1,7 +1,7 @@
 """Opening a teacher: the operator's own, the run's pinned model, or the founder's server.
 
 The operator's own model may be anything that transformers loads. A model that the run names is a
-stranger's, so it is built like a base model: from the allowlisted keys of a tested family.
+stranger's, so it is built like a base model: from plain keys, and first in the sandbox.
 
 A *probe* is a teacher's loss on each token of a fixed sequence. It identifies a teacher that has no
 hashes, and tolerates the rounding of another device or inference engine.
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ import numpy as np
 import torch
 
 from psyche_p2p.annotators.forwarding import ForwardedTeacher
-from psyche_p2p.annotators.model_teacher import ModelTeacher, require_plain_logits
+from psyche_p2p.annotators.model_teacher import ModelTeacher
 from psyche_p2p.annotators.teachers import (
     PROBE_TOKENS,
     RUN_TIMEOUT_S,
@@ -38,9 +39,10 @@ from psyche_p2p.data.prepare.encoders import load_tokenizer, parse_tokenizer
 from psyche_p2p.model.checkpoint.base_model import open_pinned
 from psyche_p2p.model.checkpoint.pretrained import MODEL_FILES, find_files
 from psyche_p2p.model.checkpoint.reader import Checkpoint
-from psyche_p2p.model.nn.hf_decoder import build_hf_model, read_hf_config
+from psyche_p2p.model.hf.build import drop_towers, find_naming
+from psyche_p2p.model.hf.sandbox import explain_other_version
+from psyche_p2p.model.nn.hf_decoder import build_hf_model
 from psyche_p2p.model.nn.precision import is_bfloat16_fast
-from psyche_p2p.model.spec.hf_names import with_hf_names
 from psyche_p2p.model.spec.pinned import PinnedModel
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import tier_width
@@ -92,7 +94,7 @@ def open_run_teacher(config: RunConfig, setup: Setup, device: torch.device) -> T
     elif setup.teacher and not (setup.share_teacher and pinned.files):
         source = _load_own(setup.teacher, device, config.teacher.vocab_size)
     elif setup.teacher or setup.teacher_download:
-        return RunTeacher(config, _load_pinned(config, setup, device), is_trusted=True)
+        return _open_pinned(config, setup, device)
     elif setup.teacher_proxy is not None:  # it answers only once this peer has found the founder
         return RunTeacher(config, ForwardedTeacher(setup.teacher_proxy))
     else:
@@ -112,7 +114,7 @@ class RunTeacher:
     """A run's teacher, which passes the probe, and hides that the models' padding rows differ."""
 
     def __init__(self, config: RunConfig, source: Teacher, *, is_trusted: bool = False) -> None:
-        """`is_trusted` spares the probe, as for a model whose files have the pinned hashes."""
+        """`is_trusted` spares the probe, as for the pinned files in the pinned transformers."""
         self._config = config
         self._source = source
         self._vocab_size = config.teacher.vocab_size or config.model.vocab_size
@@ -206,17 +208,20 @@ def require_teacher_of(data: Path, place: str, api: Api) -> None:
 
 
 def load_teacher(checkpoint: Checkpoint, device: torch.device) -> Teacher:
-    """Load a model of a tested family, one tensor at a time."""
+    """Load a pinned model, one tensor at a time."""
     config = checkpoint.config
     tier = checkpoint.held_tier
     dtype = _choose_dtype(device)
-    model = build_hf_model(config, tier_width(config, tier), has_head=True)
+    model = build_hf_model(config, tier_width(config, tier))
+    drop_towers(model)
+    naming = find_naming(model)
     state = {
-        name: checkpoint.read_without_gates(name, tier).to(device, dtype)
+        naming.to_native(name): checkpoint.read_without_gates(name, tier).to(device, dtype)
         for name in checkpoint.tensors
     }
-    model.load_state_dict(with_hf_names(state, read_hf_config(config)), strict=False, assign=True)
-    model.tie_weights()
+    model.load_state_dict(state, strict=False, assign=True)
+    if config.tie_word_embeddings:
+        model.get_output_embeddings().weight = model.get_input_embeddings().weight
     if any(parameter.is_meta for parameter in model.parameters()):
         raise ModelError(
             f"{str(checkpoint.folder)!r} lacks a tensor that transformers needs", USE_A_SERVER
@@ -230,6 +235,19 @@ def require_teacher_memory(parameters: int, device: torch.device) -> None:
     if need > (have := available_bytes(device)):
         cause = f"the teacher needs {need / 1e9:.1f} GB, this device has {have / 1e9:.1f} GB"
         raise ResourceError(cause, USE_A_SERVER)
+
+
+def _open_pinned(config: RunConfig, setup: Setup, device: torch.device) -> Teacher:
+    """Open the run's pinned model. Another version of transformers has to pass the probe."""
+    theirs = config.teacher.transformers_version
+    if version("transformers") == theirs:
+        return RunTeacher(config, _load_pinned(config, setup, device), is_trusted=True)
+    try:
+        teacher = RunTeacher(config, _load_pinned(config, setup, device))
+        teacher.require_probe()
+    except (ConfigError, ModelError) as error:
+        raise explain_other_version("teacher", error.cause, theirs) from error
+    return teacher
 
 
 def _load_pinned(config: RunConfig, setup: Setup, device: torch.device) -> Teacher:
@@ -280,5 +298,9 @@ def _choose_dtype(device: torch.device) -> torch.dtype:
 
 
 def _wrap(model: Any) -> Teacher:
-    require_plain_logits(model.eval(), USE_A_SERVER)
-    return ModelTeacher(model)
+    try:
+        return ModelTeacher(model)
+    except ModelError as error:
+        raise ModelError(
+            f"{type(model).__name__} cannot teach: {error.cause}", USE_A_SERVER
+        ) from error

@@ -68,7 +68,7 @@ from psyche_p2p.data.prepare.splits import (
     list_hub_files,
 )
 from psyche_p2p.data.proxy import find_proxy
-from psyche_p2p.model.nn.hub import hub_offline_if_unreachable
+from psyche_p2p.model.hf.hub import hub_offline_if_unreachable
 
 LARGE_BYTES = 100_000_000
 """The size of its files above which a dataset is read no further than necessary."""

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from psyche_p2p.common.errors import DataError, PsycheError
 from psyche_p2p.common.text import make_printable, redact_url
-from psyche_p2p.model.nn.hub import hub_offline_if_unreachable
+from psyche_p2p.model.hf.hub import hub_offline_if_unreachable
 
 _HUB_NAME = re.compile(r"(?:hf://datasets/)?(\w[\w.-]*/\w[\w.-]*)/?")
 _MAY_NAME_SPLIT = re.compile(r"train|test|val|dev|\d-of-\d")

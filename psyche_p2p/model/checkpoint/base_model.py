@@ -14,6 +14,7 @@ from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.files import stamp_file
 from psyche_p2p.common.ids import ParamRoot
 from psyche_p2p.config import LoRAConfig, ModelConfig
+from psyche_p2p.config.pretrained import EMBEDDING, HEAD
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
 from psyche_p2p.model.checkpoint.peft import (
     is_adapter,
@@ -27,7 +28,6 @@ from psyche_p2p.model.checkpoint.safetensors import find_tensors
 from psyche_p2p.model.checkpoint.writer import ReadTensor, WriteOptions, stream_checkpoint
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE, check_config, read_values
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
-from psyche_p2p.model.spec.hf_names import has_other_names
 from psyche_p2p.model.spec.pinned import PinnedModel
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tokenizer_files import (
@@ -35,9 +35,6 @@ from psyche_p2p.model.spec.tokenizer_files import (
     read_tokenizer_files,
     with_chat_format_of,
 )
-
-_EMBEDDING = "model.embed_tokens.weight"
-_HEAD = "lm_head.weight"
 
 
 def describe_base(base: Checkpoint) -> tuple[str, ...]:
@@ -105,29 +102,23 @@ def merge_adapter(folder: Path, base: Checkpoint) -> tuple[ModelConfig, ReadTens
     config = base.config
     if config.lora.rank:
         raise ModelError(f"{str(base.folder)!r} is an adapter too", "give its base model")
-    values = read_values(base.folder)
     shapes = {name: tensor.shape for name, tensor in base.tensors.items()}
-    is_tied = config.tie_word_embeddings and _EMBEDDING in shapes
+    is_tied = config.tie_word_embeddings and EMBEDDING in shapes
     if is_tied:
-        shapes[_HEAD] = shapes[_EMBEDDING]
-
-    def is_linear(name: str) -> bool:
-        if has_other_names(values):  # GPT-2 stores the matrices of its layers transposed
-            return name == _HEAD
-        return not name.startswith(_EMBEDDING.removesuffix(".weight"))
+        shapes[HEAD] = shapes[EMBEDDING]
 
     def read_base(name: str) -> Tensor:
-        return base.read_tensor(_EMBEDDING if is_tied and name == _HEAD else name)
+        return base.read_tensor(EMBEDDING if is_tied and name == HEAD else name)
 
     def read(name: str) -> Tensor:
         return adapter.merge(name, read_base)
 
-    adapter = open_adapter(folder, shapes, is_linear)
-    may_differ = is_tied and (adapter.changes(_HEAD) or adapter.changes(_EMBEDDING))
-    if not may_differ or torch.equal(read(_HEAD), read(_EMBEDDING)):
+    adapter = open_adapter(folder, config, shapes)
+    may_differ = is_tied and (adapter.changes(HEAD) or adapter.changes(EMBEDDING))
+    if not may_differ or torch.equal(read(HEAD), read(EMBEDDING)):
         return config, read
     untie = {"tie_word_embeddings": False}
-    pretrained = check_config(values | untie, base.folder).model.pretrained
+    pretrained = check_config(read_values(base.folder) | untie, base.folder).model.pretrained
     return config.model_copy(update={**untie, "pretrained": pretrained}), read
 
 
@@ -150,6 +141,7 @@ def write_merged(
         replace=replace,
         tokenizer_files=with_chat_format_of(read_tokenizer_files(base.folder), adapter),
         suffix_gate=base.suffix_gate,
+        towers=base.towers,
         on_progress=on_progress,
     )
     return stream_checkpoint(out, config, read, base.held_tier, options).param_root
@@ -164,8 +156,8 @@ def load_merged(folder: Path, base_folder: Path | None = None) -> Transformer:
 
 
 def can_freeze(base: Checkpoint) -> bool:
-    """Return whether a model can be quantized and offloaded: it is whole, and Llama-style."""
-    return not (base.is_sliced or base.suffix_gate or has_other_names(read_values(base.folder)))
+    """Return whether a model can be quantized and offloaded: it is whole, and has no gate."""
+    return not (base.is_sliced or base.suffix_gate)
 
 
 def read_adapters(folder: Path, base: Checkpoint) -> tuple[ModelConfig, dict[str, Tensor]]:
@@ -174,10 +166,12 @@ def read_adapters(folder: Path, base: Checkpoint) -> tuple[ModelConfig, dict[str
     `folder` holds an adapter, or else `base` itself.
     """
     if not can_freeze(base):
-        cause = f"{str(base.folder)!r} cannot be quantized: it is not a whole Llama-style model"
+        cause = f"{str(base.folder)!r} cannot be quantized: it is a slice, or has a suffix gate"
         raise ModelError(cause, "omit --base-precision")
     # Only an adapted model has a frozen base, so a plain one gets the smallest adapter.
-    lora, stored = read_lora(folder) if is_adapter(folder) else (LoRAConfig(rank=1), {})
+    lora, stored = (
+        read_lora(folder, base.config) if is_adapter(folder) else (LoRAConfig(rank=1), {})
+    )
     config = base.config.model_copy(update={"lora": lora, "max_tier": 0})
     return config, initial_state(config, 0) | stored  # an initial adapter changes nothing
 

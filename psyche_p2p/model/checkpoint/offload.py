@@ -41,7 +41,12 @@ from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.model.checkpoint.reader import Checkpoint
-from psyche_p2p.model.checkpoint.safetensors import StoredTensor, locate_values, require_finite
+from psyche_p2p.model.checkpoint.safetensors import (
+    StoredTensor,
+    locate_values,
+    read_tensor,
+    require_finite,
+)
 from psyche_p2p.model.nn.lora import MappedWeights, adapted_model
 from psyche_p2p.model.nn.quantized import ALIGNMENT, Matrix, quantize
 from psyche_p2p.model.nn.transformer import Transformer
@@ -50,12 +55,10 @@ from psyche_p2p.model.spec.lora import (
     BaseForm,
     BasePrecision,
     Shape,
-    is_experts,
-    is_frozen_matrix,
     is_token_table,
     without_adapter,
 )
-from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.schema import list_frozen_matrices, parameter_shapes
 
 _CONTEXT = "psyche-p2p/v1/quantized base"
 """The key of the file's checksum. A change of the layout or of the rounding needs another."""
@@ -93,7 +96,7 @@ def load_on_base(
         ModelError: A tensor is not finite, or a file of the base changed while it was quantized.
     """
     shapes = parameter_shapes(without_adapter(config))
-    matrices = {name: shape for name, shape in shapes.items() if is_frozen_matrix(name, shape)}
+    matrices = list_frozen_matrices(config)
     views = _CheckpointViews(base)
     stamp = None
     is_rounded = form.precision not in (BasePrecision.STORED, BasePrecision.FLOAT32)
@@ -127,20 +130,21 @@ class _CheckpointViews:
         self._locate = cache(locate_values)
 
     def map_tensor(self, stored: StoredTensor) -> Tensor:
-        start, shape = self._locate(stored.path)[stored.name]
-        whole = _view(self._map(stored.path), start, _Array(stored.type.torch_type, shape))
-        # A model that is cut off after its first layers has only a corner of some tensors.
-        value = whole[tuple(slice(size) for size in stored.shape)]
+        """Return a view, or else a copy in host memory, of a tensor that has to be computed."""
+        if stored.parts:
+            return read_tensor(stored)
+        start = self._locate(stored.path)[stored.name]
+        value = _view(self._map(stored.path), start, _Array(stored.type.torch_type, stored.shape))
         require_finite(stored, value)
         return value
 
     def map_matrices(self, name: str) -> list[Matrix]:
         """Return the matrix of a linear layer, or that of each expert."""
         stored = self._base.tensors[name]
-        if not is_experts(name):
+        if len(stored.shape) == 2:
             return [Matrix((self.map_tensor(stored),), None, stored.shape)]
         count, *shape = stored.shape
-        if stored.parts:
+        if stored.parts and stored.can_be_mapped:
             parts = [self.map_tensor(part) for part in stored.parts]
         else:
             parts = list(self.map_tensor(stored))
@@ -225,7 +229,7 @@ class _QuantizedFile:
     def _read_weights(self, base: Checkpoint) -> Iterator[Tensor]:
         for name in self._shapes:
             tensor = base.read_tensor(name)
-            yield from tensor if is_experts(name) else [tensor]
+            yield from tensor if tensor.ndim == 3 else [tensor]
 
     def _split(self, data: memoryview) -> dict[str, list[Matrix]]:
         matrices: dict[str, list[Matrix]] = {}

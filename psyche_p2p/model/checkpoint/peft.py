@@ -20,10 +20,12 @@ from torch import Tensor
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.files import new_folder, write_atomically
 from psyche_p2p.config import LoRAConfig, ModelConfig
+from psyche_p2p.config.pretrained import EMBEDDING, LAYERS, Role
 from psyche_p2p.model.checkpoint.layouts import name_in_text_tower
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointManifest, digest_file
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_header, read_tensor
 from psyche_p2p.model.spec.json_file import read_json_object
+from psyche_p2p.model.spec.lora import find_role
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import Shape, model_schema, schema_hash
 from psyche_p2p.model.spec.tokenizer_files import TokenizerFiles, with_chat_format
@@ -41,7 +43,7 @@ _PLAIN_KEYS = frozenset(
     {"auto_mapping", "base_model_name_or_path", "inference_mode", "peft_version", "revision"}
     | {"bias", "ensure_weight_tying", "exclude_modules", "layers_pattern", "layers_to_transform"}
     | {"lora_dropout", "megatron_core", "modules_to_save", "qalora_group_size", "target_modules"}
-    | {"task_type"}
+    | {"fan_in_fan_out", "task_type"}
 )
 """Config keys that do not affect a merge. Any other key that is set selects a LoRA variant."""
 
@@ -72,9 +74,7 @@ def write_adapter(
     with new_folder(folder, replace=True) as partial:
         text = json.dumps(_describe(config, state, base), indent=2) + "\n"
         (partial / ADAPTER_CONFIG).write_text(text)
-        # peft loads it into the published model, where our decoder may be just the text tower.
-        tower = "model.language_model." if config.lora.multimodal else "model."
-        named = {_PREFIX + name.replace("model.", tower, 1): stored[name] for name in stored}
+        named = {_PREFIX + _to_published(config, name): stored[name] for name in stored}
         save_file(named, partial / _TENSORS, metadata={"format": "pt"})
         (partial / _TENSORS).chmod(0o644)  # safetensors makes it readable only by its owner
         for name, data in sanitize_settings(files).items():
@@ -88,10 +88,16 @@ def write_adapter(
     return manifest
 
 
+def _to_published(config: ModelConfig, name: str) -> str:
+    """Return the name that a part of a decoder layer has in the published model."""
+    return f"{config.pretrained.layers_path}.{name.removeprefix(LAYERS)}"
+
+
 def _describe(config: ModelConfig, state: Mapping[str, Tensor], base: str) -> dict[str, Any]:
-    layers = {name.removesuffix(_A).rpartition(".")[2] for name in state if name.endswith(_A)}
-    # the other towers of a multimodal model have layers of the same names
-    in_tower = rf"model\.(language_model\.)?layers\..*\.({'|'.join(sorted(layers))})"
+    adapted = [name.removesuffix(_A) for name in state if name.endswith(_A)]
+    # Whole paths, since experts and other towers have modules of the same names.
+    targets = sorted(_to_published(config, name) for name in adapted)
+    roles = {find_role(config, f"{name}.weight") for name in adapted}
     return {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
@@ -99,7 +105,8 @@ def _describe(config: ModelConfig, state: Mapping[str, Tensor], base: str) -> di
         "revision": config.pretrained.revision or None,
         "r": config.lora.rank,
         "lora_alpha": config.lora.alpha,
-        "target_modules": in_tower if config.lora.multimodal else sorted(layers),
+        "target_modules": targets,
+        "fan_in_fan_out": Role.TRANSPOSED in roles,
         "lora_dropout": 0.0,
         "bias": "none",
         "inference_mode": True,
@@ -122,18 +129,21 @@ def read_base_revision(folder: Path) -> str | None:
     return revision
 
 
-def find_adapters(folder: Path) -> dict[str, StoredTensor]:
+def find_adapters(folder: Path, base: ModelConfig) -> dict[str, StoredTensor]:
     """Return an adapter's tensors under their canonical names."""
-    tensors = read_header(folder / _TENSORS)
-    return {
-        name_in_text_tower(name.removeprefix(_PREFIX)): tensor for name, tensor in tensors.items()
-    }
+    layers = name_in_text_tower(f"{base.pretrained.layers_path}.")
+    tensors = {}
+    for stored, tensor in read_header(folder / _TENSORS).items():
+        name = name_in_text_tower(stored.removeprefix(_PREFIX))
+        tensors[LAYERS + name.removeprefix(layers) if name.startswith(layers) else name] = tensor
+    return tensors
 
 
-def read_lora(folder: Path) -> tuple[LoRAConfig, dict[str, Tensor]]:
+def read_lora(folder: Path, base: ModelConfig) -> tuple[LoRAConfig, dict[str, Tensor]]:
     """Read an adapter's rank, alpha and tensors. Raises ModelError unless it is plain LoRA."""
     settings = _read_settings(folder)
-    tensors = {name: read_tensor(tensor).float() for name, tensor in find_adapters(folder).items()}
+    stored = find_adapters(folder, base)
+    tensors = {name: read_tensor(tensor).float() for name, tensor in stored.items()}
     try:
         return LoRAConfig(rank=settings.r, alpha=float(settings.lora_alpha)), tensors
     except ValidationError as error:
@@ -147,6 +157,7 @@ class StoredAdapter:
     scale: float
     """alpha / rank."""
     tensors: Mapping[str, StoredTensor]
+    base: ModelConfig
 
     def changes(self, name: str) -> bool:
         """Return True if merging changes the model's tensor of this name."""
@@ -167,7 +178,9 @@ class StoredAdapter:
             return weight
         a_ri = read_tensor(self.tensors[_name_factor(name, _A)]).float()
         b_or = read_tensor(self.tensors[_name_factor(name, _B)]).float()
-        merged = (b_or @ a_ri).mul_(self.scale).add_(weight)
+        change = (b_or @ a_ri).mul_(self.scale)
+        is_transposed = find_role(self.base, name) is Role.TRANSPOSED
+        merged = (change.T.contiguous() if is_transposed else change).add_(weight)
         # The result is stored in the weight's dtype, and float16 ends at 65504.
         if not torch.stack(torch.aminmax(merged)).to(weight.dtype).isfinite().all():
             cause = "merging the adapter overflows: the weights would not be finite numbers"
@@ -175,37 +188,32 @@ class StoredAdapter:
         return merged
 
 
-def open_adapter(
-    folder: Path, shapes: Mapping[str, Shape], is_linear: Callable[[str], bool]
-) -> StoredAdapter:
+def open_adapter(folder: Path, base: ModelConfig, shapes: Mapping[str, Shape]) -> StoredAdapter:
     """Check an adapter against the tensors of a model, without reading any weight.
 
     The adapter is untrusted, so peft never reads its files: it would unpickle weights, and run the
     regular expressions and imports that a config names.
-
-    Args:
-        is_linear: Tells by its name if a matrix is that of a linear layer, which can have factors.
 
     Raises:
         ModelError: The adapter is not plain LoRA, or does not fit the model.
     """
     settings = _read_settings(folder)
     # `base_layer` is peft's name for a layer that it wraps
-    stored = {
-        name.replace(".base_layer.", "."): tensor for name, tensor in find_adapters(folder).items()
-    }
+    found = find_adapters(folder, base)
+    stored = {name.replace(".base_layer.", "."): tensor for name, tensor in found.items()}
     factors: dict[str, Shape] = {}
     for name, shape in shapes.items():
-        if _name_factor(name, _A) in stored and len(shape) == 2 and is_linear(name):
-            factors[_name_factor(name, _A)] = (settings.r, shape[1])
-            factors[_name_factor(name, _B)] = (shape[0], settings.r)
+        if _name_factor(name, _A) in stored and len(shape) == 2 and name != EMBEDDING:
+            outputs, inputs = shape[::-1] if find_role(base, name) is Role.TRANSPOSED else shape
+            factors[_name_factor(name, _A)] = (settings.r, inputs)
+            factors[_name_factor(name, _B)] = (outputs, settings.r)
     expected = {**shapes, **factors}
     for name, tensor in stored.items():
         if expected.get(name) != tensor.shape:
             raise _mismatch(folder, f"adapts {name[:200]!r} with shape {list(tensor.shape)}")
     if missing := sorted(factors.keys() - stored.keys()):
         raise _mismatch(folder, f"lacks {missing[0]!r}")
-    return StoredAdapter(settings.lora_alpha / settings.r, stored)
+    return StoredAdapter(settings.lora_alpha / settings.r, stored, base)
 
 
 def _name_factor(weight: str, factor: str) -> str:

@@ -21,33 +21,25 @@ from typing import Any
 from urllib.parse import quote
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor, nn
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.config.families import describe_pretrained, keep_first_layers, parse_pretrained
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.checkpoint.safetensors import INDEX_FILE
+from psyche_p2p.model.hf.hub import hub_offline_if_unreachable
 from psyche_p2p.model.nn.feed_forward import FeedForward
-from psyche_p2p.model.nn.generation import as_causal_lm
 from psyche_p2p.model.nn.hf_config import (
     CONFIG_FILE,
     QuantizedModel,
     check_config,
     read_values,
 )
-from psyche_p2p.model.nn.hf_decoder import build_hf_model, read_hf_config
-from psyche_p2p.model.nn.hub import hub_offline_if_unreachable
 from psyche_p2p.model.nn.loss import split_tokens
-from psyche_p2p.model.nn.transformer import Transformer, compute_loss
-from psyche_p2p.model.spec.hf_names import with_hf_names
+from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE_NAMES
 
-_LOSS_TOLERANCE = 1e-3
-"""Tolerance in nats per token: above float32 reordering noise, below a real difference."""
-_FIRST_LAYERS = 2
 _WEIGHTS = "model*.safetensors"
 _CARD_FILE = "README.md"
 _HUB_NAME = re.compile(r"[\w.-]{1,96}/[\w.-]{1,96}", re.ASCII)
@@ -182,61 +174,16 @@ def _explain_missing(source: str, error: Exception) -> ModelError:
     )
 
 
-def take_first_layers(checkpoint: Checkpoint, layers: int = _FIRST_LAYERS) -> Checkpoint:
-    """Truncate a checkpoint to its first decoder layers, for a model too large to load.
-
-    That suffices for `require_same_loss`: the other layers compute alike, and the LM head is kept.
-    """
+def take_first_layers(checkpoint: Checkpoint, layers: int) -> Checkpoint:
+    """Truncate a checkpoint to its first decoder layers, for a model too large to load."""
     config = with_first_layers(checkpoint.config, layers)
-    tensors = {
-        name: replace(checkpoint.tensors[name], shape=shape)
-        for name, shape in parameter_shapes(config).items()
-    }
+    tensors = {name: checkpoint.tensors[name] for name in parameter_shapes(config)}
     return replace(checkpoint, config=config, tensors=tensors)
 
 
 def with_first_layers(config: ModelConfig, layers: int) -> ModelConfig:
-    """Return the config of a model that is cut off after its first `layers` layers.
-
-    If the model's family cannot be cut there, the next possible number of layers is kept.
-    """
-    if layers >= config.num_layers:
-        return config
-    pretrained = config.pretrained
-    if pretrained.config:
-        text = keep_first_layers(pretrained.config, layers)
-        keys, tensors = describe_pretrained(parse_pretrained(text), config.intermediate_size)
-        layers = keys["num_layers"]
-        pretrained = pretrained.model_copy(update={"config": text, "tensors": tensors})
-    return config.model_copy(update={"num_layers": layers, "pretrained": pretrained})
-
-
-@torch.no_grad()
-def require_same_loss(model: Transformer, tokens_bt: Tensor) -> None:
-    """Raise a ModelError unless our training loss equals the model's loss in transformers."""
-    if not model.config.pretrained.config:
-        return  # trained from scratch
-    # A frozen base may be too large to copy, so transformers gets our modules around its weights.
-    reference = as_causal_lm(model) if model.config.lora.rank else _give_to_transformers(model)
-    inputs_bt, targets_bt = split_tokens(tokens_bt)
-    logits_btv = reference(input_ids=inputs_bt, use_cache=False).logits
-    expected = F.cross_entropy(logits_btv.flatten(0, 1), targets_bt.flatten()).item()
-    actual = compute_loss(model, tokens_bt).item()
-    is_same = abs(actual - expected) < _LOSS_TOLERANCE  # False for NaN
-    if not is_same:
-        raise ModelError(
-            f"this model's loss is {expected:.4f} in transformers and would be {actual:.4f} here",
-            "use a model whose logits are its last hidden states times its output layer",
-        )
-
-
-def _give_to_transformers(model: Transformer) -> Any:
-    """Return the model of transformers, with all its own modules, on this model's parameters."""
-    reference = build_hf_model(model.config, model.config.intermediate_size, has_head=True)
-    state = with_hf_names(dict(model.named_parameters()), read_hf_config(model.config))
-    reference.load_state_dict(state, strict=False, assign=True)
-    reference.tie_weights()
-    return reference
+    """Return the config of a model that is cut off after its first `layers` layers."""
+    return config.model_copy(update={"num_layers": min(layers, config.num_layers)})
 
 
 @torch.no_grad()

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -23,7 +23,6 @@ from torch import Tensor
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.files import storage_error, write_atomically
-from psyche_p2p.model.spec.hf_names import CONSTANTS
 from psyche_p2p.model.spec.json_file import parse_json_object, read_json_object
 
 SINGLE_FILE = "model.safetensors"
@@ -53,9 +52,8 @@ STORED_TYPES = {
     "BF16": StoredType("bfloat16", torch.bfloat16),
 }
 
-
-_MASK_TYPES = dict.fromkeys(("BOOL", "U8", "I8"), StoredType("float32", torch.uint8))
-"""Allowed only for the constant buffers of older checkpoints, which are never read."""
+_BYTE_TYPES = dict.fromkeys(("BOOL", "U8", "I8"), StoredType("float32", torch.uint8))
+"""Not for weights, but for quantized codes, and for the masks that older checkpoints store."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +68,17 @@ class StoredTensor:
     """The library's `safe_open` handle."""
     parts: tuple[StoredTensor, ...] = field(default=(), repr=False)
     """If set, this tensor is not stored as one: these hold its values, in order."""
+    compute: Callable[[], Tensor] | None = field(default=None, repr=False, compare=False)
+    """If set, the parts do not hold the values as they are, and this computes them."""
+
+    def list_stored(self) -> list[StoredTensor]:
+        """List the tensors in files that this one is made of."""
+        return [each for part in self.parts for each in part.list_stored()] or [self]
+
+    @property
+    def can_be_mapped(self) -> bool:
+        """True if the values can be used straight from their files."""
+        return self.compute is None and all(part.can_be_mapped for part in self.parts)
 
     @property
     def size_bytes(self) -> int:
@@ -144,34 +153,28 @@ def read_tensor(tensor: StoredTensor, dimension: int | None = None, width: int =
     Raises:
         ModelError: The tensor holds a NaN or an infinity.
     """
-    if tensor.parts:
-        is_mixed = any(part.type != tensor.type for part in tensor.parts)
+    if tensor.parts and tensor.compute is None:
+        is_mixed = any(part.type != tensor.type or part.compute for part in tensor.parts)
         dtype = torch.float32 if is_mixed else tensor.type.torch_type
         whole = torch.empty(tensor.shape, dtype=dtype)
         for place, part in zip(whole.view(len(tensor.parts), -1), tensor.parts, strict=True):
             place.copy_(read_tensor(part).flatten())
         return whole
     with _translating_errors(tensor.path):
-        value: Tensor = tensor.file.get_tensor(tensor.name)
-    if value.shape != tensor.shape:  # of a model that is cut off after its first layers
-        corner = tuple(slice(size) for size in tensor.shape)
-        value = value[corner].clone(memory_format=torch.contiguous_format)
+        value: Tensor = tensor.compute() if tensor.compute else tensor.file.get_tensor(tensor.name)
     if dimension is not None and width != tensor.shape[dimension]:
         value = value.narrow(dimension, 0, width).clone(memory_format=torch.contiguous_format)
     require_finite(tensor, value)
     return value
 
 
-def locate_values(path: Path) -> dict[str, tuple[int, tuple[int, ...]]]:
-    """Return the offset and the shape of each tensor in a file that `read_header` has accepted."""
+def locate_values(path: Path) -> dict[str, int]:
+    """Return the offset of each tensor in a file that `read_header` has accepted."""
     with _translating_errors(path), path.open("rb") as file:
         size = int.from_bytes(file.read(_LENGTH_BYTES), "little")
         entries = parse_json_object(file.read(min(size, MAX_HEADER_BYTES)), str(path))
     entries.pop("__metadata__", None)
-    return {
-        name: (_LENGTH_BYTES + size + entry["data_offsets"][0], tuple(entry["shape"]))
-        for name, entry in entries.items()
-    }
+    return {name: _LENGTH_BYTES + size + entries[name]["data_offsets"][0] for name in entries}
 
 
 def require_finite(tensor: StoredTensor, value: Tensor) -> None:
@@ -261,7 +264,7 @@ def _describe_tensor(path: Path, file: Any, name: str) -> StoredTensor:
     view = file.get_slice(name)
     dtype = view.get_dtype()
     shape = tuple(view.get_shape())
-    types = STORED_TYPES | _MASK_TYPES if name.endswith(CONSTANTS) else STORED_TYPES
+    types = STORED_TYPES | _BYTE_TYPES
     if dtype not in types:
         known = ", ".join(STORED_TYPES)
         error = _damaged(path, f"tensor {name[:200]!r} has type {dtype!r}; known: {known}")

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from psyche_p2p.common.errors import ModelError
+from psyche_p2p.model.hf.build import drop_towers, find_naming
 from psyche_p2p.model.nn.feed_forward import FfnView
-from psyche_p2p.model.nn.hf_decoder import HFDecoder, build_hf_model, read_hf_config
+from psyche_p2p.model.nn.hf_decoder import HFDecoder, build_hf_model
 from psyche_p2p.model.nn.loss import cast_head, compute_logits
 from psyche_p2p.model.nn.transformer import Transformer
-from psyche_p2p.model.spec.hf_names import with_hf_names
 from psyche_p2p.model.spec.tiers import tier_width
 
 
@@ -119,46 +118,59 @@ class _BoundFfn(nn.Module):
 
 
 def as_causal_lm(model: Transformer) -> Any:
-    """Return a transformers model that shares this one's decoder and LM head."""
-    causal_lm = share_modules(model)
-    head = causal_lm.get_output_embeddings()
-    weight_vd = model.output_weight
-    head.register_buffer("weight", weight_vd)
-    head.forward = partial(compute_logits, head=cast_head(weight_vd, torch.float32))
-    return causal_lm
-
-
-def share_modules(model: Transformer) -> Any:
-    """Return a transformers model that shares this one's decoder, and whose head has no weight.
+    """Return a transformers model that shares this one's decoder and LM head.
 
     So tiers, adapters and quantized weights carry over, and no weight is copied.
     """
+    from transformers import GenerationConfig
+
     config = model.config
-    causal_lm = build_hf_model(config, tier_width(config, model.held_tier), has_head=True)
-    for path, module in with_hf_names(dict(_list_modules(model)), read_hf_config(config)).items():
-        causal_lm.set_submodule(path, module)
-    del causal_lm.get_output_embeddings().weight
+    causal_lm = build_hf_model(config, tier_width(config, model.held_tier))
+    naming = find_naming(causal_lm)
+    drop_towers(causal_lm)
+    if isinstance(model.model, HFDecoder):
+        causal_lm.set_submodule(naming.decoder, model.model.wrapped)
+    else:
+        for path, module in _list_modules(model):
+            causal_lm.set_submodule(path, module)
+    causal_lm.set_submodule(naming.head, _SharedHead(model))
+    causal_lm.generation_config = GenerationConfig()  # nothing of the founder's
     select_own_width(model)
     return causal_lm.to(model.output_weight.device)
 
 
-def select_own_width(model: Transformer) -> None:
-    """Reset a transformers decoder to its held tier, and to samples that are not packed.
+class _SharedHead(nn.Module):
+    """A model's LM head. transformers scales and caps its output."""
 
-    Its layers keep the FFN view and the document boundaries of the last forward pass.
-    """
+    weight: Tensor
+    bias: Tensor | None
+
+    def __init__(self, model: Transformer) -> None:
+        super().__init__()
+        bias_v = None if model.finish is None else model.finish.bias_v
+        self.register_buffer("weight", model.output_weight)  # some models ask for its dtype
+        self.register_buffer("bias", bias_v)
+
+    def forward(self, hidden_btd: Tensor) -> Tensor:
+        logits_btv = compute_logits(hidden_btd, cast_head(self.weight, torch.float32))
+        return logits_btv if self.bias is None else logits_btv + self.bias
+
+
+def share_decoder(model: Transformer) -> Any:
+    """Return a model's decoder as one of transformers, which can run with a KV cache."""
+    return model.model.wrapped if isinstance(model.model, HFDecoder) else as_causal_lm(model).model
+
+
+def select_own_width(model: Transformer) -> None:
+    """Reset a transformers decoder to its held tier: it keeps the last forward pass's FFN view."""
     if isinstance(model.model, HFDecoder):
         model.model.select(model.view_at(model.held_tier))
 
 
 def _list_modules(model: Transformer) -> Iterator[tuple[str, nn.Module]]:
-    """Yield modules that hold all the decoder's weights, and that transformers can call."""
+    """Yield modules that hold all of our own decoder's weights, and that transformers can call."""
     view = model.view_at(model.held_tier)
-    decoder = model.model
-    if isinstance(decoder, HFDecoder):
-        yield from ((f"model.{name}", part) for name, part in decoder.named_children())
-        return
-    for path, module in decoder.named_modules(prefix="model"):
+    for path, module in model.model.named_modules(prefix="model"):
         if path.endswith(".mlp"):
             yield path, _BoundFfn(module, view)
         elif path.endswith(("_proj", "norm", "embed_tokens")) and ".mlp." not in path:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -12,7 +13,15 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.model.nn.quantized import Matrix, OffloadedLinear, QuantizedLinear, quantize
+from psyche_p2p.config.pretrained import Role
+from psyche_p2p.model.nn.quantized import (
+    FrozenWeight,
+    Matrix,
+    OffloadedLinear,
+    QuantizedLinear,
+    multiply,
+    quantize,
+)
 from psyche_p2p.model.nn.transformer import (
     Transformer,
     empty_model,
@@ -22,8 +31,7 @@ from psyche_p2p.model.nn.transformer import (
 from psyche_p2p.model.spec.lora import (
     BaseForm,
     BasePrecision,
-    is_adapted,
-    is_experts,
+    find_role,
     is_token_table,
     without_adapter,
 )
@@ -52,9 +60,12 @@ class LoRALinear(nn.Module):
 
     bias: Tensor | None
 
-    def __init__(self, frozen: nn.Module, bias: Tensor | None, a: Tensor, b: Tensor) -> None:
+    def __init__(
+        self, frozen: Any, bias: Tensor | None, a: Tensor, b: Tensor, *, is_transposed: bool = False
+    ) -> None:
         super().__init__()
         self.frozen = frozen
+        self._is_transposed = is_transposed
         self.register_buffer("bias", bias, persistent=False)
         self.lora_A = _linear(a)
         self.lora_B = _linear(b)
@@ -62,38 +73,19 @@ class LoRALinear(nn.Module):
         self.is_active = True
         """False while the model serves as its own reference, without adapters."""
 
+    @property
+    def weight(self) -> FrozenWeight:
+        """The frozen matrix, whose dtype some models ask for."""
+        return FrozenWeight([self.frozen], self.frozen.matrix.shape, self.lora_A.weight)
+
     def forward(self, x: Tensor) -> Tensor:
-        out: Tensor = self.frozen(x)
+        if self._is_transposed:
+            out = multiply(x, self.frozen.matrix, transposes=False)
+        else:
+            out = self.frozen(x)
         if self.is_active:
             out = out + self.lora_B(self.scale * self.lora_A(x))
         return out if self.bias is None else out + self.bias
-
-
-class FrozenExperts(nn.Module):
-    """The routed experts of a transformers MoE layer, each quantized by itself.
-
-    Shape suffixes: n token, d hidden, k selected expert.
-    """
-
-    def __init__(self, activate: nn.Module) -> None:
-        super().__init__()
-        self.act_fn = activate
-        self.gate_up_proj = nn.ModuleList()
-        self.down_proj = nn.ModuleList()
-
-    def forward(self, x_nd: Tensor, chosen_nk: Tensor, shares_nk: Tensor) -> Tensor:
-        chosen = chosen_nk.flatten()
-        out_nd = torch.zeros_like(x_nd)
-        counts = torch.bincount(chosen, minlength=len(self.down_proj)).tolist()
-        # For each expert, the places in `chosen` that name it.
-        groups = torch.split(chosen.argsort(stable=True), counts)
-        for gate_up, down, places in zip(self.gate_up_proj, self.down_proj, groups, strict=True):
-            if len(places):  # a token occurs once, so that a GPU adds in a fixed order
-                rows = places // chosen_nk.shape[1]
-                gate, up = gate_up(x_nd[rows]).chunk(2, dim=-1)
-                expert_nd = down(self.act_fn(gate) * up) * shares_nk.flatten()[places, None]
-                out_nd.index_add_(0, rows, expert_nd.to(out_nd.dtype))
-        return out_nd
 
 
 def adapted_model(
@@ -110,6 +102,7 @@ def adapted_model(
     """
     require_state(parameter_shapes(config), adapters)
     model = empty_model(config)
+    shapes = parameter_shapes(without_adapter(config))
 
     def load(name: str) -> Tensor:
         return read(name).to(device)
@@ -120,24 +113,25 @@ def adapted_model(
             return [OffloadedLinear(matrix) for matrix in mapped.matrices[name]]
         if name in mapped.matrices:
             return [QuantizedLinear(_copy_to(matrix, device)) for matrix in mapped.matrices[name]]
-        weights = load(name).unbind() if is_experts(name) else [load(name)]
+        weights = load(name).unbind() if len(shapes[name]) == 3 else [load(name)]
         return [QuantizedLinear(quantize(weight, form.precision)) for weight in weights]
 
-    for name, shape in parameter_shapes(without_adapter(config)).items():
+    for name, shape in shapes.items():
         path, _, kind = name.rpartition(".")
         layer = model.get_submodule(path)
-        if is_adapted(name, shape):
+        role = find_role(config, name)
+        if role in (Role.LINEAR, Role.TRANSPOSED):
             factors = [adapters[f"{path}.lora_{factor}.weight"].to(device) for factor in "AB"]
             bias = dict(layer.named_buffers()).get("bias")  # already frozen: names are sorted
             (frozen,) = freeze_matrices(name)
-            adapted = LoRALinear(frozen, bias, *factors)
+            adapted = LoRALinear(frozen, bias, *factors, is_transposed=role is Role.TRANSPOSED)
             adapted.scale = _find_scale(config)
             model.set_submodule(path, adapted)
-        elif is_experts(name):
-            if not isinstance(layer, FrozenExperts):
-                layer = FrozenExperts(layer.get_submodule("act_fn"))
-                model.set_submodule(path, layer)
-            getattr(layer, kind).extend(freeze_matrices(name))
+        elif role is Role.FROZEN:
+            matrices = nn.ModuleList(freeze_matrices(name))
+            layer.add_module(f"frozen_{kind}", matrices)
+            delattr(layer, kind)
+            setattr(layer, kind, FrozenWeight(list(matrices), shape, torch.empty(0, device=device)))
         elif name in mapped.tables:
             _freeze_table(layer, mapped.tables[name], is_offloaded=True)
         elif is_token_table(name):
@@ -178,15 +172,20 @@ def _freeze_table(layer: nn.Module, table_vd: Tensor, *, is_offloaded: bool) -> 
     else:
         layer.register_buffer("weight", table_vd, persistent=False)
     if isinstance(layer, nn.Embedding):
-        # A proxy, since a cycle would keep the table in memory after its last use.
-        proxy: Any = weakref.proxy(layer)
-        proxy.forward = partial(_look_up, proxy)
+        # A weak reference, since a cycle would keep the table in memory after its last use.
+        vars(layer)["forward"] = partial(_look_up, weakref.ref(layer))
 
 
-def _look_up(embedding: nn.Embedding, ids: Tensor) -> Tensor:
+def _look_up(reference: Callable[[], Any], ids: Tensor) -> Tensor:
     """Look up tokens where the table is, and return float32 rows on the tokens' device."""
+    embedding = reference()
     table_vd = embedding.weight
     rows = F.embedding(ids.to(table_vd.device), table_vd).to(ids.device).float()
-    # Gemma scales the rows. transformers would round that product to the table's dtype.
-    scale = getattr(embedding, "embed_scale", None)
-    return rows if scale is None else rows * scale
+    if type(embedding).forward is nn.Embedding.forward:
+        return rows
+    # Its own code goes on to scale the rows, so it gets a table of just these, in float32.
+    narrowed = copy.copy(embedding)
+    vars(narrowed).update(weight=rows.flatten(0, -2), padding_idx=None)
+    places = torch.arange(ids.numel(), device=ids.device).view(ids.shape)
+    scaled: Tensor = type(embedding).forward(narrowed, places)
+    return scaled

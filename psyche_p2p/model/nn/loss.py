@@ -48,6 +48,24 @@ class LogitsLoss(Protocol):
         """Return the unweighted losses of these positions and their gradient in the logits."""
 
 
+class Finish(NamedTuple):
+    """What a pretrained model does to the product with its LM head, in this order."""
+
+    bias_v: Tensor | None = None
+    """It is never trained."""
+    scale: float = 1.0
+    softcap: float = 0.0
+    """The bound of `softcap * tanh(logits / softcap)`, as in Gemma (arXiv 2408.00118); 0 for none.
+    """
+
+    def apply(self, logits_nv: Tensor) -> Tensor:
+        if self.bias_v is not None:
+            logits_nv = logits_nv + self.bias_v.detach()
+        if not self.softcap:
+            return logits_nv * self.scale
+        return (logits_nv * (self.scale / self.softcap)).tanh_() * self.softcap
+
+
 def cast_head(weight_vd: Tensor, dtype: torch.dtype) -> Tensor | Matrix:
     """Prepare an LM head for matmuls in a dtype.
 
@@ -67,7 +85,7 @@ def linear_cross_entropy(
     hidden_nd: Tensor,
     weight_vd: Tensor,
     targets_n: Tensor,
-    softcap: float | None = None,
+    finish: Finish | None = None,
     shares_n: Tensor | None = None,
 ) -> Tensor:
     """Mean cross-entropy in nats of `hidden @ weight.T` over the targets that are not IGNORED.
@@ -81,11 +99,11 @@ def linear_cross_entropy(
         hidden_nd = hidden_nd[kept_n]
         targets_n = targets_n[kept_n]
         shares_n = shares_n[kept_n]
-    return linear_loss(hidden_nd, weight_vd, _CrossEntropy(targets_n, shares_n), softcap)
+    return linear_loss(hidden_nd, weight_vd, _CrossEntropy(targets_n, shares_n), finish)
 
 
 def linear_logprobs(
-    hidden_nd: Tensor, weight_vd: Tensor, targets_n: Tensor, softcap: float | None = None
+    hidden_nd: Tensor, weight_vd: Tensor, targets_n: Tensor, finish: Finish | None = None
 ) -> Tensor:
     """Return each target's log-probability, for a loss that is not a sum over positions.
 
@@ -95,7 +113,7 @@ def linear_logprobs(
 
     def pick(part_nd: Tensor, part_n: Tensor) -> Tensor:
         logits_nv = compute_logits(part_nd, head).to(sum_type(part_nd))
-        logits_nv = (logits_nv / softcap).tanh() * softcap if softcap else logits_nv
+        logits_nv = logits_nv if finish is None else finish.apply(logits_nv)
         return -F.cross_entropy(logits_nv, part_n, reduction="none")
 
     at_once = POSITIONS_AT_ONCE if hidden_nd.is_cpu else GPU_POSITIONS_AT_ONCE
@@ -104,10 +122,10 @@ def linear_logprobs(
 
 
 def linear_loss(
-    hidden_nd: Tensor, weight_vd: Tensor, loss: LogitsLoss, softcap: float | None = None
+    hidden_nd: Tensor, weight_vd: Tensor, loss: LogitsLoss, finish: Finish | None = None
 ) -> Tensor:
     """Return a loss of the logits `hidden @ weight.T`, computed chunk by chunk."""
-    loss = _SoftCapped(loss, softcap) if softcap else loss
+    loss = loss if finish is None else _Finished(loss, finish)
     if not torch.is_grad_enabled():
         return _run(hidden_nd, weight_vd, loss, _Wanted(hidden=False, weight=False))[0]
     value: Tensor = _LinearLoss.apply(hidden_nd, weight_vd, loss)  # type: ignore[no-untyped-call]
@@ -141,23 +159,23 @@ class _CrossEntropy:
         return -logprobs_nv.gather(1, targets_n1).squeeze(1), None
 
 
-class _SoftCapped:
-    """A loss of `cap * tanh(logits / cap)`, as in Gemma (arXiv 2408.00118)."""
+class _Finished:
+    """A loss of the logits after a `Finish`."""
 
-    def __init__(self, loss: LogitsLoss, cap: float) -> None:
+    def __init__(self, loss: LogitsLoss, finish: Finish) -> None:
         self.shares_n = loss.shares_n
         self._loss = loss
-        self._cap = cap
+        self._finish = finish
 
     def run(
         self, logits_nv: Tensor, part: slice, wants_gradient: bool
     ) -> tuple[Tensor, Tensor | None]:
-        tanh_nv = logits_nv.to(sum_type(logits_nv)).div_(self._cap).tanh_()
-        losses_n, grad_nv = self._loss.run(tanh_nv * self._cap, part, wants_gradient)
-        if grad_nv is None:
-            return losses_n, None
-        slope_nv = tanh_nv.square_().neg_().add_(1)  # 1 - tanh^2, in place
-        return losses_n, grad_nv.mul_(slope_nv)
+        _, scale, softcap = self._finish
+        logits_nv = self._finish.apply(logits_nv.to(sum_type(logits_nv)))
+        # Before the loss, which may overwrite the logits. The derivative of tanh is 1 - tanh^2.
+        slope_nv = (logits_nv / softcap).square_().neg_().add_(1) if softcap else 1.0
+        losses_n, grad_nv = self._loss.run(logits_nv, part, wants_gradient)
+        return losses_n, None if grad_nv is None else grad_nv.mul_(slope_nv).mul_(scale)
 
 
 class _Wanted(NamedTuple):

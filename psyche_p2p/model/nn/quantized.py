@@ -24,7 +24,7 @@ from torch import Tensor, nn
 
 from psyche_p2p.common.heap import HeapTrimmer
 from psyche_p2p.common.log import get_logger
-from psyche_p2p.model.nn.hub import hub_offline
+from psyche_p2p.model.hf.hub import hub_offline
 from psyche_p2p.model.spec.lora import NF4_BLOCK, BasePrecision
 from psyche_p2p.model.spec.memory import GPU_WEIGHTS_AT_ONCE, WEIGHTS_AT_ONCE
 
@@ -39,6 +39,7 @@ _BINS = 64
 """Bins of the lookup table; enough that no bin contains two NF4 decision boundaries."""
 _BLOCKS_AT_ONCE = 1 << 14
 """The number of groups that are quantized at a time, so that the temporaries fit the CPU cache."""
+_MATMULS = (torch.matmul, Tensor.matmul, Tensor.__matmul__)
 _Dequantize = Callable[[Tensor, Tensor, torch.dtype], Tensor]
 _trimmer = HeapTrimmer(interval_bytes=128 << 20)
 """Without it, the slices of one pass over a 1B model leave 0.7 GB of holes, which no plan counts.
@@ -86,13 +87,17 @@ class QuantizedLinear(nn.Module):
         self.register_buffer("codes", codes, persistent=False)
         self.register_buffer("scales", matrix.scales, persistent=False)
 
+    @property
+    def matrix(self) -> Matrix:
+        return Matrix((self.codes,), self.scales, self._shape)
+
     def forward(self, x: Tensor) -> Tensor:
         """Return `x @ weight.T`."""
         x = x.to(product_type(x))
         is_one_slice = self._shape[0] <= _count_rows_at_once(x, self._shape)
         if is_one_slice and x.dtype == self.codes.dtype:  # torch.compile can look into this one
             return F.linear(x, self.codes)
-        return multiply(x, Matrix((self.codes,), self.scales, self._shape))
+        return multiply(x, self.matrix)
 
 
 class OffloadedLinear(nn.Module):
@@ -103,17 +108,71 @@ class OffloadedLinear(nn.Module):
 
     def __init__(self, matrix: Matrix) -> None:
         super().__init__()
-        self._matrix = matrix
+        self.matrix = matrix
 
     def forward(self, x: Tensor) -> Tensor:
         """Return `x @ weight.T`."""
-        return multiply(x, self._matrix)
+        return multiply(x, self.matrix)
 
 
-def multiply(x: Tensor, matrix: Matrix) -> Tensor:
-    """Return `x @ matrix.T` in the dtype that autocast would use; only `x` gets a gradient."""
+class FrozenWeight:
+    """A stand-in for a matrix or for stacked experts, whose model's own code goes on using it.
+
+    A product with it dequantizes one matrix at a time, and keeps nothing for the backward pass. Any
+    other use gets a whole copy in float32.
+    """
+
+    dtype = torch.float32
+
+    def __init__(self, layers: Sequence[Any], shape: Sequence[int], anchor: Tensor) -> None:
+        """`layers` has a module for each matrix, and `anchor` is on the device that computes."""
+        self.shape = torch.Size(shape)
+        self.device = anchor.device
+        self._layers = layers
+        self._anchor = anchor
+
+    def __getitem__(self, index: Any) -> Any:
+        is_number = isinstance(index, int) or (isinstance(index, Tensor) and index.ndim == 0)
+        if len(self.shape) == 3 and is_number:
+            return FrozenWeight([self._layers[int(index)]], self.shape[1:], self._anchor)
+        return self._dequantize()[index]
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or not hasattr(Tensor, name):
+            raise AttributeError(name)
+        return getattr(self._dequantize(), name)
+
+    def __matmul__(self, other: Tensor) -> Tensor:
+        return self._dequantize() @ other
+
+    @classmethod
+    def __torch_function__(
+        cls, function: Any, _types: Any, arguments: Sequence[Any] = (), named: Any = None
+    ) -> Any:
+        named = named or {}
+        match arguments:
+            case [Tensor() as x, FrozenWeight() as weight, *rest] if function is F.linear:
+                bias = rest[0] if rest else named.get("bias")
+                return weight._layers[0](x) if bias is None else weight._layers[0](x) + bias
+            case [Tensor() as x, FrozenWeight(shape=(_, _)) as weight] if function in _MATMULS:
+                return multiply(x, weight._layers[0].matrix, transposes=False)
+            case [Tensor() as x, FrozenWeight() as weight] if function is torch.bmm:
+                return torch.stack([rows @ weight[at] for at, rows in enumerate(x)])
+        dense = [each._dequantize() if isinstance(each, cls) else each for each in arguments]
+        return function(*dense, **named)
+
+    def _dequantize(self) -> Tensor:
+        matrices = [_join(layer.matrix, self._anchor) for layer in self._layers]
+        whole = [dequantize_rows(each, range(each.shape[0]), self._anchor) for each in matrices]
+        return torch.stack(whole).view(self.shape)
+
+
+def multiply(x: Tensor, matrix: Matrix, *, transposes: bool = True) -> Tensor:
+    """Return `x @ matrix.T`, or `x @ matrix`, in autocast's dtype; only `x` gets a gradient."""
     x = x.to(product_type(x))
-    product: Tensor = _Product.apply(x, list(matrix.shape), matrix.scales, *matrix.codes)  # type: ignore[no-untyped-call]
+    product: Tensor = _Product.apply(
+        x, list(matrix.shape), transposes, matrix.scales, *matrix.codes
+    )  # type: ignore[no-untyped-call]
     return product
 
 
@@ -137,17 +196,23 @@ class _Product(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, x: Tensor, shape: list[int], scales: Tensor | None, *codes: Tensor
+        ctx: Any,
+        x: Tensor,
+        shape: list[int],
+        transposes: bool,
+        scales: Tensor | None,
+        *codes: Tensor,
     ) -> Tensor:
         ctx.save_for_backward(scales, *codes)
         ctx.shape = shape
-        return _choose_product()(x, list(codes), scales, shape, forward=True)
+        ctx.transposes = transposes
+        return _choose_product()(x, list(codes), scales, shape, forward=transposes)
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
         scales, *codes = ctx.saved_tensors
-        grad_x = _choose_product()(grad, codes, scales, ctx.shape, forward=False)
-        return (grad_x, None, None, *(None for _ in codes))
+        grad_x = _choose_product()(grad, codes, scales, ctx.shape, forward=not ctx.transposes)
+        return (grad_x, None, None, None, *(None for _ in codes))
 
 
 def _choose_product() -> Callable[..., Tensor]:
@@ -165,8 +230,7 @@ def _compute_product(
     """
     outputs, inputs = shape
     rows = _count_rows_at_once(x, shape)
-    whole = codes[0] if len(codes) == 1 else torch.cat([part.to(x.device) for part in codes])
-    matrix = Matrix((whole,), scales, tuple(shape))
+    matrix = _join(Matrix(tuple(codes), scales, tuple(shape)), x)
     if outputs <= rows:
         weight_oi = dequantize_rows(matrix, range(outputs), x)
         return F.linear(x, weight_oi) if forward else x @ weight_oi
@@ -180,6 +244,13 @@ def _compute_product(
     for part in slices:
         total += x[..., part.start : part.stop] @ dequantize_rows(matrix, part, x)
     return total.to(x.dtype)
+
+
+def _join(matrix: Matrix, like: Tensor) -> Matrix:
+    """Return a matrix in one part. Several are joined on the device of `like`."""
+    if len(matrix.codes) == 1:
+        return matrix
+    return matrix._replace(codes=(torch.cat([part.to(like.device) for part in matrix.codes]),))
 
 
 _opaque_product = torch.library.custom_op("psyche_p2p::product", _compute_product, mutates_args=())

@@ -24,7 +24,6 @@ from torch.utils.checkpoint import checkpoint
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.config.families import resolve_pretrained
 from psyche_p2p.model.nn.feed_forward import (
     ACTIVATIONS,
     FeedForward,
@@ -34,9 +33,16 @@ from psyche_p2p.model.nn.feed_forward import (
     gated_view,
 )
 from psyche_p2p.model.nn.hf_decoder import HFDecoder
-from psyche_p2p.model.nn.loss import cast_head, compute_logits, linear_cross_entropy, split_tokens
+from psyche_p2p.model.nn.loss import (
+    Finish,
+    cast_head,
+    compute_logits,
+    linear_cross_entropy,
+    split_tokens,
+)
 from psyche_p2p.model.nn.moe import MoE
 from psyche_p2p.model.spec.init import initial_values
+from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.packing import BEGINS
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, helper_width, slice_state, tier_width
@@ -207,19 +213,28 @@ class Transformer(nn.Module):
         self.suffix_gate: SuffixGate | None = None
         is_ours = config.architecture != "transformers"
         self.model = Decoder(config, width) if is_ours else HFDecoder(config, width)
-        values = {} if is_ours else resolve_pretrained(config.pretrained.config)
-        self.softcap: float | None = values.get("final_logit_softcapping")
-        self.lm_head = (
-            None
-            if config.tie_word_embeddings
-            else nn.Linear(config.hidden_size, config.vocab_size, bias=False)
-        )
+        has_bias = "lm_head.bias" in parameter_shapes(without_adapter(config))
+        self.lm_head = None
+        if has_bias or not config.tie_word_embeddings:
+            self.lm_head = nn.Linear(config.hidden_size, config.vocab_size, bias=has_bias)
+            if config.tie_word_embeddings:
+                del self.lm_head.weight
+
+    @property
+    def finish(self) -> Finish | None:
+        """What follows the product with the LM head; None if nothing does."""
+        probes = self.config.pretrained.probes
+        bias_v = None if self.lm_head is None else self.lm_head.bias
+        if bias_v is None and probes.logit_scale == 1 and not probes.logit_softcap:
+            return None
+        return Finish(bias_v, probes.logit_scale, probes.logit_softcap)
 
     @property
     def output_weight(self) -> Tensor:
         """The LM head's weight, which is the embedding if they are tied."""
-        layer = self.model.embed_tokens if self.lm_head is None else self.lm_head
-        return layer.weight
+        if self.lm_head is None or self.config.tie_word_embeddings:
+            return self.model.embed_tokens.weight
+        return self.lm_head.weight
 
     def resize(self, tier: Tier, helper: Helper | None = None) -> None:
         """Give the FFNs the shapes of a tier's or a helper's, in place. Their weights are lost."""
@@ -270,13 +285,13 @@ class Transformer(nn.Module):
         return self.project(self.hidden(tokens_bt, view))
 
     def project(self, hidden_nd: Tensor) -> Tensor:
-        """Return the logits of final hidden states, soft-capped if the model's are."""
+        """Return the logits of final hidden states."""
         weight_vd = self.output_weight
         # Autocast would cast a trained head by itself, and keep that copy for the next token.
         is_autocast = torch.is_autocast_enabled(hidden_nd.device.type)
         dtype = weight_vd.dtype if is_autocast else hidden_nd.dtype
         logits_nv = compute_logits(hidden_nd, cast_head(weight_vd, dtype))
-        return (logits_nv / self.softcap).tanh() * self.softcap if self.softcap else logits_nv
+        return logits_nv if self.finish is None else self.finish.apply(logits_nv)
 
     def hidden(
         self, tokens_bt: Tensor, view: FfnView | None = None, may_be_packed: bool = True
@@ -312,7 +327,7 @@ def compute_loss(model: Transformer, tokens_bt: Tensor, view: FfnView | None = N
     """Return the mean next-token cross-entropy."""
     inputs_bt, targets_bt = split_tokens(tokens_bt)
     hidden_nd = model.hidden(inputs_bt, view).flatten(0, 1)
-    return linear_cross_entropy(hidden_nd, model.output_weight, targets_bt.flatten(), model.softcap)
+    return linear_cross_entropy(hidden_nd, model.output_weight, targets_bt.flatten(), model.finish)
 
 
 def initial_model(config: ModelConfig, seed: int, held_tier: Tier = UNIVERSAL) -> Transformer:

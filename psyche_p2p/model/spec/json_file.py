@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,13 @@ from psyche_p2p.common.files import open_regular_file, storage_error
 _REMEDY = "fetch the checkpoint again"
 
 
-def read_json_object(path: Path, max_bytes: int) -> dict[str, Any]:
+def _refuse(constant: str) -> Any:
+    raise ValueError(f"{constant} is not a number in JSON")
+
+
+def read_json_object(
+    path: Path, max_bytes: int, parse_constant: Callable[[str], Any] = _refuse
+) -> dict[str, Any]:
     """Read the object in a JSON file of at most `max_bytes`."""
     try:
         with open_regular_file(path) as file:
@@ -21,13 +28,15 @@ def read_json_object(path: Path, max_bytes: int) -> dict[str, Any]:
         raise storage_error("cannot read", path, error) from error
     if len(data) > max_bytes:
         raise ModelError(f"{str(path)!r} is larger than {max_bytes} bytes", _REMEDY)
-    return parse_json_object(data, str(path))
+    return parse_json_object(data, str(path), parse_constant)
 
 
-def parse_json_object(data: bytes, source: str) -> dict[str, Any]:
+def parse_json_object(
+    data: bytes, source: str, parse_constant: Callable[[str], Any] = _refuse
+) -> dict[str, Any]:
     """Parse a JSON object; `source` names the input in errors."""
     try:
-        value = json.loads(data.decode(), object_pairs_hook=_unique, parse_constant=_refuse)
+        value = json.loads(data.decode(), object_pairs_hook=_unique, parse_constant=parse_constant)
     except (ValueError, RecursionError) as error:
         reason = "nested too deeply" if isinstance(error, RecursionError) else error
         raise ModelError(f"{source!r} is not JSON: {reason}", _REMEDY) from error
@@ -44,7 +53,3 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
             raise ValueError(f"the key {key!r} appears twice")
         values[key] = value
     return values
-
-
-def _refuse(constant: str) -> Any:
-    raise ValueError(f"{constant} is not a number in JSON")

@@ -7,17 +7,18 @@ hash and aggregate is small, and the base model is frozen, and may be quantized.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Mapping
 from enum import Enum
+from functools import lru_cache
 from typing import NamedTuple
 
 from psyche_p2p.config import LoRAConfig, ModelConfig
+from psyche_p2p.config.pretrained import EMBEDDING, HEAD, Role, parse_tensors
 
 INSIDE_BLOCKS = ".layers."
 """The substring by which a tensor's name shows that it belongs to a decoder layer."""
-_WEIGHT = ".weight"
-ROUTERS = (".mlp.gate", ".mlp.shared_expert_gate", ".router.proj")
-"""The modules that score the experts of a pretrained MoE. They stay frozen and in float32."""
+_TOKEN_TABLE = re.compile(r"(model\.embed_tokens\w*|lm_head)\.weight")
 Shape = tuple[int, ...]
 
 
@@ -70,7 +71,7 @@ NF4_BLOCK = 64
 
 def name_head(model: ModelConfig) -> str:
     """Return the name of the tensor that computes the logits."""
-    return "model.embed_tokens.weight" if model.tie_word_embeddings else "lm_head.weight"
+    return EMBEDDING if model.tie_word_embeddings else HEAD
 
 
 def find_layer(name: str) -> int:
@@ -83,35 +84,28 @@ def without_adapter(model: ModelConfig) -> ModelConfig:
     return model.model_copy(update={"lora": LoRAConfig()})
 
 
-def is_adapted(name: str, shape: Shape) -> bool:
-    """Return True if a tensor gets an adapter.
+def find_role(model: ModelConfig, name: str) -> Role | None:
+    """Return what a LoRA run does with a tensor of its base model; None if it just holds it.
 
-    Every matrix of a decoder layer does, except routers and routed experts. An adapter for each
-    expert would multiply the update's size, and would see only a few tokens.
+    Every linear layer of a decoder layer gets an adapter. Routers and routed experts do not: an
+    adapter for each expert would multiply the update's size, and would see only a few tokens.
     """
-    is_router = name.removesuffix(_WEIGHT).endswith(ROUTERS)
-    return INSIDE_BLOCKS in name and len(shape) == 2 and not is_router
+    if model.architecture == "transformers":
+        return list_roles(model.pretrained.tensors, model.num_layers).get(name)
+    return Role.LINEAR if name.endswith("_proj.weight") else None
 
 
-def is_experts(name: str) -> bool:
-    """Return True if a tensor holds a matrix of each routed expert of a layer."""
-    return name.endswith((".experts.gate_up_proj", ".experts.down_proj"))
+@lru_cache(maxsize=16)
+def list_roles(lines: tuple[str, ...], layers: int) -> Mapping[str, Role]:
+    """Return the role of each tensor that has one in `model.pretrained.tensors`."""
+    return {name: role for name, _, role in parse_tensors(lines, layers) if role is not None}
 
 
-def is_frozen_matrix(name: str, shape: Shape) -> bool:
-    """Return True if a tensor is quantized in a run that quantizes, and can be offloaded."""
-    return is_adapted(name, shape) or is_experts(name)
+def has_experts(model: ModelConfig) -> bool:
+    """Return True for a mixture of experts, pretrained or our own."""
+    return bool(model.num_experts or model.pretrained.probes.experts_per_token)
 
 
 def is_token_table(name: str) -> bool:
     """Return True if a tensor has a row for each token: an embedding or the LM head."""
-    return name.startswith(("model.embed_tokens", "lm_head"))
-
-
-def adapter_shapes(base: Mapping[str, Shape], rank: int) -> Iterator[tuple[str, Shape]]:
-    """Yield the name and shape of every LoRA factor for a base model's tensors."""
-    for name, shape in base.items():
-        if is_adapted(name, shape):
-            layer = name.removesuffix(_WEIGHT)
-            yield f"{layer}.lora_A.weight", (rank, shape[1])
-            yield f"{layer}.lora_B.weight", (shape[0], rank)
+    return bool(_TOKEN_TABLE.fullmatch(name))

@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import ModelConfig, RunConfig
-from psyche_p2p.config.families import Values, resolve_pretrained
 from psyche_p2p.model.spec.lora import (
     INSIDE_BLOCKS,
     is_token_table,
@@ -83,10 +82,6 @@ _NORM_COPIES = 3
 _HEAD_NORM_COPIES = 2  # of queries and keys; RoPE does not keep a norm's output
 _QUERY_COPIES = 6
 _FFN_COPIES = 4
-_DELTA_COPIES = 12
-"""The key and value vectors that are kept per token and head of a Gated DeltaNet."""
-_DELTA_CHUNK = 64
-"""The tokens per chunk of a Gated DeltaNet, which pads a sample to whole chunks."""
 _FIRST_LAYER = "model.layers.0."
 
 
@@ -300,9 +295,6 @@ def estimate_sample_bytes(
     )
     ffn = _FFN_COPIES * tier_width(model, tier)
     attention = _QUERY_COPIES * query
-    if model.architecture == "transformers":
-        values = resolve_pretrained(model.pretrained.config)
-        attention, ffn = _adjust_for_family(values, length, attention, ffn)
     normed = _NORM_COPIES * max(2, norms) * hidden
     if model.architecture == "qwen3":
         keys = shapes[f"{_FIRST_LAYER}self_attn.k_proj.weight"][0]
@@ -310,10 +302,13 @@ def estimate_sample_bytes(
     layer = normed + attention + ffn
     if model.num_experts:
         layer += model.experts_per_token * (_EXPERT_COPIES * model.hidden_size + ffn)
-    if device.is_bfloat16:  # norms stay in fp32, and so does a Gated DeltaNet
+    probes = model.pretrained.probes
+    further = max(0, probes.activations - layer)  # of experts, and of other kinds of layers
+    layer += further
+    if device.is_bfloat16:  # norms stay in fp32, and so does a recurrent state
         in_float32 = normed // 2 if model.lora.rank else normed
-        if any(".linear_attn." in name for name in shapes):
-            in_float32 += attention
+        if not probes.isolates_documents:
+            in_float32 += further
         layer = (layer + in_float32) // 2
     # A layer keeps one attention matrix, and its backward pass needs two more for a moment.
     matrix = model.num_attention_heads * length if _materializes_attention(model, device) else 0
@@ -330,37 +325,12 @@ def _materializes_attention(model: ModelConfig, device: Device) -> bool:
     CUDA has none for grouped heads in fp32. transformers passes those on for a sample that is not
     packed, whereas our own decoder repeats them.
     """
+    if device.type == "mps" or not model.pretrained.probes.fuses_attention:
+        return True
     if device.type != "cuda":
-        return device.type == "mps"
+        return False
     is_grouped = model.num_key_value_heads < model.num_attention_heads
     return is_grouped and model.architecture == "transformers" and not device.is_bfloat16
-
-
-def _adjust_for_family(values: Values, length: int, attention: int, ffn: int) -> tuple[int, int]:
-    """Correct a token's activations in attention and FFN for experts and other kinds of layers."""
-    hidden = values["hidden_size"]
-    heads = values["num_attention_heads"]
-    if "global_head_dim" in values:  # Gemma 4
-        attention = max(attention, _QUERY_COPIES * heads * values["global_head_dim"])
-        if values["use_double_wide_mlp"]:
-            ffn *= 2
-        ffn += _FFN_COPIES * values["hidden_size_per_layer_input"] + _NORM_COPIES * hidden
-    if "linear_num_value_heads" in values:  # some layers are Gated DeltaNets
-        key = values["linear_key_head_dim"]
-        value = values["linear_value_head_dim"]
-        head = _DELTA_COPIES * (key + value) + 6 * _DELTA_CHUNK + key * value // 32
-        padded = math.ceil(length / _DELTA_CHUNK) * _DELTA_CHUNK
-        head = head * padded // length
-        gated = (_QUERY_COPIES + 2) * heads * values["head_dim"]
-        recurrent = values["layer_types"].count("linear_attention")
-        share = max(0.5, recurrent / values["num_hidden_layers"])
-        attention = gated + round(share * max(0, values["linear_num_value_heads"] * head - gated))
-    if values["num_experts"]:
-        width = _FFN_COPIES * values.get("moe_intermediate_size", 0) or ffn
-        has_dense = values.keys() & {"shared_expert_intermediate_size", "enable_moe_block"}
-        routed = values["num_experts_per_tok"] * (_EXPERT_COPIES * hidden + width)
-        ffn = routed + 2 * values["num_experts"] + (ffn + hidden if has_dense else 0)
-    return attention, ffn
 
 
 def estimate_rollout_bytes(model: ModelConfig, length: int, value_bytes: int) -> int:

@@ -27,7 +27,6 @@ from psyche_p2p.model.spec.lora import (
     BaseForm,
     BasePrecision,
     find_layer,
-    is_frozen_matrix,
     is_token_table,
     name_head,
     without_adapter,
@@ -48,7 +47,7 @@ from psyche_p2p.model.spec.memory import (
     estimate_sample_bytes,
     limit_cpu_micro_batch,
 )
-from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
+from psyche_p2p.model.spec.schema import count_parameters, list_frozen_matrices, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 
 PLANNED_SHARE = 0.8
@@ -334,12 +333,13 @@ def _measure(model: ModelConfig, precision: BasePrecision) -> _Sizes:
     is_quantized = precision in (BasePrecision.INT8, BasePrecision.NF4)
     table_bytes = _count_matrix_bytes(model, BasePrecision.STORED if is_quantized else precision)
     matrix_bytes = _count_matrix_bytes(model, precision)
+    matrices = list_frozen_matrices(model)
     layers = [0] * model.num_layers
     head = embeddings = rest = 0
     largest = model.vocab_size * model.hidden_size
     for name, shape in parameter_shapes(without_adapter(model)).items():
         count = math.prod(shape)
-        if is_frozen_matrix(name, shape):
+        if name in matrices:
             layers[find_layer(name)] += math.ceil(count * matrix_bytes)
             largest = max(largest, math.prod(shape[-2:]))
         elif name == name_head(model):

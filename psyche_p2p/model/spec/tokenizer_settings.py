@@ -13,10 +13,10 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Annotated, Any, Literal
 
-from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
+from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_config
+from typing_extensions import TypedDict
 
 from psyche_p2p.common.errors import ModelError
-from psyche_p2p.config.families import json_object
 from psyche_p2p.model.spec.json_file import parse_json_object
 
 GENERATION_FILE = "generation_config.json"
@@ -24,18 +24,26 @@ TOKENIZER_SETTINGS = "tokenizer_config.json"
 SPECIAL_TOKENS = "special_tokens_map.json"
 MAX_SETTINGS_BYTES = 4 << 20  # Gemma 3 lists its added tokens in 1.2 MB
 
+
+def _json_object(keys: Mapping[str, Any]) -> Any:
+    """Return the pydantic type of a JSON object that has some of these keys and no others."""
+    typed_dict: Any = TypedDict
+    strict = with_config(ConfigDict(extra="forbid", strict=True))
+    return strict(typed_dict("Object", dict(keys), total=False))
+
+
 _Text = Annotated[str, Field(max_length=1024)]
 _TokenId = Annotated[int, Field(ge=-1, le=1 << 24)]
 _TokenIds = Annotated[list[_TokenId], Field(max_length=1024)]
 _Length = Annotated[int, Field(ge=0, le=1 << 24)]
 _Number = Annotated[float, Field(ge=0, le=100, allow_inf_nan=False)]
 _Side = Literal["left", "right"]
-_AddedToken: Any = json_object(
+_AddedToken: Any = _json_object(
     {"content": _Text, "__type": Literal["AddedToken"]}
     | dict.fromkeys(("lstrip", "rstrip", "normalized", "single_word", "special"), bool)
 )
 _Token: Any = _Text | _AddedToken
-_NamedTemplate: Any = json_object(
+_NamedTemplate: Any = _json_object(
     # the name becomes a file name when transformers saves the tokenizer
     {"name": Annotated[str, Field(pattern=r"^[a-z_]{1,32}$")], "template": str}
 )
@@ -60,7 +68,7 @@ NAMED_TOKENS = tuple(
 _TOKENS: dict[str, Any] = {
     **dict.fromkeys(NAMED_TOKENS, _Token),
     "additional_special_tokens": list[_Token],
-    "extra_special_tokens": list[_Token] | json_object(dict.fromkeys(NAMED_TOKENS, _Token)),
+    "extra_special_tokens": list[_Token] | _json_object(dict.fromkeys(NAMED_TOKENS, _Token)),
 }
 _ALLOWED: Mapping[str, Mapping[str, Any]] = {
     SPECIAL_TOKENS: _TOKENS,

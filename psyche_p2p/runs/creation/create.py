@@ -27,29 +27,26 @@ from psyche_p2p.common.errors import ConfigError, DataError, ModelError, Resourc
 from psyche_p2p.common.files import write_atomically
 from psyche_p2p.common.ids import BatchInterval, ParamRoot
 from psyche_p2p.common.text import round_off
-from psyche_p2p.config import LoRAConfig, ModelConfig, RunConfig
+from psyche_p2p.config import ModelConfig, Quantization, RunConfig
 from psyche_p2p.config.load import apply_changes, check_run_config
 from psyche_p2p.data.load import pin_data
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.data.prepare.preparation import PREPARE_CHECKPOINT
 from psyche_p2p.data.samples import SampleSource
+from psyche_p2p.model.checkpoint.comparison import require_same_logits
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
-from psyche_p2p.model.checkpoint.offload import load_on_base
 from psyche_p2p.model.checkpoint.peft import is_adapter
 from psyche_p2p.model.checkpoint.pretrained import (
     check_hub_config,
     find_files,
     find_revision,
-    require_same_loss,
     sort_ffn_by_importance,
-    take_first_layers,
 )
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, stream_checkpoint, write_checkpoint
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE
 from psyche_p2p.model.nn.transformer import initial_state, model_from_state
 from psyche_p2p.model.spec.init import initial_roots
-from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.memory import FLOAT_BYTES
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.model.spec.schema import count_parameters
@@ -82,8 +79,6 @@ from psyche_p2p.runs.creation.lora_defaults import (
     choose_quantization,
     describe_lora,
     estimate_min_lora_bytes,
-    require_lora_support,
-    supports_lora,
     with_quantization,
 )
 from psyche_p2p.runs.creation.measure import Measurement, measure_model
@@ -111,8 +106,6 @@ _REFUSALS = (ConfigError, DataError, ModelError, ResourceError)
 """The errors after which the user has to change the command, and not just repeat it."""
 _IMPORTANCE_TOKENS = 4096
 """The number of tokens on which the importance of FFN neurons is measured."""
-_COMPARED_TOKENS = 128
-"""The number of tokens on which our implementation of a model is compared with transformers'."""
 _MODEL_COPIES = 2
 """The fp32 copies of the model in memory while a step is timed: weights and gradient."""
 _UPDATE_MARGIN = 2
@@ -165,8 +158,10 @@ def make_run(request: Request, progress: Progress = SILENT) -> CreatedRun:
     # From here on, a rank of None means that all weights of `base` are trained.
     request = replace(request, lora_rank=origin.method.lora_rank)
     if base is not None and request.lora_rank is None:
-        _require_memory(base.config, base.folder)
+        _require_memory(base.config)
     config = _settle(request, origin, base, progress)
+    if base is not None:
+        _check_model(base, config, progress)
     with ExitStack() as stack:
         # The directory is made only when it is needed, since a killed process would leave it.
         directory = _open_directory(request.out, is_resumed=is_resumed)
@@ -174,8 +169,6 @@ def make_run(request: Request, progress: Progress = SILENT) -> CreatedRun:
             stack.enter_context(directory)
         config, samples = origin.load_data(config, progress)
         config = pin_data(config, samples)
-        if base is not None and request.lora_rank is not None:
-            _check_first_layers(base, samples, progress)
         teacher = None
         if request.teacher is not None:
             progress.on_step("checking the teacher")
@@ -213,9 +206,7 @@ def _check_before_download(name: str | None, source: Source, progress: Progress)
     model = check_hub_config(name, snapshot)
     if source.preview(model, snapshot).lora_rank is None:
         require_possible_size(model)
-        _require_memory(model, snapshot)
-    else:
-        require_lora_support(snapshot, name)
+        _require_memory(model)
 
 
 def _open_pretrained(request: Request, progress: Progress) -> Checkpoint | None:
@@ -262,20 +253,18 @@ def _write_as_full_model(part: Checkpoint, out: Path, progress: Progress) -> Che
     return open_checkpoint(out)
 
 
-def _require_memory(model: ModelConfig, folder: Path) -> None:
+def _require_memory(model: ModelConfig) -> None:
     """Raise ResourceError if the host cannot hold a model of which all weights are trained."""
     available = available_bytes(_CPU)
     need = _MODEL_COPIES * FLOAT_BYTES * count_parameters(model)
     if need <= available:
         return
-    remedy = "choose a smaller model, or create the run on another machine and copy its directory"
-    if supports_lora(folder):
-        least_gb = round_off(estimate_min_lora_bytes(model) / 1e9)
-        remedy = f"use LoRA: with {LORA_OPTIONS} a trainer needs {least_gb} GB; or {remedy}"
+    least_gb = round_off(estimate_min_lora_bytes(model) / 1e9)
     raise ResourceError(
         f"full fine-tuning needs {round_off(need / 1e9)} GB of memory, "
         f"but only {round_off(available / 1e9)} GB are free",
-        remedy,
+        f"use LoRA: with {LORA_OPTIONS} a trainer needs {least_gb} GB; or choose a smaller model, "
+        "or create the run on another machine and copy its directory",
     )
 
 
@@ -325,7 +314,8 @@ def _plan(
     """Measure the model, and return the planned run with its final samples and its estimates."""
     blob_bytes = max(config.network.max_blob_bytes, _UPDATE_MARGIN * estimate_update_bytes(config))
     config = request.choices.fill(config, {"network.max_blob_bytes": blob_bytes})
-    if request.lora_rank is not None and not request.choices.is_given(QUANTIZATION_KEY):
+    is_open = not request.choices.is_given(QUANTIZATION_KEY)
+    if request.lora_rank and is_open and config.model.lora.quantization is Quantization.NONE:
         config = with_quantization(config, choose_quantization(config))
     if request.choices.tokens or request.choices.epochs:
         # Such a budget is too small at any speed, so a trial plan refuses it before the benchmark.
@@ -340,17 +330,18 @@ def _plan(
     return planned, planner.samples, summary
 
 
-def _check_first_layers(base: Checkpoint, samples: SampleSource, progress: Progress) -> None:
-    """Raise ModelError unless our code and transformers give a LoRA run's base the same loss.
-
-    Only the first layers are compared. They are read from their file, and so take no memory.
-    """
+def _check_model(base: Checkpoint, config: RunConfig, progress: Progress) -> None:
+    """Raise ModelError unless we compute what transformers does, and tell of any limits."""
     progress.on_step("checking the model")
-    part = take_first_layers(base)
-    config = part.config.model_copy(update={"lora": LoRAConfig(rank=1), "max_tier": 0})
-    form = BaseForm(BasePrecision.STORED, recomputes=False, resident_layers=0)
-    model, _ = load_on_base(config, initial_state(config, 0), part, form, _CPU)
-    require_same_loss(model, _read_unmasked(samples, 1)[:, :_COMPARED_TOKENS])
+    if reason := require_same_logits(base, available_bytes(_CPU)):
+        progress.on_message(f"the model's logits were not compared with transformers': {reason}")
+    is_mapped = all(tensor.can_be_mapped for tensor in base.tensors.values())
+    lora = config.model.lora
+    if lora.rank and lora.quantization is Quantization.NONE and not is_mapped:
+        progress.on_message(
+            "this model's weights are converted as they are loaded, so offloading has to keep "
+            "them in RAM, except with --quantization nf4"
+        )
 
 
 def _make_initial_weights(
@@ -360,20 +351,14 @@ def _make_initial_weights(
     if base is None:
         progress.on_step("initializing weights")
         return initial_state(config.model, config.run.seed)
-    progress.on_step("checking the model")
     model = model_from_state(config.model, base.read_state())
-    tokens_bt = _read_unmasked(samples, math.ceil(_IMPORTANCE_TOKENS / config.data.sequence_length))
-    require_same_loss(model, tokens_bt[:1, :_COMPARED_TOKENS])
     # A learned gate scales neurons by their position, so they must keep it.
     if config.model.max_tier and not config.model.learned_gate_tier:
         progress.on_step("sorting FFN neurons by importance")
+        count = math.ceil(_IMPORTANCE_TOKENS / config.data.sequence_length)
+        tokens_bt = torch.as_tensor(to_ids(samples.train_samples(BatchInterval(0, count))))
         sort_ffn_by_importance(model, tokens_bt[:, : config.model.max_seq_len + 1])
     return dict(model.named_parameters())
-
-
-def _read_unmasked(samples: SampleSource, count: int) -> Tensor:
-    """Read the first samples, with the loss mask removed so that every token is predicted."""
-    return torch.as_tensor(to_ids(samples.train_samples(BatchInterval(0, count))))
 
 
 def _write_weights(

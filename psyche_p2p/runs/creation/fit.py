@@ -12,8 +12,7 @@ import math
 from dataclasses import dataclass
 
 from psyche_p2p.config import ModelConfig, Quantization, RunConfig
-from psyche_p2p.config.families import resolve_pretrained
-from psyche_p2p.model.spec.lora import is_experts, is_token_table, without_adapter
+from psyche_p2p.model.spec.lora import is_token_table, without_adapter
 from psyche_p2p.model.spec.memory import Device, estimate_bytes, estimate_teacher_bytes
 from psyche_p2p.model.spec.placement import (
     Placement,
@@ -23,7 +22,7 @@ from psyche_p2p.model.spec.placement import (
     find_least_form,
     plan_placement,
 )
-from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.schema import list_frozen_matrices, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.permission.footprint import estimate_node_bytes
 
@@ -120,9 +119,10 @@ def count_multiplied(model: ModelConfig) -> int:
     """Count the weights that a token is multiplied by: no embedding, and only the experts used."""
     shapes = parameter_shapes(without_adapter(model))
     count = sum(math.prod(shapes[name]) for name in shapes if not is_token_table(name))
-    for name in filter(is_experts, shapes):
-        chosen = resolve_pretrained(model.pretrained.config)["num_experts_per_tok"]
-        count -= (shapes[name][0] - chosen) * math.prod(shapes[name][1:])
+    for experts, *matrix in list_frozen_matrices(model).values():
+        if len(matrix) == 2:
+            idle = max(0, experts - model.pretrained.probes.experts_per_token)
+            count -= idle * math.prod(matrix)
     return count + model.vocab_size * model.hidden_size  # the LM head, tied or not
 
 

@@ -13,8 +13,7 @@ from __future__ import annotations
 import math
 
 from psyche_p2p.config import RunConfig
-from psyche_p2p.model.spec.lora import is_experts, without_adapter
-from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.lora import has_experts
 from psyche_p2p.runs.creation.plan import Planner, count_machines, count_steps
 from psyche_p2p.runs.creation.request import BATCH_KEY, GROWTH_KEY, RATE_KEY, TOKENS_KEY, Choices
 from psyche_p2p.runs.creation.speedup import (
@@ -73,7 +72,7 @@ def _is_suitable(config: RunConfig, choices: Choices) -> bool:
     if not config.objective.traits.suits_local_steps or not config.model.lora.rank:
         return False
     # Local steps amplify a router's near ties, so that most audits would abstain.
-    if any(map(is_experts, parameter_shapes(without_adapter(config.model)))):
+    if has_experts(config.model):
         return False
     # A machine without a sample for each step takes fewer steps than were planned.
     most_machines = min(_MAX_MACHINES, config.rounds.global_batch_size)

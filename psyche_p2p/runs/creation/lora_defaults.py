@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from psyche_p2p.common.errors import ModelError
@@ -12,11 +11,9 @@ from psyche_p2p.config import (
     Quantization,
     RunConfig,
 )
-from psyche_p2p.config.families import keeps_towers
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import Checkpoint
-from psyche_p2p.model.nn.hf_config import read_values
-from psyche_p2p.model.spec.hf_names import has_other_names
+from psyche_p2p.model.nn.hf_config import is_nf4_release, read_values
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.memory import CPU
 from psyche_p2p.model.spec.placement import estimate_least_bytes, imagine_run
@@ -40,7 +37,7 @@ class Method(NamedTuple):
 
 
 def choose_method(
-    request: Request, model: ModelConfig, folder: Path, *, has_pairs: bool, has_new_tokens: bool
+    request: Request, model: ModelConfig, *, has_pairs: bool, has_new_tokens: bool
 ) -> Method:
     """Choose between LoRA and all weights for a dataset.
 
@@ -48,7 +45,6 @@ def choose_method(
     weights, that takes longer than a GPU's passes.
 
     Args:
-        folder: Holds the model's config.json, and perhaps no weights yet.
         has_pairs: The objective is DPO, whose reference is the frozen model.
         has_new_tokens: The chat template has tokens that the model may never have been trained on.
     """
@@ -64,15 +60,13 @@ def choose_method(
         return Method(None, "that is the default for distillation")
     if not model.pretrained.config:
         return Method(None, "that is the default for a preset's model")
-    if not supports_lora(folder):
-        return Method(None, "LoRA is not supported for this model family")
     if has_new_tokens and can_train_all_weights(model):
         return Method(None, "LoRA would freeze the embeddings of the chat template's tokens")
     return lora
 
 
 def can_train_all_weights(model: ModelConfig) -> bool:
-    """Return whether a model's family and size allow `--full`."""
+    """Return whether a model's kind and size allow `--full`."""
     try:
         require_possible_size(without_adapter(model))
     except ModelError:
@@ -80,30 +74,12 @@ def can_train_all_weights(model: ModelConfig) -> bool:
     return True
 
 
-def supports_lora(folder: Path) -> bool:
-    """Return whether peft could load LoRA adapters trained here for this base model."""
-    return not has_other_names(read_values(folder))
-
-
-def require_lora_support(folder: Path, name: str) -> None:
-    """Raise ModelError unless the model with the config.json in `folder` can train LoRA."""
-    if not supports_lora(folder):
-        raise ModelError(
-            f"LoRA is not supported for {name!r}: its layer names differ from Llama's, so peft "
-            "could not load the result",
-            "choose a Llama-style model; or, except for DPO, pass --full without LoRA options",
-        )
-
-
 def describe_lora(base: Checkpoint, rank: int) -> dict[str, Any]:
     """Return the section `[model.lora]` for adapters of this rank. It hashes the base's files."""
-    require_lora_support(base.folder, base.config.pretrained.name or base.folder.name)
-    return {
-        "rank": rank,
-        "alpha": 2.0 * rank,
-        "files": describe_base(base),
-        "multimodal": keeps_towers(read_values(base.folder)),
-    }
+    lora = {"rank": rank, "alpha": 2.0 * rank, "files": describe_base(base)}
+    if is_nf4_release(read_values(base.folder)):
+        lora["quantization"] = Quantization.NF4.value
+    return lora
 
 
 def with_quantization(config: RunConfig, quantization: Quantization) -> RunConfig:

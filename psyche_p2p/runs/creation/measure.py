@@ -35,9 +35,9 @@ from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.hf_decoder import import_transformers
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
-from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, is_experts, without_adapter
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, has_experts, without_adapter
 from psyche_p2p.model.spec.placement import Placement
-from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.runs.creation.fit import count_multiplied
@@ -242,9 +242,7 @@ def measure_model(
 def _is_compiled(model: ModelConfig, device: torch.device, placement: Placement | None) -> bool:
     """Return whether a peer with the default options trains with compiled layers."""
     is_offloaded = placement is not None and placement.form.offloads
-    names = parameter_shapes(without_adapter(model))
-    has_experts = model.num_experts > 0 or any(map(is_experts, names))
-    return device.type == "cuda" and not is_offloaded and not has_experts
+    return device.type == "cuda" and not is_offloaded and not has_experts(model)
 
 
 def _try_rewards(state: TrainingState, progress: Progress) -> _Trial:

@@ -162,7 +162,7 @@ def open_source(request: Request, progress: Progress) -> Source:
     def preview(model: ModelConfig, folder: Path) -> Method:
         if template is None and not _has_template(folder) and (folder / TOKENIZER).exists():
             _require_plain_rows(plan, folder / TOKENIZER)
-        return choose_method(request, model, folder, has_pairs=has_pairs, has_new_tokens=False)
+        return choose_method(request, model, has_pairs=has_pairs, has_new_tokens=False)
 
     def add_model(base: Checkpoint | None) -> Origin:
         assert base is not None, "a request with a dataset has a model"
@@ -179,7 +179,6 @@ def open_source(request: Request, progress: Progress) -> Source:
         method = choose_method(
             request,
             base.config,
-            base.folder,
             has_pairs=has_pairs,
             has_new_tokens=frozen_warning is not None,
         )

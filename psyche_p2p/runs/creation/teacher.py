@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from importlib.metadata import version
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+import torch
 
 from psyche_p2p.annotators.teachers import Reply, Teacher, is_server
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import ModelConfig, RunConfig, TeacherConfig
 from psyche_p2p.model.checkpoint.base_model import describe_base
+from psyche_p2p.model.checkpoint.comparison import require_same_logits
 from psyche_p2p.model.checkpoint.pretrained import (
     check_hub_config,
     find_files,
@@ -23,6 +26,7 @@ from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE, TokenizerFiles
 from psyche_p2p.objectives.grpo import count_positions
 from psyche_p2p.runs.creation.request import Request
+from psyche_p2p.training.devices.memory import available_bytes
 from psyche_p2p.training.devices.select import choose_device
 from psyche_p2p.training.teacher import (
     USE_A_SERVER,
@@ -53,7 +57,7 @@ def pin_teacher(request: Request, config: RunConfig, tokenizer: TokenizerFiles) 
         tokenizer: The student's files. Without any, only the vocabularies' sizes can be compared.
 
     Raises:
-        ModelError: The teacher has another tokenizer, or is not of a tested family.
+        ModelError: The teacher has another tokenizer, or fails a probe.
         RemoteError: Its server refuses the run's top-k or length, or this machine's API key.
         ResourceError: It does not fit this machine.
     """
@@ -83,7 +87,9 @@ def pin_teacher(request: Request, config: RunConfig, tokenizer: TokenizerFiles) 
             revision=find_revision(folder) if is_on_hub else "",
             files=describe_base(checkpoint),
             parameters=count_parameters(checkpoint.config),
+            transformers_version=version("transformers"),
         )
+        require_same_logits(checkpoint, available_bytes(torch.device("cpu")))
         source = load_teacher(checkpoint, device)
     probe = probe_teacher(source, vocab_size, top_k)
     section = section.model_copy(update={"probe": probe, "vocab_size": vocab_size})

@@ -25,6 +25,7 @@ from psyche_p2p.common.text import show_duration
 from psyche_p2p.config import ModelConfig, TeacherConfig, canonical_bytes
 from psyche_p2p.data.hosts import find_hub
 from psyche_p2p.model.checkpoint.reader import Checkpoint
+from psyche_p2p.model.hf.sandbox import require_declared_model
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.founding import is_announced
@@ -182,7 +183,7 @@ def verify(
         The findings. A false model or archive raises no error, so check `verdict`.
 
     Raises:
-        VersionError: The run has another protocol version.
+        VersionError: The run has another protocol version, or needs another transformers.
 
     Example:
         ```python
@@ -242,6 +243,8 @@ class _Verifier:
         # The stamp is only a claim. If it is false, the weights of its round differ.
         runs = read_lineage(archive, find_stamp(self._model))
         self._describe(runs)
+        for run in runs:  # another transformers is the verifier's problem, and refutes nothing
+            require_declared_model(run.config.model)
         self._base = open_given_base(runs[-1].config.model, self._options.base)
         self._describe_base(runs[-1].config.model)
         setups = [self._prepare_replays(run) for run in runs]

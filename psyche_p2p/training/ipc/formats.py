@@ -9,7 +9,6 @@ from psyche_p2p.blobs.layout import estimate_header_bytes
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.ids import BlobHash, EpochIndex, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.config import ModelConfig, RunConfig, run_id
-from psyche_p2p.config.families import FAMILIES, resolve_pretrained
 from psyche_p2p.model.spec.schema import (
     count_parameters,
     model_schema,
@@ -31,11 +30,9 @@ MAX_PARAMETERS = (MAX_BLOB_BYTES - _BESIDE_BYTES) // _PARAMETER_BYTES
 
 def require_possible_size(model: ModelConfig) -> None:
     """Raise ModelError if peers could not train these weights, or not exchange them in a blob."""
-    if model.architecture == "transformers" and not model.lora.rank:
-        family = resolve_pretrained(model.pretrained.config)["model_type"]
-        if FAMILIES[family].needs_lora:
-            cause = f"full fine-tuning of {family.removesuffix('_text')} models is not supported"
-            raise ModelError(cause, "train adapters: run create --lora-rank 8, without --full")
+    if model.pretrained.probes.experts_per_token and not model.lora.rank:
+        cause = "full fine-tuning of a mixture of experts is not supported"
+        raise ModelError(cause, "train adapters: run create --lora-rank 8, without --full")
     count = count_parameters(model)
     if count > MAX_PARAMETERS:
         raise ModelError(

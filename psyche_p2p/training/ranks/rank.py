@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from functools import partial
 from importlib.metadata import version
 from typing import Any
 
@@ -24,6 +25,7 @@ from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.config import RunConfig, decode_run_config
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.nn.feed_forward import FfnView, SuffixGate
+from psyche_p2p.model.nn.hf_decoder import HFDecoder
 from psyche_p2p.model.nn.layer_modes import run_layers
 from psyche_p2p.model.nn.moe import Router
 from psyche_p2p.model.nn.precision import Precision, refuse_tf32
@@ -280,6 +282,8 @@ def _shard_model(model: Transformer, precision: Precision, group: RankGroup) -> 
         fsdp.fully_shard(model, mesh=mesh, reshard_after_forward=False),
     ]
     fsdp.register_fsdp_forward_method(model, "hidden")
+    if isinstance(model.model, HFDecoder):
+        model.model.agree_on_passes = partial(_find_maximum, device=group.device)
     for unit in units:
         unit.set_gradient_divide_factor(1.0)
         unit.set_force_sum_reduction_for_comms(enable=True)
@@ -287,3 +291,10 @@ def _shard_model(model: Transformer, precision: Precision, group: RankGroup) -> 
             reduce_scatter_unused_params=True
         )  # an expert may get no token on some rank
     return units
+
+
+def _find_maximum(count: int, device: torch.device) -> int:
+    """Return the largest of all ranks' counts."""
+    shared = torch.tensor(count, device=device)
+    dist.all_reduce(shared, dist.ReduceOp.MAX)
+    return int(shared)

@@ -33,7 +33,6 @@ class ShardedModel(Transformer):
         self.suffix_gate = None
         self.config = own.config
         self.held_tier = own.held_tier
-        self.softcap = own.softcap
         self.model = own.model
         self.lm_head = own.lm_head
 

@@ -25,9 +25,9 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.runs.creation.chat_template import find_chat_template
 from psyche_p2p.training.lora_base import save_adapters
+from tests.support.config.published import PUBLISHED
 from tests.support.model.model_hub import NAME, ModelHub
 from tests.support.model.pretrained_models import store_pretrained_model
-from tests.unit.config.test_families import PUBLISHED
 from tests.unit.data.test_encoders import CHAT, PLAIN, write_chat_model, write_chats
 
 CREATE = f"run create --from {NAME} --data chats.jsonl --out run"

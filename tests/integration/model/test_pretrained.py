@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
+from psyche_p2p.model.spec.hf_names import with_hf_names
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
@@ -32,7 +33,6 @@ from psyche_p2p.model.nn.transformer import (
     initial_model,
     model_from_state,
 )
-from psyche_p2p.model.spec.hf_names import with_hf_names
 from psyche_p2p.model.spec.tiers import slice_state, tier_width
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from tests.support.data.web_server import WebServer

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 import torch
+from psyche_p2p.config.families import keeps_towers
 from safetensors.torch import load_file, save_file
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import DataConfig, LoRAConfig
-from psyche_p2p.config.families import keeps_towers
 from psyche_p2p.model.checkpoint.base_model import describe_base, merge_adapter, write_merged
 from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.checkpoint.pretrained import require_same_loss, take_first_layers

@@ -13,10 +13,10 @@ import pytest
 import torch
 from lab.gpu.meter import Meter
 from lab.trainer.audited_run import make_config, make_setup
+from psyche_p2p.config.families import keeps_towers
 
 from psyche_p2p.common.errors import DiskFull, ModelError
 from psyche_p2p.config import LoRAConfig, Quantization
-from psyche_p2p.config.families import keeps_towers
 from psyche_p2p.model.checkpoint import offload
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import open_checkpoint

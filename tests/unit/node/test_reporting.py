@@ -26,9 +26,9 @@ from psyche_p2p.runs.budget import count_epoch_tokens
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import MemberStatus
 from psyche_p2p.wire.requests import LossReport
+from tests.support.config.published import make_run
 from tests.support.coordinator.world import World, make_config
 from tests.support.observe.run_events import ME, OTHER, THIRD, grpo_events, run_events
-from tests.unit.config.test_families import make_run
 
 
 def test_latest_losses_are_reported() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from psyche_p2p.config import load_run_config
 from psyche_p2p.runs.creation.efficiency import estimate_efficiency
-from tests.unit.config.test_families import make_run
+from tests.support.config.published import make_run
 
 SMALL = load_run_config(Path("llama-100m")).model
 SIZES_3B = {"hidden_size": 3072, "intermediate_size": 8192, "num_layers": 30}

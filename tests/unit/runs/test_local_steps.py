@@ -15,7 +15,7 @@ from psyche_p2p.runs.creation.measure import Measurement
 from psyche_p2p.runs.creation.plan import Planner, count_rounds, count_steps
 from psyche_p2p.runs.creation.recipe import plan_recipe
 from psyche_p2p.runs.creation.summary import summarize
-from tests.unit.config.test_families import make_run
+from tests.support.config.published import make_run
 from tests.unit.runs import test_plan
 
 pytestmark = pytest.mark.slow

@@ -18,7 +18,7 @@ from psyche_p2p.runs.creation.measure import Measurement
 from psyche_p2p.runs.creation.plan import Planner
 from psyche_p2p.runs.creation.request import Choices
 from psyche_p2p.runs.creation.summary import summarize
-from tests.unit.config.test_families import make_run
+from tests.support.config.published import make_run
 
 SMOLLM2_135M = {
     "model.vocab_size": 49152,

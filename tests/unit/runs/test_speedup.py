@@ -13,7 +13,7 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.runs.creation.measure import Measurement
 from psyche_p2p.runs.creation.speedup import Overheads, Prediction, parse_machines, predict_speedup
 from psyche_p2p.runs.creation.summary import summarize
-from tests.unit.config.test_families import make_run
+from tests.support.config.published import make_run
 from tests.unit.runs.test_plan import make_planner
 
 IDEAL = Measurement("cuda", is_on_cpu=False, sample_s=1)

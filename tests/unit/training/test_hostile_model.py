@@ -21,12 +21,12 @@ from psyche_p2p.training.state import (
     open_replica_state,
     open_training_state,
 )
+from tests.support.config.published import make_run
 from tests.support.coordinator.world import make_config
 from tests.support.model import pretrained_models
 from tests.support.model.pretrained_models import make_pretrained_run, store_pretrained_model
 from tests.support.paths import ROOT
 from tests.support.training.teams import make_setup
-from tests.unit.config.test_families import make_run
 
 PACKAGE = ROOT / "psyche_p2p"
 CODE = {"auto_map": {"AutoTokenizer": ["founder/code--module.Tokenizer", None]}}

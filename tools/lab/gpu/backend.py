@@ -17,8 +17,8 @@ from torch.utils.checkpoint import DefaultDeviceType
 from lab.gpu.kernels import ATTENTION, Gpu, GpuGenerator, GpuTensor, aten
 from lab.gpu.meter import Meter
 from lab.trainer.patch import Wrapper, wrap
+from psyche_p2p.model.hf.hub import hub_offline
 from psyche_p2p.model.nn import precision
-from psyche_p2p.model.nn.hub import hub_offline
 
 _GUARDS = "_ZN3c104impl26device_guard_impl_registryE"
 """`c10::impl::device_guard_impl_registry`, which has a pointer for each type of device."""

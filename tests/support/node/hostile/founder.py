@@ -16,16 +16,16 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from safetensors.torch import save
-
-from psyche_p2p.config import ModelConfig, canonical_bytes, decode_run_config
-from psyche_p2p.config.canonical import _to_canonical
 from psyche_p2p.config.families import (
     FAMILIES,
     describe_pretrained,
     import_pretrained,
     parse_pretrained,
 )
+from safetensors.torch import save
+
+from psyche_p2p.config import ModelConfig, canonical_bytes, decode_run_config
+from psyche_p2p.config.canonical import _to_canonical
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.manifest import (
     BlockHasher,

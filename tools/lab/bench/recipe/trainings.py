@@ -21,6 +21,7 @@ import torch
 import torch.nn.functional as F
 from datasets import Dataset
 from peft import LoraConfig, get_peft_model
+from psyche_p2p.model.spec.hf_names import with_hf_names
 from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoModelForCausalLM, AutoTokenizer, set_seed
 from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
@@ -35,7 +36,6 @@ from psyche_p2p import create_run
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
-from psyche_p2p.model.spec.hf_names import with_hf_names
 from psyche_p2p.node.options import TOKENS_FOLDER
 from psyche_p2p.runs.creation.lora_defaults import DEFAULT_RANK
 from psyche_p2p.runs.creation.measure import Measurement

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 import torch
+from psyche_p2p.config.families import FAMILIES, MULTIMODAL, take_text_config
+from psyche_p2p.model.spec.hf_names import with_hf_names
 
 from psyche_p2p.common.errors import ConfigError, ModelError
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config
-from psyche_p2p.config.families import FAMILIES, MULTIMODAL, take_text_config
 from psyche_p2p.model.nn.hf_config import check_config, to_hugging_face
 from psyche_p2p.model.nn.hf_decoder import build_hf_model
-from psyche_p2p.model.spec.hf_names import with_hf_names
 from psyche_p2p.model.spec.schema import parameter_shapes
 from tests.support.coordinator.world import make_config
 from tests.support.model import pretrained_models

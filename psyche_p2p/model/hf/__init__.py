@@ -1,0 +1,1 @@
+"""Models that transformers implements: building them safely, and finding out what they do."""
