@@ -28,7 +28,8 @@ from psyche_p2p.config.pretrained import keep_plain, parse_plain
 from psyche_p2p.model.hf.build import find_model_class, parse_hf_config, without_remote_code
 from psyche_p2p.model.hf.probes import probe_model
 
-CPU_S = 120.0
+CPU_S = 300.0
+"""Most models take seconds. Large recurrent layers without their kernels take up to a minute."""
 MEMORY_BYTES = 4 << 30
 _FORBIDDEN = ("socket.connect", "socket.get", "socket.send", "subprocess.", "os.system", "os.exec")
 """The beginnings of the names of Python's audit events that end the child."""
@@ -39,6 +40,11 @@ moved by the few tokens whose experts tie.
 """
 _OUTER_KEYS = ("tie_word_embeddings", "eos_token_id")
 """The keys of a multimodal model's config that also apply to its text model."""
+_NOT_COMPARED = frozenset(
+    {"pretrained", "lora", "max_tier", "init_std"}
+    | {"transformers_version", "output", "activations", "fuses_attention"}
+)
+"""A run's own choices, what has its own comparison, and what only estimates of memory use."""
 _described: dict[str, ModelConfig] = {}
 """The answers so far, by config. A process meets few models, and each answer takes seconds."""
 
@@ -51,9 +57,12 @@ def describe_model(values: Mapping[str, Any]) -> ModelConfig:
     """
     text = json.dumps(keep_plain(values), sort_keys=True)
     if text not in _described:
-        model = _ask(text)
-        _described[text] = model
-        _described.setdefault(model.pretrained.config, model)
+        model, layers_path = _ask(text)
+        _described[model.pretrained.config] = (
+            model  # the run's own config, which is asked about next
+        )
+        published = model.pretrained.model_copy(update={"layers_path": layers_path})
+        _described[text] = model.model_copy(update={"pretrained": published})
     return _described[text]
 
 
@@ -62,7 +71,7 @@ def open_sandbox() -> Worker:
     return Worker("psyche_p2p.model.hf.sandbox")
 
 
-def _ask(text: str) -> ModelConfig:
+def _ask(text: str) -> tuple[ModelConfig, str]:
     try:
         reply = open_sandbox().call(text)
     except WorkerEnded as error:
@@ -73,7 +82,7 @@ def _ask(text: str) -> ModelConfig:
     if isinstance(reply, str):
         raise ModelError(make_printable(reply))
     try:
-        return ModelConfig.model_validate(reply)
+        return ModelConfig.model_validate(reply[0]), reply[1]
     except ValidationError as error:
         key = ".".join(map(str, error.errors()[0]["loc"]))
         raise ModelError(f"its {key} is beyond the limits of a run") from error
@@ -125,9 +134,11 @@ def _find_difference(declared: ModelConfig, found: ModelConfig) -> str | None:
     if declared.pretrained.tensors != found.pretrained.tensors:
         line = min({*declared.pretrained.tensors} ^ {*found.pretrained.tensors}, default="order")
         return f"their tensors differ ({line[:200]})"
+    if read_hf_values(declared) != read_hf_values(found):
+        return "model.pretrained.config names another class"
     stated = declared.model_dump() | declared.pretrained.probes.model_dump()
     actual = found.model_dump() | found.pretrained.probes.model_dump()
-    for key in actual.keys() - _NOT_COMPARED:
+    for key in sorted(actual.keys() - _NOT_COMPARED):
         if stated[key] != actual[key] and not _is_rounded(stated[key], actual[key]):
             return f"{key} is {actual[key]}, and not {stated[key]}"
     if len(stated["output"]) == len(actual["output"]):
@@ -138,36 +149,32 @@ def _find_difference(declared: ModelConfig, found: ModelConfig) -> str | None:
     return "its output on a fixed input differs"
 
 
-_NOT_COMPARED = frozenset(
-    {"pretrained", "lora", "max_tier", "init_std"}
-    | {"transformers_version", "output", "activations", "fuses_attention"}
-)
-"""A run's own choices, and the answers that only estimates of memory use."""
-
-
 def _is_rounded(stated: Any, actual: Any) -> bool:
     return isinstance(actual, float) and abs(stated - actual) <= 1e-5 * abs(actual)
 
 
-def _describe(values: dict[str, Any]) -> dict[str, Any]:
-    """In the child: describe a model, or a multimodal model's text model if that has a class."""
+def _describe(values: dict[str, Any]) -> tuple[dict[str, Any], str]:
+    """In the child: describe a model, or a multimodal model's text model if that has a class.
+
+    Also return the path of its layers in the class into which peft loads an adapter.
+    """
+    from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
+
     config = parse_hf_config(values)
     text_config = config.get_text_config()
     text_class = find_model_class(text_config)
-    if text_config is config or text_class is None or "text_config" not in values:
-        return probe_model(values)
-    outer = {key: values[key] for key in _OUTER_KEYS if values.get(key) is not None}
-    model = probe_model(values["text_config"] | outer | {"model_type": text_config.model_type})
-    from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
-
-    # peft loads an adapter into the class that `AutoModelForCausalLM` makes of the whole config.
-    if MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None) is not text_class:
-        name = model["pretrained"]["layers_path"].rpartition(".")[2]
-        model["pretrained"]["layers_path"] = f"model.language_model.{name}"
-    return model
+    is_tower = text_config is not config and text_class is not None and "text_config" in values
+    if is_tower:
+        outer = {key: values[key] for key in _OUTER_KEYS if values.get(key) is not None}
+        values = values["text_config"] | outer | {"model_type": text_config.model_type}
+    model = probe_model(values)
+    path = model["pretrained"]["layers_path"]
+    if is_tower and MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None) is not text_class:
+        path = f"model.language_model.{path.rpartition('.')[2]}"
+    return model, path
 
 
-def _respond(text: str) -> dict[str, Any] | str:
+def _respond(text: str) -> object:
     """In the child: return a model's description, or the reason why it has none."""
     signal.setitimer(signal.ITIMER_PROF, CPU_S)  # SIGPROF has no handler, and kills the process
     try:
@@ -192,6 +199,7 @@ def _serve() -> None:
 
     sys.dont_write_bytecode = True
     torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # synthetic recurrent states decay into them, which is slow
     limit_memory(MEMORY_BYTES)
     sys.addaudithook(_forbid)
     serve(_respond)

@@ -10,12 +10,10 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.common.errors import ConfigError, ModelError, ResourceError
+from psyche_p2p.common.errors import ConfigError, ModelError, ResourceError, VersionError
 from psyche_p2p.config import RunConfig
-from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
-from psyche_p2p.model.checkpoint.writer import write_checkpoint
-from psyche_p2p.model.nn.hf_decoder import build_hf_model
-from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.model.checkpoint.manifest import digest_file
+from psyche_p2p.model.hf.sandbox import describe_model
 from psyche_p2p.model.spec.tokenizer_files import describe_tokenizer_files, read_tokenizer_files
 from psyche_p2p.training.state import (
     open_replica_state,
@@ -44,25 +42,15 @@ def with_base(config: RunConfig, base: Path) -> RunConfig:
     return with_model(config, "lora", files=tuple(files))
 
 
+@pytest.mark.slow
 def test_model_type_that_loads_remote_code_is_refused(tmp_path: Path) -> None:
     """CVE-2026-5241: LightGlue reads `trust_remote_code` from the configuration itself."""
     detector = {"model_type": "theirs", "_name_or_path": "founder/model"}
     config = make_run(
         model_type="lightglue", trust_remote_code=True, keypoint_detector_config=detector
     )
-    with pytest.raises(ConfigError, match='"lightglue": is not a supported model family'):
+    with pytest.raises(ConfigError, match="could steer the loader"):
         open_training_state(make_setup(tmp_path, config, 0))
-
-
-@pytest.mark.slow
-def test_hub_is_offline_while_a_model_is_built(monkeypatch: pytest.MonkeyPatch) -> None:
-    from huggingface_hub import constants, model_info
-
-    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
-    monkeypatch.setattr("transformers.AutoConfig.for_model", lambda *_, **__: model_info("a/b"))
-    with pytest.raises(ModelError, match="offline mode is enabled"):
-        build_hf_model(make_config().model, 8, has_head=False)
-    assert not constants.is_offline_mode(), "a consented download must still work"
 
 
 @pytest.mark.slow
@@ -114,15 +102,41 @@ def test_lora_base_is_validated_although_its_hashes_match(tmp_path: Path) -> Non
     store_pretrained_model(tmp_path / "larger", "qwen3", intermediate_size=128)
     with pytest.raises(ModelError, match="not the model that its configuration declares"):
         start(tmp_path / "larger")
-    scratch, model = tmp_path / "scratch", make_config().model
-    write_checkpoint(scratch, model, initial_state(model, 0))
-    (scratch / MANIFEST_FILE).unlink()
-    for directory in (base, scratch):
-        values = json.loads((directory / "config.json").read_text())
-        values["_attn_implementation_internal"] = "founder/kernel"
-        (directory / "config.json").write_text(json.dumps(values))
-        with pytest.raises(ModelError, match=r"_attn_implementation_internal .* not a supported"):
-            start(directory)
+    values = json.loads((base / "config.json").read_text())
+    (base / "config.json").write_text(json.dumps(values | {"rms_norm_eps": 0.1}))
+    with pytest.raises(ModelError, match="not the model that its configuration declares"):
+        start(base)
+
+
+@pytest.mark.slow
+def test_other_tensors_are_refused_before_the_base_is_looked_for(tmp_path: Path) -> None:
+    config = make_pretrained_run(tmp_path, "qwen3", lora=4)
+    with pytest.raises(ModelError, match="base model is not here"):
+        open_training_state(make_setup(tmp_path, config, 0))
+    tensors = tuple(line for line in config.model.pretrained.tensors if "k_norm" not in line)
+    forged = with_model(config, "pretrained", tensors=tensors)
+    with pytest.raises(ModelError, match=r"their tensors differ .*k_norm"):
+        open_training_state(make_setup(tmp_path, forged, 0))
+
+
+@pytest.mark.slow
+def test_trainer_whose_transformers_computes_otherwise_names_the_version(tmp_path: Path) -> None:
+    config = make_pretrained_run(tmp_path, "qwen3", lora=4)
+    places = {"base": str(tmp_path / "known"), "data_dir": tmp_path / "tokens"}
+    pretrained = config.model.pretrained
+
+    def start(**changes: Any) -> None:
+        """Start as if the founder's version had computed the model with these changes."""
+        theirs = describe_model(json.loads(pretrained.config) | changes).pretrained.probes
+        probes = theirs.model_copy(update={"transformers_version": "5.99.0"})
+        run = with_model(config, "pretrained", probes=probes)
+        open_training_state(make_setup(tmp_path, run, 0, **places))
+
+    start()
+    rope = {"rope_type": "default", "rope_theta": 20000.0}
+    for changes in ({"hidden_act": "gelu"}, {"rope_parameters": rope}):
+        with pytest.raises(VersionError, match=r"output .* pip install transformers==5\.99\.0"):
+            start(**changes)
 
 
 @pytest.mark.slow

@@ -1,0 +1,169 @@
+"""Current families, and some that nothing here names, in every use of a model."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+import torch
+import transformers
+from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+
+import psyche_p2p
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.config import LoRAConfig, Quantization
+from psyche_p2p.model.checkpoint.base_model import merge_adapter, write_merged
+from psyche_p2p.model.checkpoint.comparison import require_same_logits
+from psyche_p2p.model.checkpoint.offload import load_on_base
+from psyche_p2p.model.checkpoint.peft import write_adapter
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.hf.build import without_remote_code
+from psyche_p2p.model.nn.generation import Sampling, generate_tokens
+from psyche_p2p.model.nn.quantized import dequantize_rows, quantize
+from psyche_p2p.model.nn.transformer import Transformer, compute_loss, initial_state
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
+from psyche_p2p.model.spec.packing import BEGINS
+from tests.support.model.chat_model import write_rows
+from tests.support.model.families import (
+    CHATS,
+    FAMILIES,
+    GUIDE,
+    KINDS,
+    TOKENS_1T,
+    Family,
+    assert_equal_exports,
+    render_table,
+    write_family,
+)
+from tests.support.paths import ROOT
+
+CPU = torch.device("cpu")
+FREE_BYTES = 4 << 30
+RESIDENT = BaseForm(BasePrecision.FLOAT32, recomputes=False)
+
+
+def adapt(folder: Path, form: BaseForm = RESIDENT) -> Transformer:
+    """Load a model with adapters that change it."""
+    base = open_checkpoint(folder)
+    config = base.config.model_copy(update={"lora": LoRAConfig(rank=4)})
+    chance = torch.manual_seed(0)
+    initial = initial_state(config, 0)
+    adapters = {name: 0.02 * torch.randn(initial[name].shape, generator=chance) for name in initial}
+    return load_on_base(config, adapters, base, form, CPU)[0]
+
+
+def assert_works(folder: Path) -> None:
+    """Check a model's logits, packing, gradients in NF4, generation and export."""
+    base = open_checkpoint(folder)
+    assert require_same_logits(base, FREE_BYTES) is None
+    model = adapt(folder)
+    documents = TOKENS_1T.split([13, 3, 12, 9], dim=1)
+    packed_1t = TOKENS_1T.clone()
+    packed_1t[0, [0, 13, 16, 28]] |= BEGINS
+    with torch.no_grad():
+        separate_1tv = torch.cat([model(document) for document in documents], dim=1)
+        assert (model(packed_1t) - separate_1tv).abs().max() < 1e-4
+        prompt = documents[0][0].tolist()
+        reply = generate_tokens(model, prompt, Sampling(temperature=0), 5)
+        assert model(torch.tensor([prompt + reply]))[0, 12:-1].argmax(dim=1).tolist() == reply
+
+    gradients = []
+    for resident_layers in (None, 1):
+        nf4 = adapt(folder, BaseForm(BasePrecision.NF4, bool(resident_layers), resident_layers))
+        gradients.append(torch.autograd.grad(compute_loss(nf4, TOKENS_1T), [*nf4.parameters()]))
+    assert all(map(torch.equal, *gradients))
+
+    adapter = folder.with_name("adapter")
+    write_adapter(adapter, model.config, dict(model.named_parameters()), str(folder), {})
+    write_merged(folder.with_name("merged"), *merge_adapter(adapter, base), base, replace=False)
+    assert_equal_exports(folder, adapter, folder.with_name("merged"))
+
+
+@pytest.mark.ci_cases(*KINDS, "Llama 4", "Nemotron 3")
+@pytest.mark.parametrize("name", FAMILIES)
+def test_family_computes_what_transformers_does(tmp_path: Path, name: str) -> None:
+    assert_works(write_family(tmp_path / "base", FAMILIES[name]))
+
+
+def test_guides_table_is_that_of_the_tested_families(tmp_path: Path) -> None:
+    assert render_table(tmp_path) in GUIDE.read_text(), "python -m tests.support.model.families"
+
+
+def test_five_families_that_nothing_names(tmp_path: Path) -> None:
+    """They are drawn from the types that transformers itself runs with a tiny Llama's settings."""
+    sources = [*(ROOT / "psyche_p2p").rglob("*.py"), *(ROOT / "tests").rglob("*.py")]
+    words = {word for path in sources for word in re.findall(r"[\w-]+", path.read_text().lower())}
+    unnamed = sorted(MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.keys() - words)
+    candidates = filter(is_tiny_decoder, Random(0).sample(unnamed, len(unnamed)))
+    accepted = []
+    for model_type in islice(candidates, 7):
+        folder = write_family(tmp_path / model_type / "base", make_family(model_type))
+        with suppress(ModelError):  # a probe may refuse it
+            open_checkpoint(folder)
+            accepted.append(folder)
+    print([folder.parent.name for folder in accepted])  # noqa: T201
+    assert len(accepted) >= 5
+    for folder in accepted:
+        assert_works(folder)
+
+
+def make_family(model_type: str) -> Family:
+    return Family(model_type, "qwen2_5", {"head_dim": 16})
+
+
+def is_tiny_decoder(model_type: str) -> bool:
+    build: Any = transformers.AutoModelForCausalLM.from_config
+    try:
+        config = make_family(model_type).make_config()
+        with torch.device("meta"):
+            if build(config).num_parameters() > 5_000_000 or not config.rope_parameters:
+                return False
+        build(config)(TOKENS_1T)
+    except Exception:  # noqa: BLE001 - these settings do not suit it
+        return False
+    return True
+
+
+def test_dropped_key_that_changes_the_model_is_noticed(tmp_path: Path) -> None:
+    """Our own decoder ignores what it does not know, and transformers may not."""
+    folder = write_family(tmp_path / "base", Family("llama", "llama3_2", end_of_turn="<|eot_id|>"))
+    values = json.loads((folder / "config.json").read_text())
+    (folder / "config.json").write_text(json.dumps(values | {"is_causal": False}))
+    with pytest.raises(ModelError, match="would differ from those in transformers"):
+        psyche_p2p.create_run(
+            tmp_path / "run", model=folder, data=write_rows(tmp_path / "d.jsonl", CHATS)
+        )
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_bnb_4bit_release_is_an_nf4_base_with_its_own_values(
+    tmp_path: Path, is_nested: bool
+) -> None:
+    original = write_family(tmp_path / "original", FAMILIES["Qwen3"], torch.bfloat16)
+    settings: Any = transformers.BitsAndBytesConfig
+    four_bits = settings(
+        load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=is_nested
+    )
+    load: Any = transformers.AutoModelForCausalLM.from_pretrained
+    with without_remote_code():
+        theirs = load(original, quantization_config=four_bits, device_map="cpu")
+    theirs.save_pretrained(tmp_path / "release")
+    transformers.AutoTokenizer.from_pretrained(original).save_pretrained(tmp_path / "release")
+    data = write_rows(tmp_path / "chats.jsonl", CHATS)
+    run = psyche_p2p.create_run(tmp_path / "run", model=tmp_path / "release", data=data)
+    assert run.created.config.model.lora.quantization is Quantization.NF4
+
+    from bitsandbytes.functional import dequantize_4bit
+
+    weight = theirs.model.layers[1].mlp.up_proj.weight
+    weight.quant_state.dtype = torch.float32
+    expected = dequantize_4bit(weight.data, weight.quant_state)
+    stored = open_checkpoint(tmp_path / "release").read_tensor("model.layers.1.mlp.up_proj.weight")
+    held = dequantize_rows(quantize(stored, BasePrecision.NF4), range(len(stored)), stored)
+    torch.testing.assert_close(held, expected, rtol=1e-6, atol=0)
