@@ -36,6 +36,8 @@ _REASON_CHARACTERS = 200
 _CORES_PER_WORKER = 4
 """Rendering is about a quarter of the work on a chat, and a worker takes two seconds to start."""
 _MAX_WORKERS = 4
+_END_MARK = "59362714082"
+"""Marks are digits, which no template trims, escapes or capitalizes."""
 
 
 class Conversation(NamedTuple):
@@ -153,8 +155,9 @@ def _render(
 def _write(conversation: Conversation, render: Callable[..., str]) -> Iterator[Chat]:
     """Render a prompt, or a conversation up to its last assistant turn.
 
-    Some templates render earlier turns differently from the last (without their reasoning). Each
-    such turn then ends its own `Chat`, so that training matches inference.
+    Some templates render earlier turns differently from the last: without their reasoning, or
+    without the system message. Each such turn then ends its own `Chat`, so that training matches
+    inference.
     """
     messages = conversation.messages
     if conversation.first_answer is None:
@@ -165,15 +168,33 @@ def _write(conversation: Conversation, render: Callable[..., str]) -> Iterator[C
     for number in range(conversation.first_answer, len(messages)):
         if messages[number]["role"] != "assistant":
             continue
-        prompt = render(messages[:number], add_generation_prompt=True)
-        answered = render(messages[: number + 1], add_generation_prompt=False)
+        prompt, reply = _write_turn(messages[:number], messages[number], render)
+        answered = prompt + reply
         if not answered.startswith(done):
             yield Chat(done, answers)
             answers = []
-        answers.append((count_common_prefix(prompt, answered), len(answered)))
+        answers.append((len(prompt), len(answered)))
         done = answered
     if done:
         yield Chat(done, answers)
+
+
+def _write_turn(
+    history: Messages, answer: dict[str, Any], render: Callable[..., str]
+) -> tuple[str, str]:
+    """Return the prompt that the model gets at inference, and the reply that it is to write."""
+    prompt = render(history, add_generation_prompt=True)
+    answered = render([*history, answer], add_generation_prompt=False)
+    if answered.startswith(prompt):
+        return prompt, answered[len(prompt) :]
+    # The two may differ within the history: Mistral's has the system message only in the prompt.
+    # So they are compared from the end of the last message on, which a mark shows.
+    marked = [*history[:-1], history[-1] | {"content": f"{history[-1].get('content')}{_END_MARK}"}]
+    opening = render(marked, add_generation_prompt=True).split(_END_MARK, 1)[-1]
+    turn = render([*marked, answer], add_generation_prompt=False).split(_END_MARK, 1)[-1]
+    shared = count_common_prefix(opening, turn)
+    # A generation prompt may open what the reply lacks, such as `<think>`.
+    return prompt.removesuffix(opening[shared:]), turn[shared:]
 
 
 if __name__ == "__main__":
