@@ -33,7 +33,7 @@ import numpy.typing as npt
 
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.files import map_file, storage_error, translate_os_errors, write_atomically
-from psyche_p2p.common.text import is_printable
+from psyche_p2p.common.text import is_printable, make_printable
 from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.data.manifest import (
     BLOCK_BYTES,
@@ -56,6 +56,8 @@ Skipped = dict[str, tuple[int, str]]
 """Skipped rows by reason: their count, and the location of the first."""
 CUT = "cut"
 """The key in `Skipped` for rows that were kept, but cut to the length of a sample."""
+DROPPED = "the chat template drops"
+"""The start of the keys in `Skipped` for rows that were kept, but without a part of their text."""
 TOO_LONG = "that exceed the sequence length"
 """The key in `Skipped` for rows that were skipped because they are too long and cannot be cut."""
 BIN_TYPES: dict[int, np.dtype[np.integer]] = {2: np.dtype("<u2"), 4: np.dtype("<u4")}
@@ -230,12 +232,15 @@ class DatasetInfo:
 
 
 def describe_skipped(skipped: Skipped) -> Iterator[str]:
-    """Yield one line for each reason why rows were skipped or cut."""
+    """Yield one line for each reason why rows were skipped or cut, or lost a part."""
     for reason, (count, first) in skipped.items():
         what = f"skipped {count} rows {reason}"
         if reason == CUT:
             rows = "1 row that exceeds" if count == 1 else f"{count} rows that exceed"
             what = f"truncated {rows} the sequence length"
+        elif reason.startswith(DROPPED):
+            rows = "1 row" if count == 1 else f"{count} rows"
+            what = f"warning: {make_printable(reason)}, or a part of it, in {rows}"
         yield f"{what}, the first is {first}"
 
 

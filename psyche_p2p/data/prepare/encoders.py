@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain, groupby, islice
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -60,6 +60,13 @@ _ResultT = TypeVar("_ResultT")
 Ids = npt.NDArray[np.int64]
 
 
+class EncodedRow(NamedTuple):
+    """The tokens of each chat of a row, and the parts of the row that the chat template drops."""
+
+    chats: list[Ids]
+    dropped: Sequence[str] = ()
+
+
 class Encoder(Protocol):
     """A tokenizer of pieces; the separator, if there is one, follows every document."""
 
@@ -89,11 +96,6 @@ class ByteEncoder:
     source = b""
 
     def encode(self, pieces: Sequence[Piece]) -> Ids:
-        if any(piece.content is not Content.TEXT for piece in pieces):
-            remedy = (
-                "byte-level models accept only text; for others, use `data prepare --tokenizer`"
-            )
-            raise InputError("chats need a tokenizer with a chat template", remedy)
         data = b"".join(part for piece in pieces for part in self._with_separator(piece))
         return np.frombuffer(data, dtype=np.uint8).astype(np.int64)
 
@@ -120,30 +122,6 @@ class TokenizerEncoder:
         self._separator_ids = [tokenizer.token_to_id(separator)] if separator else []
 
     def encode(self, pieces: Sequence[Piece]) -> Ids:
-        return np.concatenate(self.encode_apart(pieces))
-
-    def encode_apart(self, pieces: Sequence[Piece]) -> list[Ids]:
-        """Encode pieces into separate arrays: one per chat, pair or run of text."""
-        parts: list[Ids] = [np.empty(0, np.int64)]
-        for content, group in groupby(pieces, key=lambda piece: piece.content):
-            if content is Content.TEXT:
-                parts.append(self._encode_text(list(group)))
-            else:
-                parts += chain.from_iterable(self.encode_chats(list(group)))
-        return parts
-
-    def encode_chats(self, pieces: Sequence[Piece]) -> list[list[Ids]]:
-        """Return the arrays of each chat or pair, with their loss mask.
-
-        A chat without an answer has none. The template ends each, so no separator follows.
-        """
-        return _map_groups(self._encode_chats, pieces)
-
-    def encode_prompts(self, prompts: Sequence[str | Messages]) -> list[Ids]:
-        """Encode texts, or messages with the template's generation prompt, as TRL does."""
-        return _map_groups(self._encode_prompts, prompts)
-
-    def _encode_text(self, pieces: Sequence[Piece]) -> Ids:
         texts = [piece.data.decode() for piece in pieces]
         encodings = self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)
         parts: list[Sequence[int]] = []
@@ -151,7 +129,18 @@ class TokenizerEncoder:
             parts += [encoding.ids, self._separator_ids if piece.ends_document else ()]
         return np.fromiter(chain.from_iterable(parts), np.int64, count=sum(map(len, parts)))
 
-    def _encode_chats(self, pieces: Sequence[Piece]) -> list[list[Ids]]:
+    def encode_chats(self, pieces: Sequence[Piece]) -> list[EncodedRow]:
+        """Return the arrays of each chat or pair, with their loss mask.
+
+        A chat without an answer has none. The template ends each, so no separator follows.
+        """
+        return _map_groups(self._encode_chats, pieces)
+
+    def encode_prompts(self, prompts: Sequence[str | Conversation]) -> list[EncodedRow]:
+        """Encode texts, or messages with the template's generation prompt, as TRL does."""
+        return _map_groups(self._encode_prompts, prompts)
+
+    def _encode_chats(self, pieces: Sequence[Piece]) -> list[EncodedRow]:
         rows = self._write([Example(*json.loads(piece.data)) for piece in pieces])
         encodings = self._tokenize(list(chain.from_iterable(rows)))
         encoded = []
@@ -160,17 +149,21 @@ class TokenizerEncoder:
             if parts and piece.content is Content.PAIR:
                 # The chosen and the rejected chat are one array, so that they share a sample.
                 parts = [np.concatenate(parts)]
-            encoded.append(parts)
+            dropped = {label for chat in chats for label in chat.dropped}
+            encoded.append(EncodedRow(parts, sorted(dropped)))
         return encoded
 
-    def _encode_prompts(self, prompts: Sequence[str | Messages]) -> list[Ids]:
-        asked = [Conversation(prompt) for prompt in prompts if not isinstance(prompt, str)]
+    def _encode_prompts(self, prompts: Sequence[str | Conversation]) -> list[EncodedRow]:
+        asked = [prompt for prompt in prompts if not isinstance(prompt, str)]
         rendered = chain.from_iterable(self._template.write(asked))
         chats = [
             Chat(prompt, is_plain=True) if isinstance(prompt, str) else next(rendered)
             for prompt in prompts
         ]
-        return [np.array(encoding.ids, np.int64) for encoding in self._tokenize(chats)]
+        return [
+            EncodedRow([np.array(encoding.ids, np.int64)], chat.dropped)
+            for chat, encoding in zip(chats, self._tokenize(chats), strict=True)
+        ]
 
     def _write(self, examples: Sequence[Example]) -> list[list[Chat]]:
         """Return the texts to train on of each example, with one request to the template."""
@@ -256,18 +249,18 @@ class ChatTemplate:
         """Render a batch of conversations; see `render_chats`."""
         if not conversations:  # plain text needs no template
             return []
-        template = self._source
-        for conversation in conversations:
-            _require_tool_support(template, conversation.messages, conversation.tools)
         try:
-            return render_chats(template, self.named_tokens, conversations)
+            return render_chats(self._source, self.named_tokens, conversations)
         except TemplateFailed as error:
             shown = str(conversations[error.number or 0].messages)[:_SHOWN]
             if error.number is None and len(conversations) > 1:
                 shown = f"the {len(conversations)} chats from {shown} on"
             reason = "".join(filter(is_printable, str(error).partition("\n")[0]))
             cause = f"the model's chat template cannot render {shown}: {reason}"
-            raise DataError(cause[:400], "fix the chat, or use another chat template") from error
+            remedy = "fix or remove the chat, or use a template that supports its roles and tools"
+            # After a worker has merely ended, as on Ctrl-C, a preparation can still resume.
+            kind = DataError if error.number is None else InputError
+            raise kind(cause[:400], remedy) from error
 
     def ask(self, messages: Messages) -> str:
         """Render messages followed by the generation prompt."""
@@ -306,16 +299,6 @@ class ChatTemplate:
             name: token.get("content", "") if isinstance(token, dict) else token
             for name, token in tokens.items()
         }
-
-
-def _require_tool_support(template: str, messages: Messages, tools: Any) -> None:
-    """Refuse tools and tool calls that the template would silently drop, or fail on obscurely."""
-    has_calls = any(message.get("tool_calls") for message in messages)
-    if (has_calls and "tool_calls" not in template) or (tools and "tools" not in template):
-        raise InputError(
-            "the data has tools or tool calls, which the model's chat template cannot render",
-            "use a model that supports tool calling, or remove those rows",
-        )
 
 
 def load_encoder(

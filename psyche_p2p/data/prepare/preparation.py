@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from functools import partial
-from itertools import accumulate, islice
+from itertools import accumulate, chain, islice
 from pathlib import Path
 
 import numpy as np
@@ -65,6 +65,7 @@ from psyche_p2p.data.tokens import (
     BIN_TYPES,
     CUT,
     DATASET_INFO,
+    DROPPED,
     MANIFEST,
     READ_ONLY,
     TOKENIZER,
@@ -116,6 +117,8 @@ class EncodedRows:
     chats: list[list[Ids]]
     """The arrays of each piece."""
     after: Cursor
+    dropped: Sequence[tuple[str, str]]
+    """Each part that the chat template drops, and the location of its row."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -494,8 +497,6 @@ def read_batches(plan: Preparation) -> Iterator[EncodingBatch]:
 def _pack(ids: Ids, token_bytes: int) -> bytes:
     """Serialize tokens. A masked one, `~token` in memory, gets the bit READ_ONLY on disk."""
     if (ids < 0).any():
-        if token_bytes < 4:
-            raise InputError("the data mixes plain text and chats", "prepare them separately")
         ids = np.where(ids < 0, without_prediction(ids) + READ_ONLY, ids)
     return ids.astype(BIN_TYPES[token_bytes]).tobytes()
 
@@ -532,18 +533,17 @@ def _make_batches(plan: Preparation, start: Cursor) -> Iterator[EncodingBatch]:
     while (rows := plan.encoded_rows.get(start)) is not None:
         yield _fit_chats(rows, plan.sample_tokens)
         start = rows.after
-    has_pairs = plan.content is Content.PAIR
     for pieces, after in group_pieces(plan, start):
-        if any((piece.content is Content.PAIR) != has_pairs for piece in pieces):
-            raise InputError(
-                "only some of the rows are preference pairs", "prepare them separately"
-            )
         if plan.content is Content.PROMPT:
-            yield EncodingBatch(pieces, list(_fit_prompts(plan, pieces)), after)
-        elif plan.sample_tokens and isinstance(plan.encoder, TokenizerEncoder):
-            yield _fit_chats(_encode_rows(plan.encoder, pieces, after), plan.sample_tokens)
-        else:
+            yield _fit_prompts(plan, pieces, after)
+        elif others := {piece.content for piece in pieces} - {plan.content}:
+            has_pairs = Content.PAIR in (plan.content, *others)
+            mixed = "preference pairs and other rows" if has_pairs else "plain text and chats"
+            raise InputError(f"the data mixes {mixed}", "prepare them separately")
+        elif plan.content is Content.TEXT:
             yield EncodingBatch(pieces, [_encode(plan, pieces, start)], after)
+        else:
+            yield _fit_chats(_encode_rows(plan.encoder, pieces, after), plan.sample_tokens)
         start = after
 
 
@@ -562,17 +562,26 @@ def group_pieces(plan: Preparation, start: Cursor) -> Iterator[tuple[list[Piece]
         yield pieces, Cursor(len(plan.sources), 0)
 
 
-def _encode_rows(encoder: TokenizerEncoder, pieces: list[Piece], after: Cursor) -> EncodedRows:
-    if any(piece.content is Content.TEXT for piece in pieces):
-        raise InputError("the data mixes chats and plain text", "prepare them separately")
-    return EncodedRows(pieces, encoder.encode_chats(pieces), after)
+def _encode_rows(encoder: Encoder, pieces: list[Piece], after: Cursor) -> EncodedRows:
+    if not isinstance(encoder, TokenizerEncoder):
+        remedy = "byte-level models accept only text; for others, use `data prepare --tokenizer`"
+        raise InputError("chats need a tokenizer with a chat template", remedy)
+    rows = encoder.encode_chats(pieces)
+    dropped = [
+        (f"{DROPPED} {label}", piece.place)
+        for piece, row in zip(pieces, rows, strict=True)
+        for label in row.dropped
+    ]
+    return EncodedRows(pieces, [row.chats for row in rows], after, dropped)
 
 
 def _fit_chats(rows: EncodedRows, length: int) -> EncodingBatch:
     """Fit each chat into a sample, and record the rows that are truncated or skipped."""
+    if not length:
+        return EncodingBatch(rows.pieces, list(chain(*rows.chats)), rows.after, rows.dropped)
     kept = []
     tokens = []
-    losses = []
+    losses = list(rows.dropped)
     for piece, chats in zip(rows.pieces, rows.chats, strict=True):
         is_long = measure_row(chats) > length
         cut = truncate_chats(chats, length)
@@ -587,15 +596,19 @@ def _fit_chats(rows: EncodedRows, length: int) -> EncodingBatch:
     return EncodingBatch(kept, tokens, rows.after, losses, rows)
 
 
-def _fit_prompts(plan: Preparation, pieces: list[Piece]) -> Iterator[Ids]:
+def _fit_prompts(plan: Preparation, pieces: list[Piece], after: Cursor) -> EncodingBatch:
     """Encode each prompt and its row as one whole sample."""
     length = plan.sample_tokens
+    samples = []
+    dropped = []
     for piece, row in zip(pieces, read_prompts(pieces, plan.encoder), strict=True):
         ids = row.encode()
         if len(ids) > length:
             cause = f"{piece.place}: the row needs {len(ids)} tokens, but a sample has {length}"
             raise InputError(cause, "remove the columns that no reward needs")
-        yield pad(ids, length)
+        samples.append(pad(ids, length))
+        dropped += [(f"{DROPPED} {label}", piece.place) for label in row.dropped]
+    return EncodingBatch(pieces, samples, after, dropped)
 
 
 def _encode(plan: Preparation, pieces: list[Piece], start: Cursor) -> Ids:

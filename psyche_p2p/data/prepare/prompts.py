@@ -19,6 +19,7 @@ from psyche_p2p.data.prepare.documents import Piece
 from psyche_p2p.data.prepare.encoders import Encoder, Ids, TokenizerEncoder
 from psyche_p2p.data.prepare.formats import InputError
 from psyche_p2p.data.prepare.records import Content
+from psyche_p2p.data.prepare.template_sandbox import Conversation
 from psyche_p2p.model.spec.packing import to_ids
 
 _QUESTIONS = ("question", "problem")
@@ -32,6 +33,8 @@ class PromptRow(NamedTuple):
     columns: dict[str, Any]
     reply: Ids | None = None
     """The dataset's reply, if the sample is a conversation."""
+    dropped: Sequence[str] = ()
+    """The parts of the prompt that the chat template drops."""
 
     @property
     def answer(self) -> str:
@@ -52,12 +55,16 @@ def read_prompts(pieces: Sequence[Piece], encoder: Encoder) -> list[PromptRow]:
         InputError: A row has no prompt.
     """
     rows = [_read_columns(piece, encoder) for piece in pieces]
-    prompts = [columns["prompt"] for columns in rows]
-    if isinstance(encoder, TokenizerEncoder):
-        tokens = encoder.encode_prompts(prompts)
-    else:
-        tokens = [np.frombuffer(prompt.encode(), np.uint8).astype(np.int64) for prompt in prompts]
-    return [PromptRow(ids, columns) for ids, columns in zip(tokens, rows, strict=True)]
+    if not isinstance(encoder, TokenizerEncoder):
+        return [PromptRow(np.array([*row["prompt"].encode()], np.int64), row) for row in rows]
+    prompts = [
+        row["prompt"] if isinstance(row["prompt"], str) else Conversation(row["prompt"])
+        for row in rows
+    ]
+    return [
+        PromptRow(encoded.chats[0], row, dropped=encoded.dropped)
+        for encoded, row in zip(encoder.encode_prompts(prompts), rows, strict=True)
+    ]
 
 
 def _read_columns(piece: Piece, encoder: Encoder) -> dict[str, Any]:

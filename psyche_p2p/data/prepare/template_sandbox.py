@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import resource
 import signal
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -37,7 +38,13 @@ _CORES_PER_WORKER = 4
 """Rendering is about a quarter of the work on a chat, and a worker takes two seconds to start."""
 _MAX_WORKERS = 4
 _END_MARK = "59362714082"
+_TEXT_MARK = "80417263950"
 """Marks are digits, which no template trims, escapes or capitalizes."""
+_FIELDS = ("content", "reasoning_content", "reasoning", "thinking", "tool_calls")
+"""The fields of a message that a model is meant to see, unlike an id or a date."""
+_TEXT_KEYS = (*_FIELDS, "text", "name", "arguments")
+"""The keys of texts within those fields, and within tools."""
+_TAG_OR_TEXT = re.compile(r"(?P<tag></?\w+>)|\S[^<]*")
 
 
 class Conversation(NamedTuple):
@@ -58,6 +65,8 @@ class Chat(NamedTuple):
     answers: Sequence[Sequence[int]] = ()
     is_plain: bool = False
     """No template has written the text, so it still lacks the tokenizer's special tokens."""
+    dropped: Sequence[str] = ()
+    """The parts of the whole conversation that the template leaves out."""
 
 
 class TemplateFailed(Exception):
@@ -90,7 +99,7 @@ def render_chats(
     other conversations, see `_write`.
 
     Raises:
-        TemplateFailed: The template raised an error or exceeded a limit.
+        TemplateFailed: The template raised an error, exceeded a limit, or failed `_check`.
     """
     request = {"template": template, "tokens": tokens, "conversations": conversations}
     worker = _idle_workers.get()
@@ -125,11 +134,17 @@ def _respond(request: dict[str, Any]) -> dict[str, Any]:
     # SIGPROF has no handler, so it kills the process even inside a loop in C.
     signal.setitimer(signal.ITIMER_PROF, _CPU_S)
     chats: list[list[Chat]] = []
+    checked: dict[str, list[str]] = {}  # most rows have the same probe
     reason = None
     try:
         for conversation, extra in zip(conversations, extras, strict=True):
-            render = partial(_render, run, conversation.tools, _OUTPUT_CHARACTERS + extra)
-            chats.append(list(_write(conversation, render)))
+            render = partial(_render, run, _OUTPUT_CHARACTERS + extra)
+            written = list(_write(conversation, render))
+            probe, parts = _make_probe(conversation)
+            key = json.dumps(probe)
+            if key not in checked:
+                checked[key] = _check(list(_write(probe, render)), parts)
+            chats.append([chat._replace(dropped=checked[key]) for chat in written])
     except MemoryError:
         reason = f"it takes more than {memory_bytes >> 20} MiB of memory"
     except Exception as error:  # noqa: BLE001 - a template can raise anything
@@ -140,7 +155,7 @@ def _respond(request: dict[str, Any]) -> dict[str, Any]:
 
 
 def _render(
-    run: Any, tools: Any, most_characters: int, messages: Messages, *, add_generation_prompt: bool
+    run: Any, most_characters: int, messages: Messages, *, tools: Any, add_generation_prompt: bool
 ) -> str:
     if not messages:  # the model speaks first
         return ""
@@ -160,6 +175,7 @@ def _write(conversation: Conversation, render: Callable[..., str]) -> Iterator[C
     inference.
     """
     messages = conversation.messages
+    render = partial(render, tools=conversation.tools)
     if conversation.first_answer is None:
         yield Chat(render(messages, add_generation_prompt=True))
         return
@@ -195,6 +211,78 @@ def _write_turn(
     shared = count_common_prefix(opening, turn)
     # A generation prompt may open what the reply lacks, such as `<think>`.
     return prompt.removesuffix(opening[shared:]), turn[shared:]
+
+
+class _Part(NamedTuple):
+    """The place of a text in a conversation."""
+
+    field: str
+    label: str
+    is_answer: bool = False
+
+
+def _make_probe(conversation: Conversation) -> tuple[Conversation, dict[str, _Part]]:
+    """Replace each text by a unique mark; return that conversation, and the part of each mark.
+
+    The texts themselves cannot be traced: a template may escape them, and an answer may quote the
+    question. Tags stay, since templates split texts at them, as at `</think>`.
+    """
+    parts: dict[str, _Part] = {}
+
+    def add_mark(part: _Part, match: re.Match[str]) -> str:
+        if match["tag"]:
+            return match["tag"]
+        mark = f"{_TEXT_MARK}{len(parts):07}"
+        parts[mark] = part
+        return mark
+
+    def replace_texts(value: Any, key: str, part: _Part) -> Any:
+        if isinstance(value, dict):
+            return {name: replace_texts(item, name, part) for name, item in value.items()}
+        if isinstance(value, list):
+            return [replace_texts(item, key, part) for item in value]
+        is_text = isinstance(value, str) and key in _TEXT_KEYS
+        return _TAG_OR_TEXT.sub(partial(add_mark, part), value) if is_text else value
+
+    first_answer = conversation.first_answer
+    messages = [dict(message) for message in conversation.messages]
+    while first_answer is not None and messages and messages[-1]["role"] != "assistant":
+        messages.pop()  # as `_write` does
+    for number, message in enumerate(messages):
+        role = message.get("role")
+        is_answer = role == "assistant" and first_answer is not None and number >= first_answer
+        replaced: dict[str, Any] = {}  # some datasets give the reasoning under two names
+        for field in filter(message.get, _FIELDS):
+            part = _Part(field, f"the {role!s:.20}'s `{field}`", is_answer)
+            original = str(message[field])
+            if original not in replaced:
+                replaced[original] = replace_texts(message[field], field, part)
+            message[field] = replaced[original]
+    tools = replace_texts(conversation.tools, "tools", _Part("tools", "the `tools`"))
+    return conversation._replace(messages=messages, tools=tools), parts
+
+
+def _check(chats: Sequence[Chat], parts: Mapping[str, _Part]) -> list[str]:
+    """Return the parts that a probe's chats lack. An answer that is not trained counts as lacking.
+
+    Raises:
+        ValueError: Anything but an answer is trained, or tools or tool calls are lacking.
+    """
+    if not chats:  # the row has no answer, and is skipped
+        return []
+    find_marks = re.compile(rf"{_TEXT_MARK}\d{{7}}").findall
+    written = {mark for chat in chats for mark in find_marks(chat.text)}
+    answers = (chat.text[begin:end] for chat in chats for begin, end in chat.answers)
+    trained = set(find_marks("".join(answers)))
+    dropped = set()
+    for mark, part in parts.items():
+        if mark in trained and not part.is_answer:
+            raise ValueError(f"{part.label} would be trained")
+        if mark not in (trained if part.is_answer else written):
+            if part.field in ("tools", "tool_calls"):  # the rest of such a chat makes no sense
+                raise ValueError(f"it drops {part.label}")
+            dropped.add(part.label)
+    return sorted(dropped)
 
 
 if __name__ == "__main__":

@@ -203,7 +203,7 @@ def _require_plain_rows(plan: Preparation, tokenizer: Path) -> None:
     if plan.content is Content.PROMPT:
         read_prompts(first, encoder)
     else:
-        encoder.encode(first)
+        encoder.encode_chats(first)
 
 
 @dataclass(frozen=True, slots=True)

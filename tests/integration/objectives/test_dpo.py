@@ -88,7 +88,7 @@ def test_loss_and_gradient_are_trls(tmp_path: Path, model: Path, form: str) -> N
         (PAIRS, {"lora_rank": None, "full": True}, "frozen reference model; .* without --full"),
         (PAIRS, {"objective": "cross_entropy"}, "the data has preference pairs"),
         (as_chats(PAIRS), {"objective": "dpo"}, "has no columns `chosen` and `rejected`"),
-        (PAIRS + as_chats(PAIRS), {}, "only some of the rows are preference pairs"),
+        (PAIRS + as_chats(PAIRS), {}, "mixes preference pairs and other rows"),
         (PAIRS, {"sequence_length": 32}, "skipped 9 rows that exceed the sequence length"),
     ],
 )

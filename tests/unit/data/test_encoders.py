@@ -213,7 +213,7 @@ def test_chats_that_cannot_be_rendered_are_refused(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"template cannot render .*Who jumps.*: say system first"):
         prepare(Preparation(chats, "text", encoder, content=Content.CHAT), tmp_path / "out")
     with pytest.raises(DataError, match="chats need a tokenizer with a chat template"):
-        prepare(Preparation(chats, "text", ByteEncoder()), tmp_path / "bytes")
+        prepare(Preparation(chats, "text", ByteEncoder(), content=Content.CHAT), tmp_path / "bytes")
     (tmp_path / "b.jsonl").write_text('{"text": "a"}')
     encoder = load_encoder(write_chat_model(tmp_path / "model", PLAIN), None)
     mixed = Preparation(

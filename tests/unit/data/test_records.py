@@ -12,6 +12,7 @@ from psyche_p2p.common.errors import DataError
 from psyche_p2p.data.prepare.encoders import load_encoder
 from psyche_p2p.data.prepare.preparation import plan_preparation, prepare
 from psyche_p2p.data.prepare.records import Example, read_record
+from psyche_p2p.data.prepare.template_sandbox import Conversation
 from psyche_p2p.data.tokens import describe_skipped, read_dataset_info
 from psyche_p2p.model.spec.packing import find_begins, to_ids
 from tests.support.model.chat_model import turn, write_rows
@@ -115,16 +116,19 @@ def test_pairs_and_prompts_of_text_and_of_messages_keep_their_order(tmp_path: Pa
         "|<user>Well?</>\n<assistant>[Yes.</>\n]|<user>Well?</>\n<assistant>[No.</>\n]"
     )
     encoder = load_encoder(tmp_path / "model" / "tokenizer.json", None)
-    prompts = encoder.encode_prompts([ASKED, "It is", turn("user", "So?")] * 20)
-    texts = [encoder._tokenizer.decode(ids.tolist()) for ids in prompts]
+    prompts: list[str | Conversation] = [
+        Conversation(ASKED),
+        "It is",
+        Conversation(turn("user", "So?")),
+    ]
+    rows = encoder.encode_prompts(prompts * 20)
+    texts = [encoder._tokenizer.decode(row.chats[0].tolist()) for row in rows]
     assert texts == ["<user>Well?</>\n<assistant>", "It is", "<user>So?</>\n<assistant>"] * 20
 
 
 def test_tool_calls_need_a_template_that_writes_them(tmp_path: Path) -> None:
     rows = [{"messages": [*ASKED, CALL]}]
-    with pytest.raises(
-        DataError, match="tool calls, which the model's chat template cannot render"
-    ):
+    with pytest.raises(DataError, match=r"cannot render .*: it drops the assistant's `tool_calls`"):
         show(tmp_path, rows)
     able = PLAIN.replace("m.content", "m.content or m.tool_calls[0].function.name")
     assert show(tmp_path, rows, able).endswith("<assistant>[look</>\n]")
