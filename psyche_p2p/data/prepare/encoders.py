@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import chain, groupby, islice
 from pathlib import Path
@@ -168,9 +168,9 @@ class TokenizerEncoder:
     def _write(self, examples: Sequence[Example]) -> list[list[Chat]]:
         """Return the texts to train on of each example, with one request to the template."""
         conversations = [
-            Conversation([*example.prompt, *reply], len(example.prompt), example.tools)
-            for example in examples
-            for reply in example.replies
+            Conversation([*prompt, *reply], len(prompt), tools, kwargs)
+            for prompt, replies, tools, kwargs in examples
+            for reply in replies
             if not isinstance(reply, str)
         ]
         rendered = iter(self._template.write(conversations))
@@ -245,6 +245,21 @@ class ChatTemplate:
     def eos_token(self) -> str:
         return _read_eos_token(self._folder)
 
+    def with_defaults(self, kwargs: Mapping[str, Any] | None) -> str | None:
+        """Return the source with defaults for these variables; without any, the given `source`.
+
+        As a part of the template, the defaults are saved with a trained model, and so apply in
+        every program that runs it. A row's own `chat_template_kwargs` override them.
+        """
+        if not kwargs:
+            return self._given
+        # Jinja reads Python's literals.
+        lines = (
+            f"{{%- set {name} = {value!a} if {name} | default(none) is none else {name} %}}\n"
+            for name, value in sorted(kwargs.items())
+        )
+        return "".join(lines) + self._source.replace("\r\n", "\n")
+
     def write(self, conversations: Sequence[Conversation]) -> list[list[Chat]]:
         """Render a batch of conversations; see `render_chats`."""
         if not conversations:  # plain text needs no template
@@ -262,9 +277,9 @@ class ChatTemplate:
             kind = DataError if error.number is None else InputError
             raise kind(cause[:400], remedy) from error
 
-    def ask(self, messages: Messages) -> str:
+    def ask(self, messages: Messages, kwargs: Mapping[str, Any] | None = None) -> str:
         """Render messages followed by the generation prompt."""
-        ((chat,),) = self.write([Conversation(messages)])
+        ((chat,),) = self.write([Conversation(messages, kwargs=kwargs)])
         return chat.text
 
     def write_example(self) -> tuple[str, str]:

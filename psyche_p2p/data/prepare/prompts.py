@@ -18,7 +18,7 @@ import numpy as np
 from psyche_p2p.data.prepare.documents import Piece
 from psyche_p2p.data.prepare.encoders import Encoder, Ids, TokenizerEncoder
 from psyche_p2p.data.prepare.formats import InputError
-from psyche_p2p.data.prepare.records import Content
+from psyche_p2p.data.prepare.records import Content, read_turns, read_variables
 from psyche_p2p.data.prepare.template_sandbox import Conversation
 from psyche_p2p.model.spec.packing import to_ids
 
@@ -54,30 +54,32 @@ def read_prompts(pieces: Sequence[Piece], encoder: Encoder) -> list[PromptRow]:
     Raises:
         InputError: A row has no prompt.
     """
-    rows = [_read_columns(piece, encoder) for piece in pieces]
+    rows = [_read_columns(piece) for piece in pieces]
+    prompts = [_read_prompt(*pair, encoder) for pair in zip(pieces, rows, strict=True)]
     if not isinstance(encoder, TokenizerEncoder):
         return [PromptRow(np.array([*row["prompt"].encode()], np.int64), row) for row in rows]
-    prompts = [
-        row["prompt"] if isinstance(row["prompt"], str) else Conversation(row["prompt"])
-        for row in rows
-    ]
     return [
         PromptRow(encoded.chats[0], row, dropped=encoded.dropped)
         for encoded, row in zip(encoder.encode_prompts(prompts), rows, strict=True)
     ]
 
 
-def _read_columns(piece: Piece, encoder: Encoder) -> dict[str, Any]:
-    """Return a row's columns, with a `prompt` that the encoder can take."""
+def _read_columns(piece: Piece) -> dict[str, Any]:
+    """Return a row's columns, in which a question is also the `prompt`."""
     columns = json.loads(piece.data) if piece.content is Content.PROMPT else None
     columns = columns if isinstance(columns, dict) else {}
     question = next((columns[key] for key in _QUESTIONS if columns.get(key)), None)
     if question is not None:
         columns.setdefault("prompt", [{"role": "user", "content": str(question)}])
+    return columns
+
+
+def _read_prompt(piece: Piece, columns: dict[str, Any], encoder: Encoder) -> str | Conversation:
     prompt = columns.get("prompt")
-    is_chat = isinstance(prompt, list) and all(isinstance(turn, dict) for turn in prompt)
-    if prompt and (isinstance(prompt, str) or (is_chat and isinstance(encoder, TokenizerEncoder))):
-        return columns
+    if prompt and isinstance(prompt, str):
+        return prompt
+    if (messages := read_turns(prompt)) and isinstance(encoder, TokenizerEncoder):
+        return Conversation(messages, **read_variables(columns, piece.place))
     remedy = "give rows of JSON, CSV or parquet with a column `prompt` or `question`"
     raise InputError(f"{piece.place or 'the data'} has no prompt of text or messages", remedy)
 

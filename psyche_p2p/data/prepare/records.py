@@ -18,13 +18,15 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from psyche_p2p.data.prepare.formats import InputError
+from psyche_p2p.model.spec.tokenizer_settings import NAMED_TOKENS
 
 TEXT_FIELD = "text"
 NO_FIELD = (
     "name the column `text`, use `question` and `answer` for chats, or choose one with --field"
 )
 _SYSTEM_COLUMNS = ("system", "system_prompt")
-EXTRA_COLUMNS = (*_SYSTEM_COLUMNS, "tools", "label", "prompt", "question", "instruction")
+_KWARGS = "chat_template_kwargs"
+EXTRA_COLUMNS = (*_SYSTEM_COLUMNS, "tools", _KWARGS, "label", "prompt", "question", "instruction")
 """Columns that are read beside those that `choose_keys` returns."""
 _PAIR = ("chosen", "rejected")
 _COMPLETION = ("prompt", "completion")
@@ -41,6 +43,11 @@ _LAYOUTS = (_PAIR, *_CHATS, *_INSTRUCTIONS, _COMPLETION, *_QUESTIONS)
 _SPEAKERS = {"human": "user"} | dict.fromkeys(("gpt", "chatgpt", "bing", "bard"), "assistant")
 """The roles of ShareGPT's speakers."""
 _MAX_METADATA_CHARACTERS = 200
+_RESERVED_KWARGS = (
+    *("messages", "conversations", "tools", "chat_template", *NAMED_TOKENS),
+    *("add_generation_prompt", "continue_final_message", "return_assistant_tokens_mask"),
+)
+"""The variables and arguments of a rendering that follow from the row and the model."""
 Messages = list[dict[str, Any]]
 
 
@@ -65,6 +72,7 @@ class Example(NamedTuple):
     prompt: Any
     replies: list[Any]
     tools: Any = None
+    kwargs: dict[str, Any] | None = None
 
 
 def choose_keys(available: Collection[str], wanted: str) -> tuple[str, ...]:
@@ -101,7 +109,33 @@ def read_record(record: Any, place: str, field: str) -> str | Example:
     example = None if is_incomplete else _make_example(record, keys, values)
     if example is None:
         raise InputError(f"{place}: {' or '.join(map(repr, keys))} is not text", NO_FIELD)
-    return example
+    return example._replace(**read_variables(record, place))
+
+
+def read_variables(record: Mapping[str, Any], place: str) -> dict[str, Any]:
+    """Return a row's `tools` and `kwargs` for the chat template; each is None if it is empty."""
+    return {
+        "tools": _parse_cell(record.get("tools"), "tools") or None,
+        "kwargs": read_template_kwargs(record.get(_KWARGS), f"{place}: `{_KWARGS}`") or None,
+    }
+
+
+def read_template_kwargs(given: Any, name: str = "--chat-template-kwargs") -> dict[str, Any]:
+    """Validate TRL's `chat_template_kwargs`: None, a dict or its JSON. Errors call it `name`."""
+    if not given:
+        return {}
+    try:
+        kwargs = json.loads(given) if isinstance(given, str) else given
+        json.dumps(kwargs, allow_nan=False)
+    except (TypeError, ValueError, RecursionError):
+        kwargs = None
+    if not isinstance(kwargs, dict):
+        raise InputError(f"{name} is not a JSON object", 'write it as {"enable_thinking": false}')
+    for key in kwargs:
+        if key in _RESERVED_KWARGS or not key.isidentifier():
+            raise InputError(f"{name} cannot set {key[:60]!r}", "remove that key")
+    # Parquet gives every row the keys of all rows, with None for those that it lacks.
+    return {key: value for key, value in kwargs.items() if value is not None}
 
 
 def read_metadata(record: Mapping[str, Any], field: str) -> dict[str, Any]:
@@ -131,7 +165,7 @@ def _make_example(record: Mapping[str, Any], keys: tuple[str, ...], values: Any)
         prompt, replies = _ask(question, answer)
     if all(isinstance(part, str) for part in (prompt, *replies)):
         return Example(prompt, replies)
-    turns: list[Any] = [_read_turns(part) for part in (prompt, *replies)]
+    turns: list[Any] = [read_turns(part) for part in (prompt, *replies)]
     if None in turns:
         return None
     prompt, *replies = turns
@@ -141,7 +175,7 @@ def _make_example(record: Mapping[str, Any], keys: tuple[str, ...], values: Any)
         chat = [*prompt, *replies[0]]
         if chat[:1] != [first]:  # some datasets repeat the system column among the messages
             prompt = [first, *prompt]
-    return Example(prompt, replies, _parse_cell(record.get("tools"), "tools") or None)
+    return Example(prompt, replies)
 
 
 def _find_prompt(record: Mapping[str, Any], chosen: Any, rejected: Any) -> tuple[Any, list[Any]]:
@@ -186,11 +220,11 @@ def _parse_cell(value: Any, key: str) -> Any:
     if isinstance(value, str) and key != TEXT_FIELD and value.startswith("["):
         with suppress(ValueError, RecursionError):
             parsed = json.loads(value)
-            return parsed if key == "tools" or _read_turns(parsed) else value
+            return parsed if key == "tools" or read_turns(parsed) else value
     return value
 
 
-def _read_turns(turns: Any) -> Messages | None:
+def read_turns(turns: Any) -> Messages | None:
     """Return a list of messages, or of ShareGPT's turns, as messages; None for anything else."""
     if not isinstance(turns, list) or not all(isinstance(turn, dict) for turn in turns):
         return None

@@ -56,6 +56,8 @@ class Conversation(NamedTuple):
     messages are a prompt, and the template's generation prompt follows them.
     """
     tools: Any = None
+    kwargs: Mapping[str, Any] | None = None
+    """Further variables of the template, from `read_template_kwargs`."""
 
 
 class Chat(NamedTuple):
@@ -154,12 +156,10 @@ def _respond(request: dict[str, Any]) -> dict[str, Any]:
     return {"chats": chats} if reason is None else {"error": reason, "number": len(chats)}
 
 
-def _render(
-    run: Any, most_characters: int, messages: Messages, *, tools: Any, add_generation_prompt: bool
-) -> str:
+def _render(run: Any, most_characters: int, messages: Messages, /, **variables: Any) -> str:
     if not messages:  # the model speaks first
         return ""
-    (text,), _ = run([messages], tools=tools, add_generation_prompt=add_generation_prompt)
+    (text,), _ = run([messages], **variables)
     if len(text) > most_characters:
         raise ValueError(f"it writes more than {most_characters} characters")
     left_s, _ = signal.getitimer(signal.ITIMER_PROF)
@@ -175,7 +175,7 @@ def _write(conversation: Conversation, render: Callable[..., str]) -> Iterator[C
     inference.
     """
     messages = conversation.messages
-    render = partial(render, tools=conversation.tools)
+    render = partial(render, tools=conversation.tools, **(conversation.kwargs or {}))
     if conversation.first_answer is None:
         yield Chat(render(messages, add_generation_prompt=True))
         return

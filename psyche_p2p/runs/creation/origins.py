@@ -35,6 +35,7 @@ from psyche_p2p.data.load import (
 from psyche_p2p.data.prepare.documents import read_first
 from psyche_p2p.data.prepare.encoders import (
     ByteEncoder,
+    ChatTemplate,
     find_answer_end,
     find_bos_token,
     load_encoder,
@@ -152,11 +153,10 @@ def open_source(request: Request, progress: Progress) -> Source:
     objective = request.choices.changes.get(OBJECTIVE_KEY)
     # The ByteEncoder is a placeholder, which `add_model` replaces with the model's tokenizer.
     plan = plan_dataset(source, ByteEncoder(), objective, has_lora=not request.full)
-    template = None
-    if source.chat_template is not None:
-        if plan.content is Content.TEXT:
-            raise DataError("the data is plain text, and has no chats", "omit --chat-template")
-        template = find_chat_template(source.chat_template)
+    if plan.content is Content.TEXT and (source.chat_template or source.chat_template_kwargs):
+        remedy = "omit --chat-template and --chat-template-kwargs"
+        raise DataError("the data is plain text, and has no chats", remedy)
+    template = None if source.chat_template is None else find_chat_template(source.chat_template)
     has_pairs = plan.content is Content.PAIR
 
     def preview(model: ModelConfig, folder: Path) -> Method:
@@ -166,14 +166,15 @@ def open_source(request: Request, progress: Progress) -> Source:
 
     def add_model(base: Checkpoint | None) -> Origin:
         assert base is not None, "a request with a dataset has a model"
-        encoder = load_encoder(base.folder / TOKENIZER, separator=None, chat_template=template)
+        trained = ChatTemplate(base.folder, template).with_defaults(source.chat_template_kwargs)
+        encoder = load_encoder(base.folder / TOKENIZER, separator=None, chat_template=trained)
         answer_end = None
         frozen_warning = None
         if template is not None:
             require_answer_end(base.folder, template)
         # Prompts and completions of plain text need no template.
         if plan.content is not Content.TEXT and (template or _has_template(base.folder)):
-            answer_end = find_answer_end(base.folder / TOKENIZER, template)
+            answer_end = find_answer_end(base.folder / TOKENIZER, trained)
             if not request.full:
                 frozen_warning = describe_frozen_tokens(base.folder, template)
         method = choose_method(
@@ -185,7 +186,7 @@ def open_source(request: Request, progress: Progress) -> Source:
         if method.lora_rank is not None and frozen_warning is not None:
             progress.on_message(frozen_warning)
         preparation = replace(plan, encoder=encoder)
-        return _FromDataset(request, source, preparation, method, base, template, answer_end)
+        return _FromDataset(request, source, preparation, method, base, trained, answer_end)
 
     return Source(preview, add_model)
 

@@ -110,6 +110,8 @@ class Dataset:
     """Do not let peers serve the data and the base model to each other."""
     chat_template: str | None = None
     """A file, directory or hub name with the template for the chats, in place of the model's."""
+    chat_template_kwargs: Mapping[str, Any] | None = None
+    """Defaults for the template's variables."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
