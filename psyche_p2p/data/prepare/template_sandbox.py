@@ -44,7 +44,7 @@ _FIELDS = ("content", "reasoning_content", "reasoning", "thinking", "tool_calls"
 """The fields of a message that a model is meant to see, unlike an id or a date."""
 _TEXT_KEYS = (*_FIELDS, "text", "name", "arguments")
 """The keys of texts within those fields, and within tools."""
-_TAG_OR_TEXT = re.compile(r"(?P<tag></?\w+>)|\S[^<]*")
+_TAG = re.compile(r"</?\w+>")
 
 
 class Conversation(NamedTuple):
@@ -142,7 +142,7 @@ def _respond(request: dict[str, Any]) -> dict[str, Any]:
         for conversation, extra in zip(conversations, extras, strict=True):
             render = partial(_render, run, _OUTPUT_CHARACTERS + extra)
             written = list(_write(conversation, render))
-            probe, parts = _make_probe(conversation)
+            probe, parts = _make_probe(conversation, request["template"])
             key = json.dumps(probe)
             if key not in checked:
                 checked[key] = _check(list(_write(probe, render)), parts)
@@ -201,15 +201,18 @@ def _write_turn(
     """Return the prompt that the model gets at inference, and the reply that it is to write."""
     prompt = render(history, add_generation_prompt=True)
     answered = render([*history, answer], add_generation_prompt=False)
-    if answered.startswith(prompt):
-        return prompt, answered[len(prompt) :]
-    # The two may differ within the history: Mistral's has the system message only in the prompt.
-    # So they are compared from the end of the last message on, which a mark shows.
-    marked = [*history[:-1], history[-1] | {"content": f"{history[-1].get('content')}{_END_MARK}"}]
+    shared = count_common_prefix(prompt, answered)
+    # The rest of the prompt is left out if it only opens what the reply lacks, such as `<think>`.
+    rest = prompt[shared:]
+    last = str(history[-1].get("content")).strip() if rest else ""
+    if not rest or last[-1:] not in rest:
+        return prompt[:shared], answered[shared:]
+    # The rest may reach into the history: Mistral writes the system message only in a prompt. So
+    # the two are compared from the end of the last message on, which a mark shows.
+    marked = [*history[:-1], history[-1] | {"content": last + _END_MARK}]
     opening = render(marked, add_generation_prompt=True).split(_END_MARK, 1)[-1]
     turn = render([*marked, answer], add_generation_prompt=False).split(_END_MARK, 1)[-1]
     shared = count_common_prefix(opening, turn)
-    # A generation prompt may open what the reply lacks, such as `<think>`.
     return prompt.removesuffix(opening[shared:]), turn[shared:]
 
 
@@ -221,17 +224,20 @@ class _Part(NamedTuple):
     is_answer: bool = False
 
 
-def _make_probe(conversation: Conversation) -> tuple[Conversation, dict[str, _Part]]:
+def _make_probe(conversation: Conversation, template: str) -> tuple[Conversation, dict[str, _Part]]:
     """Replace each text by a unique mark; return that conversation, and the part of each mark.
 
     The texts themselves cannot be traced: a template may escape them, and an answer may quote the
-    question. Tags stay, since templates split texts at them, as at `</think>`.
+    question. A tag that the template names stays, since it may cut texts there, as at `</think>`.
     """
     parts: dict[str, _Part] = {}
 
-    def add_mark(part: _Part, match: re.Match[str]) -> str:
-        if match["tag"]:
-            return match["tag"]
+    def replace_text(text: str, part: _Part) -> str:
+        for tag in _TAG.findall(text):
+            if tag in template:
+                return tag.join(replace_text(piece, part) for piece in text.split(tag))
+        if not text.strip():
+            return text
         mark = f"{_TEXT_MARK}{len(parts):07}"
         parts[mark] = part
         return mark
@@ -242,7 +248,7 @@ def _make_probe(conversation: Conversation) -> tuple[Conversation, dict[str, _Pa
         if isinstance(value, list):
             return [replace_texts(item, key, part) for item in value]
         is_text = isinstance(value, str) and key in _TEXT_KEYS
-        return _TAG_OR_TEXT.sub(partial(add_mark, part), value) if is_text else value
+        return replace_text(value, part) if is_text else value
 
     first_answer = conversation.first_answer
     messages = [dict(message) for message in conversation.messages]
