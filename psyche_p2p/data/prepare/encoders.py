@@ -84,7 +84,8 @@ class Encoder(Protocol):
     def source(self) -> bytes:
         """The tokenizer.json to store with the dataset; empty if there is none."""
 
-    def encode(self, pieces: Sequence[Piece]) -> Ids: ...
+    def encode(self, pieces: Sequence[Piece]) -> Ids:
+        """Return the joined tokens of documents. Chats need `TokenizerEncoder.encode_chats`."""
 
 
 class ByteEncoder:

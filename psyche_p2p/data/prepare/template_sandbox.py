@@ -233,9 +233,9 @@ def _make_probe(conversation: Conversation, template: str) -> tuple[Conversation
     parts: dict[str, _Part] = {}
 
     def replace_text(text: str, part: _Part) -> str:
-        for tag in _TAG.findall(text):
-            if tag in template:
-                return tag.join(replace_text(piece, part) for piece in text.split(tag))
+        for tag in _TAG.finditer(text):
+            if tag[0] in template:
+                return tag[0].join(replace_text(piece, part) for piece in text.split(tag[0]))
         if not text.strip():
             return text
         mark = f"{_TEXT_MARK}{len(parts):07}"

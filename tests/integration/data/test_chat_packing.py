@@ -15,9 +15,8 @@ from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig
 from psyche_p2p.data.load import describe_tokens
 from psyche_p2p.data.prepare import encoders, preparation
-from psyche_p2p.data.prepare.documents import Cursor, read_pieces
 from psyche_p2p.data.prepare.encoders import Ids, load_encoder
-from psyche_p2p.data.prepare.preparation import Preparation, plan_preparation, prepare
+from psyche_p2p.data.prepare.preparation import Preparation, plan_preparation, prepare, read_batches
 from psyche_p2p.data.samples import PADDING, TokenSamples
 from psyche_p2p.data.tokens import open_token_files, read_dataset_info
 from psyche_p2p.model.spec.packing import find_begins
@@ -68,7 +67,8 @@ def test_each_chat_is_in_one_sample_with_its_mask_and_little_is_padding(tmp_path
     trained = split_chats(samples.train_samples(BatchInterval(0, samples.train_count)))
     heldout = split_chats(samples.heldout_samples(0, samples.heldout_count))
 
-    joined_t = plan.encoder.encode(list(read_pieces(plan.sources, Cursor(0, 0), plan.field)))
+    unpacked = read_batches(replace(plan, sample_tokens=0))
+    joined_t = np.concatenate([chat_t for batch in unpacked for chat_t in batch.tokens])
     chats = np.split(joined_t, np.flatnonzero(find_begins(joined_t))[1:])
     alone = [chat_t[:LENGTH].tolist() for chat_t in chats]
     assert 370 < np.mean([len(chat) for chat in alone]) < 430
