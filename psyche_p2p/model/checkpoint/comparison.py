@@ -24,7 +24,8 @@ from psyche_p2p.model.checkpoint.safetensors import find_tensors
 from psyche_p2p.model.hf.build import (
     choose_implementations,
     find_model_class,
-    keeping_first_layers,
+    keep_first_layers,
+    loading_first_layers,
     parse_hf_config,
     without_remote_code,
 )
@@ -99,13 +100,14 @@ def _compute_their_logits(base: Checkpoint, layers: int, tokens_1t: Tensor) -> T
     if is_nf4_release(published):
         values["quantization_config"] = keep_plain(published["quantization_config"])
     name = base.config.pretrained.layers_path.rpartition(".")[2]
-    with without_remote_code(), keeping_first_layers(name, layers), _quietly():
+    with without_remote_code(), loading_first_layers(name, layers), _quietly():
         config = parse_hf_config(values)
         model_class = find_model_class(config)
         options = choose_implementations(model_class)
         model = model_class.from_pretrained(
             base.folder, config=config, trust_remote_code=False, device_map="cpu", **options
         )
+        keep_first_layers(model, layers)
         if is_nf4_release(published):
             model = model.dequantize().float()
         logits_1tv: Tensor = model(input_ids=tokens_1t, use_cache=False).logits

@@ -131,7 +131,8 @@ def list_blocks(
     """
     if config.architecture != "transformers":
         return list_single_blocks(shapes, read)
-    from transformers.core_model_loading import revert_weight_conversion
+    from transformers.conversion_mapping import get_model_conversion_mapping
+    from transformers.core_model_loading import WeightConverter, revert_weight_conversion
 
     model = build_hf_model(config)
     naming = find_naming(model)
@@ -139,9 +140,14 @@ def list_blocks(
     def revert(names: list[str], get: Callable[[str], Tensor]) -> dict[str, Tensor]:
         return dict(revert_weight_conversion(model, {naming.to_native(n): get(n) for n in names}))
 
-    groups: dict[int | str, list[str]] = {}  # a conversion may need several tensors of a layer
+    # Unlike a renaming, a conversion may need several tensors of a layer at once.
+    converts = any(
+        isinstance(rule, WeightConverter) for rule in get_model_conversion_mapping(model)
+    )
+    groups: dict[int | str, list[str]] = {}
     for name in shapes:
-        groups.setdefault(find_layer(name) if name.startswith(LAYERS) else name, []).append(name)
+        group = find_layer(name) if converts and name.startswith(LAYERS) else name
+        groups.setdefault(group, []).append(name)
     blocks = []
     for names in groups.values():
         stored = revert(names, lambda name: torch.empty(shapes[name], device="meta"))

@@ -66,9 +66,9 @@ def choose_implementations(model_class: Any) -> dict[str, Any]:
 
 
 def build_model(values: Mapping[str, Any]) -> Any:
-    """Build a model whose stored tensors are on the meta device, as transformers' loader does.
+    """Build a model whose parameters are on the meta device, as transformers' loader does.
 
-    Its decoder's constant buffers, such as RoPE's frequencies, are computed.
+    Its decoder's buffers, such as RoPE's frequencies, are computed.
     """
     with without_remote_code(), torch.device("cpu"), torch.random.fork_rng(devices=[]):
         config = parse_hf_config(values)
@@ -78,10 +78,8 @@ def build_model(values: Mapping[str, Any]) -> Any:
         with torch.device("meta"):
             model = model_class._from_config(config, **choose_implementations(model_class))
         decoder = find_decoder(model)
-        stored = decoder.state_dict().keys()
         for name, buffer in list(decoder.named_buffers(remove_duplicate=False)):
-            if name not in stored:
-                set_tensor(decoder, name, torch.zeros_like(buffer, device="cpu"))
+            set_tensor(decoder, name, torch.zeros_like(buffer, device="cpu"))
         decoder.initialize_weights()
     return model.eval()  # no dropout: an audit must reproduce the gradients
 
@@ -153,8 +151,15 @@ def find_naming(model: Any) -> Naming:
     return Naming(decoder, paths[embedding], paths[layers], paths[head])
 
 
+def keep_first_layers(model: Any, count: int) -> None:
+    """Cut a model off after its first layers."""
+    del model.get_submodule(find_naming(model).layers)[count:]
+    if layer_types := getattr(find_decoder(model).config, "layer_types", None):
+        del layer_types[count:]
+
+
 @contextmanager
-def keeping_first_layers(name: str, count: int) -> Iterator[None]:
+def loading_first_layers(name: str, count: int) -> Iterator[None]:
     """Cut off every list of layers called `name` as it is built, so that no loader fills it."""
 
     def cut(_parent: nn.Module, child_name: str, child: nn.Module) -> None:

@@ -27,7 +27,14 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config.pretrained import EMBEDDING, HEAD, LAYERS, ListedTensor, Role, format_tensors
-from psyche_p2p.model.hf.build import Naming, build_model, find_decoder, find_naming, set_tensor
+from psyche_p2p.model.hf.build import (
+    Naming,
+    build_model,
+    find_decoder,
+    find_naming,
+    keep_first_layers,
+    set_tensor,
+)
 
 _MATMULS = (torch.ops.aten.mm.default, torch.ops.aten.bmm.default, torch.ops.aten.addmm.default)
 _COLUMNS = 32
@@ -82,7 +89,7 @@ def probe_model(values: Mapping[str, Any]) -> dict[str, Any]:
     sequence = _fill(model, naming, shapes)
     kinds = [_describe_kind(layer) for layer in layers]
     # Only the first layers run, among which is one of each kind.
-    del layers[max(_LEAST_LAYERS, 1 + max(map(kinds.index, kinds))) :]
+    keep_first_layers(model, max(_LEAST_LAYERS, 1 + max(map(kinds.index, kinds))))
     with _SparseMatmuls(sequence), torch.no_grad():
         _require_causal(decoder, tokens_1t)
         head = probe_head(model)
@@ -165,7 +172,10 @@ def _fill(model: Any, naming: Naming, shapes: Mapping[str, tuple[int, ...]]) -> 
     stream = blake3(derive_key_context="psyche-p2p/v1/probe weights").digest(length=2 * count)
     # Uniform, with a variance of 4/3. The division is exact.
     sequence = torch.from_numpy(np.frombuffer(stream, "<i2").astype(np.float32) / (1 << 14))
+    buffers = {naming.to_canonical(name) for name, _ in model.named_buffers()}  # such as masks
     for name, shape in {HEAD: shapes[EMBEDDING], **shapes}.items():
+        if name in buffers:
+            continue
         offset = zlib.crc32(name.encode()) % _OFFSETS
         weight = sequence.as_strided(shape, [1] * len(shape), offset)
         if len(shape) < 2:  # gains and biases
@@ -207,7 +217,7 @@ def _is_close(actual: Tensor, expected: Tensor, tolerance: float = _ROUNDING) ->
 
 def _require_causal(decoder: Any, tokens_1t: Tensor) -> None:
     """Raise ModelError if a position's output depends on later tokens."""
-    first, second, third = tokens_1t.split(_SHORT_TOKENS, dim=1)[:3]
+    first, second, third = torch.split(tokens_1t, _SHORT_TOKENS, dim=1)[:3]
     hidden_2td = _run(decoder, torch.cat([first, second, first, third], dim=1).view(2, -1))
     if not hidden_2td.isfinite().all():
         raise ModelError("its output is not finite")
@@ -217,7 +227,7 @@ def _require_causal(decoder: Any, tokens_1t: Tensor) -> None:
 
 def _isolates_documents(decoder: Any, tokens_1t: Tensor) -> bool:
     """Return whether a packed document whose positions begin again computes as it does alone."""
-    first, second = tokens_1t.split(_SHORT_TOKENS, dim=1)[:2]
+    first, second = torch.split(tokens_1t, _SHORT_TOKENS, dim=1)[:2]
     positions_1t = torch.arange(_SHORT_TOKENS).repeat(1, 2)
     try:
         packed_1td = _run(decoder, torch.cat([first, second], dim=1), position_ids=positions_1t)
@@ -310,7 +320,7 @@ def _observe(decoder: Any, layers: nn.ModuleList, tokens_1t: Tensor) -> _Observa
 
     from transformers.pytorch_utils import Conv1D
 
-    with ExitStack() as stack, torch.enable_grad(), saved_tensors_hooks(count, lambda _: None):
+    with ExitStack() as stack, torch.enable_grad(), saved_tensors_hooks(count, torch.as_tensor):
         for module in layers.modules():
             stack.enter_context(module.register_forward_hook(watch, with_kwargs=True))
         seen.hidden_1td = _run(decoder, tokens_1t)

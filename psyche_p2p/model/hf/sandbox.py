@@ -31,8 +31,14 @@ from psyche_p2p.model.hf.probes import probe_model
 CPU_S = 300.0
 """Most models take seconds. Large recurrent layers without their kernels take up to a minute."""
 MEMORY_BYTES = 4 << 30
-_FORBIDDEN = ("socket.connect", "socket.get", "socket.send", "subprocess.", "os.system", "os.exec")
-"""The beginnings of the names of Python's audit events that end the child."""
+_FORBIDDEN = {
+    "socket.": "open a connection",
+    "subprocess.": "start a program",
+    "os.system": "start a program",
+    "write": "write a file",
+}
+"""The beginnings of Python's audit events that end the child. Its exit code says which it was."""
+_FIRST_EXIT_CODE = 100
 _WRITES = os.O_WRONLY | os.O_RDWR
 _MAX_OUTPUT_ERROR = 2e-3
 """The median difference of two pinned outputs, relative to their typical size. A median is not
@@ -75,10 +81,9 @@ def _ask(text: str) -> tuple[ModelConfig, str]:
     try:
         reply = open_sandbox().call(text)
     except WorkerEnded as error:
-        raise ModelError(
-            f"building it takes over {CPU_S:.0f} s or {MEMORY_BYTES >> 30} GB, or would reach "
-            "the network or write a file"
-        ) from error
+        actions = dict(enumerate(_FORBIDDEN.values(), _FIRST_EXIT_CODE))
+        excess = f"take over {CPU_S:.0f} s or {MEMORY_BYTES >> 30} GB"
+        raise ModelError(f"building it would {actions.get(error.returncode, excess)}") from error
     if isinstance(reply, str):
         raise ModelError(make_printable(reply))
     try:
@@ -188,9 +193,11 @@ def _respond(text: str) -> object:
 
 
 def _forbid(event: str, arguments: tuple[Any, ...]) -> None:
-    is_write = event == "open" and isinstance(arguments[0], str) and arguments[2] & _WRITES
-    if is_write or event.startswith(_FORBIDDEN):
-        os._exit(1)  # an exception could be caught
+    if event == "open" and isinstance(arguments[0], str) and arguments[2] & _WRITES:
+        event = "write"
+    for code, beginning in enumerate(_FORBIDDEN, _FIRST_EXIT_CODE):
+        if event.startswith(beginning):
+            os._exit(code)  # an exception could be caught
 
 
 def _serve() -> None:

@@ -21,7 +21,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.config.pretrained import Role
-from psyche_p2p.model.hf.build import build_model, find_naming, set_tensor
+from psyche_p2p.model.hf.build import build_model, find_naming, keep_first_layers, set_tensor
 from psyche_p2p.model.hf.sandbox import describe_model, read_hf_values
 from psyche_p2p.model.nn.feed_forward import Activation, FeedForward, FfnView, PrefixView
 from psyche_p2p.model.nn.hf_config import describe_own_decoder
@@ -40,11 +40,11 @@ class HFDecoder(nn.Module):
     def __init__(self, config: ModelConfig, width: int) -> None:
         super().__init__()
         hf_model = build_hf_model(config, width)
+        keep_first_layers(hf_model, config.num_layers)
         naming = find_naming(hf_model)
         decoder = hf_model.get_submodule(naming.decoder)
         _rename_child(decoder, naming.embedding.rpartition(".")[2], "embed_tokens")
         _rename_child(decoder, naming.layers.rpartition(".")[2], "layers")
-        del decoder.layers[config.num_layers :]  # for a model that is cut off
         for name, tensor in decoder.state_dict(keep_vars=True).items():
             if not isinstance(tensor, nn.Parameter):  # a stored buffer is a weight like any other
                 set_tensor(decoder, name, nn.Parameter(tensor))
@@ -89,7 +89,7 @@ class HFDecoder(nn.Module):
         else:
             firsts = (positions_bt.flatten() == 0).nonzero().flatten().tolist()
         hidden_nd = self._run_separately(tokens_bt.flatten(), firsts)
-        return hidden_nd.view(*tokens_bt.shape, -1)
+        return hidden_nd.view(*tokens_bt.shape, -1).clone()  # FSDP cannot hook into a view
 
     def _run_separately(self, tokens_n: Tensor, firsts: list[int]) -> Tensor:
         """Give each document a row of its own, because no mask stops a recurrent state.
@@ -103,13 +103,13 @@ class HFDecoder(nn.Module):
             if not batches or len(row[0]) < _LEAST_FILL * len(batches[-1][0][0]):
                 batches.append([])
             batches[-1].append(row)
+        idle_passes = self.agree_on_passes(len(batches)) - len(batches)
         hidden_by_first = {}
         for batch in batches:
             hidden_btd = self._run(pad_sequence([row_t for row_t, _ in batch], batch_first=True))
             for (row_t, first), hidden_td in zip(batch, hidden_btd, strict=True):
                 hidden_by_first[first] = hidden_td[: len(row_t)]
         # An idle pass adds no row, but is in the graph, so that it has a backward pass too.
-        idle_passes = self.agree_on_passes(len(batches)) - len(batches)
         idle = [self._run(tokens_n[None, :2])[0, :0] for _ in range(idle_passes)]
         return torch.cat([*(hidden_by_first[first] for first in firsts), *idle])
 

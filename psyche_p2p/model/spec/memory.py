@@ -82,6 +82,10 @@ _NORM_COPIES = 3
 _HEAD_NORM_COPIES = 2  # of queries and keys; RoPE does not keep a norm's output
 _QUERY_COPIES = 6
 _FFN_COPIES = 4
+_PROBE_MARGIN = 1.05
+"""For what the probe of activations does not count: adapters, masks and indices."""
+_RECURRENT_CHUNK = 64
+"""The tokens per chunk of a Gated DeltaNet, which pads a sample to whole chunks."""
 _FIRST_LAYER = "model.layers.0."
 
 
@@ -293,7 +297,9 @@ def estimate_sample_bytes(
     norms = sum(
         name.startswith(_FIRST_LAYER) and name.endswith("layernorm.weight") for name in shapes
     )
-    ffn = _FFN_COPIES * tier_width(model, tier)
+    probes = model.pretrained.probes
+    # A pretrained model's experts have their own width, which only the probe knows.
+    ffn = 0 if probes.experts_per_token else _FFN_COPIES * tier_width(model, tier)
     attention = _QUERY_COPIES * query
     normed = _NORM_COPIES * max(2, norms) * hidden
     if model.architecture == "qwen3":
@@ -302,8 +308,10 @@ def estimate_sample_bytes(
     layer = normed + attention + ffn
     if model.num_experts:
         layer += model.experts_per_token * (_EXPERT_COPIES * model.hidden_size + ffn)
-    probes = model.pretrained.probes
-    further = max(0, probes.activations - layer)  # of experts, and of other kinds of layers
+    # These belong to experts, and to other kinds of layers.
+    further = max(0, round(_PROBE_MARGIN * probes.activations) - layer)
+    if not probes.isolates_documents:
+        further = further * math.ceil(length / _RECURRENT_CHUNK) * _RECURRENT_CHUNK // length
     layer += further
     if device.is_bfloat16:  # norms stay in fp32, and so does a recurrent state
         in_float32 = normed // 2 if model.lora.rank else normed

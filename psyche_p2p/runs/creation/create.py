@@ -47,9 +47,10 @@ from psyche_p2p.model.checkpoint.writer import WriteOptions, stream_checkpoint, 
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE
 from psyche_p2p.model.nn.transformer import initial_state, model_from_state
 from psyche_p2p.model.spec.init import initial_roots
+from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.memory import FLOAT_BYTES
 from psyche_p2p.model.spec.packing import to_ids
-from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.model.spec.schema import count_parameters, describe_schema_difference, model_schema
 from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
 from psyche_p2p.model.spec.tokenizer_files import (
     TOKENIZER_FILE_NAMES,
@@ -332,6 +333,11 @@ def _plan(
 
 def _check_model(base: Checkpoint, config: RunConfig, progress: Progress) -> None:
     """Raise ModelError unless we compute what transformers does, and tell of any limits."""
+    planned = model_schema(without_adapter(config.model))
+    changed = describe_schema_difference(model_schema(base.config), planned)
+    if changed and base.config.pretrained.config:
+        cause = f"the run's [model] is not the pretrained model: {changed[:200]}"
+        raise ConfigError(cause, "leave that key as it is")
     progress.on_step("checking the model")
     if reason := require_same_logits(base, available_bytes(_CPU)):
         progress.on_message(f"the model's logits were not compared with transformers': {reason}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from random import Random
@@ -13,11 +14,14 @@ from typing import Any
 import pytest
 import torch
 import transformers
+from lab.trainer.audited_run import AuditedRun
+from lab.trainer.commands import make_train
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 import psyche_p2p
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import LoRAConfig, Quantization
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.model.checkpoint.base_model import merge_adapter, write_merged
 from psyche_p2p.model.checkpoint.comparison import require_same_logits
 from psyche_p2p.model.checkpoint.offload import load_on_base
@@ -29,7 +33,8 @@ from psyche_p2p.model.nn.quantized import dequantize_rows, quantize
 from psyche_p2p.model.nn.transformer import Transformer, compute_loss, initial_state
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.packing import BEGINS
-from tests.support.model.chat_model import write_rows
+from tests.support.cli import shell
+from tests.support.model.chat_model import make_pairs, turn, write_rows
 from tests.support.model.families import (
     CHATS,
     FAMILIES,
@@ -42,6 +47,8 @@ from tests.support.model.families import (
     write_family,
 )
 from tests.support.paths import ROOT
+from tests.support.training.grpo import ROWS, count_vowels
+from tests.support.training.teams import compare_rounds, trainer_on
 
 CPU = torch.device("cpu")
 FREE_BYTES = 4 << 30
@@ -167,3 +174,70 @@ def test_bnb_4bit_release_is_an_nf4_base_with_its_own_values(
     stored = open_checkpoint(tmp_path / "release").read_tensor("model.layers.1.mlp.up_proj.weight")
     held = dequantize_rows(quantize(stored, BasePrecision.NF4), range(len(stored)), stored)
     torch.testing.assert_close(held, expected, rtol=1e-6, atol=0)
+
+
+def audit_a_round(tmp_path: Path, rows: list[Any], **options: Any) -> None:
+    """Create a run of the model in `tmp_path / "base"`, and audit a trainer's second round."""
+    data = write_rows(tmp_path / "rows.jsonl", rows)
+    run = tmp_path / "run"
+    config = psyche_p2p.create_run(
+        run, model=tmp_path / "base", data=data, **options
+    ).created.config
+    places: dict[str, Any] = {
+        "data_dir": run / "tokens",
+        "teacher": str(options.get("teacher", "")),
+    }
+    if config.model.lora.rank:
+        places["base"] = str(tmp_path / "base")
+    else:
+        places["checkpoint"] = run / "checkpoint"
+    if config.objective.reward_hash:
+        places["reward"] = run / "reward.py"
+    audited = AuditedRun(tmp_path, config, samples=2, **places)
+    audited.play(2)
+    assert audited.audit().outcome == "pass"
+
+
+@pytest.mark.ci_cases("Granite 4 H-distillation", "gpt-oss-dpo", "LFM2-grpo", "Gemma 4 E-full")
+@pytest.mark.parametrize("use", ["dpo", "grpo", "distillation", "full"])
+@pytest.mark.parametrize("name", FAMILIES)
+def test_family_in_every_objective(tmp_path: Path, name: str, use: str) -> None:
+    base = write_family(tmp_path / "base", FAMILIES[name])
+    rollouts = {"max_completion_length": 6}
+    if use == "dpo":
+        audit_a_round(tmp_path, list(make_pairs(40, "Which", "this", "that")), quantization="nf4")
+    elif use == "grpo":
+        audit_a_round(tmp_path, ROWS, reward=count_vowels, num_generations=4, **rollouts)
+    elif use == "distillation":
+        louder = replace(FAMILIES[name], text=FAMILIES[name].text | {"initializer_range": 0.12})
+        audit_a_round(
+            tmp_path, ROWS, teacher=write_family(tmp_path / "teacher", louder), **rollouts
+        )
+    elif open_checkpoint(base).config.pretrained.probes.experts_per_token:
+        with pytest.raises(ModelError, match="mixture of experts is not supported"):
+            audit_a_round(tmp_path, CHATS, full=True)
+    else:
+        audit_a_round(tmp_path, CHATS, full=True)
+        assert shell.run("eval", tmp_path / "run", "--data", tmp_path / "rows.jsonl") == 0
+        assert shell.run("generate", tmp_path / "run", "--chat", "--prompt", "Hi") == 0
+
+
+def test_ranks_with_unequal_documents_train_like_one_process(
+    tmp_path: Path,
+) -> None:
+    base = write_family(tmp_path / "base", FAMILIES["LFM2"])
+    rows = [
+        {"messages": turn("user", "Go") + turn("assistant", "on " * 2 ** (n % 6))}
+        for n in range(90)
+    ]
+    data = write_rows(tmp_path / "rows.jsonl", rows)
+    run = tmp_path / "run"
+    config = psyche_p2p.create_run(
+        run, model=base, data=data, full=True, sequence_length=128
+    ).created.config
+    options: dict[str, Any] = {"tier": 0, "micro_batch": 1, "data_dir": run / "tokens"}
+    with (
+        trainer_on("cpu,cpu", tmp_path, config, **options) as team,
+        trainer_on("cpu", tmp_path, config, **options) as single,
+    ):
+        compare_rounds(team, single, [make_train(0, 0, 7, learning_rate_to_bits(1e-3), bits=8)])

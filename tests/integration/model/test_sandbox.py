@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,7 +13,6 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-import psutil
 import pytest
 import torch
 import transformers
@@ -152,12 +152,9 @@ def list_mutations(model_type: str) -> Iterator[dict[str, Any]]:
 @pytest.mark.ci_cases("gemma3", "gpt2", "rwkv")
 @pytest.mark.parametrize("model_type", MODEL_FOR_CAUSAL_LM_MAPPING_NAMES)
 def test_hostile_config_is_answered_within_the_limits(model_type: str) -> None:
-    """The child ends at a connection, a written file or its limit on time, and none of them is."""
+    """The child would end at a connection, at a written file, or at its limit on time."""
     for values in list_mutations(model_type):
         try:
             describe_model(values)
         except ModelError as error:
-            is_stopped = "would reach the network" in error.cause
-            assert not is_stopped, values
-    (child,) = (p for p in psutil.Process().children() if p.cmdline()[-1:] == [sandbox.__name__])
-    assert child.memory_info().rss < sandbox.MEMORY_BYTES + (1 << 30)
+            assert not re.search("would (open|write|take)", error.cause), values
