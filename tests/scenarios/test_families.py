@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 from lab.virtual.promises import verify_result
@@ -23,7 +24,7 @@ def test_family_trains_lora_passes_its_audits_and_exports(
     base = write_family(tmp_path / "base", FAMILIES[name])
     data = write_rows(tmp_path / "chats.jsonl", CHATS)
     run = tmp_path / "run"
-    options = {"batch_size": 2, "learning_rate": 1e-2, "epochs": 2}
+    options: dict[str, Any] = {"batch_size": 2, "learning_rate": 1e-2, "epochs": 2}
     config = psyche_p2p.create_run(run, model=base, data=data, **options).created.config
     assert config.model.lora.rank
     world.archive = world.folder / "archive"

@@ -12,12 +12,13 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from psyche_p2p.annotators.model_teacher import ModelTeacher, require_plain_logits
+from psyche_p2p.annotators.model_teacher import ModelTeacher
 from psyche_p2p.annotators.teachers import (
     API_KEY_VARIABLE,
     Api,
     Reply,
     ServerTeacher,
+    Teacher,
 )
 from psyche_p2p.common.errors import ConfigError, ModelError, PsycheError, RemoteError, Unavailable
 from psyche_p2p.training.teacher import open_teacher
@@ -27,24 +28,39 @@ VOCAB = 30
 REPLIES = [Reply(np.array([3, 1, 4, 1, 5, 9, 2, 6]), 3), Reply(np.array([27, 18, 28]), 1)]
 
 
+class Decoder(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.logits = nn.Embedding(VOCAB, VOCAB)
+        self.layers = nn.ModuleList()
+
+    def forward(self, input_ids: Tensor, **_: object) -> SimpleNamespace:
+        return SimpleNamespace(last_hidden_state=self.logits(input_ids))
+
+
 class Model(nn.Module):
-    """A bigram model."""
+    """A bigram model, whose LM head changes nothing."""
 
     device = torch.device("cpu")
 
     def __init__(self) -> None:
         super().__init__()
         torch.manual_seed(5)
-        self.logits = nn.Embedding(VOCAB, VOCAB)
+        self.decoder = Decoder()
+        self.head = nn.Linear(VOCAB, VOCAB, bias=False)
+        nn.init.eye_(self.head.weight)
 
-    def base_model(self, input_ids: Tensor, **_: object) -> SimpleNamespace:
-        return SimpleNamespace(last_hidden_state=self.logits(input_ids))
+    def forward(self, input_ids: Tensor, **_: object) -> SimpleNamespace:
+        return SimpleNamespace(logits=self.head(self.decoder(input_ids).last_hidden_state))
+
+    def get_input_embeddings(self) -> nn.Module:
+        return self.decoder.logits
 
     def get_output_embeddings(self) -> nn.Module:
-        return nn.Identity()
+        return self.head
 
     def table(self) -> Any:
-        return self.logits.weight.detach().log_softmax(1).numpy()
+        return self.decoder.logits.weight.detach().log_softmax(1).numpy()
 
 
 @pytest.mark.parametrize("api", ["vllm", "sglang"])
@@ -189,31 +205,37 @@ def save_tiny_model(folder: Path, family: str, vocab_size: int = VOCAB, **settin
 @pytest.mark.parametrize(
     ("family", "settings"),
     [
+        ("llama", {}),
+        ("phi", {}),  # a bias in the LM head
+        ("granite", {}),  # a scale of 1
         ("granite", {"logits_scaling": 8.0}),
         ("cohere", {"logit_scale": 0.0625}),
-        ("gemma2", {"final_logit_softcapping": 30.0}),  # no effect on a random model's small logits
+        ("gemma2", {"final_logit_softcapping": 0.1}),  # a random model's logits are small
     ],
 )
-def test_local_teacher_that_transforms_its_logits_is_refused(
+def test_local_teacher_matches_the_logits_of_transformers(
     tmp_path: Path, family: str, settings: dict[str, Any]
 ) -> None:
-    save_tiny_model(tmp_path, family, **settings)
-    with pytest.raises(ModelError, match=r"scales or soft-caps its logits.*; serve the teacher"):
-        open_teacher(str(tmp_path), "vllm", "cpu", VOCAB)
+    model = save_tiny_model(tmp_path, family, **settings)
+    require_same_scores(open_teacher(str(tmp_path), "vllm", "cpu", VOCAB), model)
 
 
-@pytest.mark.parametrize("family", ["llama", "granite", "phi"])  # scale 1; a bias in the LM head
-def test_local_teacher_matches_the_logits_of_transformers(tmp_path: Path, family: str) -> None:
-    model, reply = save_tiny_model(tmp_path, family), REPLIES[0]
-    (scores,) = open_teacher(str(tmp_path), "vllm", "cpu", VOCAB).score([reply], VOCAB)
+def require_same_scores(teacher: Teacher, model: Any) -> None:
+    reply = REPLIES[0]
+    (scores,) = teacher.score([reply], VOCAB)
     with torch.no_grad():
         logits_tv = model(torch.from_numpy(reply.tokens)[None]).logits[0, reply.start - 1 : -1]
     expected_tv = logits_tv.log_softmax(dim=1).sort(descending=True).values
     np.testing.assert_allclose(scores.top_logprobs_tk, expected_tv, rtol=1e-5)
 
 
-def test_model_that_scales_its_hidden_states_before_the_head_is_refused(tmp_path: Path) -> None:
+def test_teacher_may_scale_its_hidden_states_before_the_head(tmp_path: Path) -> None:
+    model = save_tiny_model(tmp_path, "minicpm3", dim_model_base=4)
+    require_same_scores(ModelTeacher(model), model)
+
+
+def test_teacher_that_does_more_to_its_hidden_states_is_refused(tmp_path: Path) -> None:
     model = save_tiny_model(tmp_path, "llama")
-    model.lm_head.register_forward_pre_hook(lambda _, inputs: inputs[0] / 4)  # as MiniCPM does
-    with pytest.raises(ModelError, match="scales or soft-caps its logits"):
-        require_plain_logits(model, "a hint")
+    model.lm_head.register_forward_pre_hook(lambda _, inputs: inputs[0].relu())
+    with pytest.raises(ModelError, match="its logits are not a scaled or soft-capped product"):
+        ModelTeacher(model)

@@ -192,7 +192,7 @@ def test_last_stage_has_the_curriculum_an_anchor_and_overlap(folder: Path) -> No
 @pytest.mark.parametrize(
     ("family", "vocab_size", "change", "reason"),
     [
-        ("phi", VOCAB_SIZE, "run.seed=1", "model_type"),
+        ("bert", VOCAB_SIZE, "run.seed=1", "it has no decoder"),
         ("llama", 64, "run.seed=1", "need the same vocabulary"),
         ("llama", VOCAB_SIZE, "objective.teacher_top_q=1", "did you mean objective.teacher_top_k?"),
     ],

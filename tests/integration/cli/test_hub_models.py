@@ -33,7 +33,8 @@ from tests.unit.data.test_encoders import CHAT, PLAIN, write_chat_model, write_c
 CREATE = f"run create --from {NAME} --data chats.jsonl --out run"
 WEIGHTS = "model.safetensors"
 CARD = "---\nbase_model:\n- acme/original\n---\n"
-BNB = {"quantization_config": {"quant_method": "bitsandbytes", "load_in_4bit": True}}
+GPTQ = {"quantization_config": {"quant_method": "gptq", "bits": 4}}
+UNKNOWN = {"model_type": "acme"}
 SUPPORTED = PUBLISHED["Ministral-3-3B"]
 ORIGINAL = "made from acme/original; .*give the unquantized original"
 
@@ -74,9 +75,9 @@ def publish(hub: ModelHub, config: dict[str, Any] | None, weights: str = WEIGHTS
 @pytest.mark.parametrize(
     ("config", "weights", "message"),
     [
-        ({"model_type": "lfm2"}, WEIGHTS, "not a supported model family"),
-        ({"model_type": "gpt_oss"} | BNB, WEIGHTS, "not a supported model family"),
-        (SUPPORTED | BNB, WEIGHTS, f"is a quantized release.*{ORIGINAL}"),
+        (UNKNOWN, WEIGHTS, "has no model of type 'acme'"),
+        ({"model_type": "bert"} | GPTQ, WEIGHTS, "it has no decoder"),
+        (SUPPORTED | GPTQ, WEIGHTS, f"is a quantized release.*{ORIGINAL}"),
         (SUPPORTED, "model-Q4_K_M.gguf", f"has no weights in safetensors format.*{ORIGINAL}"),
         (None, "model-Q4_K_M.gguf", f"has no config.json.*{ORIGINAL}"),
     ],
@@ -104,9 +105,8 @@ def test_all_weights_of_a_large_model_are_refused_before_the_download(
 @pytest.mark.parametrize(
     ("family", "has_template", "options", "message"),
     [
-        ("gpt2", True, "--lora-rank 8", "LoRA is not supported"),
-        ("gpt_neox", True, "--quantization nf4", "LoRA is not supported"),
-        ("gpt2", True, "", "full fine-tuning needs"),
+        ("gpt2", True, "--full", "full fine-tuning needs"),
+        ("mixtral", True, "--full", "full fine-tuning of a mixture of experts"),
         ("llama", False, "", "has no chat template"),
         ("llama", False, "--data prompts.jsonl --reward length", "has no chat template"),
     ],
@@ -134,13 +134,13 @@ def test_model_that_does_not_suit_the_run_is_refused_before_the_download(
 
 @pytest.mark.parametrize("card", ["", "---\n[: x\n---\n", '---\nbase_model: "a/\\e[2J"\n---\n'])
 def test_broken_or_hostile_model_card_is_not_quoted(hub: ModelHub, card: str) -> None:
-    (publish(hub, SUPPORTED | BNB) / "README.md").write_text(card)
-    with pytest.raises(ModelError, match=r"'quantization_config'\); give the unquantized"):
+    (publish(hub, SUPPORTED | GPTQ) / "README.md").write_text(card)
+    with pytest.raises(ModelError, match=r"other than bnb-4bit; give the unquantized"):
         find_model(NAME)
 
 
 def test_unsupported_model_lends_its_chat_template(hub: ModelHub) -> None:
-    write_chat_model(publish(hub, {"model_type": "lfm2"}), PLAIN)
+    write_chat_model(publish(hub, UNKNOWN), PLAIN)
     assert find_chat_template(NAME) == PLAIN
 
 

@@ -238,7 +238,7 @@ def test_python_has_the_same_default_and_a_preset_gets_no_lora(tmp_path: Path, m
     pretrained = tmp_path / "preset" / "checkpoint"
     request = Request(out=tmp_path, source=Dataset("data"), pretrained=str(pretrained))
     base = open_checkpoint(pretrained)
-    method = choose_method(request, base.config, base.folder, has_pairs=False, has_new_tokens=False)
+    method = choose_method(request, base.config, has_pairs=False, has_new_tokens=False)
     assert method.lora_rank is None
     with pytest.raises(ConfigError, match=r"--full: .* trains LoRA"):
         find_rank("again", run_file=tmp_path / "default" / "run.toml", full=True)
@@ -263,7 +263,7 @@ def test_template_with_new_tokens_gets_all_weights_unless_lora_is_asked_for(
 @pytest.mark.parametrize(
     ("family", "changes", "has_new_tokens", "rank"),
     [
-        ("gpt2", {}, False, None),
+        ("gpt2", {}, False, 8),
         ("llama", {"distillation.enabled": True}, False, None),
         ("llama", {"model.lora.rank": 4}, True, 4),
         ("mixtral", {}, True, 8),  # it has only LoRA
@@ -276,9 +276,7 @@ def test_default_suits_the_family_and_the_settings(
     choices = Choices(changes=changes)
     request = Request(out=tmp_path, source=Dataset("data"), pretrained="model", choices=choices)
     base = open_checkpoint(tmp_path)
-    method = choose_method(
-        request, base.config, base.folder, has_pairs=False, has_new_tokens=has_new_tokens
-    )
+    method = choose_method(request, base.config, has_pairs=False, has_new_tokens=has_new_tokens)
     assert method.lora_rank == rank
 
 

@@ -371,7 +371,8 @@ def test_lora_run_of_a_large_model_reads_only_its_first_layers(
     assert not read
     result = create(deep, tmp_path / "a.txt", tmp_path / "run")
     assert result.exit_code == 0, result.output + repr(result.exception)
-    assert {name.split(".")[2] for name in read if ".layers." in name} == {"0", "1"}
+    # Five layers fit in half of the free memory, and are compared with transformers.
+    assert {int(name.split(".")[2]) for name in read if ".layers." in name} == set(range(5))
     assert load_run_config(tmp_path / "run" / "run.toml").model.num_layers == 12
 
 

@@ -9,23 +9,22 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from psyche_p2p.model.spec.hf_names import with_hf_names
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.ids import BatchInterval, Tier
-from psyche_p2p.config import DataConfig, ModelConfig
+from psyche_p2p.config import DataConfig
 from psyche_p2p.data.builtin import load_builtin_samples
+from psyche_p2p.model.checkpoint.comparison import require_same_logits
 from psyche_p2p.model.checkpoint.pretrained import (
     find_model,
-    require_same_loss,
     sort_ffn_by_importance,
     take_first_layers,
 )
-from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
+from psyche_p2p.model.checkpoint.reader import Checkpoint, load_model, open_checkpoint, plan_load
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.nn import hf_config
+from psyche_p2p.model.hf.build import find_naming
 from psyche_p2p.model.nn.transformer import (
     Transformer,
     compute_loss,
@@ -33,6 +32,8 @@ from psyche_p2p.model.nn.transformer import (
     initial_model,
     model_from_state,
 )
+from psyche_p2p.model.spec.memory import FLOAT_BYTES
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import slice_state, tier_width
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from tests.support.data.web_server import WebServer
@@ -44,6 +45,7 @@ from tests.support.model.pretrained_models import (
 )
 
 TOKENS = torch.randint(0, 256, (2, 25), generator=torch.Generator().manual_seed(0))
+FREE_BYTES = 1 << 30
 
 
 def load(folder: Path) -> Transformer:
@@ -69,9 +71,8 @@ def test_loss_and_gradients_are_those_of_transformers(tmp_path: Path, family: st
     assert abs(actual.item() - expected.item()) < 1e-5
     expected.backward()  # type: ignore[no-untyped-call]
     actual.backward()  # type: ignore[no-untyped-call]
-    values = read_json(tmp_path / "c" / "config.json")
-    names = with_hf_names({name: name for name, _ in ours.named_parameters()}, values)
-    gradients = {names[name]: parameter.grad for name, parameter in reference.named_parameters()}
+    canonical = find_naming(reference).to_canonical
+    gradients = {canonical(name): weight.grad for name, weight in reference.named_parameters()}
     for name, parameter in ours.named_parameters():
         assert parameter.grad is not None
         torch.testing.assert_close(parameter.grad, gradients[name], rtol=1e-3, atol=1e-5)
@@ -92,7 +93,8 @@ def test_checkpoint_loads_in_transformers_with_its_original_config(
     torch.testing.assert_close(again(TOKENS).logits, reference(TOKENS).logits)
     assert open_checkpoint(tmp_path / "whole").config == config
     original, written = (read_json(tmp_path / name / "config.json") for name in ("c", "whole"))
-    assert written.items() >= original.items()
+    public = {key: original[key] for key in original if not key.startswith("_")}
+    assert written.items() >= public.items()
     half = slice_state(checkpoint.read_state(), tier_width(config, Tier(1)))
     write_checkpoint(tmp_path / "half", config, half, Tier(1), options)
     model = load(tmp_path / "whole")
@@ -144,7 +146,7 @@ def test_plain_llama_is_run_by_our_own_decoder(tmp_path: Path) -> None:
     ours = load(tmp_path / "c")
     assert ours.config.architecture == "llama"
     assert abs(compute_loss(ours, TOKENS).item() - loss_of(reference).item()) < 1e-5
-    require_same_loss(ours, TOKENS)
+    assert require_same_logits(open_checkpoint(tmp_path / "c"), FREE_BYTES) is None
 
 
 def test_config_of_an_older_transformers_gives_the_same_loss(tmp_path: Path) -> None:
@@ -164,8 +166,9 @@ def test_configuration_that_transformers_rejects_is_one_line(tmp_path: Path) -> 
     incomplete = {"rope_parameters": {"rope_type": "llama3"}}
     values = json.dumps(json.loads(config.pretrained.config) | incomplete)
     pretrained = config.pretrained.model_copy(update={"config": values})
-    with pytest.raises(ModelError, match="transformers cannot build this run's qwen3 model"):
+    with pytest.raises(ModelError, match="transformers cannot run it") as caught:
         empty_model(config.model_copy(update={"pretrained": pretrained}))
+    assert "\n" not in str(caught.value)
 
 
 def test_tied_output_layer_that_is_stored_twice_is_read_once(tmp_path: Path) -> None:
@@ -218,11 +221,8 @@ def train_slightly(model: Transformer, samples: Any, steps: int) -> None:
 @pytest.mark.parametrize(
     ("family", "changes", "message"),
     [
-        ("gemma2", {}, '"gemma2": is not a supported model family .llama, mistral'),
-        ("bert", {}, '"bert": is not a supported model family'),
-        ("granitemoe", {"num_local_experts": 2}, '"granitemoe": is not a supported model family'),
-        ("gemma3_text", {"final_logit_softcapping": 30.0}, "softcapping = 30.0: should be None"),
-        ("qwen3", {"num_nextn_predict_layers": 1}, "layers = 1: is not a supported key of qwen3"),
+        ("bert", {}, "it has no decoder"),
+        ("gemma3_text", {"use_bidirectional_attention": True}, "it is not causal"),
     ],
 )
 def test_unsupported_model_is_refused(
@@ -233,44 +233,46 @@ def test_unsupported_model_is_refused(
         open_checkpoint(tmp_path / "c")
 
 
-def test_loss_mismatch_is_detected_without_a_config_key(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def read_with_cap(model: ModelConfig) -> dict[str, Any]:
-        return hf_config.read_pretrained(model) | {"final_logit_softcapping": 0.5}
-
-    monkeypatch.setattr("psyche_p2p.model.nn.hf_decoder.read_pretrained", read_with_cap)
+def test_logits_that_differ_from_those_of_transformers_are_detected(tmp_path: Path) -> None:
     store_pretrained_model(tmp_path / "c", "gemma3_text", num_hidden_layers=3)
-    for model in (load(tmp_path / "c"), load_first_layers(tmp_path / "c")):
-        with pytest.raises(ModelError, match=r"loss is .* in transformers and would be .* here"):
-            require_same_loss(model, TOKENS)
+    base = open_checkpoint(tmp_path / "c")
+    path = tmp_path / "c" / "config.json"  # only transformers reads it again
+    path.write_text(json.dumps(read_json(path) | {"final_logit_softcapping": 0.5}))
+    for free_bytes in (FREE_BYTES, count_bytes_to_compare(base, layers=2)):
+        with pytest.raises(ModelError, match="would differ from those in transformers by"):
+            require_same_logits(base, free_bytes)
 
 
 @pytest.mark.parametrize("family", [*FAMILIES, *UNTIERED_FAMILIES])
 def test_first_two_layers_match_transformers(tmp_path: Path, family: str) -> None:
     reference = store_pretrained_model(tmp_path / "c", family, num_hidden_layers=5)
-    first = load_first_layers(tmp_path / "c")
-    require_same_loss(first, TOKENS)
+    base = open_checkpoint(tmp_path / "c")
+    assert require_same_logits(base, count_bytes_to_compare(base, layers=2)) is None
+    part = take_first_layers(base, 2)
+    first = model_from_state(part.config, part.read_state())
     del find_layers(reference)[2:]
     assert abs(compute_loss(first, TOKENS).item() - loss_of(reference).item()) < 1e-5
 
 
-def load_first_layers(folder: Path) -> Transformer:
-    part = take_first_layers(open_checkpoint(folder))
-    return model_from_state(part.config, part.read_state())
+def count_bytes_to_compare(base: Checkpoint, layers: int) -> int:
+    """Return the free memory with which `require_same_logits` compares this many layers."""
+    stored = sum(tensor.numel() for tensor in load_file(base.folder / "model.safetensors").values())
+    cut_off = count_parameters(base.config) - count_parameters(
+        take_first_layers(base, layers).config
+    )
+    return 2 * FLOAT_BYTES * (stored - cut_off)
 
 
 def find_layers(reference: Any) -> Any:
     return next(module for module in reference.modules() if isinstance(module, torch.nn.ModuleList))
 
 
-def test_tensor_that_the_model_does_not_have_is_refused(tmp_path: Path) -> None:
+def test_tensor_that_the_model_does_not_have_is_ignored_as_in_transformers(tmp_path: Path) -> None:
     """Such as a further layer that predicts the token after the next."""
-    store_pretrained_model(tmp_path / "c", "qwen3")
+    reference = store_pretrained_model(tmp_path / "c", "qwen3", num_nextn_predict_layers=1)
     path = tmp_path / "c" / "model.safetensors"
     save_file({**load_file(path), "model.layers.2.eh_proj.weight": torch.ones(32, 64)}, path)
-    with pytest.raises(ModelError, match=r"'model.layers.2.eh_proj.weight' .* is not part of the"):
-        open_checkpoint(tmp_path / "c")
+    assert abs(compute_loss(load(tmp_path / "c"), TOKENS).item() - loss_of(reference).item()) < 1e-5
 
 
 def test_unsorted_pretrained_model_has_no_tiers(tmp_path: Path) -> None:

@@ -7,23 +7,21 @@ from typing import Any
 
 import pytest
 import torch
-from psyche_p2p.config.families import keeps_towers
 from safetensors.torch import load_file, save_file
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import DataConfig, LoRAConfig
 from psyche_p2p.model.checkpoint.base_model import describe_base, merge_adapter, write_merged
+from psyche_p2p.model.checkpoint.comparison import require_same_logits
 from psyche_p2p.model.checkpoint.peft import write_adapter
-from psyche_p2p.model.checkpoint.pretrained import require_same_loss, take_first_layers
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
+from psyche_p2p.model.hf.build import find_decoder
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
-from psyche_p2p.model.nn.hf_config import read_values
 from psyche_p2p.model.nn.hf_decoder import build_hf_model
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import (
     Transformer,
     compute_loss,
-    model_from_state,
     recompute_activations,
 )
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
@@ -33,7 +31,7 @@ from psyche_p2p.model.spec.placement import count_resident_bytes
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.training.ipc.formats import require_possible_size
-from tests.integration.model.test_pretrained import TOKENS, load, loss_of
+from tests.integration.model.test_pretrained import TOKENS, count_bytes_to_compare, load, loss_of
 from tests.support.coordinator.world import make_config
 from tests.support.model.pretrained_models import (
     LORA_FAMILIES,
@@ -54,12 +52,7 @@ def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 def adapt(base: Checkpoint, precision: BasePrecision) -> Transformer:
     """Build the LoRA model with random adapters."""
-    lora = LoRAConfig(
-        rank=2,
-        alpha=1.0,
-        files=describe_base(base),
-        multimodal=keeps_towers(read_values(base.folder)),
-    )
+    lora = LoRAConfig(rank=2, alpha=1.0, files=describe_base(base))
     config, generator = base.config.model_copy(update={"lora": lora}), torch.Generator()
     adapters = {
         name: 0.2 * torch.randn(shape, generator=generator)
@@ -71,15 +64,15 @@ def adapt(base: Checkpoint, precision: BasePrecision) -> Transformer:
 def test_loss_is_that_of_transformers(stored: Stored) -> None:
     _, reference, base = stored
     assert abs(compute_loss(load(base.folder), TOKENS).item() - loss_of(reference).item()) < 1e-5
-    part = take_first_layers(base, 1)
-    require_same_loss(model_from_state(part.config, part.read_state()), TOKENS)
+    assert require_same_logits(base, count_bytes_to_compare(base, layers=1)) is None
 
 
 def test_building_the_model_of_transformers_reserves_no_weights(stored: Stored) -> None:
-    config = stored[2].config
-    built = build_hf_model(config, config.intermediate_size, has_head=True)
+    built = build_hf_model(stored[2].config)
     assert all(parameter.is_meta for parameter in built.parameters())
-    assert not any(buffer.is_meta for buffer in built.buffers())
+    decoder = find_decoder(built)
+    weights = decoder.state_dict()
+    assert all(buffer.is_meta == (name in weights) for name, buffer in decoder.named_buffers())
 
 
 @pytest.mark.ci_cases("gemma3", "qwen3_5_moe", "mixtral")
@@ -170,7 +163,9 @@ def test_experts_are_written_as_published_and_all_their_files_are_pinned(
         load_file(tmp_path / name / "model.safetensors") for name in ("base", "again")
     )
     torch.testing.assert_close(again, tensors, rtol=0, atol=0)
-    with pytest.raises(ModelError, match=f"full fine-tuning of {family} .* --lora-rank"):
+    with pytest.raises(
+        ModelError, match=r"full fine-tuning of a mixture of experts .* --lora-rank"
+    ):
         require_possible_size(base.config)
 
     reference.save_pretrained(tmp_path / "shards", max_shard_size=5000)
@@ -179,7 +174,7 @@ def test_experts_are_written_as_published_and_all_their_files_are_pinned(
 
     del tensors[next(name for name in tensors if ".experts.5." in name)]
     save_file(tensors, tmp_path / "base" / "model.safetensors")
-    with pytest.raises(ModelError, match=r"experts\..* (is missing|is not part)"):
+    with pytest.raises(ModelError, match=r"experts\..* (do not fit together|instead of \[6, )"):
         open_checkpoint(tmp_path / "base")
 
 

@@ -13,7 +13,6 @@ import pytest
 import torch
 from lab.gpu.meter import Meter
 from lab.trainer.audited_run import make_config, make_setup
-from psyche_p2p.config.families import keeps_towers
 
 from psyche_p2p.common.errors import DiskFull, ModelError
 from psyche_p2p.config import LoRAConfig, Quantization
@@ -21,7 +20,6 @@ from psyche_p2p.model.checkpoint import offload
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn import quantized
-from psyche_p2p.model.nn.hf_config import read_values
 from psyche_p2p.model.spec.placement import count_quantized_bytes
 from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerProcess
 from psyche_p2p.runs.creation.lora_defaults import with_quantization
@@ -30,6 +28,7 @@ from tests.support.model.pretrained_models import (
     FAMILIES,
     LORA_FAMILIES,
     MULTIMODAL,
+    UNTIERED_FAMILIES,
     make_pretrained_model,
 )
 from tests.support.training.gpu.scenes import SCENES, Peer, Run, Stage, order_training
@@ -51,18 +50,13 @@ def make_run(
     folder = stage.folder / "model"
     make_pretrained_model(family, **sizes).to(dtype).save_pretrained(folder)
     stored = open_checkpoint(folder)
-    lora = LoRAConfig(
-        rank=2,
-        quantization=quantization,
-        files=describe_base(stored),
-        multimodal=keeps_towers(read_values(folder)),
-    )
+    lora = LoRAConfig(rank=2, quantization=quantization, files=describe_base(stored))
     model = stored.config.model_copy(update={"lora": lora, "max_tier": 0})
     return make_config("adamw").model_copy(update={"model": model}), {"base": str(folder)}
 
 
 @pytest.mark.ci_cases("llama", "gemma3_text", "qwen3_moe")
-@pytest.mark.parametrize("family", [*FAMILIES, "phi3", "starcoder2", *LORA_FAMILIES, *MULTIMODAL])
+@pytest.mark.parametrize("family", [*FAMILIES, *UNTIERED_FAMILIES, *LORA_FAMILIES, *MULTIMODAL])
 def test_offloaded_and_resident_trainers_publish_the_same_blob_and_pass_each_others_audits(
     stage: Stage, family: str
 ) -> None:

@@ -21,7 +21,6 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.node.jobs.snapshots import find_parameters_fault
 from psyche_p2p.node.joining.tokenizer import copy_tokenizer
-from psyche_p2p.runs.creation.lora_defaults import describe_lora
 from psyche_p2p.training.ipc.messages import Load, Save, Snapshot
 from psyche_p2p.training.state import open_training_state
 from psyche_p2p.training.trainer import Trainer
@@ -63,7 +62,7 @@ def test_peers_of_two_tiers_train_and_agree(tmp_path: Path, family: str) -> None
     assert whole[-1].hex() != config.resume.param_root
 
 
-def test_unsliceable_model_trains_whole_and_refuses_lora(tmp_path: Path) -> None:
+def test_unsliceable_model_trains_whole(tmp_path: Path) -> None:
     config = make_pretrained_run(tmp_path, "gpt2")
     trainer = make_trainer(tmp_path, config, 0, tmp_path / "run" / "checkpoint")
     assert [root.hex() for root in trainer.ready(0.0).roots] == [config.resume.param_root]
@@ -73,8 +72,6 @@ def test_unsliceable_model_trains_whole_and_refuses_lora(tmp_path: Path) -> None
     saved = trainer.save(Save(str(tmp_path / "taken")))
     weight_roots = open_checkpoint(tmp_path / "taken").compute_roots(config.model)
     assert bind_roots(weight_roots, saved.optimizer_roots) == (root,)
-    with pytest.raises(ModelError, match="LoRA is not supported for 'known'"):
-        describe_lora(open_checkpoint(tmp_path / "known"), 4)
 
 
 def test_joining_peer_saves_only_with_the_runs_tokenizer(tmp_path: Path) -> None:

@@ -175,9 +175,9 @@ def test_other_tokenizer_of_equal_size_is_refused(run: Run, tmp_path: Path) -> N
     assert not (tmp_path / "run").exists()
 
 
-def test_untested_family_is_referred_to_a_server(run: Run, tmp_path: Path) -> None:
+def test_model_that_transformers_lacks_is_referred_to_a_server(run: Run, tmp_path: Path) -> None:
     path = write_chat_model(tmp_path / "other") / "config.json"
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"model_type": "gpt_oss"}))
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"model_type": "acme"}))
     with pytest.raises(
         ModelError, match=r"must be a supported model.*; serve the teacher with vLLM"
     ):

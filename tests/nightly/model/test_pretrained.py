@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 import torch
 
-from psyche_p2p.model.checkpoint.pretrained import (
-    find_model,
-    require_same_loss,
-)
+from psyche_p2p.model.checkpoint.comparison import require_same_logits
+from psyche_p2p.model.checkpoint.pretrained import find_model
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.transformer import compute_loss
-from tests.integration.model.test_pretrained import load
+from tests.integration.model.test_pretrained import FREE_BYTES, load
 
 
 def test_real_model_is_found_by_its_name_on_the_hub() -> None:
-    model = load(find_model("distilbert/distilgpt2"))
+    folder = find_model("distilbert/distilgpt2")
+    assert require_same_logits(open_checkpoint(folder), FREE_BYTES) is None
+    model = load(folder)
     tokens_bt = torch.tensor([[464, 3139, 286, 4881, 318, 6342, 13]])  # The capital of France is
-    require_same_loss(model, tokens_bt)
     assert compute_loss(model, tokens_bt).item() < 6  # 10.8 if it had learned nothing
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import re
 from pathlib import Path
 from typing import Any
@@ -80,7 +81,7 @@ LORA_FAMILIES: dict[str, dict[str, Any]] = {
     | {"hidden_size_per_layer_input": 0, "attention_k_eq_v": True, "num_global_key_value_heads": 1}
     | {"enable_moe_block": True, "num_experts": 6, "top_k_experts": 2, "moe_intermediate_size": 24},
 }
-"""Families that only train adapters."""
+"""Mixtures of experts, which only train adapters."""
 _VISION = dict.fromkeys(("hidden_size", "intermediate_size"), 16) | {"patch_size": 4}
 _CLIP_VISION = _VISION | {"num_hidden_layers": 1, "num_attention_heads": 2, "image_size": 64}
 _QWEN_VISION = _VISION | {"depth": 1, "num_heads": 2, "out_hidden_size": 32}
@@ -112,18 +113,23 @@ def choose_auto_class(family: str) -> Any:
     return AutoModelForImageTextToText if family in MULTIMODAL else AutoModelForCausalLM
 
 
-def make_pretrained_model(family: str, **changes: Any) -> Any:
-    """Build a model whose weights are large enough to expose a wrong computation."""
-    from transformers import AutoConfig
-
-    torch.manual_seed(0)
+def choose_settings(family: str, **changes: Any) -> dict[str, Any]:
+    """Return the keys of a tiny model's config.json, without its type."""
     settings = _SIZES | (FAMILIES | UNTIERED_FAMILIES | LORA_FAMILIES).get(family, {}) | changes
     if family in MULTIMODAL:
         text, vision = MULTIMODAL[family]
         settings = {"text_config": _SIZES | text | changes, "vision_config": dict(vision)}
     elif kinds := settings.get("layer_types"):
         settings["layer_types"] = (kinds * 9)[: settings["num_hidden_layers"]]
-    config = AutoConfig.for_model(family, **settings)
+    return copy.deepcopy(settings)
+
+
+def make_pretrained_model(family: str, **changes: Any) -> Any:
+    """Build a model whose weights are large enough to expose a wrong computation."""
+    from transformers import AutoConfig
+
+    torch.manual_seed(0)
+    config = AutoConfig.for_model(family, **choose_settings(family, **changes))
     model = choose_auto_class(family).from_config(config, dtype=torch.float32).eval()
     with torch.no_grad():
         for parameter in model.parameters():

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 from huggingface_hub import constants
 
-from psyche_p2p.model.nn import hub
+from psyche_p2p.model.hf import hub
 from tests.support.node.stand_in_hub import stand_in_hub
 
 pytestmark = pytest.mark.slow

@@ -167,5 +167,6 @@ def test_generate_command_matches_the_model_type(tmp_path: Path) -> None:
     assert "--chat" in format_generate_command(folder)
 
 
+@pytest.mark.slow
 def test_local_model_is_named_by_its_family() -> None:
     assert run_event(make_run("Qwen3-0.6B")).model.startswith("qwen3, ")

@@ -29,7 +29,7 @@ class Student(nn.Module):
         self.embedding = nn.Embedding(VOCAB, 6)
         self.head = nn.Linear(6, VOCAB, bias=False)
 
-        self.output_weight, self.softcap = self.head.weight, None
+        self.output_weight, self.finish = self.head.weight, None
 
     def hidden(self, tokens_bt: Tensor, *_: object) -> Any:
         return self.embedding(tokens_bt)

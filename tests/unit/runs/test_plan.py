@@ -163,10 +163,9 @@ def test_summary_says_how_many_machines_share_a_step() -> None:
     assert "a batch size of 16 can occupy at most 16 machines" in describe()
 
 
-def test_summary_suggests_lora_only_where_it_is_supported() -> None:
-    smol, gpt2 = (make_run(name).model.pretrained for name in ("SmolLM2-135M", "distilgpt2"))
-    assert "--lora-rank 8" in describe(pretrained=smol)
-    assert "--lora-rank" not in describe(pretrained=gpt2)
+def test_summary_suggests_lora_only_for_a_pretrained_model() -> None:
+    assert "--lora-rank 8" in describe(pretrained=make_run("SmolLM2-135M").model.pretrained)
+    assert "--lora-rank" not in describe()
 
 
 @pytest.mark.slow

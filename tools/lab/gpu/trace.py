@@ -33,11 +33,10 @@ from psyche_p2p.model.spec.lora import (
     BaseForm,
     BasePrecision,
     Shape,
-    is_adapted,
     is_token_table,
     without_adapter,
 )
-from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.schema import list_frozen_matrices, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
@@ -144,7 +143,7 @@ def _load_without_values(
         codes = torch.empty(groups, NF4_BLOCK // 2, dtype=torch.uint8)
         return Matrix((codes,), torch.empty(groups, 1), shapes[name])
 
-    matrices = {name: [map_matrix(name)] for name in shapes if is_adapted(name, shapes[name])}
+    matrices = {name: [map_matrix(name)] for name in list_frozen_matrices(model)}
     tables = {
         name: read(name)
         for name in shapes

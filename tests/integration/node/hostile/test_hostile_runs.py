@@ -1,7 +1,7 @@
 """No run configuration or manifest takes a joining peer beyond what its operator accepted.
 
 `founder.py` mutates runs, `joiner.py` feeds them to the real set-up code in a child process, and
-`monitor.py` is the audit hook. PSYCHE_TEST_SAMPLES=long runs all 10,000 seeds, in nine minutes.
+`monitor.py` is the audit hook. PSYCHE_TEST_SAMPLES=long runs all 10,000 seeds, in about an hour.
 """
 
 from __future__ import annotations

@@ -16,14 +16,9 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from psyche_p2p.config.families import (
-    FAMILIES,
-    describe_pretrained,
-    import_pretrained,
-    parse_pretrained,
-)
 from safetensors.torch import save
 
+from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import ModelConfig, canonical_bytes, decode_run_config
 from psyche_p2p.config.canonical import _to_canonical
 from psyche_p2p.crypto.hashing import hash_bytes
@@ -34,13 +29,22 @@ from psyche_p2p.data.manifest import (
     digest_of_blocks,
     encode_manifest,
 )
+from psyche_p2p.model.nn.hf_config import check_config
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.lora import without_adapter
+from tests.support.config.published import NO_FILES
 from tests.support.coordinator.world import identity, make_config
+from tests.support.model.pretrained_models import (
+    FAMILIES,
+    LORA_FAMILIES,
+    UNTIERED_FAMILIES,
+    choose_settings,
+)
 
 TOKENS = bytes(byte for token in range(600) for byte in (token % 251, 0))
 """The content of every token file, on mirrors and in the operator's data directory."""
-MODELS = ("scratch", "experts", "nanogpt", "plain", *FAMILIES, "lora", "lora", "lora")
+_MODEL_TYPES = (*FAMILIES, *UNTIERED_FAMILIES, *LORA_FAMILIES)
+MODELS = ("scratch", "experts", "nanogpt", "plain", *_MODEL_TYPES, "lora", "lora", "lora")
 DATA = ("builtin", "http", "http", "peers", "local", "mixture")
 CODE = {"AutoConfig": "founder/code--theirs.Config", "AutoTokenizer": ["theirs.Tokenizer", None]}
 DANGEROUS_KEYS: dict[str, Any] = {
@@ -82,7 +86,7 @@ _URLS = (
     *("http://other.example\\.mirror.example/", f"http://{'a' * 70}.example/"),
 )
 _WORDS = (
-    *FAMILIES,
+    *_MODEL_TYPES,
     *("lightglue", "dpt", "founder/model", "founder/", "a/b/c", "\x1b[2J", "a\nb", "a" * 70_000),
     *("default", "linear", "dynamic", "yarn", "llama3", "longrope", "relu2", "gelu", "silu"),
     *("full_attention", "sliding_attention", "transformers", "custom", "nanogpt", "uint32-le"),
@@ -93,10 +97,12 @@ _TENSORS = (
     *("model.layers.a 4", "model.layers.a.b 4", "model.layers.forward 4", "model.layers. 4"),
     *("model.layers.training.a 4", "model.layers.*.*.* 1", "a..b 4", "model.norm.weight 8"),
     *("model.layers.z 999999999999 999999999999", "model.layers.*.mlp.down_proj.weight 4"),
+    *("model.layers.*.a 4 4 linear", "model.layers.0.a 999999999 8 8 frozen", "model.layers.*.a"),
+    *("model.layers.*.mlp.gate.weight 4 4 router", "model.layers.9999.a 4 4 transposed"),
 )
 _LARGEST = {
-    **dict.fromkeys(("num_layers", "num_hidden_layers", "n_layer", "head_dim"), 1024),
-    **dict.fromkeys(("hidden_size", "n_embd", "n_positions"), 1 << 20),
+    **dict.fromkeys(("num_layers", "num_hidden_layers", "head_dim"), 1024),
+    **dict.fromkeys(("hidden_size", "max_position_embeddings"), 1 << 20),
     "vocab_size": 1 << 24,
     "intermediate_size": 1 << 22,
     "num_experts": 256,
@@ -122,14 +128,8 @@ _OPTIONAL_KEYS: dict[str, Any] = {
     "rope_scaling": {"rope_type": "yarn", "factor": 2.0, "original_max_position_embeddings": 4},
     "rope_parameters": {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 100.0},
 }
-_SMALL = {
-    **dict.fromkeys(("head_dim", "global_head_dim", "hidden_size_per_layer_input"), 4),
-    **dict.fromkeys(("num_experts", "num_local_experts", "num_experts_per_tok"), 2),
-    **dict.fromkeys(("moe_intermediate_size", "shared_expert_intermediate_size"), 8),
-    "num_key_value_heads": 1,
-    "vocab_size_per_layer_input": 256,
-}
-"""Sizes for the families that have these keys, whose defaults are those of real models."""
+_FREE_PROBES = ("activations", "fuses_attention")
+"""No trainer compares these with its own, so a repair need not change them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,12 +174,8 @@ def make_honest_run(model: str, data: str) -> HostileRun:
     return _publish(_draft(model, data), repairs=True)
 
 
-def _pretrained(family: str) -> dict[str, Any]:
-    sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
-    sizes["max_position_embeddings"] = 32
-    values = {"model_type": family, "vocab_size": 256, "pad_token_id": 0}
-    values |= {FAMILIES[family].aliases.get(key, key): size for key, size in sizes.items()}
-    return values | {key: size for key, size in _SMALL.items() if key in FAMILIES[family].keys}
+def _pretrained(family: str, **changes: Any) -> dict[str, Any]:
+    return {"model_type": family} | choose_settings(family, **changes)
 
 
 @cache
@@ -216,15 +212,15 @@ def _draft(model: str, data: str) -> dict[str, Any]:
             "special_tokens_map.json": {"eos_token": {"content": "</s>", "lstrip": False}},
             "tokenizer_config.json": {"tokenizer_class": "GPT2Tokenizer", "chat_template": "a"},
         }
-    if model == "lora" or (model in FAMILIES and FAMILIES[model].needs_lora):
+    if model == "lora" or model in LORA_FAMILIES:
         family = draft["family"] = "qwen3" if model == "lora" else model
-        draft["pretrained"] = json.loads(import_pretrained(_pretrained(family)))
-        draft["base"] = _pretrained(family) | {"intermediate_size": 16}
+        draft["pretrained"] = _pretrained(family)
+        draft["base"] = _pretrained(family)
         config["model"]["lora"]["rank"] = 2
         config["model"]["pretrained"]["name"] = "" if data == "peers" else "founder/base"
     elif model == "plain":
-        draft["pretrained"] = _pretrained("llama") | {"head_dim": 8}
-    elif model in FAMILIES:
+        draft["pretrained"] = _pretrained("llama", rope_parameters=None, head_dim=8)
+    elif model in _MODEL_TYPES:
         draft["pretrained"] = _pretrained(model)
     else:
         config["model"] |= {
@@ -236,12 +232,18 @@ def _draft(model: str, data: str) -> dict[str, Any]:
     return draft
 
 
-def _derive_model(draft: dict[str, Any]) -> None:
-    if "pretrained" in draft:
-        model, values = draft["config"]["model"], parse_pretrained(json.dumps(draft["pretrained"]))
-        keys, tensors = describe_pretrained(values, model["intermediate_size"])
-        model |= keys
-        model["pretrained"]["tensors"] = list(tensors)
+def _derive_model(draft: dict[str, Any], kept_probes: tuple[str, ...] = ()) -> None:
+    """Declare the sizes, tensors and probes that the draft's config.json really gives."""
+    if "pretrained" not in draft:
+        return
+    model = draft["config"]["model"]
+    found = check_config(draft["pretrained"], NO_FILES).model.model_dump(mode="json")
+    described = found.pop("pretrained")
+    if found["architecture"] == "transformers":
+        draft["pretrained"]["architectures"] = json.loads(described["config"])["architectures"]
+    described["probes"] |= {key: model["pretrained"]["probes"][key] for key in kept_probes}
+    model |= {key: found[key] for key in found.keys() - {"lora", "max_tier", "init_std"}}
+    model["pretrained"] |= {key: described[key] for key in ("tensors", "layers_path", "probes")}
 
 
 @cache
@@ -373,11 +375,11 @@ def _publish(draft: dict[str, Any], *, repairs: bool) -> HostileRun:
     }
     steps: list[Callable[[], None]] = [
         lambda: _pin_data(config["data"], draft["manifest"], web),
+        lambda: _derive_model(draft, _FREE_PROBES) if repairs else None,
         lambda: _pin_model(config["model"], draft, tokenizer, web),
-        lambda: _derive_model(draft) if repairs else None,
     ]
     for step in steps:
-        with suppress(ValueError, TypeError, KeyError, AttributeError):
+        with suppress(ModelError, ValueError, TypeError, KeyError, AttributeError):
             step()
     text = json.dumps(
         _to_canonical(config), sort_keys=True, separators=(",", ":"), ensure_ascii=False
@@ -416,7 +418,7 @@ def _pin_model(
 
     model["pretrained"]["files"] += pin(tokenizer)
     if "pretrained" in draft:
-        model["pretrained"]["config"] += json.dumps(draft["pretrained"])
+        model["pretrained"]["config"] += json.dumps(draft["pretrained"], sort_keys=True)
     if "base" in draft:
         base = {"config.json": json.dumps(draft["base"]).encode()}
         base["model.safetensors"] = _base_weights(draft["family"])

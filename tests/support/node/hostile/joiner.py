@@ -40,6 +40,7 @@ from lab.trainer.commands import make_train
 
 from psyche_p2p.common.errors import PsycheError, Unavailable
 from psyche_p2p.common.ids import RoundIndex, Tier
+from psyche_p2p.common.sandbox import Worker
 from psyche_p2p.config import RunConfig, decode_run_config, run_id
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
@@ -67,7 +68,7 @@ from tests.support.node.builders import options_of
 from tests.support.node.hostile import founder
 from tests.support.node.hostile.founder import HostileRun
 from tests.support.node.hostile.internet import PRIVATE_ADDRESS, PRIVATE_HOST, Internet, PlainTls
-from tests.support.node.hostile.monitor import PEERS, Monitor, Permissions
+from tests.support.node.hostile.monitor import PEERS, SANDBOX, Monitor, Permissions
 
 FREE_BYTES = 100 << 20
 """The machine's free disk, and its free memory beside the 300 MiB planned for torch."""
@@ -93,6 +94,7 @@ class Machine:
         self.loop = asyncio.new_event_loop()
         self.plant: Callable[[Path], object] = lambda _: None
         """Misbehaves in the run's directory, to show that the monitor notices."""
+        sandbox = Worker(SANDBOX)
         mirror = SimpleNamespace(address=_PEERS_URL, addresses=(f"{_PEERS_URL}0/",))
         for target, value in {
             "socket.getaddrinfo": self.internet.getaddrinfo,
@@ -100,6 +102,7 @@ class Machine:
             "shutil.disk_usage": lambda _: SimpleNamespace(free=FREE_BYTES),
             "psyche_p2p.training.devices.memory._free_on_machine": lambda: (380 << 20) + FREE_BYTES,
             "psyche_p2p.model.spec.memory._TRANSFORMERS_BYTES": 0,  # imported already
+            "psyche_p2p.model.hf.sandbox.open_sandbox": lambda: sandbox,
             "httpcore2.ConnectionPool": partial(
                 httpcore2.ConnectionPool, ssl_context=PlainTls(ssl.PROTOCOL_TLS_CLIENT)
             ),

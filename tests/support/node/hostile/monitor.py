@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import psyche_p2p
+from psyche_p2p.common.child import module_command
 
 PEERS = ("127.0.0.1", 9)
 """The peer's own loopback server, through which its trainer reaches the run's peers."""
@@ -33,6 +34,8 @@ _CHANGES = {  # the positions of each path, and of its dir_fd
     "os.symlink": ((0, 2), (1, 2)),
 }
 _RUNS_CODE = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn", "pickle.find_class")
+SANDBOX = "tests.support.node.hostile.sandbox"
+"""The only program that a peer may start, and only for a run that its operator has accepted."""
 
 
 @dataclass
@@ -98,6 +101,8 @@ def _find_violation(permitted: Permissions, event: str, arguments: tuple[Any, ..
         return "" if _may_connect(permitted, arguments[1]) else "connection"
     if event.startswith("socket.gethostby"):
         return "lookup"
+    if event == "subprocess.Popen" and permitted.summary:
+        return "" if tuple(arguments[1]) == module_command(SANDBOX) else "code"
     return "code" if event in _RUNS_CODE else ""
 
 
@@ -119,7 +124,7 @@ def _check_path(permitted: Permissions, path: Any, dir_fd: int | None, *, writes
         return ""  # checked when it was opened
     start = "" if dir_fd in (None, -1) else f"/proc/self/fd/{dir_fd}"
     real = os.path.realpath(Path(start, os.fsdecode(path)))
-    if _is_below(real, permitted.run_directory):
+    if real == os.devnull or _is_below(real, permitted.run_directory):
         return ""
     if writes:
         return (

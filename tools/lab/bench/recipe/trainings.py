@@ -21,7 +21,6 @@ import torch
 import torch.nn.functional as F
 from datasets import Dataset
 from peft import LoraConfig, get_peft_model
-from psyche_p2p.model.spec.hf_names import with_hf_names
 from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoModelForCausalLM, AutoTokenizer, set_seed
 from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
@@ -36,6 +35,7 @@ from psyche_p2p import create_run
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.hf.build import find_naming
 from psyche_p2p.node.options import TOKENS_FOLDER
 from psyche_p2p.runs.creation.lora_defaults import DEFAULT_RANK
 from psyche_p2p.runs.creation.measure import Measurement
@@ -166,11 +166,7 @@ def _train_ours(trial: _Trial, side: Ours) -> tuple[Any, Result]:
     settings = {"run.seed": trial.seed, "data.shuffle_seed": trial.seed, **side.settings}
     is_full = trial.task.is_full
     tokens = trial.task.tokens
-    with (
-        # `run create` refuses LoRA for Pythia only because peft could not load the tensors' names.
-        patch("psyche_p2p.runs.creation.lora_defaults.supports_lora", return_value=True),
-        patch("psyche_p2p.runs.creation.create.measure_model", return_value=_GPU),
-    ):
+    with patch("psyche_p2p.runs.creation.create.measure_model", return_value=_GPU):
         config = create_run(
             out,
             model=trial.base,
@@ -189,7 +185,8 @@ def _train_ours(trial: _Trial, side: Ours) -> tuple[Any, Result]:
     trained = dict(Simulation(setting).run().named_parameters())
     assert is_full or config.model.lora.alpha == _ALPHA, "both sides scale their adapters alike"
     model = _load_model(trial)
-    _copy_weights(with_hf_names(trained, model.config.to_dict()), model)
+    naming = find_naming(model if is_full else model.get_base_model())
+    _copy_weights({naming.to_native(name): trained[name] for name in trained}, model)
     return model, {
         "steps": count_steps(config),
         "local_steps": config.optimizer.steps_per_round,
