@@ -1,7 +1,7 @@
 """Tiny random checkpoints of current model families, with their real chat templates from TRL.
 
-Nothing in the package knows these families. They stand for what users fine-tune. Running this module
-writes the table of them into the guide.
+Nothing in the package knows these families. They stand for what users fine-tune. Running this
+module writes the table of them into the guide.
 """
 
 from __future__ import annotations
