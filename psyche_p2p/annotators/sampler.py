@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from inspect import signature
 from typing import Any
 
 import numpy as np
@@ -24,14 +23,13 @@ from blake3 import blake3
 from torch import Tensor
 
 from psyche_p2p.common.ids import RunId
+from psyche_p2p.model.hf.build import name_cache
 from psyche_p2p.model.nn.generation import select_own_width, share_decoder
 from psyche_p2p.model.nn.transformer import Transformer
 
 Ids = npt.NDArray[np.int64]
 _WINDOWS = 1 << 18
 """The number of places in a round's table at which a token's noise can begin."""
-_CACHE_NAMES = ("cache", "past_key_values", "cache_params")
-"""What models and versions of transformers call their cache."""
 _STATIC_DEVICES = ("cuda", "mps")
 """The devices with a static cache. A CPU would lose more by attending to its empty places."""
 _STATIC_LAYERS = frozenset({"full_attention", "sliding_attention"})
@@ -116,11 +114,17 @@ class CachedSampler:
     @torch.no_grad()
     def sample(self, prompts: Sequence[Prompt], decoding: Decoding) -> list[Ids]:
         """Return the rollouts of each prompt in turn."""
+        probes = self._model.config.pretrained.probes
+        if not probes.has_cache:
+            return [
+                self._sample_without_cache(prompt, prompt.first_rollout + number, decoding)
+                for prompt in prompts
+                for number in range(prompt.count)
+            ]
         decoder = self._decoder
         device = self._model.output_weight.device
         select_own_width(self._model)
-        accepted = signature(decoder.forward).parameters
-        cache_name = next((name for name in _CACHE_NAMES if name in accepted), _CACHE_NAMES[0])
+        cache_name = name_cache(decoder)
         windows = [
             decoding.noise.locate(prompt.sample, rollout, prompt.max_new_tokens)
             for prompt in prompts
@@ -129,7 +133,7 @@ class CachedSampler:
         rollouts: list[list[int]] = [[] for _ in windows]
         feed_bt, mask_bt = (part_bt.to(device) for part_bt in _pad_left(prompts))
         length = feed_bt.shape[1] + max(prompt.max_new_tokens for prompt in prompts)
-        cache = _open_cache(decoder.config, length, device)
+        cache = _open_cache(decoder.config, length, device) if probes.isolates_documents else None
         live = list(range(len(windows)))  # the rollouts that have not ended
         # The cache row that each live rollout continues. At first, a prompt's rollouts share a row.
         rows = [row for row, prompt in enumerate(prompts) for _ in range(prompt.count)]
@@ -164,6 +168,20 @@ class CachedSampler:
             rows = list(range(len(live)))
             feed_bt = torch.tensor(tokens, device=device)[:, None]
             mask_bt = torch.cat([mask_bt, torch.ones_like(feed_bt)], dim=1)
+
+    def _sample_without_cache(self, prompt: Prompt, rollout: int, decoding: Decoding) -> Ids:
+        model = self._model
+        tokens_1t = torch.from_numpy(prompt.tokens)[None].to(model.output_weight.device)
+        for window in decoding.noise.locate(prompt.sample, rollout, prompt.max_new_tokens):
+            self._check()
+            logits_1v = model.project(model.hidden(tokens_1t)[:, -1])
+            token_11 = decoding.score(logits_1v, tokens_1t.new_tensor([window])).argmax(
+                1, keepdim=True
+            )
+            tokens_1t = torch.cat([tokens_1t, token_11], dim=1)
+            if int(token_11) in decoding.stop_tokens:
+                break
+        return tokens_1t[0, len(prompt.tokens) :].cpu().numpy()
 
 
 def _open_cache(config: Any, length: int, device: torch.device) -> Any:

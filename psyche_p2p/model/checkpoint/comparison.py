@@ -24,7 +24,6 @@ from psyche_p2p.model.checkpoint.safetensors import find_tensors
 from psyche_p2p.model.hf.build import (
     choose_implementations,
     find_model_class,
-    keep_first_layers,
     loading_first_layers,
     parse_hf_config,
     without_remote_code,
@@ -107,7 +106,6 @@ def _compute_their_logits(base: Checkpoint, layers: int, tokens_1t: Tensor) -> T
         model = model_class.from_pretrained(
             base.folder, config=config, trust_remote_code=False, device_map="cpu", **options
         )
-        keep_first_layers(model, layers)
         if is_nf4_release(published):
             model = model.dequantize().float()
         logits_1tv: Tensor = model(input_ids=tokens_1t, use_cache=False).logits

@@ -9,6 +9,7 @@ import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from inspect import signature
 from typing import Any, NoReturn
 from unittest.mock import patch
 
@@ -103,6 +104,12 @@ def find_decoder(model: Any) -> Any:
     return model.get_submodule(find_naming(model).decoder)
 
 
+def name_cache(decoder: Any) -> str:
+    """Return a decoder's name for its cache, which differs between models and versions."""
+    accepted = signature(decoder.forward).parameters
+    return next((name for name in ("cache", "cache_params") if name in accepted), "past_key_values")
+
+
 @dataclass(frozen=True, slots=True)
 class Naming:
     """The paths of a model's parts, which a run knows under Llama's names."""
@@ -149,13 +156,6 @@ def find_naming(model: Any) -> Naming:
         raise ModelError("it has no decoder that consists of an embedding and a list of layers")
     layers = max(lists, key=lambda modules: len(list(modules.modules())))
     return Naming(decoder, paths[embedding], paths[layers], paths[head])
-
-
-def keep_first_layers(model: Any, count: int) -> None:
-    """Cut a model off after its first layers."""
-    del model.get_submodule(find_naming(model).layers)[count:]
-    if layer_types := getattr(find_decoder(model).config, "layer_types", None):
-        del layer_types[count:]
 
 
 @contextmanager

@@ -32,7 +32,7 @@ from psyche_p2p.model.hf.build import (
     build_model,
     find_decoder,
     find_naming,
-    keep_first_layers,
+    name_cache,
     set_tensor,
 )
 
@@ -47,6 +47,7 @@ _SHORT_TOKENS = 8
 _PINNED_VALUES = 32
 _ROUNDING = 1e-4
 """The relative difference up to which two results in float32 count as equal."""
+_CACHED = 1e-3  # a recurrent layer decodes by another algorithm than it trains by
 _HEAD_TOLERANCE = 0.01  # a teacher computes in bf16, and a GPU's experts are not deterministic
 _MIN_EXPERT_WIDTH = 8
 _DEFAULT_POSITIONS = 2048
@@ -82,6 +83,8 @@ def probe_model(values: Mapping[str, Any]) -> dict[str, Any]:
     layers = model.get_submodule(naming.layers)
     is_tied = model.get_input_embeddings().weight is model.get_output_embeddings().weight
     shapes = _list_shapes(model, naming, is_tied=is_tied)
+    if type(model.get_output_embeddings()).forward is not nn.Linear.forward:
+        raise ModelError("its LM head is more than a linear layer")
     vocab_size, hidden_size = shapes[EMBEDDING if is_tied else HEAD]
     config = decoder.config
     positions = _read_size(config, "max_position_embeddings", _DEFAULT_POSITIONS)
@@ -89,7 +92,7 @@ def probe_model(values: Mapping[str, Any]) -> dict[str, Any]:
     sequence = _fill(model, naming, shapes)
     kinds = [_describe_kind(layer) for layer in layers]
     # Only the first layers run, among which is one of each kind.
-    keep_first_layers(model, max(_LEAST_LAYERS, 1 + max(map(kinds.index, kinds))))
+    del layers[max(_LEAST_LAYERS, 1 + max(map(kinds.index, kinds))) :]
     with _SparseMatmuls(sequence), torch.no_grad():
         _require_causal(decoder, tokens_1t)
         head = probe_head(model)
@@ -101,6 +104,7 @@ def probe_model(values: Mapping[str, Any]) -> dict[str, Any]:
             "logit_scale": head.scale,
             "logit_softcap": head.softcap or 0.0,
             "isolates_documents": _isolates_documents(decoder, tokens_1t),
+            "has_cache": _has_cache(decoder, tokens_1t),
             "has_tiers": all(_has_gated_ffn(layer, width, hidden_size) for layer in layers),
             "fuses_attention": bool(model._supports_sdpa),
             "activations": observed.saved_floats // (len(layers) * tokens_1t.numel()),
@@ -234,6 +238,24 @@ def _isolates_documents(decoder: Any, tokens_1t: Tensor) -> bool:
     except (TypeError, ValueError):  # it takes no positions, or refuses those of packed documents
         return False
     return _is_close(packed_1td[:, _SHORT_TOKENS:], _run(decoder, second))
+
+
+def _has_cache(decoder: Any, tokens_1t: Tensor) -> bool:
+    """Return whether a padded prompt can be cached, copied and continued, as rollouts are."""
+    name = name_cache(decoder)
+    tokens_2t = tokens_1t[0, : 2 * _SHORT_TOKENS].view(2, -1)
+    mask_2t = (torch.arange(_SHORT_TOKENS) >= torch.tensor([[0], [2]])).long()
+    positions_2t = (mask_2t.cumsum(1) - 1).clamp(min=0)
+    rows = torch.tensor([0, 0, 1])
+    prompt = {"attention_mask": mask_2t[:, :-1], "position_ids": positions_2t[:, :-1]}
+    step = {"attention_mask": mask_2t[rows], "position_ids": positions_2t[rows, -1:]}
+    try:
+        cache = getattr(decoder(input_ids=tokens_2t[:, :-1], use_cache=True, **prompt), name)
+        cache.reorder_cache(rows)
+        out = decoder(input_ids=tokens_2t[rows, -1:], use_cache=True, **step, **{name: cache})
+    except (AttributeError, TypeError, ValueError, RuntimeError):
+        return False
+    return _is_close(out.last_hidden_state[2, -1], _run(decoder, tokens_2t[1:, 2:])[0, -1], _CACHED)
 
 
 @torch.no_grad()

@@ -70,7 +70,7 @@ def generate_tokens(
                 attention_mask=torch.ones_like(context_1t),
                 max_new_tokens=max(1, min(end - len(tokens), window - len(context))),
                 streamer=_Streamer(on_token, eos_ids),
-                use_cache=True,
+                use_cache=model.config.pretrained.probes.has_cache,
                 **settings,
             )
             tokens += output_1t[0, len(context) :].tolist()

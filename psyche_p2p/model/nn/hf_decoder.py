@@ -21,7 +21,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.config.pretrained import Role
-from psyche_p2p.model.hf.build import build_model, find_naming, keep_first_layers, set_tensor
+from psyche_p2p.model.hf.build import build_model, find_naming, set_tensor
 from psyche_p2p.model.hf.sandbox import describe_model, read_hf_values
 from psyche_p2p.model.nn.feed_forward import Activation, FeedForward, FfnView, PrefixView
 from psyche_p2p.model.nn.hf_config import describe_own_decoder
@@ -40,11 +40,11 @@ class HFDecoder(nn.Module):
     def __init__(self, config: ModelConfig, width: int) -> None:
         super().__init__()
         hf_model = build_hf_model(config, width)
-        keep_first_layers(hf_model, config.num_layers)
         naming = find_naming(hf_model)
         decoder = hf_model.get_submodule(naming.decoder)
         _rename_child(decoder, naming.embedding.rpartition(".")[2], "embed_tokens")
         _rename_child(decoder, naming.layers.rpartition(".")[2], "layers")
+        del decoder.layers[config.num_layers :]  # for a model that is cut off
         for name, tensor in decoder.state_dict(keep_vars=True).items():
             if not isinstance(tensor, nn.Parameter):  # a stored buffer is a weight like any other
                 set_tensor(decoder, name, nn.Parameter(tensor))

@@ -19,7 +19,9 @@ from lab.trainer.commands import make_train
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 import psyche_p2p
+from psyche_p2p.annotators.sampler import CachedSampler, Decoding, Noise, Prompt
 from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import RunId
 from psyche_p2p.config import LoRAConfig, Quantization
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.model.checkpoint.base_model import merge_adapter, write_merged
@@ -79,6 +81,12 @@ def assert_works(folder: Path) -> None:
         prompt = documents[0][0].tolist()
         reply = generate_tokens(model, prompt, Sampling(temperature=0), 5)
         assert model(torch.tensor([prompt + reply]))[0, 12:-1].argmax(dim=1).tolist() == reply
+        decoding = Decoding(Noise(RunId(bytes(32)), 0, model.config.vocab_size, CPU))
+        prompts = [Prompt(at, row_1t[0].numpy(), 4, 2) for at, row_1t in enumerate(documents[:2])]
+        *_, rollout = CachedSampler(model).sample(prompts, decoding)  # that of the padded prompt
+        logits_tv = model(torch.tensor([[*prompts[1].tokens, *rollout]]))[0, 2:-1]
+        scores_tv = decoding.score(logits_tv, torch.tensor(decoding.noise.locate(1, 1, 4)))
+        assert scores_tv.argmax(dim=1).tolist() == rollout.tolist()
 
     gradients = []
     for resident_layers in (None, 1):
@@ -95,7 +103,21 @@ def assert_works(folder: Path) -> None:
 @pytest.mark.ci_cases(*KINDS, "Llama 4", "Nemotron 3")
 @pytest.mark.parametrize("name", FAMILIES)
 def test_family_computes_what_transformers_does(tmp_path: Path, name: str) -> None:
-    assert_works(write_family(tmp_path / "base", FAMILIES[name]))
+    folder = write_family(tmp_path / "base", FAMILIES[name])
+    assert open_checkpoint(folder).config.pretrained.probes.has_cache
+    assert_works(folder)
+
+
+@pytest.mark.parametrize(
+    ("model_type", "settings"),
+    [
+        ("phi", {}),  # a bias in the LM head
+        ("mbart", {"decoder_layers": 2, "decoder_ffn_dim": 64}),  # it ignores a prompt's padding
+        ("olmo_hybrid", {}),  # three convolutions that are fused as they are loaded
+    ],
+)
+def test_unusual_model_works_too(tmp_path: Path, model_type: str, settings: dict[str, Any]) -> None:
+    assert_works(write_family(tmp_path / "base", Family(model_type, "qwen2_5", settings)))
 
 
 def test_guides_table_is_that_of_the_tested_families(tmp_path: Path) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import subprocess
 import sys
@@ -111,7 +110,7 @@ sandbox._serve()
     ended = subprocess.run(
         [sys.executable, "-c", program], input=b'"{}"\n', cwd=tmp_path, capture_output=True
     )
-    assert (ended.returncode != 0, ended.stdout, os.listdir(tmp_path)) == (True, b"", [])
+    assert (ended.returncode != 0, ended.stdout, [*tmp_path.iterdir()]) == (True, b"", [])
     assert b"Traceback" not in ended.stderr
 
 
@@ -149,12 +148,17 @@ def list_mutations(model_type: str) -> Iterator[dict[str, Any]]:
     yield values | CVE_KEYS | dict.fromkeys([*nested, "vision_config"], inner | CVE_KEYS)
 
 
-@pytest.mark.ci_cases("gemma3", "gpt2", "rwkv")
+@pytest.mark.ci_cases("gemma3", "gpt2", "mixtral")
 @pytest.mark.parametrize("model_type", MODEL_FOR_CAUSAL_LM_MAPPING_NAMES)
 def test_hostile_config_is_answered_within_the_limits(model_type: str) -> None:
     """The child would end at a connection, at a written file, or at its limit on time."""
     for values in list_mutations(model_type):
-        try:
-            describe_model(values)
-        except ModelError as error:
-            assert not re.search("would (open|write|take)", error.cause), values
+        assert not re.search("would (open|write|take)", find_refusal(values) or ""), values
+
+
+def find_refusal(values: dict[str, Any]) -> str | None:
+    try:
+        describe_model(values)
+    except ModelError as error:
+        return error.cause
+    return None
