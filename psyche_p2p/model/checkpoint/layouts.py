@@ -71,7 +71,8 @@ def find_weights(
             key, renamings, converters, model.base_model_prefix, state
         )
         if target not in state:
-            target, pattern = key, None
+            target = key
+            pattern = None
         if target in state and naming.to_canonical(target) is None:
             towers[name] = stored[name]
         elif pattern is not None:

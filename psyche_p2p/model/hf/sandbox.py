@@ -82,8 +82,9 @@ def _ask(text: str) -> tuple[ModelConfig, str]:
         reply = open_sandbox().call(text)
     except WorkerEnded as error:
         actions = dict(enumerate(_FORBIDDEN.values(), _FIRST_EXIT_CODE))
-        excess = f"take over {CPU_S:.0f} s or {MEMORY_BYTES >> 30} GB"
-        raise ModelError(f"building it would {actions.get(error.returncode, excess)}") from error
+        actions[-signal.SIGPROF] = f"take over {CPU_S:.0f} s"
+        crash = f"crash transformers, or take over {MEMORY_BYTES >> 30} GB ({error})"
+        raise ModelError(f"building it would {actions.get(error.returncode, crash)}") from error
     if isinstance(reply, str):
         raise ModelError(make_printable(reply))
     try:

@@ -153,7 +153,7 @@ def list_mutations(model_type: str) -> Iterator[dict[str, Any]]:
 def test_hostile_config_is_answered_within_the_limits(model_type: str) -> None:
     """The child would end at a connection, at a written file, or at its limit on time."""
     for values in list_mutations(model_type):
-        assert not re.search("would (open|write|take)", find_refusal(values) or ""), values
+        assert not re.search("would (open|write|take|crash)", find_refusal(values) or ""), values
 
 
 def find_refusal(values: dict[str, Any]) -> str | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from typing import Any
@@ -10,7 +11,7 @@ from typing import Any
 import pytest
 
 from psyche_p2p.common.errors import ConfigError
-from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config
+from psyche_p2p.config import RunConfig, TeacherConfig, canonical_bytes, decode_run_config
 from psyche_p2p.config.pretrained import (
     ListedTensor,
     Role,
@@ -19,6 +20,7 @@ from psyche_p2p.config.pretrained import (
     parse_tensors,
 )
 from tests.support.config.published import make_run
+from tests.support.paths import ROOT
 
 KERNEL = "founder/kernel"
 CODE = {"AutoConfig": "founder/code--module.Config"}
@@ -117,6 +119,15 @@ def test_tensors_from_which_no_plan_follows_are_refused(lines: tuple[str, ...]) 
     join(listing((_TABLE, _LINEAR)))
     with pytest.raises(ConfigError, match=r"model\.pretrained\.tensors"):
         join(listing(lines))
+
+
+def test_run_cannot_advise_a_transformers_that_the_package_excludes() -> None:
+    floor = re.search(r"transformers>=5\.(\d+)", (ROOT / "setup.cfg").read_text())
+    assert floor is not None
+    TeacherConfig(transformers_version=f"5.{floor[1]}.0")
+    for version in (f"5.{int(floor[1]) - 1}.0", "5.2.0", "4.57.1"):
+        with pytest.raises(ValueError, match="transformers_version"):
+            TeacherConfig(transformers_version=version)
 
 
 @pytest.mark.slow
