@@ -49,7 +49,6 @@ _ROUNDING = 1e-4
 """The relative difference up to which two results in float32 count as equal."""
 _CACHED = 1e-3  # a recurrent layer decodes by another algorithm than it trains by
 _HEAD_TOLERANCE = 0.01  # a teacher computes in bf16, and a GPU's experts are not deterministic
-_MIN_EXPERT_WIDTH = 8
 _DEFAULT_POSITIONS = 2048
 _MAX_POSITIONS = 1 << 20
 
@@ -352,9 +351,7 @@ def _observe(decoder: Any, layers: nn.ModuleList, tokens_1t: Tensor) -> _Observa
 def _count_experts(module: nn.Module) -> int:
     """Count the routed experts whose matrices a module holds, stacked; 0 for any other module."""
     shapes = [weight.shape for weight in module.parameters(recurse=False) if weight.ndim == 3]
-    if isinstance(module, nn.Conv1d) or not shapes or min(shapes[0][1:]) < _MIN_EXPERT_WIDTH:
-        return 0
-    return shapes[0][0]
+    return shapes[0][0] if shapes and "Expert" in type(module).__name__ else 0
 
 
 def _assign_roles(layers: nn.ModuleList, seen: _Observation) -> dict[str, Role]:

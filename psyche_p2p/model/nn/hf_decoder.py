@@ -125,10 +125,12 @@ def _rename_child(parent: nn.Module, name: str, new_name: str) -> None:
         vars(parent)[name] = parent._modules[new_name] = parent._modules.pop(name)
 
 
-def _in_float32(forward: Callable[..., Any], router: object, x: Tensor, *rest: Any) -> Any:
+def _in_float32(
+    forward: Callable[..., Any], router: object, x: Tensor, *rest: Any, **named: Any
+) -> Any:
     """Run a router without autocast: bf16 scores tie, and devices break ties differently."""
     with torch.autocast(x.device.type, enabled=False):
-        return forward(router, x.float(), *rest)
+        return forward(router, x.float(), *rest, **named)
 
 
 class _TieredFeedForward(FeedForward):

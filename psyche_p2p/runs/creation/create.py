@@ -50,7 +50,12 @@ from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.memory import FLOAT_BYTES
 from psyche_p2p.model.spec.packing import to_ids
-from psyche_p2p.model.spec.schema import count_parameters, describe_schema_difference, model_schema
+from psyche_p2p.model.spec.schema import (
+    count_parameters,
+    describe_schema_difference,
+    list_frozen_matrices,
+    model_schema,
+)
 from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
 from psyche_p2p.model.spec.tokenizer_files import (
     TOKENIZER_FILE_NAMES,
@@ -341,7 +346,7 @@ def _check_model(base: Checkpoint, config: RunConfig, progress: Progress) -> Non
     progress.on_step("checking the model")
     if reason := require_same_logits(base, available_bytes(_CPU)):
         progress.on_message(f"the model's logits were not compared with transformers': {reason}")
-    is_mapped = all(tensor.can_be_mapped for tensor in base.tensors.values())
+    is_mapped = all(base.tensors[name].can_be_mapped for name in list_frozen_matrices(base.config))
     lora = config.model.lora
     if lora.rank and lora.quantization is Quantization.NONE and not is_mapped:
         progress.on_message(

@@ -20,7 +20,7 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 
 import psyche_p2p
 from psyche_p2p.annotators.sampler import CachedSampler, Decoding, Noise, Prompt
-from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.errors import ConfigError, ModelError
 from psyche_p2p.common.ids import RunId
 from psyche_p2p.config import LoRAConfig, Quantization
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
@@ -159,6 +159,14 @@ def is_tiny_decoder(model_type: str) -> bool:
     return True
 
 
+def test_run_cannot_change_its_pretrained_model(tmp_path: Path) -> None:
+    folder = write_family(tmp_path / "base", FAMILIES["Qwen3"])
+    data = write_rows(tmp_path / "chats.jsonl", CHATS)
+    settings = {"model.max_seq_len": 8192}
+    with pytest.raises(ConfigError, match=r"not the pretrained model: config\.max_seq_len is 8192"):
+        psyche_p2p.create_run(tmp_path / "run", model=folder, data=data, settings=settings)
+
+
 def test_dropped_key_that_changes_the_model_is_noticed(tmp_path: Path) -> None:
     """Our own decoder ignores what it does not know, and transformers may not."""
     folder = write_family(tmp_path / "base", Family("llama", "llama3_2", end_of_turn="<|eot_id|>"))
@@ -172,7 +180,7 @@ def test_dropped_key_that_changes_the_model_is_noticed(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_bnb_4bit_release_is_an_nf4_base_with_its_own_values(
-    tmp_path: Path, is_nested: bool
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], is_nested: bool
 ) -> None:
     original = write_family(tmp_path / "original", FAMILIES["Qwen3"], torch.bfloat16)
     settings: Any = transformers.BitsAndBytesConfig
@@ -187,6 +195,10 @@ def test_bnb_4bit_release_is_an_nf4_base_with_its_own_values(
     data = write_rows(tmp_path / "chats.jsonl", CHATS)
     run = psyche_p2p.create_run(tmp_path / "run", model=tmp_path / "release", data=data)
     assert run.created.config.model.lora.quantization is Quantization.NF4
+    options = ("--from", tmp_path / "release", "--data", data, "--out", tmp_path / "unquantized")
+    assert "offloading has to keep them in RAM" not in capsys.readouterr().err
+    assert shell.run("run", "create", *options, "--quantization", "none") == 0
+    assert "offloading has to keep them in RAM" in capsys.readouterr().err
 
     from bitsandbytes.functional import dequantize_4bit
 
