@@ -64,9 +64,7 @@ def describe_model(values: Mapping[str, Any]) -> ModelConfig:
     text = json.dumps(keep_plain(values), sort_keys=True)
     if text not in _described:
         model, layers_path = _ask(text)
-        _described[model.pretrained.config] = (
-            model  # the run's own config, which is asked about next
-        )
+        _described[model.pretrained.config] = model  # a run asks about this one next
         published = model.pretrained.model_copy(update={"layers_path": layers_path})
         _described[text] = model.model_copy(update={"pretrained": published})
     return _described[text]

@@ -153,8 +153,8 @@ def build_hf_model(config: ModelConfig, width: int | None = None) -> Any:
     """Build a run's model in transformers, without weights, and perhaps with a slice's FFN."""
     if config.architecture != "transformers":
         return build_model(describe_own_decoder(config, width or config.intermediate_size))
-    values = read_hf_values(config)
-    describe_model(values)  # only what the sandbox has survived is built in this process
+    # This process builds only what the sandbox has built, such as a text model without its towers.
+    values = read_hf_values(describe_model(read_hf_values(config)))
     if width is not None and config.pretrained.probes.has_tiers:
         values["intermediate_size"] = width
     return build_model(values)
