@@ -390,6 +390,7 @@ def test_coarse_updates_hide_no_cheater(world: World, attack: Attack) -> None:
     world.until(lambda: founder.seen(events.Audited, verdict="pass"))
     cheater.attack(attack)
     expect_ejection(world, cheater)
+    until_rewound(world, founder, second)
     assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}
 
 

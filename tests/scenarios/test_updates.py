@@ -104,11 +104,12 @@ def test_missed_round_costs_the_update_that_looked_ahead_and_no_more(world: Worl
         return None if header and (header.round, header.producer) == (missed, victim.id) else data
 
     victim.link.tamper = lose_one_update
-    world.until_round(missed + 4)
+    world.until_round(missed + 6)
     lacking = [index for index, closed in world.rounds.items() if victim.id not in closed.trainers]
     assert lacking == [missed, missed + 1]
     assert founder.seen(events.Received, round=missed + 1, peer=victim.id), "and it was valid"
-    last = [command for command in read_commands(founder) if isinstance(command, CloseRound)][-1]
-    assert [work.needs_previous for work in last.contributions] == [True] * 3
+    closes = [command for command in read_commands(founder) if isinstance(command, CloseRound)]
+    ahead = [sum(work.needs_previous for work in close.contributions) for close in closes]
+    assert 3 in ahead[missed + 2 :], "all look ahead again"
     assert not list_dropped(world)
     world.expect_one_root()

@@ -169,7 +169,8 @@ def test_witness_gives_up_on_a_trainer_that_only_answers(
     opened = replace(head(world), planned_ms=planned_ms)
     rounds = (opened, *world.state.open_rounds[1:])
     state = world.state = replace(world.state, open_rounds=rounds, usual_round_ms=usual_ms)
-    ours, hung, *crashed = opened.slots
+    # Any other trainer would decline so long a round in favor of the owner's peer.
+    ours, hung, *crashed = sorted(opened.slots, key=lambda slot: slot.trainer != FOUNDER)
     peer = Follower(world, CONFIG, ours.trainer)
     peer.start()
     peer.handle(UpdateTrained(replace(make_commitment(state, opened, ours), size_bytes=30_000_000)))
