@@ -33,13 +33,7 @@ from psyche_p2p.model.nn.feed_forward import (
     gated_view,
 )
 from psyche_p2p.model.nn.hf_decoder import HFDecoder
-from psyche_p2p.model.nn.loss import (
-    Finish,
-    cast_head,
-    compute_logits,
-    linear_cross_entropy,
-    split_tokens,
-)
+from psyche_p2p.model.nn.loss import Finish, cast_head, compute_logits
 from psyche_p2p.model.nn.moe import MoE
 from psyche_p2p.model.spec.init import initial_values
 from psyche_p2p.model.spec.lora import without_adapter
@@ -321,13 +315,6 @@ def _find_starts(inputs_bt: Tensor) -> Tensor | None:
         return None
     positions_t = torch.arange(inputs_bt.shape[1], device=inputs_bt.device)
     return torch.where(begins_bt, positions_t, 0).cummax(1).values
-
-
-def compute_loss(model: Transformer, tokens_bt: Tensor, view: FfnView | None = None) -> Tensor:
-    """Return the mean next-token cross-entropy."""
-    inputs_bt, targets_bt = split_tokens(tokens_bt)
-    hidden_nd = model.hidden(inputs_bt, view).flatten(0, 1)
-    return linear_cross_entropy(hidden_nd, model.output_weight, targets_bt.flatten(), model.finish)
 
 
 def initial_model(config: ModelConfig, seed: int, held_tier: Tier = UNIVERSAL) -> Transformer:

@@ -11,9 +11,9 @@ from psyche_p2p.cli.exit_codes import _exit_code
 from psyche_p2p.cli.main import cli
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
-from psyche_p2p.model.nn.transformer import compute_loss
 from psyche_p2p.training.teacher import load_hf_model
 from tests.integration.annotators.test_teachers import save_tiny_model
+from tests.support.model.gradients import compute_loss
 
 
 def upcycle(*arguments: str) -> int:

@@ -32,7 +32,7 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.hf.build import without_remote_code
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
 from psyche_p2p.model.nn.quantized import dequantize_rows, quantize
-from psyche_p2p.model.nn.transformer import Transformer, compute_loss, initial_state
+from psyche_p2p.model.nn.transformer import Transformer, initial_state
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.packing import BEGINS
 from tests.support.cli import shell
@@ -48,6 +48,7 @@ from tests.support.model.families import (
     render_table,
     write_family,
 )
+from tests.support.model.gradients import compute_loss
 from tests.support.paths import ROOT
 from tests.support.training.grpo import ROWS, count_vowels
 from tests.support.training.teams import compare_rounds, trainer_on
@@ -72,7 +73,7 @@ def assert_works(folder: Path) -> None:
     base = open_checkpoint(folder)
     assert require_same_logits(base, FREE_BYTES) is None
     model = adapt(folder)
-    documents = TOKENS_1T.split([13, 3, 12, 9], dim=1)
+    documents = torch.split(TOKENS_1T, [13, 3, 12, 9], dim=1)
     packed_1t = TOKENS_1T.clone()
     packed_1t[0, [0, 13, 16, 28]] |= BEGINS
     with torch.no_grad():

@@ -27,7 +27,6 @@ from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.hf.build import find_naming
 from psyche_p2p.model.nn.transformer import (
     Transformer,
-    compute_loss,
     empty_model,
     initial_model,
     model_from_state,
@@ -38,6 +37,7 @@ from psyche_p2p.model.spec.tiers import slice_state, tier_width
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from tests.support.data.web_server import WebServer
 from tests.support.model.configs import tiny_config
+from tests.support.model.gradients import compute_loss
 from tests.support.model.pretrained_models import (
     FAMILIES,
     UNTIERED_FAMILIES,

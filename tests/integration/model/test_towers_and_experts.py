@@ -19,11 +19,7 @@ from psyche_p2p.model.hf.build import find_decoder
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
 from psyche_p2p.model.nn.hf_decoder import build_hf_model
 from psyche_p2p.model.nn.lora import adapted_model
-from psyche_p2p.model.nn.transformer import (
-    Transformer,
-    compute_loss,
-    recompute_activations,
-)
+from psyche_p2p.model.nn.transformer import Transformer, recompute_activations
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.memory import Device, estimate_sample_bytes
 from psyche_p2p.model.spec.param_root import param_root
@@ -33,6 +29,7 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.training.ipc.formats import require_possible_size
 from tests.integration.model.test_pretrained import TOKENS, count_bytes_to_compare, load, loss_of
 from tests.support.coordinator.world import make_config
+from tests.support.model.gradients import compute_loss
 from tests.support.model.pretrained_models import (
     LORA_FAMILIES,
     MULTIMODAL,
@@ -70,9 +67,7 @@ def test_loss_is_that_of_transformers(stored: Stored) -> None:
 def test_building_the_model_of_transformers_reserves_no_weights(stored: Stored) -> None:
     built = build_hf_model(stored[2].config)
     assert all(parameter.is_meta for parameter in built.parameters())
-    decoder = find_decoder(built)
-    weights = decoder.state_dict()
-    assert all(buffer.is_meta == (name in weights) for name, buffer in decoder.named_buffers())
+    assert not any(buffer.is_meta for buffer in find_decoder(built).buffers())
 
 
 @pytest.mark.ci_cases("gemma3", "qwen3_5_moe", "mixtral")

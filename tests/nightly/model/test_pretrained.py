@@ -8,8 +8,8 @@ import torch
 from psyche_p2p.model.checkpoint.comparison import require_same_logits
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
-from psyche_p2p.model.nn.transformer import compute_loss
 from tests.integration.model.test_pretrained import FREE_BYTES, load
+from tests.support.model.gradients import compute_loss
 
 
 def test_real_model_is_found_by_its_name_on_the_hub() -> None:

@@ -163,6 +163,8 @@ def _with_other_value(config: RunConfig, key: str) -> RunConfig:
         "teacher.probe",
     ):
         other = (1,)
+    elif key == "model.pretrained.probes.output":
+        other = (1.0,)
     else:
         other = (*value, "x")
     return _replaced(config, key.split("."), other)

@@ -9,9 +9,10 @@ import torch
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.ids import Tier
-from psyche_p2p.model.nn.transformer import compute_loss, initial_model
+from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.objectives.evaluation import TierLoss, evaluate
 from tests.support.model.configs import tiny_config
+from tests.support.model.gradients import compute_loss
 from tests.unit.model.test_transformer import random_tokens, shaken_model
 
 

@@ -6,10 +6,10 @@ import pytest
 import torch
 
 from psyche_p2p.model.nn.loss import IGNORED, split_tokens
-from psyche_p2p.model.nn.transformer import Transformer, compute_loss, initial_model
+from psyche_p2p.model.nn.transformer import Transformer, initial_model
 from psyche_p2p.objectives.cross_entropy import as_text
 from tests.support.model.configs import tiny_config
-from tests.support.model.gradients import accumulate_text
+from tests.support.model.gradients import accumulate_text, compute_loss
 
 TINY = tiny_config()
 

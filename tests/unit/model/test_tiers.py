@@ -8,16 +8,11 @@ import torch
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.model.nn.feed_forward import PrefixView
-from psyche_p2p.model.nn.transformer import (
-    Transformer,
-    compute_loss,
-    initial_model,
-    model_from_state,
-)
+from psyche_p2p.model.nn.transformer import Transformer, initial_model, model_from_state
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import matformer_prefix_dim, slice_state, tier_width
 from tests.support.model.configs import tiny_config
-from tests.support.model.gradients import accumulate_text
+from tests.support.model.gradients import accumulate_text, compute_loss
 from tests.unit.model.test_transformer import gradients, random_tokens, shaken_model
 
 GATE = "model.layers.0.mlp.gate_proj.weight"

@@ -13,14 +13,13 @@ from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.model.nn.transformer import (
     Transformer,
-    compute_loss,
     initial_model,
     initial_state,
     model_from_state,
     recompute_activations,
 )
 from tests.support.model.configs import tiny_config
-from tests.support.model.gradients import accumulate_text
+from tests.support.model.gradients import accumulate_text, compute_loss
 
 _SHAPES: dict[str, dict[str, Any]] = {
     "grouped": {},

@@ -12,7 +12,7 @@ from psyche_p2p.annotators.targets import TeacherTargets, make_targets
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import DistillationConfig
 from psyche_p2p.model.nn.precision import Precision
-from psyche_p2p.model.nn.transformer import compute_loss, initial_model
+from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.objectives.distillation import (
     Distillation,
@@ -23,7 +23,7 @@ from psyche_p2p.objectives.distillation import (
 )
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from tests.support.model.configs import tiny_config
-from tests.support.model.gradients import accumulate_text
+from tests.support.model.gradients import accumulate_text, compute_loss
 
 CONFIG = tiny_config(init_std=0.3)  # so that teacher and student are not both uniform
 TEACHER = initial_model(CONFIG, seed=1)

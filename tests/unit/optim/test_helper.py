@@ -15,7 +15,6 @@ from psyche_p2p.config import ModelConfig
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.model.nn.transformer import (
     Transformer,
-    compute_loss,
     initial_model,
     initial_state,
     model_from_state,
@@ -29,6 +28,7 @@ from psyche_p2p.model.spec.tiers import (
 from psyche_p2p.optim.working import HelperCopy
 from tests.support.coordinator.world import make_config
 from tests.support.model.configs import tiny_config
+from tests.support.model.gradients import compute_loss
 
 MODEL = tiny_config()
 WIDTH = MODEL.intermediate_size
