@@ -80,12 +80,18 @@ def weigh_rollouts(
         (prompts[at // size], rollouts[at], np.full(len(rollouts[at]), weights[at], np.float32))
         for at in np.flatnonzero(weights).tolist()
     ]
-    # Without any advantage, one document of weight 0 gives the round a gradient of zeros.
-    nothing = (np.zeros(1, np.int64), np.zeros(1, np.int64), np.zeros(1, np.float32))
-    tokens_bt, weights_bt = pack_documents(documents or [nothing], count_positions(config))
+    tokens_bt, weights_bt = pack_documents(
+        documents or [make_idle_document(np.float32)], count_positions(config)
+    )
     return Batch(
         GRPO(config.objective.temperature, len(prompts)), tokens_bt, {_WEIGHTS: weights_bt}
     )
+
+
+def make_idle_document(dtype: npt.DTypeLike) -> Document:
+    """Return a document of weight 0, which gives a round without others a gradient of zeros."""
+    # The embedding of token 0 can be a padding row of zeros, at which a norm has no gradient.
+    return np.ones(1, np.int64), np.zeros(1, np.int64), np.zeros(1, dtype)
 
 
 def count_positions(config: RunConfig) -> int:

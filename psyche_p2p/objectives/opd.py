@@ -23,7 +23,7 @@ from psyche_p2p.annotators.teachers import Ids, Reply
 from psyche_p2p.codec import TopLogits
 from psyche_p2p.config import RunConfig
 from psyche_p2p.objectives.cross_entropy import WEIGHTS, find_spans, span_shares, weigh_evenly
-from psyche_p2p.objectives.grpo import Document, count_positions, pack_documents
+from psyche_p2p.objectives.grpo import Document, count_positions, make_idle_document, pack_documents
 from psyche_p2p.objectives.objective import LOSS, Batch, Columns, Objective, Policy, Terms
 
 DIVERGENCE = "teacher_divergence"
@@ -123,9 +123,9 @@ def weigh_scored(
         documents.append((prompt, rollout, np.arange(end, end + len(rollout))))
         end += len(rollout)
     documents += [(prompt, reply, np.zeros(len(reply), np.int64)) for prompt, reply in anchors]
-    # Without any document, one of weight 0 gives the round a gradient of zeros.
-    nothing = (np.zeros(1, np.int64), np.zeros(1, np.int64), np.zeros(1, np.int64))
-    tokens_bt, rows_bt = pack_documents(documents or [nothing], count_positions(config))
+    tokens_bt, rows_bt = pack_documents(
+        documents or [make_idle_document(np.int64)], count_positions(config)
+    )
 
     count = len(documents) + skipped
     is_rollout_bt = rows_bt > 0
