@@ -7,6 +7,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from psyche_p2p.model.checkpoint.peft import is_adapter
+from psyche_p2p.model.hf.build import load_pretrained
 from psyche_p2p.runs.infer import find_checkpoint
 
 
@@ -31,12 +32,12 @@ def load_model(path: str | Path, **options: Any) -> tuple[Any, Any]:
         print(tokenizer.decode(output[0]))
         ```
     """
-    from transformers import AutoModelForCausalLM, AutoTokenizer
+    from transformers import AutoTokenizer
 
     found = find_checkpoint(str(path))
     with TemporaryDirectory() as scratch:
         folder = found.folder
         if is_adapter(folder):
             folder = found.merge_into(Path(scratch, "merged"))
-        model = AutoModelForCausalLM.from_pretrained(folder, trust_remote_code=False, **options)
+        model = load_pretrained(folder, **options)
         return model, AutoTokenizer.from_pretrained(folder, trust_remote_code=False)

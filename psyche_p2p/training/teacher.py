@@ -39,7 +39,7 @@ from psyche_p2p.data.prepare.encoders import load_tokenizer, parse_tokenizer
 from psyche_p2p.model.checkpoint.base_model import open_pinned
 from psyche_p2p.model.checkpoint.pretrained import MODEL_FILES, find_files
 from psyche_p2p.model.checkpoint.reader import Checkpoint
-from psyche_p2p.model.hf.build import drop_towers, find_naming
+from psyche_p2p.model.hf.build import drop_towers, find_naming, load_pretrained
 from psyche_p2p.model.hf.sandbox import explain_other_version
 from psyche_p2p.model.nn.hf_decoder import build_hf_model
 from psyche_p2p.model.nn.precision import is_bfloat16_fast
@@ -276,11 +276,8 @@ def _load_own(place: str, device: torch.device, vocab_size: int) -> Teacher:
 
 def load_hf_model(folder: Path, vocab_size: int, dtype: torch.dtype = torch.float32) -> Any:
     """Load a transformers causal LM; raise ModelError if it has fewer tokens than `vocab_size`."""
-    from transformers import AutoModelForCausalLM
-
     try:
-        load: Any = AutoModelForCausalLM.from_pretrained
-        model = load(folder, local_files_only=True, trust_remote_code=False, dtype=dtype)
+        model = load_pretrained(folder, local_files_only=True, dtype=dtype)
     except (OSError, ValueError) as error:
         reason = str(error).splitlines()[0][:200]
         cause = f"transformers cannot open {str(folder)!r}: {reason}"

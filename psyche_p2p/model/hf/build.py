@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from inspect import signature
+from pathlib import Path
 from typing import Any, NoReturn
 from unittest.mock import patch
 
@@ -54,6 +55,16 @@ def find_model_class(config: Any) -> Any:
     if is_multimodal and type(config) in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING:
         return MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING[type(config)]
     return MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None)
+
+
+def load_pretrained(folder: Path, **options: Any) -> Any:
+    """Load the operator's own model with transformers, as a causal LM if it can be one."""
+    import transformers as hf
+
+    config = hf.AutoConfig.from_pretrained(folder, trust_remote_code=False)
+    is_causal = type(config) in hf.MODEL_FOR_CAUSAL_LM_MAPPING
+    auto_class: Any = hf.AutoModelForCausalLM if is_causal else hf.AutoModelForImageTextToText
+    return auto_class.from_pretrained(folder, trust_remote_code=False, **options)
 
 
 def choose_implementations(model_class: Any) -> dict[str, Any]:

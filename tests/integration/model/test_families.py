@@ -99,6 +99,7 @@ def assert_works(folder: Path) -> None:
     write_adapter(adapter, model.config, dict(model.named_parameters()), str(folder), {})
     write_merged(folder.with_name("merged"), *merge_adapter(adapter, base), base, replace=False)
     assert_equal_exports(folder, adapter, folder.with_name("merged"))
+    assert psyche_p2p.load_model(adapter)[0].can_generate()
 
 
 @pytest.mark.ci_cases(*KINDS, "Llama 4", "Nemotron 3")
@@ -233,7 +234,14 @@ def audit_a_round(tmp_path: Path, rows: list[Any], **options: Any) -> None:
     assert audited.audit().outcome == "pass"
 
 
-@pytest.mark.ci_cases("Granite 4 H-distillation", "gpt-oss-dpo", "LFM2-grpo", "Gemma 4 E-full")
+@pytest.mark.ci_cases(
+    "Granite 4 H-distillation",
+    "Qwen3-VL-distillation",
+    "gpt-oss-dpo",
+    "LFM2-grpo",
+    "Gemma 3n-grpo",
+    "Gemma 4 E-full",
+)
 @pytest.mark.parametrize("use", ["dpo", "grpo", "distillation", "full"])
 @pytest.mark.parametrize("name", FAMILIES)
 def test_family_in_every_objective(tmp_path: Path, name: str, use: str) -> None:

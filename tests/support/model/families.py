@@ -20,6 +20,7 @@ from torch import Tensor
 
 from psyche_p2p.model.checkpoint.base_model import read_adapters
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.hf.build import load_pretrained
 from psyche_p2p.model.nn.lora import adapted_model
 from tests.support.model.chat_model import turn
 from tests.support.paths import ROOT
@@ -292,18 +293,9 @@ def _make_tokenizer(family: Family) -> Any:
 
 
 def load_in_transformers(folder: Path) -> Any:
-    """Load a model as its users do: as a causal LM if it can be one."""
-    from transformers import (
-        MODEL_FOR_CAUSAL_LM_MAPPING,
-        AutoConfig,
-        AutoModelForCausalLM,
-        AutoModelForImageTextToText,
-    )
-
-    is_causal = type(AutoConfig.from_pretrained(folder)) in MODEL_FOR_CAUSAL_LM_MAPPING
-    auto_class: Any = AutoModelForCausalLM if is_causal else AutoModelForImageTextToText
+    """Load a model as its users do, and assert that no tensor is missing."""
     options = {"dtype": torch.float32, "experts_implementation": "eager"}
-    model, report = auto_class.from_pretrained(folder, output_loading_info=True, **options)
+    model, report = load_pretrained(folder, output_loading_info=True, **options)
     assert not report["missing_keys"]
     return model
 
