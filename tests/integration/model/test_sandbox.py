@@ -151,9 +151,9 @@ def list_mutations(model_type: str) -> Iterator[dict[str, Any]]:
 @pytest.mark.ci_cases("gemma3", "gpt2", "mixtral")
 @pytest.mark.parametrize("model_type", MODEL_FOR_CAUSAL_LM_MAPPING_NAMES)
 def test_hostile_config_is_answered_within_the_limits(model_type: str) -> None:
-    """The child would end at a connection, at a written file, or at its limit on time."""
+    """A loop that fills memory meets either of its limits first, depending on the CPU's speed."""
     for values in list_mutations(model_type):
-        assert not re.search("would (open|write|take|crash)", find_refusal(values) or ""), values
+        assert not re.search("would (open|write|start|crash)", find_refusal(values) or ""), values
 
 
 def find_refusal(values: dict[str, Any]) -> str | None:
