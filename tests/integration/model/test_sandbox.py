@@ -119,6 +119,7 @@ def test_builder_reaches_neither_the_hub_nor_a_kernel(monkeypatch: pytest.Monkey
     from transformers.integrations.hub_kernels import get_kernel
 
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    monkeypatch.setattr(f"{get_kernel.__module__}.is_kernels_available", lambda: True)
     with without_remote_code():
         with pytest.raises(ConnectionError, match="offline mode is enabled"):
             model_info(REPOSITORY)
