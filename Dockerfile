@@ -9,7 +9,7 @@
 #
 # For an NVIDIA GPU build with --build-arg TORCH=https://download.pytorch.org/whl/cu130 and run with
 # --gpus all.
-FROM python:3.12-slim
+FROM python:3.15-slim
 ARG TORCH=https://download.pytorch.org/whl/cpu
 # On a GPU, torch.compile needs a C compiler at run time. This image has Python's headers already.
 RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev \

@@ -28,8 +28,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 ROOT = Path(__file__).resolve().parent.parent
-OLDEST_PYTHON = (3, 10)
-NEWEST_PYTHON = (3, 14)
+OLDEST_PYTHON = (3, 15)
 EXIT_RESOURCES = 10
 _SERVED_BY = {"run": {"run", "dev"}, "dev": {"dev"}}
 _CPU_INDEX = "https://download.pytorch.org/whl/cpu"
@@ -192,21 +191,19 @@ def _has_own_package_source(environment: Environment) -> bool:
 
 
 def _install_for_development(environment: Environment) -> None:
-    """Install the package with its `dev` extra and, if its C code compiles here, with `observer`.
-
-    Both extras go into one call, because each call of pip builds the package and resolves all of
-    its dependencies again.
-    """
-    what = "psyche-p2p and the development tools"
+    """Install the package with its `dev` extra and, if its C code compiles here, the observer."""
+    editable = ["--editable", f"{environment.root}[dev]"]
+    _pip(environment, "psyche-p2p and the development tools", editable)
     obstacle = _missing_for_observer()
     if not obstacle:
+        # It is the rest of the lock. pip cannot resolve it, for the reasons in overrides.txt.
+        rest = ["--no-deps", "-r", str(environment.root / "constraints.txt")]
         try:
-            _pip(environment, what, ["--editable", f"{environment.root}[dev,observer]"])
+            _pip(environment, "the observer", rest)
             return
         except SetupError as error:
             obstacle = str(error)
     _say(f"warning: continuing without the observer extra, whose tests will be skipped: {obstacle}")
-    _pip(environment, what, ["--editable", f"{environment.root}[dev]"])
 
 
 def _missing_for_observer() -> str:
@@ -224,8 +221,6 @@ def _missing_for_observer() -> str:
     if check.returncode != 0:
         command = _package_command("headers")
         return f"the GMP or Python development headers are missing; install them with: {command}"
-    if sys.version_info >= (3, 14):
-        return "its dependency coincurve has no wheel for Python 3.14"
     return ""
 
 
@@ -271,8 +266,8 @@ def _say(line: str) -> None:
 def launch(launcher: str) -> NoReturn:
     """Become the program of this launcher (its path), run by the environment's interpreter."""
     profile, *words = TOOLS[Path(launcher).name]
-    if not OLDEST_PYTHON <= sys.version_info[:2] <= NEWEST_PYTHON:
-        _say(f"error: Python 3.10 to 3.14 is required, but this is {platform.python_version()}")
+    if sys.version_info < OLDEST_PYTHON:
+        _say(f"error: Python 3.15 or later is required, but this is {platform.python_version()}")
         sys.exit(EXIT_RESOURCES)
     # Without cached bytecode, every process that a tool starts would compile torch again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

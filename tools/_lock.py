@@ -16,12 +16,6 @@ import click
 ROOT = Path(__file__).resolve().parent.parent
 VERSIONS = ROOT / "constraints.txt"
 HASHES = ROOT / "requirements.txt"
-PINNED = (
-    "torch==2.13.0; sys_platform != 'darwin'",
-    "torch==2.14.1; sys_platform == 'darwin'",  # see the floor in setup.cfg
-    "pymdown-extensions==12.3",  # later ones need Python 3.11.5, and Debian 12 has 3.11.2
-)
-"""Chosen by hand: everything else follows from these and setup.cfg."""
 VERSIONS_HEADER = """\
 # The versions this project is tested with, written by tools/generate lock.
 # For another build of the same torch:
@@ -38,11 +32,11 @@ _CUDA = r"(cuda-[\w-]+|nvidia-[\w-]+|triton)=="
 @click.command(epilog="Example: tools/generate lock --upgrade && tools/test --integration")
 @click.option("--upgrade", is_flag=True, help="Take the newest versions that fit.")
 def main(upgrade: bool) -> None:
-    """Lock versions that fit setup.cfg, for every platform and Python. Present ones are kept."""
-    options = ["--extra=dev", "--extra=observer"]
+    """Lock versions that fit setup.cfg, for every platform. Present ones are kept."""
+    options = ["--extra=dev", "--extra=observer", "--overrides=tools/overrides.txt"]
     if upgrade:
         options.append("--upgrade")
-    versions = _resolve(VERSIONS, "\n".join(PINNED), options, left_out=_CUDA)
+    versions = _resolve(VERSIONS, "", options, left_out=_CUDA)
     hashes = _resolve(HASHES, versions, ["--generate-hashes"], left_out=f"torch==|{_CUDA}")
     VERSIONS.write_text(VERSIONS_HEADER + versions)
     HASHES.write_text(HASHES_HEADER + hashes)
@@ -54,7 +48,7 @@ def _resolve(present: Path, constraints: str, options: list[str], *, left_out: s
         output = Path(folder, present.name)
         output.write_text(present.read_text())  # uv keeps the versions and hashes that it finds
         command = [sys.executable, "-m", "uv", "pip", "compile", "setup.cfg", *options]
-        command += ["--universal", "--python-version=3.10", "--constraints=-"]
+        command += ["--universal", "--constraints=-"]
         command += ["--quiet", "--no-header", "--no-annotate", f"--output-file={output}"]
         if subprocess.run(command, cwd=ROOT, input=constraints, text=True, check=False).returncode:
             raise click.ClickException(f"uv could not write {present.name}; no file was changed")

@@ -1,9 +1,9 @@
 """Python child processes that import nothing from the working directory, and their memory limit.
 
 `python -m` and `python -c` search the working directory first, and a user may start a peer in a
-stranger's run directory or dataset. `python -P` prevents that, but needs Python 3.11. So a child
-runs this file as a script, `child.py MODULE [ARGUMENT ...]`, and keeps both its working directory
-and PYTHONPATH.
+stranger's run directory or dataset. `python -P` prevents that, but not in the interpreters that
+libraries start. So a child runs this file as a script, `child.py MODULE [ARGUMENT ...]`, and keeps
+both its working directory and PYTHONPATH.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def module_command(module: str) -> tuple[str, ...]:
 
 
 def _run_module() -> None:
-    if not getattr(sys.flags, "safe_path", False):
+    if not sys.flags.safe_path:
         del sys.path[0]  # this directory, or `import log` would find our `log.py`
     os.environ["PYTHONSAFEPATH"] = "1"  # for the interpreters that libraries start
     runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)

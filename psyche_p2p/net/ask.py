@@ -78,17 +78,12 @@ async def ask_peers(
 async def _call(
     ask: Callable[[PeerT], Awaitable[ResultT]], peer: PeerT, timeout_s: float | None
 ) -> ResultT | PsycheError:
-    async def answer() -> ResultT | PsycheError:
-        # The error is caught inside `wait_for`: before Python 3.12, that leaves the error of a
-        # cancelled call unretrieved, and asyncio logs it.
-        try:
-            return await ask(peer)
-        except PsycheError as error:
-            _log.debug("a call to a peer failed", cause=str(error))
-            return error
-
     try:
-        return await asyncio.wait_for(answer(), timeout_s)
+        async with asyncio.timeout(timeout_s):
+            return await ask(peer)
+    except PsycheError as error:
+        _log.debug("a call to a peer failed", cause=str(error))
+        return error
     except asyncio.TimeoutError:  # `ask` may have a deadline of its own
         return Unavailable("no answer in time")
 

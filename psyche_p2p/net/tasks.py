@@ -50,7 +50,7 @@ async def end_tasks(tasks: Collection[asyncio.Future[Any]]) -> None:
     """Cancel tasks and wait until all have ended, leaving any exception in its task.
 
     Unlike after `cancel_all`, asyncio logs such an exception unless someone retrieves it. The
-    cancellation is repeated, because before Python 3.12 `wait_for` can swallow one.
+    cancellation is repeated, because a library's coroutine can swallow one.
     """
     while alive := [task for task in tasks if not task.done()]:
         for task in alive:
@@ -129,7 +129,7 @@ class Watchdog:
             self._timer.cancel()
         # Turn our own cancellation into a timeout; any other passes through.
         if self._has_fired and isinstance(error, asyncio.CancelledError):
-            if self._task is not None and hasattr(self._task, "uncancel"):  # since Python 3.11
+            if self._task is not None:
                 self._task.uncancel()
             raise asyncio.TimeoutError(f"no progress for {self._limit_s:g} s") from error
 

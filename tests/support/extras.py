@@ -8,7 +8,6 @@ from configparser import ConfigParser
 from pathlib import Path
 
 from packaging.requirements import Requirement
-from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 from tests.support.paths import ROOT
@@ -28,19 +27,9 @@ def read_requirements(*extras: str, platform: str = "linux") -> dict[str, Requir
 
 
 def applies_on(requirement: Requirement, platform: str) -> bool:
-    """Return whether any admitted Python needs a requirement on a `sys.platform`."""
-    marker = requirement.marker
+    """Return whether a requirement is needed on a `sys.platform`."""
     machine = {"sys_platform": platform, "platform_machine": _MACHINES[platform]}
-    pythons = ({"python_version": v, "python_full_version": f"{v}.0"} for v in read_pythons())
-    return marker is None or any(marker.evaluate(machine | python) for python in pythons)
-
-
-def read_pythons() -> list[str]:
-    """Return the versions that `python_requires` admits, such as 3.10, from the oldest on."""
-    setup = ConfigParser()
-    setup.read(ROOT / "setup.cfg")
-    admitted = SpecifierSet(setup["options"]["python_requires"])
-    return list(admitted.filter(f"3.{minor}" for minor in range(100)))
+    return requirement.marker is None or requirement.marker.evaluate(machine)
 
 
 def install_apart(folder: Path, *arguments: str) -> Path:

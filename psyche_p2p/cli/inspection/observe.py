@@ -10,17 +10,19 @@ import dataclasses
 import importlib.util
 import json
 import signal
+import sys
 from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
 from enum import IntEnum
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import click
 
 from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.common.errors import ExitCode, ResourceError, WireError, advise_extra
+from psyche_p2p.common.errors import ExitCode, ResourceError, WireError
 from psyche_p2p.common.ids import PeerId, RunId, short_id
 from psyche_p2p.config import load_run_config
 from psyche_p2p.config import run_id as id_of_run
@@ -32,6 +34,10 @@ from psyche_p2p.wire import Envelope, Vote, VoteStep, open_envelope
 
 _REMEMBERED_BLOCKS = 1024
 _REMEMBERED_IDS = 1 << 14
+_INSTALL = (
+    "in a clone of this project, run: pip install uv && "
+    "uv pip install --overrides tools/overrides.txt '.[observer]'"
+)
 
 
 def _parse_run_id(
@@ -89,7 +95,7 @@ def observe(
         run_id = id_of_run(read_log_head(open_newest_run(home).log).config)
     addresses = [require_peer_address(text) for text in peers]
     if importlib.util.find_spec("libp2p") is None:
-        raise ResourceError("py-libp2p is not installed", advise_extra("observer"))
+        raise ResourceError("py-libp2p is not installed", _INSTALL)
     observed = ObservedRun(run_id)
     try:
         _watch(observed, addresses, count, as_json=as_json)
@@ -172,6 +178,7 @@ class ObservedRun:
 def _watch(
     observed: ObservedRun, peers: list[Multiaddr], count: int | None, *, as_json: bool
 ) -> ExitCode:
+    sys.modules.setdefault("coincurve", ModuleType("coincurve"))  # see tools/overrides.txt
     # these need the observer extra, and cannot share a process with hivemind
     import trio
 

@@ -545,7 +545,6 @@ class _Download:
             raise Unavailable(f"blob {blob}: {self._explain()}", "try again")
         stalls_at = self._plan.next_deadline()
         until = self._deadline if stalls_at is None else min(stalls_at, self._deadline)
-        # Not `wait_for`: before Python 3.12 it can swallow a cancellation during the wake-up.
         alarm = asyncio.get_running_loop().call_later(max(0.0, until - now), self._wake.set)
         try:
             await self._wake.wait()

@@ -15,6 +15,7 @@ from psyche_p2p.crypto.identity import Identity, save_key
 PY_LIBP2P = """
 import sys
 from pathlib import Path
+sys.modules["coincurve"] = type(sys)("coincurve")
 from libp2p.crypto.ed25519 import create_new_key_pair
 from libp2p.crypto.keys import PrivateKey
 from libp2p.peer.id import ID

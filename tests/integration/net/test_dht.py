@@ -110,7 +110,7 @@ async def test_call_that_fails_as_its_caller_gives_up_is_not_logged(
         callers.pop().cancel()
         try:
             await asyncio.Event().wait()
-        finally:  # as `asyncio.wait_for` can before Python 3.12
+        finally:  # it swallows the cancellation
             raise ConnectionError
 
     validator = RecordValidator(identity_of("alice"), SystemClock())

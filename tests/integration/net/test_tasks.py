@@ -14,7 +14,7 @@ DEADLINE_S = 30.0
 
 
 async def test_task_that_swallows_cancellation_is_cancelled_again() -> None:
-    """Before Python 3.12, `wait_for` occasionally swallows a cancellation."""
+    """A library's coroutine may swallow a cancellation."""
 
     async def go_on() -> None:
         with suppress(asyncio.CancelledError):

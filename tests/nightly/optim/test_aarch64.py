@@ -13,7 +13,7 @@ from tests.support.conda_forge import install_environment, install_program
 from tests.support.optim.vectors import FILE, LONG_WAYS
 from tests.support.paths import ROOT
 
-_PYTHON = "3.11"
+_PYTHON = "3.15"
 _WHEELS = ("numpy", "zstandard", "blake3", "pydantic", "protobuf", "cryptography", "PyNaCl")
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.extras import read_pythons, read_requirements
+from tests.support.extras import read_requirements
 from tests.support.paths import ROOT
 
 _UV_PIP = (sys.executable, "-m", "uv", "--quiet", "pip")
@@ -33,11 +33,10 @@ def test_requirements_resolve_beside_the_newest(package: str) -> None:
     assert newest in resolve([newest, *map(str, read_requirements().values())])
 
 
-@pytest.mark.parametrize("python", read_pythons())
-def test_every_admitted_python_installs_without_a_compiler(python: str) -> None:
+def test_requirements_install_without_a_compiler() -> None:
     requirements = map(str, read_requirements().values())
     sources = (f"--no-binary={name}" for name in _PURE_SDISTS)
-    assert resolve(requirements, f"--python-version={python}", "--only-binary=:all:", *sources)
+    assert resolve(requirements, "--only-binary=:all:", *sources)
 
 
 def read_floors() -> dict[str, str]:

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.extras import read_pythons
 from tests.support.paths import ROOT
 
 TOOLS = ROOT / "tools"
@@ -38,9 +37,9 @@ def test_the_program_of_every_launcher_is_there(name: str) -> None:
         assert importlib.util.find_spec(words[0]) is not None
 
 
-def test_launchers_accept_the_pythons_of_the_package() -> None:
-    pythons = [tuple(map(int, version.split("."))) for version in read_pythons()]
-    assert (pythons[0], pythons[-1]) == (_environment.OLDEST_PYTHON, _environment.NEWEST_PYTHON)
+def test_launchers_accept_the_python_of_the_package() -> None:
+    version = (ROOT / ".python-version").read_text()
+    assert tuple(map(int, version.split("."))) == _environment.OLDEST_PYTHON
 
 
 def project(folder: Path) -> Path:
@@ -211,9 +210,9 @@ def test_amd_gpu_gets_the_index_of_the_rocm_build(
 @pytest.mark.parametrize(
     ("obstacle", "tried"),
     [
-        ("", ["[dev,observer]"]),
+        ("", ["[dev]", "/constraints.txt"]),
         ("no C compiler", ["[dev]"]),
-        ("the build failed", ["[dev,observer]", "[dev]"]),
+        ("the build failed", ["[dev]", "/constraints.txt"]),
     ],
 )
 def test_development_tools_are_installed_with_the_observer_if_possible(
@@ -227,7 +226,7 @@ def test_development_tools_are_installed_with_the_observer_if_possible(
 
     def pip(_: Environment, _what: str, arguments: list[str]) -> None:
         extras.append(arguments[-1].removeprefix(str(tmp_path)))
-        if obstacle and "observer" in extras[-1]:
+        if obstacle and "constraints" in extras[-1]:
             raise SetupError(obstacle)
 
     missing = obstacle if obstacle == "no C compiler" else ""

@@ -7,16 +7,13 @@ import os
 import re
 import subprocess
 from fnmatch import fnmatchcase
-from importlib.metadata import distributions
-from itertools import product
 from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
-from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
-from tests.support.extras import applies_on, read_pythons, read_requirements
+from tests.support.extras import applies_on, read_requirements
 from tests.support.paths import ROOT
 
 
@@ -85,12 +82,13 @@ def test_git_ignores_keys(tmp_path: Path) -> None:
     assert subprocess.run(command, cwd=tmp_path, check=False).returncode == 0
 
 
-def test_classifiers_launchers_and_documents_name_the_pythons_that_are_admitted() -> None:
-    pythons = read_pythons()
-    assert re.findall(r"Python :: (3\.\d+)", (ROOT / "setup.cfg").read_text()) == pythons
-    for name in ("README.md", "docs/install.md", "tools/_environment.py"):
-        stated = re.findall(r"Python\s(3\.\d+)\sto\s(3\.\d+)", (ROOT / name).read_text())
-        assert set(stated) == {(pythons[0], pythons[-1])}, name
+@pytest.mark.parametrize(
+    "name", ["setup.cfg", "Dockerfile", "README.md", "docs/install.md", "tools/_environment.py"]
+)
+def test_files_name_the_python_that_is_tested(name: str) -> None:
+    pattern = r"(?i)python(?:_requires = >=| :: |:| )(3\.\d+)"
+    stated = re.findall(pattern, (ROOT / name).read_text())
+    assert set(stated) == {(ROOT / ".python-version").read_text().strip()}
 
 
 VULNERABLE = [
@@ -115,18 +113,6 @@ def read_lock() -> list[Requirement]:
     return [Requirement(line) for line in lines if not line.startswith("#")]
 
 
-@pytest.mark.slow
-def test_installed_pins_support_every_python_that_they_are_locked_for() -> None:
-    installed = {canonicalize_name(found.name): found for found in distributions()}
-    for pin, python in product(read_lock(), read_pythons()):
-        found = installed.get(canonicalize_name(pin.name))
-        release = f"{python}.2"  # Debian 12 has 3.11.2
-        applies = pin.marker is None or pin.marker.evaluate({"python_full_version": release})
-        if applies and found is not None and found.version in pin.specifier:
-            (supported,) = found.metadata.get_all("Requires-Python") or [""]
-            assert release in SpecifierSet(supported), pin
-
-
 def test_every_dependency_but_torch_is_locked_with_hashes() -> None:
     entries = (ROOT / "requirements.txt").read_text().replace("\\\n", "").splitlines()
     parts = (line.partition(" --hash=sha256:") for line in entries)
@@ -142,18 +128,13 @@ def test_lock_leaves_the_choice_of_cuda_to_torch() -> None:
 
 
 @pytest.mark.parametrize("platform", ["linux", "darwin"])
-def test_floors_admit_the_locked_versions_of_every_python(platform: str) -> None:
+def test_floors_admit_the_locked_versions(platform: str) -> None:
     required = read_requirements("dev", "observer", platform=platform)
     pins = [pin for pin in read_lock() if pin.name in required and applies_on(pin, platform)]
     assert set(required) == {pin.name for pin in pins}, "run tools/generate lock"
     for pin in pins:
         (exact,) = pin.specifier
         assert exact.version in required[pin.name].specifier, pin
-
-
-def test_only_macos_excludes_the_torch_whose_long_matmuls_are_wrong_there() -> None:
-    assert "2.13.0" not in read_requirements(platform="darwin")["torch"].specifier
-    assert "2.13.0" in read_requirements(platform="linux")["torch"].specifier
 
 
 def test_no_hivemind_is_allowed_beyond_the_tested_one() -> None:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import torch
 from torch import Tensor
@@ -163,7 +163,9 @@ def _all_reduce_in_fp16(original: Wrapper, tensor: Tensor, **options: Any) -> _H
 @contextmanager
 def open_hivemind(job: Job, peer: int, inner: Any) -> Iterator[Callable[[], Any]]:
     """Yield the step of `hivemind.Optimizer`, with local updates and averaging of the weights."""
-    import hivemind
+    # Its import compiles an activation function with TorchScript, which torch no longer has.
+    with patch("torch.jit.script", lambda function: function, create=True):
+        import hivemind
 
     def start_dht(*known: str) -> Any:
         listen = f"/ip4/{find_address(peer)}/tcp/0"
