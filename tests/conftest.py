@@ -1,7 +1,5 @@
 """Shared test set-up: sample sizes, timeouts, expected skips, tiers and the order of files."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

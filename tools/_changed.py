@@ -5,8 +5,6 @@ everything, so they are followed there only from modules that are tested through
 quick check of a change, and CI remains the gate.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """tools/test: runs every check and shows what failed."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """`tools/generate`: the commands that write generated files."""
 
-from __future__ import annotations
-
 import click
 
 from psyche_p2p.cli import LazyCommand, LazyGroup

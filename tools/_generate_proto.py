@@ -1,7 +1,5 @@
 """Runs protoc over proto/ and puts flat Python modules where the wire package imports them from."""
 
-from __future__ import annotations
-
 import re
 import tempfile
 from pathlib import Path

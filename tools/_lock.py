@@ -3,8 +3,6 @@
 Both files are in pip's format, so the launchers install them without uv.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

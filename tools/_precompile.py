@@ -3,8 +3,6 @@
 Most of the installed modules belong to models and backends that no peer ever loads.
 """
 
-from __future__ import annotations
-
 import gc
 import pkgutil
 from contextlib import suppress

@@ -1,13 +1,13 @@
 """Generate the reference pages in docs/reference from the code that they describe."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import inspect
 import json
 import re
 import textwrap
+from annotationlib import Format, get_annotations
+from collections import ChainMap
 from collections.abc import Callable, Iterator
 from enum import EnumMeta
 from pathlib import Path
@@ -297,7 +297,7 @@ def _describe_events() -> Iterator[str]:
     for name, event in EVENTS.items():
         docs = _EVENT_FIELDS | read_field_docs(event)
         rows = [
-            (f"`{field.name}`", f"`{field.type}`", docs[field.name])
+            (f"`{field.name}`", f"`{_show_type(event, field.name)}`", docs[field.name])
             for field in dataclasses.fields(event)
         ]
         yield f"## `{name}`"
@@ -355,7 +355,12 @@ def _describe_fields(owner: Any) -> Iterator[str]:
         )
         meanings = dict(_list_flags(owner))
     rows = [
-        (f"`{field.name}`", f"`{_show_type(field)}`", f"`{_show_field_default(field)}`", meaning)
+        (
+            f"`{field.name}`",
+            f"`{_show_type(owner, field.name)}`",
+            f"`{_show_field_default(field)}`",
+            meaning,
+        )
         for field in dataclasses.fields(owner)
         if (meaning := meanings.get(field.name)) is not None
     ]
@@ -372,12 +377,13 @@ def _list_flags(owner: type) -> Iterator[tuple[str, str]]:
                 yield name, f"`{option}`"
 
 
-def _show_type(field: dataclasses.Field[Any]) -> str:
+def _show_type(owner: type, name: str) -> str:
     """Return a field's annotation as it is written, without the metadata of `Annotated`."""
-    match ast.parse(str(field.type), mode="eval").body:
+    written = ChainMap(*(get_annotations(base, format=Format.STRING) for base in owner.__mro__))
+    match ast.parse(written[name], mode="eval").body:
         case ast.Subscript(ast.Name("Annotated"), ast.Tuple([kind, *_])):
             return ast.unparse(kind)
-    return str(field.type)
+    return written[name]
 
 
 def _show_field_default(field: dataclasses.Field[Any]) -> str:
@@ -396,7 +402,7 @@ def _show_value(value: object) -> str:
 
 def _show_signature(name: str, function: Callable[..., Any]) -> str:
     """Return a function's or a constructor's signature, on one line if it fits."""
-    signature = inspect.signature(function)
+    signature = inspect.signature(function, annotation_format=Format.STRING)
     words: list[str] = []
     for parameter in signature.parameters.values():
         if parameter.name == "self":

@@ -3,8 +3,6 @@
 All of it follows from a sample's place in the run's data, so an auditor finds the same.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from statistics import fmean

@@ -11,8 +11,6 @@ A request is one rollout, and nothing else in it reaches the server. All numbers
 Shape suffixes: t scored position, k top-k token.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor

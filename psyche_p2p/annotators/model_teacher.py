@@ -1,7 +1,5 @@
 """A teacher that is a transformers model in this process."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

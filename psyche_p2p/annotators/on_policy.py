@@ -6,8 +6,6 @@ the teacher's `objective.teacher_top_k` most likely tokens, or with 0 the sample
 Shape suffixes: n token, k scored token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import numpy as np

@@ -6,8 +6,6 @@ names an operator's file only by its hash. Its function has TRL's signature, and
 process, which ends if it hangs.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import json
 import re

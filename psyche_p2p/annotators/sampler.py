@@ -9,8 +9,6 @@ arXiv 2511.20621).
 Shape suffixes: b rollout, t position, n token, d hidden, v vocabulary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -9,8 +9,6 @@
 Scoring takes days, so it is resumable: the same command continues where it stopped.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

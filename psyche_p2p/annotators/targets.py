@@ -6,8 +6,6 @@ precision where the probability is. Indices are sorted, so equal targets are equ
 Shape suffixes: b sample, t position, n both, d hidden, k kept logit, v vocabulary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

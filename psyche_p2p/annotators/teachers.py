@@ -7,8 +7,6 @@ anomaly is an error, never a zero.
 A server's URL and API key are secrets of the machine that was given them, so no message has them.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

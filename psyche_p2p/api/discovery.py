@@ -1,12 +1,10 @@
 """Finding the peers of a run: by address, in this machine's home, or on the LAN."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.common.events import Invited, decode_event
@@ -20,10 +18,9 @@ from psyche_p2p.wire.messages import InviteCode
 _INVITED = f'"{Invited.NAME}"'.encode()
 """A byte pattern that preselects `Invited` events: the log has too many lines to decode all."""
 _log = get_logger(__name__)
-T = TypeVar("T")
 
 
-def run_blocking(work: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to its end, also where an event loop runs already, as in a notebook."""
     try:
         asyncio.get_running_loop()

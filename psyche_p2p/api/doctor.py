@@ -1,7 +1,5 @@
 """Diagnosis of a machine and its connections, each problem with its remedy."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

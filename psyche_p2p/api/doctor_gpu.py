@@ -4,8 +4,6 @@ A trainer on the GPU and one on the CPU play one round each of a LoRA run and of
 and audit each other. The base model has random weights, so nothing is downloaded.
 """
 
-from __future__ import annotations
-
 import gc
 import platform
 import time

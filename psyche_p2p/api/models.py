@@ -1,7 +1,5 @@
 """Opening a run's result with transformers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any

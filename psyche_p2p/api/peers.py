@@ -1,7 +1,5 @@
 """Training from a script or a notebook: the peer runs on a thread, and the caller watches it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import queue
@@ -212,7 +210,7 @@ class _Watcher:
                 try:
                     with suppress(queue.Empty):
                         self._calls.get(timeout=_POLL_S)()
-                except BaseException as error:  # noqa: BLE001, PERF203 - raised once the peer has left
+                except BaseException as error:  # noqa: BLE001 - raised once the peer has left
                     self._on_failure(error)
             return None if self._cancelling.done() else living.result()
 

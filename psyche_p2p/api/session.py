@@ -1,7 +1,5 @@
 """A peer in this process, with its event log, dashboard, trackers and webhook."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
@@ -110,7 +108,7 @@ class Session:
         except PsycheError as error:
             self._emit(Stopped(str(error), error.exit_code))
             raise
-        except (KeyboardInterrupt, asyncio.CancelledError):
+        except KeyboardInterrupt, asyncio.CancelledError:
             self._emit(Stopped("interrupted", ExitCode.INTERRUPTED))
             raise
         if trained is not None and trained.failure is not None:

@@ -1,7 +1,5 @@
 """Training the runs of a staged distillation in turn, the last with a local peer for each GPU."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress

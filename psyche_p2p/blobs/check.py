@@ -4,8 +4,6 @@ A corrupted blob keeps its good chunks, so a flipped bit costs 1 MiB of traffic,
 If the blob's manifest is lost too, no chunk can be verified, and the blob is deleted.
 """
 
-from __future__ import annotations
-
 from psyche_p2p.blobs.folders import hold_lock
 from psyche_p2p.blobs.manifest import CHUNK_BYTES, compute_blob_hash, compute_manifest
 from psyche_p2p.blobs.partial import PartialBlob, count_bitmap_bytes, open_partial

@@ -3,8 +3,6 @@
 Each tensor is one section of the same name: little-endian, row-major.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -85,7 +83,7 @@ def check_finite(name: str, array: Tensor) -> Iterator[str]:
     """Yield a problem if the tensor holds a NaN or an infinity; scans in chunks."""
     if array.dtype.kind != "f":
         return
-    flat = array.reshape(-1)
+    flat: NDArray[Any] = array.reshape(-1)
     for begin in range(0, len(flat), _STEP_ELEMENTS):
         if not np.isfinite(flat[begin : begin + _STEP_ELEMENTS]).all():
             yield f"tensor {name} holds a value that is not finite"

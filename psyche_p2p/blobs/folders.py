@@ -12,8 +12,6 @@ came from outside ever becomes part of a path.
 A *pin* marks a blob as needed by a round, which delays or prevents its eviction (`store.py`).
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterator

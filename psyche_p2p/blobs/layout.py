@@ -7,8 +7,6 @@ Reading trusts nothing: the header must be canonical and the sections must fill 
 The header's content is constrained by its kind (`check_kind`) and by the block log (`Expectation`).
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence

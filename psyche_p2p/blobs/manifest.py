@@ -5,8 +5,6 @@ that knows the hash can thus fetch the manifest and each chunk from different un
 attribute bad data at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from psyche_p2p.common.errors import ExitCode, RemoteError, WireError

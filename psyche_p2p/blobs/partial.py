@@ -5,15 +5,12 @@ afterwards. A power failure may still keep the bit and lose the chunk, so marked
 again on resume.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import threading
 from collections.abc import Iterable
 from pathlib import Path
-
-from typing_extensions import Self
+from typing import Self
 
 from psyche_p2p.blobs.folders import lock_folder, unlock
 from psyche_p2p.blobs.manifest import (

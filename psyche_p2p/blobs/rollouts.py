@@ -13,8 +13,6 @@ A *group* is the rollouts that were sampled for one prompt. `update.py` explains
 Shape suffixes: b sample of the batch, g rollout of its group.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -16,8 +16,6 @@ No piece or sum names its producer. So all reducers seal the same sum, and equal
 indexes, whose payload hashes reveal copies.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Iterator, Sequence

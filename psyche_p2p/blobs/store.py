@@ -11,8 +11,6 @@ A crash leaves at most a partial blob, whose download resumes, or a corrupted ma
 next reader cleans up. See `folders.py` for the files.
 """
 
-from __future__ import annotations
-
 import math
 import mmap
 import os
@@ -274,7 +272,7 @@ def read_manifest(path: Path, blob_hash: BlobHash) -> ChunkManifest | None:
     """Read a stored manifest; return None if it is missing or corrupted."""
     try:
         return decode_manifest(path.read_bytes(), blob_hash, _NO_LIMIT)
-    except (FileNotFoundError, BlobError):
+    except FileNotFoundError, BlobError:
         return None
     except OSError as error:
         raise storage_error("cannot read", path, error) from error

@@ -3,13 +3,13 @@
 For display and for `--json`. All functions expect blobs that passed `validate_blob`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import astuple, dataclass
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from psyche_p2p.blobs.dense import Tensor, read_dense
 from psyche_p2p.blobs.layout import BlobView
@@ -129,7 +129,7 @@ def compare_updates(first: Strips, second: Strips) -> dict[str, Overlap]:
     return overlaps
 
 
-def _compare_signs(first: Tensor, second: Tensor) -> Overlap:
+def _compare_signs(first: NDArray[Any], second: NDArray[Any]) -> Overlap:
     products = np.sign(first) * np.sign(second)  # 0 unless both are nonzero; 1 if the signs agree
     common = int(np.count_nonzero(products))
     return Overlap(

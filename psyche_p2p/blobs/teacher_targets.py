@@ -8,8 +8,6 @@ They are encoded by `codec/top_logits.py`. The probability of all other tokens f
 bucket, which cannot be negative: the probabilities of the k logits may sum to at most 1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

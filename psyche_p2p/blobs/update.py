@@ -9,8 +9,6 @@ batch's first sample. In any other update it must be empty, or a copier could di
 salt of its own.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

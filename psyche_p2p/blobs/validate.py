@@ -4,8 +4,6 @@ Cheap checks come first, and each stage runs only if the previous one passed, so
 spent only on a blob whose header matches the block log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum

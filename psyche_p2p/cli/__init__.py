@@ -1,7 +1,5 @@
 """The command-line interface: options, environment variables, output and exit codes."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Mapping
 from contextlib import nullcontext

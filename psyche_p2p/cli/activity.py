@@ -1,7 +1,5 @@
 """Shows on standard error that a step is still running, if it cannot report its progress."""
 
-from __future__ import annotations
-
 import math
 import sys
 import threading

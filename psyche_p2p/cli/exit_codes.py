@@ -1,7 +1,5 @@
 """Running a command: every error becomes one line and a documented exit code."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import sys
@@ -49,7 +47,7 @@ def _exit_code(
     except click.ClickException as error:
         error.show()
         return ExitCode.USAGE
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         click.echo("interrupted", err=True)
         return ExitCode.INTERRUPTED
     return result if isinstance(result, int) else ExitCode.OK

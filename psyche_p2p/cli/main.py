@@ -1,7 +1,5 @@
 """The `psyche-peer` entry point: the command table and the global options."""
 
-from __future__ import annotations
-
 import logging
 
 import click

@@ -4,8 +4,6 @@ It runs on a thread of its own, so that it goes on while imports or the disk blo
 Like the dashboard it reads the event log. Peer-supplied text is never parsed as markup.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -20,14 +18,13 @@ from dataclasses import dataclass
 from enum import IntEnum, auto
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import Any, Self
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
-from typing_extensions import Self
 
 from psyche_p2p.cli.terminal import is_foreground, prompt
 from psyche_p2p.common.clock import SystemClock

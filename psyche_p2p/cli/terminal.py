@@ -4,8 +4,6 @@ Tables are coloured on a terminal and plain aligned text in a pipe. Progress goe
 a bar on a terminal, otherwise a periodic line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

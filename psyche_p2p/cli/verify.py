@@ -1,7 +1,5 @@
 """`psyche-peer verify`: check a published model against the archive of its run."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Decompression of untrusted zstd frames, whose output size the reader knows beforehand."""
 
-from __future__ import annotations
-
 import zstandard
 
 from psyche_p2p.common.errors import WireCode, WireError

@@ -18,8 +18,6 @@ in a fixed order, and the version of zstd is part of the protocol.
 Shape suffixes, which are unrelated to the b above: b block, k value in a block.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

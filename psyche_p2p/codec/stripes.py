@@ -11,8 +11,6 @@ the smallest model come first, so each model's blocks are a prefix of the next l
 Shape suffixes: b block, k value in a block, n parameter.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ The logsumexp is chosen after the logits are rounded, so that the top k keep the
 probability. Rounding thus moves probability among the top k, but not to or from other token ids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

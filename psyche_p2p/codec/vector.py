@@ -1,17 +1,14 @@
 """A model's parameters as one flat vector: tensors sorted by name, each in row-major order."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from types import EllipsisType
-from typing import Protocol, TypeVar
+from typing import Protocol, Self
 
 import numpy as np
 from numpy.typing import NDArray
-from typing_extensions import Self
 
 
 class _Array(Protocol):
@@ -19,10 +16,6 @@ class _Array(Protocol):
 
     def __getitem__(self, part: slice, /) -> Self: ...
     def reshape(self, shape: tuple[int, ...], /) -> Self: ...
-
-
-_ArrayT = TypeVar("_ArrayT", bound=_Array)
-_ValueT = TypeVar("_ValueT", bound=np.generic)
 
 
 @dataclass(frozen=True)
@@ -51,12 +44,14 @@ class VectorLayout:
     def size(self) -> int:
         return sum(math.prod(shape) for shape in self.shapes.values())
 
-    def split(self, vector: _ArrayT) -> dict[str, _ArrayT]:
+    def split[ArrayT: _Array](self, vector: ArrayT) -> dict[str, ArrayT]:
         """Return each tensor as a view of `vector`."""
         return {name: vector[part].reshape(self.shapes[name]) for name, part in self.parts.items()}
 
 
-def take_corner(tensor: NDArray[_ValueT], shape: Iterable[int]) -> NDArray[_ValueT]:
+def take_corner[ValueT: np.generic](
+    tensor: NDArray[ValueT], shape: Iterable[int]
+) -> NDArray[ValueT]:
     """Return a view of the leading rows and columns: the part that a smaller model holds."""
     # The ellipsis keeps the result an array for a scalar too.
     corner: tuple[slice | EllipsisType, ...] = (*map(slice, shape), ...)

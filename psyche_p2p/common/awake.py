@@ -1,7 +1,5 @@
 """Keeping the machine from sleeping while it trains."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

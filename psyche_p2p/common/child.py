@@ -6,8 +6,6 @@ libraries start. So a child runs this file as a script, `child.py MODULE [ARGUME
 both its working directory and PYTHONPATH.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import runpy

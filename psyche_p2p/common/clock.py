@@ -1,7 +1,5 @@
 """Time and entropy. Sans-IO cores are passed `now`; only their drivers read a clock."""
 
-from __future__ import annotations
-
 import time
 from random import SystemRandom
 from typing import Protocol

@@ -25,8 +25,6 @@ Library exceptions are translated at the one boundary where they arise. `assert`
 invariants and nothing that came from outside.
 """
 
-from __future__ import annotations
-
 import importlib
 from enum import Enum, IntEnum
 from typing import Any

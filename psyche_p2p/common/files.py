@@ -8,8 +8,6 @@ macOS, NFS and Windows drives under WSL2 have no such exchange. There the old di
 renamed aside, and after a kill at that moment `restore_folder` puts it back.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl
@@ -139,7 +137,7 @@ def restore_folder(target: Path) -> None:
         if not target.exists() and aside.is_dir() and _name_partial(target).is_dir():
             with _lock(aside):
                 aside.rename(target)
-    except (BlockingIOError, FileNotFoundError):
+    except BlockingIOError, FileNotFoundError:
         pass  # its writer is alive, or another reader was faster
     except OSError as error:
         raise storage_error("cannot use", target, error) from error
@@ -273,7 +271,7 @@ def _claim(target: Path) -> Iterator[None]:
         try:
             lock = stack.enter_context(_lock(partial))
             is_same = os.path.samestat(os.fstat(lock), partial.stat())
-        except (BlockingIOError, FileNotFoundError):
+        except BlockingIOError, FileNotFoundError:
             is_same = False
         if not is_same:  # locked by another writer, or put in place by one since we opened it
             raise StorageError(

@@ -1,7 +1,5 @@
 """Returning the holes in glibc's heap to the kernel."""
 
-from __future__ import annotations
-
 import ctypes
 
 

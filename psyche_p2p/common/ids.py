@@ -5,8 +5,6 @@ key's protobuf form. The key can be read back out of it, so a PeerId is enough t
 signature (https://github.com/libp2p/specs/blob/master/peer-ids/peer-ids.md).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import NewType, Protocol

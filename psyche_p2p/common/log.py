@@ -5,8 +5,6 @@ are JSON or for people is decided once, by the command line, with `configure_log
 runs inside `activity`, so that a terminal view can say what the process is doing between lines.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys
@@ -15,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any, TextIO
 
 from psyche_p2p.common.text import is_printable
@@ -184,7 +182,7 @@ def is_json() -> bool:
 
 
 def _timestamp(record: logging.LogRecord) -> datetime:
-    return datetime.fromtimestamp(record.created, tz=timezone.utc)
+    return datetime.fromtimestamp(record.created, tz=UTC)
 
 
 def _level_name(record: logging.LogRecord) -> str:

@@ -4,8 +4,6 @@ Requests and replies are JSON lines on the child's standard input and output. Th
 no limits: the module that the child runs must set its own.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Validation of untrusted text, and formatting of numbers for display."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 

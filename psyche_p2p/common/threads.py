@@ -1,19 +1,13 @@
 """A parallel map, for numpy, zstd and BLAKE3, which all release the GIL."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TypeVar
-
-_ItemT = TypeVar("_ItemT")
-_ResultT = TypeVar("_ResultT")
 
 
-def map_in_threads(
-    function: Callable[[_ItemT], _ResultT], items: Iterable[_ItemT], threads: int
-) -> Iterator[_ResultT]:
+def map_in_threads[ItemT, ResultT](
+    function: Callable[[ItemT], ResultT], items: Iterable[ItemT], threads: int
+) -> Iterator[ResultT]:
     """Yield `function` of each item, in order, computing only a few items ahead of the reader.
 
     `Executor.map` would hold all items and results at once, which are as large as a model.
@@ -23,7 +17,7 @@ def map_in_threads(
         return
     pool = ThreadPoolExecutor(threads)
     try:
-        pending = deque[Future[_ResultT]]()
+        pending = deque[Future[ResultT]]()
         for item in items:
             pending.append(pool.submit(function, item))
             if len(pending) > 2 * threads:  # enough to keep all threads busy while the reader works

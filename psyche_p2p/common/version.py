@@ -6,8 +6,6 @@ never share a run. Every format states the number in a place that no later versi
 readers check it before they parse the rest (docs/reference/protocol.md, "Versions").
 """
 
-from __future__ import annotations
-
 from psyche_p2p.common.errors import VersionError
 
 PROTOCOL_VERSION = 16

@@ -6,8 +6,6 @@ sorted by code point and defaults included. Integers are decimal. A float is the
 language prints floats. Negative zero is encoded as zero.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

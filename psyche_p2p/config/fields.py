@@ -1,7 +1,5 @@
 """The value types of configuration keys, with their limits and validators."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 from urllib.parse import urlsplit
 

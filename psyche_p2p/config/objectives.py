@@ -1,7 +1,5 @@
 """The traits of each objective, which other packages ask in place of its name."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -6,8 +6,6 @@ words, and no key that steers the loader. What it means is for transformers to s
 (`model/hf/sandbox.py`).
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping
@@ -89,7 +87,7 @@ def parse_plain(text: str) -> dict[str, Any]:
     """Return the content of `model.pretrained.config`. Raises ValueError unless it is plain."""
     try:
         values = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         values = None
     if not isinstance(values, dict) or not isinstance(values.get("model_type"), str):
         raise ValueError("must be a JSON object with a model_type")

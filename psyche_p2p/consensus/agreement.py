@@ -10,8 +10,6 @@ A *view* is the paper's round. The *valid block* is its validValue: the latest b
 peer saw a quorum of prevotes. That block's *proof* is its proposal with those prevotes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 

@@ -10,8 +10,6 @@ This is the skipping verification of Tendermint's light client (arXiv 2010.07031
 time and with a stricter threshold (docs/reference/protocol.md, "Anchors").
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace

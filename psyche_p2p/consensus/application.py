@@ -1,7 +1,5 @@
 """The interface between consensus and the replicated state machine, like Tendermint's ABCI."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Protocol

@@ -4,8 +4,6 @@ A certificate holds a quorum's precommit signatures, with their common fields st
 block is certified by the committee that its predecessor determined, across membership changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 

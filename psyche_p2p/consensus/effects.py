@@ -4,8 +4,6 @@ Safety depends on that order: a `Persist` precedes the `Broadcast` it covers (wr
 driver that crashes between them has never sent more than it persisted.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import TypeAlias

@@ -3,8 +3,6 @@
 Storage is bounded per sender, so a Byzantine peer can neither exhaust memory nor evict others.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import IntEnum
 

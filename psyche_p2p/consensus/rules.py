@@ -3,8 +3,6 @@
 Line numbers are those of algorithm 1 in arXiv 1807.04938 (Buchman, Kwon, Milosevic).
 """
 
-from __future__ import annotations
-
 from psyche_p2p.common.ids import BlockHash, PeerId
 from psyche_p2p.consensus.application import Application
 from psyche_p2p.consensus.height import HeightState, HeldProposal

@@ -1,7 +1,5 @@
 """The adapter that presents the run's replicated state to consensus as an `Application`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NoReturn, TypeAlias

@@ -1,7 +1,5 @@
 """Small interfaces for signing and verifying, which large simulations replace with stubs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Protocol
 

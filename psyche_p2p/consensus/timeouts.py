@@ -1,7 +1,5 @@
 """Consensus timeouts, which grow with the view number and the size of the run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 

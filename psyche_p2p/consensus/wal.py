@@ -17,8 +17,6 @@ Higher responses are not waited for, since they may be false. A member that is i
 does not respond, as it may have voted above the height of its log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from psyche_p2p.common.errors import StorageError, WireError

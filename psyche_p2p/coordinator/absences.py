@@ -9,8 +9,6 @@ An absent member keeps its open slots, and gets no new ones. Its next join gives
 (`membership.py`), and work (`late_slots.py`).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

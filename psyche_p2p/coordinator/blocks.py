@@ -4,8 +4,6 @@ The seed of a height is BLAKE3 over the previous seed and the proposer's VRF out
 (`vrf.py`): no other peer knows it before the proposal, and the proposer cannot choose it.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from psyche_p2p.common.errors import Rejected, WireError

@@ -9,8 +9,6 @@ The wait also ends if the owner drops the full model, or if its last holder is e
 widest tier that still has such a holder then counts as the full model (`State.full_tier`).
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from psyche_p2p.common.errors import Rejected

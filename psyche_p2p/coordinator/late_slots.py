@@ -7,8 +7,6 @@ A late slot is appended, so every statement about the round's other slots stays 
 learning rate, groups and lookahead stay as they are, since trainers have begun with them.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from psyche_p2p.common.ids import BatchInterval, PeerId

@@ -9,8 +9,6 @@ frame 5.. a DecidedBlock, or "A", two heights and an Anchor; then a checksum
 Blocks follow each other from height 1 on. After an anchor of a later height, they go on from there.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

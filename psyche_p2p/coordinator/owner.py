@@ -1,7 +1,5 @@
 """The owner's orders, such as to pause, amend or rewind the run, or to ban or invite a peer."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from psyche_p2p.common.errors import Rejected

@@ -9,8 +9,6 @@ another `Rewind` goes to the point before.
 A tier's *holders* are the trainers of that tier's model or a larger one (`final_roots.py`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace

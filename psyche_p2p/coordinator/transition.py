@@ -3,8 +3,6 @@
 It is pure and deterministic. A rejected block changes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Any

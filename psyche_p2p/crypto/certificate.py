@@ -6,10 +6,8 @@ certificate are derived from the identity's secret seed, so they are the same af
 long as the validity period is the same.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -80,7 +78,7 @@ def _self_signed(
     peer: PeerId, private_key: ec.EllipticCurvePrivateKey, not_before_s: int, not_after_s: int
 ) -> x509.Certificate:
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, peer)])
-    epoch = datetime(1970, 1, 1, tzinfo=timezone.utc)
+    epoch = datetime(1970, 1, 1, tzinfo=UTC)
     builder = (
         x509.CertificateBuilder()
         .subject_name(name)

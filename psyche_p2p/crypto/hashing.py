@@ -1,7 +1,5 @@
 """BLAKE3, the protocol's only hash, and its domain-separated form for structured input."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 

@@ -11,8 +11,6 @@ seed alone, and writes a shorter file (36 bytes) that the daemon refuses; hand i
 of Data.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import stat
@@ -216,7 +214,7 @@ def load_key(path: Path) -> Identity:
 def _is_signed(key: bytes, message: bytes, signature: bytes) -> bool:
     try:
         Ed25519PublicKey.from_public_bytes(key).verify(signature, message)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

@@ -5,8 +5,6 @@ signature would not do: a signer that picks its own nonce can try any number of 
 publish the one that gives the most favourable seed.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from hashlib import sha512
 

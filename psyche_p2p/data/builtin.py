@@ -9,8 +9,6 @@ The years are chosen so that the largest preset on this corpus, `small`, repeats
 the text changes the protocol, because all trainers of a run need the same samples.
 """
 
-from __future__ import annotations
-
 import lzma
 from functools import cache
 from pathlib import Path

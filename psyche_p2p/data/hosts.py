@@ -9,8 +9,6 @@ rebinding nor an unusual spelling of an address gets past the check. A proxy is 
 address too. It resolves only names that a run cannot choose: the Hub's, and the allowed hosts.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

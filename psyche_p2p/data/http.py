@@ -11,8 +11,6 @@ httpcore2 speaks HTTP, pools the connections and verifies certificates against t
 Its sockets are ours, because it knows neither the host policy nor a deadline for a whole request.
 """
 
-from __future__ import annotations
-
 import http.client
 import math
 import os
@@ -282,7 +280,7 @@ class Mirrors:
             for record in self._candidates(name):
                 try:
                     return self._try(record, request, check)
-                except MirrorFailed as failure:  # noqa: PERF203 - beside a download
+                except MirrorFailed as failure:
                     failures[record.mirror.address] = failure
                     self._note_failure(record, name, what, failure)
                     give_up_s = min(give_up_s, time.monotonic() + _RETRY_TIMEOUT_S)
@@ -422,7 +420,7 @@ class _TimedStream(httpcore2.NetworkStream):
         try:
             self._sock.settimeout(min(CONNECT_TIMEOUT_S, _find_time_left_s()))
             self._sock = ssl_context.wrap_socket(self._sock, server_hostname=server_hostname)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self.close()  # the pool closes only the connections that were established
             raise
         return self

@@ -6,8 +6,6 @@ prefetched. Audits and rewinds read earlier samples, so a file stays on the disk
 rounds as the updates do. It is then deleted, and downloaded again if it is ever read.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Loading a run's samples from the data provider that its configuration names."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile
@@ -10,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.text import show_all
@@ -58,7 +56,6 @@ _COMPARE = (
     "with the founder's run directory, find the file that differs: "
     "psyche-peer inspect data RUN/run.toml --diff RUN/manifest.txt --data-dir DIR"
 )
-_Place = TypeVar("_Place", DataConfig, DataPartConfig)
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,12 +151,12 @@ def pin_heldout_rows(config: RunConfig, data_dir: Path | None, downloads: Downlo
     infos = [read_packing(place, data_dir, downloads) for place in places]
     _require_packed_length(config.data, zip(places, infos, strict=True))
 
-    def pin(place: _Place, info: DatasetInfo | None) -> _Place:
+    def pin[Place: (DataConfig, DataPartConfig)](place: Place, info: DatasetInfo | None) -> Place:
         if info is None:
             return place
         return place.model_copy(update={"heldout_tail": info.heldout_tail or place.heldout_tail})
 
-    parts = tuple(map(pin, config.data.parts, infos[1:]))
+    parts = tuple(map(pin, config.data.parts, infos[1:], strict=True))
     data = pin(config.data, infos[0]).model_copy(update={"parts": parts})
     return config.model_copy(update={"data": data})
 

@@ -5,8 +5,6 @@ hash of its chunk hashes. Given the digest, a peer can verify that list (32 byte
 then each chunk separately, so it can fetch only the samples it needs from an untrusted server.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass

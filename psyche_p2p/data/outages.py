@@ -4,20 +4,16 @@ Only a peer's trainer waits like this, since nobody may be there to start it aga
 fail, and say why.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.data.http import MirrorsUnavailable
 from psyche_p2p.data.samples import Samples, SampleSource
 
-_T = TypeVar("_T")
 _RETRY_S = 2.0
 _PATIENCE_S = 5.0
 """The age of a read from which a failed request counts as an outage, and not as routine failover.
@@ -43,12 +39,12 @@ class OutageWaiter:
         self._reads_began_s: list[float] = []
         self._has_reported = False
 
-    def outlast(
+    def outlast[T](
         self,
-        read: Callable[[], _T],
+        read: Callable[[], T],
         limit_s: float = math.inf,
         outages: type[Unavailable] = MirrorsUnavailable,
-    ) -> _T:
+    ) -> T:
         """Return the result of `read`, or raise the last of its `outages` after `limit_s`."""
         began_s = self._clock()
         with self._lock:
@@ -57,7 +53,7 @@ class OutageWaiter:
             while True:
                 try:
                     return read()
-                except outages as outage:  # noqa: PERF203 - beside a download
+                except outages as outage:
                     if self._clock() >= began_s + limit_s:
                         raise
                     with self._lock:

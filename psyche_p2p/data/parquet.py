@@ -10,19 +10,16 @@ be memory-mapped, so it is decoded once at start-up into an anonymous temporary 
 is mapped.
 """
 
-from __future__ import annotations
-
 import mmap
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, Self
 
 import numpy as np
 import numpy.typing as npt
-from typing_extensions import Self
 
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.files import map_file, storage_error, translate_os_errors

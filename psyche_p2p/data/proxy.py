@@ -3,8 +3,6 @@
 The proxy's URL may hold a password, so no message here quotes any part of it.
 """
 
-from __future__ import annotations
-
 import http.client
 import socket
 from base64 import b64encode

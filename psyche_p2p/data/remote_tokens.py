@@ -6,8 +6,6 @@ hash does not match. So the directory survives crashes, can be shared between pr
 filled by copying.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time
@@ -249,7 +247,7 @@ def open_remote_tokens(
 def _read_manifest(folder: Path) -> Manifest | None:
     try:
         return decode_manifest((folder / MANIFEST).read_bytes(), MANIFEST)
-    except (OSError, DataError):  # missing or damaged: download it
+    except OSError, DataError:  # missing or damaged: download it
         return None
 
 

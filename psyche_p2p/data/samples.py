@@ -10,8 +10,6 @@ exactly `weight` from each part, in an order reshuffled per cycle. So the propor
 after every cycle, and a sample follows from its index alone.
 """
 
-from __future__ import annotations
-
 import heapq
 from abc import ABC, abstractmethod
 from bisect import bisect_right

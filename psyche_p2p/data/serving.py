@@ -4,8 +4,6 @@ Every response is checked against the hashes that the run pins, right before it 
 that was replaced, redirected by a link or only partly downloaded leaks no other content.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Sequence

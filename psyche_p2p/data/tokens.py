@@ -19,8 +19,6 @@ token, bits 24 to 29 hold the token's weight in the loss (`model/spec/packing.py
     metadata.jsonl           for packed conversations, the other columns of each one's row
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """A voter's reports of the voters that it has found gone (`coordinator/absences.py`)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from psyche_p2p.common.ids import PeerId

@@ -1,7 +1,5 @@
 """The outbox of a member: the ordered effects of one input, and its timers."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from typing import Any

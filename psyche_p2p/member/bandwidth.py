@@ -5,8 +5,6 @@ that needs longer attests nothing, and its unfinished downloads pile up until th
 connection. So it downloads only when a round needs it, and now and then to measure again.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from dataclasses import dataclass, field
 

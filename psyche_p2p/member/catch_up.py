@@ -5,8 +5,6 @@ planner helps with that for a while (`coordinator/planner.py`). A trainer that s
 would fill the members' uplinks for ever, so it rests until the epoch ends.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass

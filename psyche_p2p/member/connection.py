@@ -9,8 +9,6 @@ other reducers, which fetch pieces of the same updates from the same trainers.
 A *rate* is a download speed, in bits per parameter of the model and millisecond.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from statistics import median_low
 

@@ -5,8 +5,6 @@ update names that commitment. A student trains once valid targets arrive, and ne
 it waits until the round closes, and gives up the run if every teacher keeps failing it.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from psyche_p2p.common import events

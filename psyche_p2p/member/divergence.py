@@ -1,7 +1,5 @@
 """Detects a peer that cannot reproduce the run's parameters, however often it reloads them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from psyche_p2p.common.errors import DivergenceError

@@ -8,8 +8,6 @@ Where a docstring ends in the name of an input (`inputs.py`), the driver answers
 For shards, pieces, stripes and sums, see docs/concepts/sharding.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import TypeAlias

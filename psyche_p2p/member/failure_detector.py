@@ -9,8 +9,6 @@ An attacker can make an honest peer seem gone. So the detector may only cost tha
 a round or an epoch, or its vote until it returns. It never decides what is true.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from psyche_p2p.common.ids import PeerId

@@ -1,7 +1,5 @@
 """The history derived from the log: each round's accepted updates, and the agreed param roots."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Inputs of a member. The driver verifies envelope signatures before it delivers them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias

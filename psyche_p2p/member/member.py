@@ -7,8 +7,6 @@ It does no IO, reads no clock and draws no random numbers. So the same inputs at
 the same effects, in the node on a real network and in the simulator among Byzantine peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias

@@ -1,7 +1,5 @@
 """The param roots of a member's local weights, which it attests and compares with the log."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from psyche_p2p.common import events

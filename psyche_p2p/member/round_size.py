@@ -9,8 +9,6 @@ The exchange does not depend on the round's size, and includes no wait for a lat
 straggler cannot lengthen it, and a larger round does not call for a still larger one.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

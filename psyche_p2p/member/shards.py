@@ -4,8 +4,6 @@ Such a round has two phases: pieces are gathered until the log *seals* it by fix
 then they are summed (docs/concepts/sharding.md).
 """
 
-from __future__ import annotations
-
 from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.consensus import compute_time_scale
 from psyche_p2p.coordinator import Sign, State

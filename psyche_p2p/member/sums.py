@@ -13,8 +13,6 @@ It does not wait for a seat that the failure detector reports as gone. But attac
 silenced that seat, so the witness then believes the others only if they cannot all be Byzantine.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field

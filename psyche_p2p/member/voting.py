@@ -1,7 +1,5 @@
 """A member's side of consensus: feeds the core, and detects when a block is due."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from psyche_p2p.common import events

@@ -5,8 +5,6 @@ next chunk: a third of the cost of receiving a blob. Larger allocations (arrays 
 validation) would fragment the heap over hours, and so would one arena per thread.
 """
 
-from __future__ import annotations
-
 import ctypes
 import ctypes.util
 

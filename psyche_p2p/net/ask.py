@@ -1,25 +1,20 @@
 """Asking several peers the same question, without waiting for the slowest."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from psyche_p2p.common.errors import PsycheError, Unavailable
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.tasks import cancel_all
 
-PeerT = TypeVar("PeerT")
-ResultT = TypeVar("ResultT")
 _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Answers(Generic[PeerT, ResultT]):
+class Answers[PeerT, ResultT]:
     """The peers that have been asked so far, by outcome. Each field keeps the peers' order."""
 
     results: dict[PeerT, ResultT]
@@ -27,7 +22,7 @@ class Answers(Generic[PeerT, ResultT]):
     pending: list[PeerT]
 
 
-async def ask_peers(
+async def ask_peers[PeerT, ResultT](
     peers: Iterable[PeerT],
     ask: Callable[[PeerT], Awaitable[ResultT]],
     patience_s: Callable[[Answers[PeerT, ResultT]], float] = lambda _: math.inf,
@@ -75,7 +70,7 @@ async def ask_peers(
         await cancel_all(calls.values())
 
 
-async def _call(
+async def _call[PeerT, ResultT](
     ask: Callable[[PeerT], Awaitable[ResultT]], peer: PeerT, timeout_s: float | None
 ) -> ResultT | PsycheError:
     try:
@@ -84,18 +79,20 @@ async def _call(
     except PsycheError as error:
         _log.debug("a call to a peer failed", cause=str(error))
         return error
-    except asyncio.TimeoutError:  # `ask` may have a deadline of its own
+    except TimeoutError:  # `ask` may have a deadline of its own
         return Unavailable("no answer in time")
 
 
-async def _wait_for_one(calls: list[asyncio.Task[ResultT]], wait_s: float) -> bool:
+async def _wait_for_one[ResultT](calls: list[asyncio.Task[ResultT]], wait_s: float) -> bool:
     """Wait until one of the calls ends; return False if none does within `wait_s`."""
     timeout_s = None if wait_s == math.inf else wait_s
     done, _ = await asyncio.wait(calls, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
     return bool(done)
 
 
-def _collect(calls: Mapping[PeerT, asyncio.Task[ResultT | PsycheError]]) -> Answers[PeerT, ResultT]:
+def _collect[PeerT, ResultT](
+    calls: Mapping[PeerT, asyncio.Task[ResultT | PsycheError]],
+) -> Answers[PeerT, ResultT]:
     answers: Answers[PeerT, ResultT] = Answers({}, {}, [])
     for peer, call in calls.items():
         if not call.done():

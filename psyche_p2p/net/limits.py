@@ -4,8 +4,6 @@ Token buckets count bytes and calls per caller; the time is passed in. The numbe
 is bounded, so an attacker with many addresses cannot exhaust memory.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Container, Iterator

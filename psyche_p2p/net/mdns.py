@@ -3,8 +3,6 @@
 The payload is a short text, an invite code, which the receiver must verify.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -128,7 +126,7 @@ async def _collect(multicast: AsyncZeroconf, names: asyncio.Queue[str]) -> list[
     while True:
         try:
             name = await asyncio.wait_for(names.get(), until_s - clock())
-        except asyncio.TimeoutError:
+        except TimeoutError:
             return texts
         info = AsyncServiceInfo(_SERVICE, name)
         if await info.async_request(multicast.zeroconf, _RESOLVE_MS):

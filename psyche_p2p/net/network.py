@@ -1,7 +1,5 @@
 """All that a peer needs of a network, and its implementation by the libp2p daemon."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

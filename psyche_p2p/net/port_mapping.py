@@ -7,8 +7,6 @@ in an invite code usually survives a restart.
 What the router says is only a hint: `OwnAddress` withdraws a mapping that no peer can dial.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct
@@ -17,7 +15,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, Self
 from urllib.parse import urlsplit
 
 from async_upnp_client.aiohttp import AiohttpRequester
@@ -26,7 +24,6 @@ from async_upnp_client.client_factory import UpnpFactory
 from async_upnp_client.exceptions import UpnpActionError, UpnpError
 from async_upnp_client.search import async_search
 from async_upnp_client.utils import CaseInsensitiveDict, get_local_ip
-from typing_extensions import Self
 
 from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.common.log import get_logger

@@ -1,23 +1,17 @@
 """asyncio helpers: reliable cancellation, failure logging, a parallel map and a stall watchdog."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
-
-from typing_extensions import Self
+from typing import Any, Self
 
 from psyche_p2p.common.log import get_logger
 
 _CANCEL_AGAIN_S = 0.2
 """The seconds after which a task that is still running is cancelled again."""
-_ItemT = TypeVar("_ItemT")
-_ResultT = TypeVar("_ResultT")
 _log = get_logger(__name__)
 
 
@@ -58,9 +52,9 @@ async def end_tasks(tasks: Collection[asyncio.Future[Any]]) -> None:
         await asyncio.wait(alive, timeout=_CANCEL_AGAIN_S)
 
 
-def run_in_daemon_thread(function: Callable[[], _ResultT]) -> asyncio.Future[_ResultT]:
+def run_in_daemon_thread[ResultT](function: Callable[[], ResultT]) -> asyncio.Future[ResultT]:
     """Start a long blocking call, which neither occupies the loop's threads nor delays an exit."""
-    future: Future[_ResultT] = Future()
+    future: Future[ResultT] = Future()
 
     def work() -> None:
         try:
@@ -73,16 +67,16 @@ def run_in_daemon_thread(function: Callable[[], _ResultT]) -> asyncio.Future[_Re
     return asyncio.wrap_future(future)
 
 
-async def gather_in_threads(
-    function: Callable[[_ItemT], _ResultT], items: Sequence[_ItemT], threads: int
-) -> list[_ResultT]:
+async def gather_in_threads[ItemT, ResultT](
+    function: Callable[[ItemT], ResultT], items: Sequence[ItemT], threads: int
+) -> list[ResultT]:
     """Return `function` of each item, in order, computing at most `threads` of them at a time.
 
     After a failure or a cancellation, this begins no further item and waits for no thread. Each
     item is a job of its own, so the loop's other jobs get a thread in between.
     """
     waiting = enumerate(items)
-    results: dict[int, _ResultT] = {}
+    results: dict[int, ResultT] = {}
 
     async def work() -> None:
         for index, item in waiting:
@@ -131,7 +125,7 @@ class Watchdog:
         if self._has_fired and isinstance(error, asyncio.CancelledError):
             if self._task is not None:
                 self._task.uncancel()
-            raise asyncio.TimeoutError(f"no progress for {self._limit_s:g} s") from error
+            raise TimeoutError(f"no progress for {self._limit_s:g} s") from error
 
     def _arm(self, delay_s: float) -> None:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._check)

@@ -4,8 +4,6 @@ The archiver reads the peer's block log at its own pace, and fetches what each c
 It validates only hashes: whatever the run has accepted is evidence, and `verify` judges it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Routing of incoming envelopes, member inputs and events, shared by all stages of a peer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Third stage of a peer: sign or fetch the genesis, then replay and fetch the block log."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """A run directory: the run file, and beside it the files that its founder trains with."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

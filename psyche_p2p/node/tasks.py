@@ -1,16 +1,10 @@
 """Structured concurrency for a peer: a group of tasks in which the first failure ends all."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-from typing_extensions import Self
+from typing import Any, Self
 
 from psyche_p2p.net.tasks import end_tasks
-
-ResultT = TypeVar("ResultT")
 
 
 class TaskTree:
@@ -72,7 +66,9 @@ async def forward(first: asyncio.Event, then: asyncio.Event) -> None:
     then.set()
 
 
-async def finish_unless(stop: asyncio.Event, work: Coroutine[Any, Any, ResultT]) -> ResultT | None:
+async def finish_unless[ResultT](
+    stop: asyncio.Event, work: Coroutine[Any, Any, ResultT]
+) -> ResultT | None:
     """Return the result of `work`, or cancel it and return None if `stop` is set first."""
     working = asyncio.create_task(work)
     stopping = asyncio.create_task(stop.wait())

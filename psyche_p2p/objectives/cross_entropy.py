@@ -7,8 +7,6 @@ Within a mean, each token counts by the weight that is stored with it (`model/sp
 Shape suffixes: b sample, t position.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

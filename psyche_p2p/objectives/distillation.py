@@ -9,8 +9,6 @@ one softmax serves both terms. The tail's mass is summed over its tokens, never 
 Shape suffixes: b sample, t position, n both, k top-k token, v vocabulary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 

@@ -9,8 +9,6 @@ prompt with the chosen reply, and the prompt with the rejected one.
 Shape suffixes: b sample, t position, p pair.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch.nn.functional as F

@@ -3,8 +3,6 @@
 Shape suffixes: b sample, t token.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

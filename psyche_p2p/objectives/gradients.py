@@ -3,8 +3,6 @@
 Master weights are fp32, so gradients are too, whatever the precision of the matmuls.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 

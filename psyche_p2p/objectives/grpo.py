@@ -10,8 +10,6 @@ would compute.
 Shape suffixes: b sample, t position, g rollout of a group, n token, v vocabulary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Shape suffixes: b sample, t position, n predicted token, d hidden.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

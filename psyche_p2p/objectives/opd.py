@@ -10,8 +10,6 @@ of the batch. If the run has an answer token, each mean weighs reasoning and ans
 Shape suffixes: b sample, t position, n token, k scored token, s statistic, v vocabulary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

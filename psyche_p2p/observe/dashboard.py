@@ -9,8 +9,6 @@ idle. It listens on loopback only. Since a local browser also runs other sites' 
 - The one request with an effect, for a text sample, needs a header that no other site may send.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import html
@@ -28,10 +26,8 @@ from http.server import BaseHTTPRequestHandler
 from itertools import chain
 from pathlib import Path
 from socketserver import ThreadingTCPServer
-from typing import Any, TypeVar
+from typing import Any, Self
 from urllib.parse import urlsplit
-
-from typing_extensions import Self
 
 from psyche_p2p.common.clock import Clock, SystemClock
 from psyche_p2p.common.errors import ResourceError
@@ -70,7 +66,6 @@ _HEADERS = {
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
-T = TypeVar("T")
 _log = get_logger(__name__)
 
 
@@ -95,7 +90,7 @@ class Watcher:
         """Read new events and summarize all that have been read."""
         return self.read(partial(summarize, now_ms=self._clock.time_ms()))
 
-    def read(self, extract: Callable[[Sequence[PeerHistory]], T]) -> T:
+    def read[T](self, extract: Callable[[Sequence[PeerHistory]], T]) -> T:
         """Read new events, and call `extract` while no other thread can change the histories."""
         with self._lock:
             until_s = self._clock.monotonic_s() + _READ_S
@@ -240,7 +235,7 @@ def _read_port(port_file: Path) -> int | None:
     """Return the saved port, if there is a valid one."""
     try:
         port = int(port_file.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return port if 0 < port <= 65535 else None
 

@@ -1,15 +1,12 @@
 """A peer's event log: a JSON Lines file with rotation, and readers that tail it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
-
-from typing_extensions import Self
+from typing import Self
 
 from psyche_p2p.common.clock import Clock, SystemClock
 from psyche_p2p.common.events import (

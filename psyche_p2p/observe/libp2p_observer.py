@@ -5,8 +5,6 @@ gossip` imports this module, because py-libp2p and hivemind cannot share a proce
 `crypto.pb.KeyType`).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
@@ -49,7 +47,7 @@ async def listen_to_gossip(
             nursery.start_soon(hear, address)
 
 
-async def _subscribe(host: Any, run_id: RunId, address: str) -> AsyncGenerator[bytes, None]:
+async def _subscribe(host: Any, run_id: RunId, address: str) -> AsyncGenerator[bytes]:
     """Yield a peer's messages until its stream or its connection fails."""
     peer = info_from_p2p_addr(Libp2pMultiaddr(address))
     decoder = FrameDecoder(max_encoded_bytes(GossipFrame))

@@ -4,8 +4,6 @@ Metrics are mappings from keys to numbers, as in `events.Metrics`. Whatever such
 exported, and needs no declaration here.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

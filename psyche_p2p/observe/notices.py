@@ -1,7 +1,5 @@
 """The rare events that the dashboard lists, and the advice that goes with them (pure)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 

@@ -4,8 +4,6 @@ A chat can have more readers than the run has members. So no message quotes a re
 which can contain local paths.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

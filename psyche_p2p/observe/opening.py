@@ -3,11 +3,9 @@
 Names and replies are untrusted, so a display must escape them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from itertools import zip_longest
 from typing import NamedTuple
 
@@ -73,7 +71,7 @@ def _tell_story(seen: RunHistory) -> str:
             counts.since_round or counts.rounds_observed < counts.rounds_attested
         )
         story += f" for {'at least ' if is_partial else ''}{show_duration(seconds)}"
-    day = datetime.fromtimestamp(seen.rounds[-1].time_ms / 1000, timezone.utc)
+    day = datetime.fromtimestamp(seen.rounds[-1].time_ms / 1000, UTC)
     moment = "finishing on" if seen.phase == "FINISHED" else "as of"
     return f"{story}, {moment} {day.day} {day:%B %Y}."
 

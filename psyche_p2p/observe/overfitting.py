@@ -1,7 +1,5 @@
 """Warnings of overfitting and of forgetting, from a run's loss curves (pure)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 

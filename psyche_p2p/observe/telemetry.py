@@ -3,8 +3,6 @@
 The OpenTelemetry SDK exports from its own threads and drops what it cannot deliver.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -4,16 +4,12 @@ A tracker may prompt for a login, block on the network or fail, so it runs in it
 errors only end the tracking.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from itertools import takewhile
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, Protocol
-
-from typing_extensions import Self
+from typing import Any, Protocol, Self
 
 from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.errors import require_library

@@ -4,8 +4,6 @@ A peer reviews the run whenever it saves weights, and emits the outcome as `Work
 summary, the report and the model card all show `describe_unchecked` of that event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator
 from typing import NamedTuple
 

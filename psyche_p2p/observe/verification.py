@@ -5,8 +5,6 @@ late, was restarted or has pruned its block log. The exception is the number of 
 which the state does not hold, and which therefore comes with the number of rounds that it covers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -171,7 +169,9 @@ class Verification:
         if (log := self._log) is None:
             return None
         rounds = map(RoundIndex, log.unconfirmed_rounds)
-        roots = map(UnconfirmedRoot, log.unconfirmed_places, rounds, log.unconfirmed_signers)
+        roots = map(
+            UnconfirmedRoot, log.unconfirmed_places, rounds, log.unconfirmed_signers, strict=False
+        )
         return find_unconfirmed(roots, len(log.roots) - 1 - tier, param_round)
 
     def count_peer(self) -> PeerCounts:
@@ -188,7 +188,7 @@ class Verification:
 
 def list_rollbacks(log: events.LogSummarized) -> tuple[Rollback, ...]:
     """Return the run's rollbacks, oldest first."""
-    return tuple(map(Rollback, log.rewound_in, log.rewound_to))
+    return tuple(map(Rollback, log.rewound_in, log.rewound_to, strict=False))
 
 
 def show_rounds(total: int, kept: int) -> str:

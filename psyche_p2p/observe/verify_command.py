@@ -1,7 +1,5 @@
 """The `psyche-peer verify` command of a run, with every option that the run needs (pure)."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

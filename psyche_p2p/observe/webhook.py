@@ -3,8 +3,6 @@
 Anyone who has a webhook's URL can write to its channel, so no log line may quote the URL.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import re
@@ -13,10 +11,9 @@ from collections.abc import Sequence
 from http import HTTPStatus
 from http.client import HTTPException
 from queue import SimpleQueue
+from typing import Self
 from urllib.error import HTTPError, URLError
 from urllib.request import HTTPRedirectHandler, Request, build_opener
-
-from typing_extensions import Self
 
 from psyche_p2p import __version__
 from psyche_p2p.common.log import get_logger

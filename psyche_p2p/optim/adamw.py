@@ -9,8 +9,6 @@ rounds may overlap. For the mean gradient g of step t (I. Loshchilov and F. Hutt
     w -= lr * m / (1 - beta1^t) / (sqrt(v / (1 - beta2^t)) + epsilon)
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -7,8 +7,6 @@ parameters outside the FFNs, and every update holds it.
 Shape suffixes: p update, b band, n parameter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

@@ -25,8 +25,6 @@ With factors of 1, p would be the true step if all trainers had sent d. The smal
 is noisy or stale. They were tuned on small models, with 2 to 32 trainers.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Sequence

@@ -17,8 +17,6 @@ a bias that no mean over trainers removes. Dividing by a public function of c_i 
 Shape suffixes: n matrix of a batch, r row, c column, v vocabulary, d hidden.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 import torch

@@ -10,8 +10,6 @@ torch would not do: its square root and its fused operations depend on the CPU, 
 No optimizer imports torch, since the node needs their bounds and the names of their state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

@@ -12,8 +12,6 @@ matrices save memory instead: their sum is (w at the start - w) / lr, and m may 
 With overlap, `pause` ends a round's early steps, and `rebase` goes on from them (`muloco.py`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """What a peer's archive offers for its result: the command that verifies it, and any gap."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

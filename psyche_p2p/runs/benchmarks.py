@@ -1,7 +1,5 @@
 """Score a model on tasks of lm-evaluation-harness, which the `eval` extra installs."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Sequence

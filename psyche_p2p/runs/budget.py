@@ -1,7 +1,5 @@
 """What a token budget means for a run's data and schedules. Imports no torch."""
 
-from __future__ import annotations
-
 import math
 
 from psyche_p2p.common.errors import ConfigError

@@ -4,8 +4,6 @@ The harness's own loader knows neither tiers within a checkpoint, the suffix gat
 quantization. Shape suffixes: b batch, t position, n scored token, d hidden, v vocabulary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

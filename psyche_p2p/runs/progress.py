@@ -1,7 +1,5 @@
 """Progress callbacks for the long-running functions of this package."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass

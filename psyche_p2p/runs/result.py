@@ -9,8 +9,6 @@ Only the merge of an adapter imports torch. A large base model is merged only at
 only once. Where `best/` is not merged, it is an adapter too.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterator

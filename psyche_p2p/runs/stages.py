@@ -7,8 +7,6 @@
 The defaults are those of the vpMoE project's plan for GPT-OSS-120B as the teacher.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 from collections.abc import Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ pipe, and it dies with the node. SIGINT is ignored: Ctrl-C reaches the whole pro
 peer may still want to finish a round.
 """
 
-from __future__ import annotations
-
 import gc
 
 if __name__ == "__main__":

@@ -7,13 +7,10 @@ the model samples for the assigned prompts.
 Shape suffixes: b sample, t position.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 import torch
 
@@ -53,7 +50,6 @@ from psyche_p2p.training.targets_io import add_targets
 
 ASSUMED_SAMPLING = 1.0
 """The time to sample rollouts, as a multiple of their gradient's, until a round has measured it."""
-_T = TypeVar("_T")
 _SURVEYED_SAMPLES = 32
 """The samples among which the warm-up looks for packed and unpacked ones."""
 
@@ -274,11 +270,11 @@ class ScoredBatchMaker(RolloutBatchMaker):
             partial(evaluate_divergence, groups, self._state, self._gradients.precision)
         )
 
-    def _outlast(self, work: Callable[[], _T]) -> _T:
+    def _outlast[T](self, work: Callable[[], T]) -> T:
         """Repeat work while the teacher is down, until the round is cancelled or must be over."""
         state = self._state
 
-        def attempt() -> _T:
+        def attempt() -> T:
             state.cancellation.check()
             return work()
 

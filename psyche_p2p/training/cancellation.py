@@ -4,8 +4,6 @@ That work changes only the working copy, which the next command loads again. So 
 of these points, and leave nothing to undo.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

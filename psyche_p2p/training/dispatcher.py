@@ -9,8 +9,6 @@ Local steps read the master weights again at their end. Only the step of their o
 changed those by then, and the node commits to no update of a round that is closed.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import traceback

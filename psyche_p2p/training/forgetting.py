@@ -3,8 +3,6 @@
 The text is built in, unless the operator gives one with --canary; that one is called the canary.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from pathlib import Path
 

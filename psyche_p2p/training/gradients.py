@@ -1,12 +1,9 @@
 """Gradient accumulation on one device, with a micro-batch size that adapts to its memory."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -28,7 +25,6 @@ from psyche_p2p.training.devices.memory import (
 from psyche_p2p.training.ipc.messages import Warned
 
 Emit = Callable[[object], None]
-_ResultT = TypeVar("_ResultT")
 _FIRST_BACKOFF_ROUNDS = 32
 """The number of rounds after the first out-of-memory error until the original micro-batch size is
 tried again. It doubles with each further shortage.
@@ -104,7 +100,7 @@ class GradientAccumulator:
         self._model.suffix_gate = None  # only the rounds without a gate are compiled
         self.fit_memory(0, lambda: self._accumulate(batch, is_warm_up=True))
 
-    def fit_memory(self, round_index: int, attempt: Callable[[], _ResultT]) -> _ResultT:
+    def fit_memory[ResultT](self, round_index: int, attempt: Callable[[], ResultT]) -> ResultT:
         """Repeat an attempt that runs out of memory, each time with a smaller `micro_batch`."""
         if round_index >= self._grows_from:  # memory may be free again
             self._grow()

@@ -3,8 +3,6 @@
 It executes the same commands as a peer's trainer process (`__main__.py`), but one at a time.
 """
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The frozen base model of a LoRA run: finding it, verifying it and attaching the adapters."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ To add one, declare a field of `TrainingOptions`, and read it from the `Setup` o
 flag from the declaration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from pathlib import Path

@@ -12,8 +12,6 @@ The configuration describes each pinned file by a `line` of its name, its size i
 hash, separated by spaces.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

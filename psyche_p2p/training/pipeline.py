@@ -8,8 +8,6 @@ must name that hash, so updates are stored in order, and one whose predecessor w
 dropped. A commitment is made only from a durable blob, so a kill loses these two updates at most.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

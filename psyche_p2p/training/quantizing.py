@@ -3,8 +3,6 @@
 Shape suffixes: b block, k value within a block.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise

@@ -1,7 +1,5 @@
 """The commands that need only the replicated state, and no model that can compute."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait

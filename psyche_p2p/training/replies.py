@@ -3,8 +3,6 @@
 Both are generated at the run's end. So no round waits for them, and a restart loses none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import torch

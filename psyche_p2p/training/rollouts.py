@@ -10,8 +10,6 @@ run's samples; a prompt's index selects its noise.
 Shape suffixes: b sample, t position, g rollout of a group, n token, d hidden, v vocabulary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Text from the model in training, for the dashboard and the report."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

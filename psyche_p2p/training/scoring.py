@@ -3,8 +3,6 @@
 Shape suffixes: g rollout of a group, k reward function.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

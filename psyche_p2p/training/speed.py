@@ -1,7 +1,5 @@
 """A short benchmark of a trainer's device, for the speed that a peer states when it joins."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

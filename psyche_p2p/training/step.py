@@ -13,8 +13,6 @@ rebases (`optim/muloco.py`). `pipeline.py` stores an update beside the next roun
 A stripe is a slice of the model that is quantized as a unit, in blocks (`codec/stripes.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial

@@ -3,8 +3,6 @@
 Shape suffixes: b sample, t position.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from psyche_p2p.annotators.targets import TeacherTargets, make_targets

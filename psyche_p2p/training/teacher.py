@@ -9,8 +9,6 @@ hashes, and tolerates the rounding of another device or inference engine.
 Shape suffixes: t position, k top-k token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from importlib.metadata import version

@@ -4,8 +4,6 @@ No command waits for another peer. The node decides what comes next, and a comma
 or leaves the weights unchanged.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

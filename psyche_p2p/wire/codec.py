@@ -5,11 +5,9 @@ unknown fields. The decoder enforces that by re-encoding and comparing, so a mes
 determine each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import DecodeError
 
@@ -48,9 +46,6 @@ _DESCRIPTORS = {
     )
     for name, descriptor in module.DESCRIPTOR.message_types_by_name.items()
 }
-
-MessageT = TypeVar("MessageT")
-ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +115,7 @@ def encode(message: Any) -> bytes:
     return data
 
 
-def decode(message_type: type[MessageT], data: bytes) -> MessageT:
+def decode[MessageT](message_type: type[MessageT], data: bytes) -> MessageT:
     """Parse untrusted bytes. Raises WireError unless they are a valid, canonical encoding."""
     spec = SPECS[message_type]
     name = message_type.__name__
@@ -155,7 +150,7 @@ def max_encoded_bytes(message_type: type[Any]) -> int:
     return SPECS[message_type].max_bytes
 
 
-def cached_by_identity(
+def cached_by_identity[ResultT, MessageT](
     maxsize: int,
 ) -> Callable[[Callable[[MessageT], ResultT]], Callable[[MessageT], ResultT]]:
     """Memoize a function of one immutable message by `id`, for messages that are costly to hash."""

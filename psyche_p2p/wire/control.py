@@ -1,7 +1,5 @@
 """Codec for the control socket of the libp2p daemon: requests out, responses in."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Checks run from the cheapest to the most expensive.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any

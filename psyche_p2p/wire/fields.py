@@ -4,8 +4,6 @@ Both directions are strict: an invalid value raises ValueError before it is sent
 values are checked for range and length.
 """
 
-from __future__ import annotations
-
 import math
 import types
 from collections.abc import Callable, Collection, Sized
@@ -99,7 +97,7 @@ class _Field:
         is_message = descriptor.message_type is not None
         # A scalar that is absent reads as its default, which is how the canonical form writes it.
         self._needs_presence = self.is_optional or (is_message and not self._is_repeated)
-        if is_message:
+        if descriptor.message_type is not None:
             nested = MessageConverter(item, descriptor.message_type)
             self._converter = Converter(nested.to_values, nested.from_proto)
         else:

@@ -3,8 +3,6 @@
 Varints are those of protobuf and multiformats: seven bits per byte, least significant first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 
 from psyche_p2p.common.errors import WireCode, WireError

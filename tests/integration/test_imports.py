@@ -1,7 +1,5 @@
 """The import contracts break when someone imports upwards."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """CI fails on an unexpected skip, and a developer's run does not."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

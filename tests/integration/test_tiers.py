@@ -1,7 +1,5 @@
 """CI and the nightly tier divide the tests between them, and none falls out."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

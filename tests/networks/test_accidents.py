@@ -1,7 +1,5 @@
 """Real peers that nobody attends: a closed terminal, and a data server that fails for minutes."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """A clock that jumps, with the real gossip mesh and DHT, which virtual peers bypass."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ Eight homes start the run, and a ninth joins late. Each peer runs in a terminal 
 This keeps two cores busy for about a quarter of an hour.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import re

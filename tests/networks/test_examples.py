@@ -1,7 +1,5 @@
 """The example notebook, under a real Jupyter kernel."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

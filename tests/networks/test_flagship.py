@@ -4,8 +4,6 @@ The model is shrunk, unless PSYCHE_TEST_REAL_SIZE is set. The real size took 8 m
 14 GB of memory and 15 GB of disk.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

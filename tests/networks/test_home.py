@@ -1,7 +1,5 @@
 """A default run in a home: the specification's commands, and a founder that dies."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

@@ -1,7 +1,5 @@
 """A run survives SIGKILL of each kind of process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

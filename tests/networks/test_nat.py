@@ -1,7 +1,5 @@
 """Homes behind real routers train together, with nothing but an invite code."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

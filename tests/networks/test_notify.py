@@ -1,7 +1,5 @@
 """`start --notify`, as a real process."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

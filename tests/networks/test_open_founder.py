@@ -1,7 +1,5 @@
 """`start --open`, with real processes and without a terminal."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """The guides to a second local GPU and to an ssh tunnel, typed as they are written."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

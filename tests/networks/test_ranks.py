@@ -1,7 +1,5 @@
 """A peer with two ranks agrees with a peer that has one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The README's commands, with a tiny model."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The table that translates the source designs' commands, run as it is written but shorter."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Every test here is `nightly`, and has a time limit: what takes longer is a benchmark."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 

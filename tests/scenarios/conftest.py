@@ -1,7 +1,5 @@
 """Each scenario gets an empty world. A failure shows the peers' logs, and how to repeat it."""
 
-from __future__ import annotations
-
 import gc
 import os
 import shlex

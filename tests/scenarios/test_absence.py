@@ -1,7 +1,5 @@
 """A round does not wait for machines that are gone, with the deadlines that users' runs have."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from unittest.mock import patch

@@ -3,8 +3,6 @@
 No home is the default one, and every path needs quoting.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

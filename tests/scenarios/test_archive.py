@@ -1,7 +1,5 @@
 """Archives that peers keep through faults, and what `verify` finds in them."""
 
-from __future__ import annotations
-
 import errno
 import json
 import shutil

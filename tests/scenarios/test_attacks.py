@@ -1,7 +1,5 @@
 """One Byzantine member. The world itself checks that no honest one is accused or ejected."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

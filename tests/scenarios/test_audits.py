@@ -1,7 +1,5 @@
 """Audits from the draw to the conviction. The world fails if an honest machine is accused."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Eight peers on home connections, of which some are relayed or download slowly."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

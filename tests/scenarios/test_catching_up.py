@@ -4,8 +4,6 @@ The scene has the ratios of an 8B model with LoRA at 20 Mbit/s: a lone trainer m
 1.65 times as fast as its link carries them.
 """
 
-from __future__ import annotations
-
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import ADAMW, order, tiny_run

@@ -1,7 +1,5 @@
 """A peer trains what fits its memory, which may differ from one start to the next."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Clipping limits a trainer that spends the whole norm bound on one tensor, before any audit."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Uptimes that pause and clocks that jump keep no member out, and a wrong clock is named."""
 
-from __future__ import annotations
-
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import order

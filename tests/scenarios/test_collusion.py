@@ -1,7 +1,5 @@
 """Holders and judges that lie together, within the fault bound of all voters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A command that undoes work changes nothing until its user has confirmed it."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A short round closes without a crashed trainer, and waits for one that is only hard to reach."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Two of eight collude against an owner that decides, mostly while the honest peers are away."""
 
-from __future__ import annotations
-
 import pytest
 from lab.attacks.catalogue import Attack
 from lab.virtual.collusions import forge_weights

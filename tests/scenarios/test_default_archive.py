@@ -1,7 +1,5 @@
 """The archive that a small run keeps by default, and the `verify` command that a peer prints."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Honest peers leave, and the attackers that remain are more than a third, or the only holders."""
 
-from __future__ import annotations
-
 import pytest
 from lab.attacks.catalogue import Attack
 from lab.virtual.collusions import forge_weights

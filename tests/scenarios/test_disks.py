@@ -1,7 +1,5 @@
 """Torn writes and damaged files heal without an operator, and never cause a second vote."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

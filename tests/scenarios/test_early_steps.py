@@ -1,7 +1,5 @@
 """MuLoCo on slow connections: early steps survive faults, and audits and `verify` replay them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

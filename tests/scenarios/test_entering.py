@@ -1,7 +1,5 @@
 """A joiner or returner trains as soon as it has the weights, and costs the others little."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

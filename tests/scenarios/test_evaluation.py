@@ -1,7 +1,5 @@
 """Peers share the held-out loss, and stop a run whose loss diverges."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

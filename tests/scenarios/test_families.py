@@ -1,7 +1,5 @@
 """Each kind of pretrained model is fine-tuned by two peers, audited and exported."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Honest machines crash, sleep, lose their links and corrupt their memory."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The shortest run to which `run create` gives local steps: eight rounds of a LoRA fine-tuning."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import patch
 

@@ -3,8 +3,6 @@
 Each archive here is valid: its signatures, sums and roots are all correct.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """One founder signs the genesis, all others join, and no run id ever gets a second log."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

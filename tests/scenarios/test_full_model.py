@@ -1,7 +1,5 @@
 """Narrower peers wait for the last holder of the full model, until it returns or is given up."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from pathlib import Path
 

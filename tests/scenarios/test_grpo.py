@@ -1,7 +1,5 @@
 """GRPO among unequal machines. The world fails if an honest machine is accused."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

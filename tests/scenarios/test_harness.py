@@ -1,7 +1,5 @@
 """The virtual world itself: it repeats by its seed, and notices what it promises to."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Helpers among other peers: they are audited, judge what they can replay, and keep the model."""
 
-from __future__ import annotations
-
 import pytest
 from lab.attacks.catalogue import Attack
 from lab.virtual.promises import require_final_model

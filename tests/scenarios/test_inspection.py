@@ -1,7 +1,5 @@
 """The `inspect` commands on the state directories that peers have written."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

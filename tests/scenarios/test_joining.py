@@ -1,7 +1,5 @@
 """Machines join a run that has begun: late, or after its log was pruned."""
 
-from __future__ import annotations
-
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import (

@@ -1,7 +1,5 @@
 """A convict with a small share is ejected without a rollback, unless the owner orders one."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A group stays together over any sequence of successors, within what each operator agreed to."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from dataclasses import replace

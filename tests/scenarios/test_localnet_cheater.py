@@ -1,7 +1,5 @@
 """Audits convict every attack that `tools/localnet --cheater` offers, in localnet's own runs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

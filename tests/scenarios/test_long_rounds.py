@@ -4,8 +4,6 @@ The peers have the preset's timeouts. Their updates and snapshots travel like th
 and their compute is a delay with the estimated speed of an RTX 4090.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A webhook and the metrics learn of a real halt, and the webhook of an ejection and the result."""
 
-from __future__ import annotations
-
 from lab.virtual.scenes import lasting, order, tiny_run
 from lab.virtual.world import World
 

@@ -1,7 +1,5 @@
 """On-policy distillation among peers. The world fails if an honest machine is accused."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`start --open`: machines join by address, without a typed code."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Ten-minute rounds with 100M parameters on home connections: what does one fault cost?"""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """Peers that are short of CPU time get slower, and their timers do not finish them off."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

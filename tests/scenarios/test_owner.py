@@ -1,7 +1,5 @@
 """The owner's orders, given through a light client."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 A new mechanism gets a name in `MECHANISMS`, and the first test then lists the pairs to play.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from itertools import combinations

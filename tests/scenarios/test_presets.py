@@ -1,7 +1,5 @@
 """The membership rules and the timeouts of the community presets, with a tiny model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The checks of the random homes fail if their promise is broken."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

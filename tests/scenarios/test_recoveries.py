@@ -1,7 +1,5 @@
 """Overlapping rounds of minutes on home connections: slowdowns and recoveries waste no work."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A peer that cannot join says why, and leaves the run undisturbed."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Votes and a round's statements are sent once, and anti-entropy repairs what is lost."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from lab.virtual.scenes import ROUND_TOKENS, list_dropped, start_run

@@ -1,7 +1,5 @@
 """The founder generates the replies of a finished run's report."""
 
-from __future__ import annotations
-
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import lasting, tiny_run

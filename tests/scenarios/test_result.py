@@ -1,7 +1,5 @@
 """An owner who was away at the end of a run gets its final model from a machine that was not."""
 
-from __future__ import annotations
-
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.promises import require_final_model

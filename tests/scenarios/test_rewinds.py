@@ -1,7 +1,5 @@
 """Rewinds among peers that come and go. The world fails at a second root."""
 
-from __future__ import annotations
-
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import ROUND_TOKENS, lasting, order, start_run, until_rewound

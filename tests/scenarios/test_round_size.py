@@ -1,7 +1,5 @@
 """Bits fall only for a slow link, and a run that is slower than its fastest machine says so."""
 
-from __future__ import annotations
-
 import pytest
 from lab.virtual.scenes import ADAMW, start_run
 from lab.virtual.world import World

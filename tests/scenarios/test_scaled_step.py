@@ -1,7 +1,5 @@
 """A round that its heavy trainer misses takes a shorter step, which limits a light cheater."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from lab.attacks.byzantine_peer import ByzantineDriver

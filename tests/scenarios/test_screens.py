@@ -1,7 +1,5 @@
 """A healthy run's screens speak of rounds, epochs and machines: no alarms, and no consensus."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Sharded aggregation, and helper mode with and without it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import numpy as np

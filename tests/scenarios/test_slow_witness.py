@@ -1,7 +1,5 @@
 """A witness outside the trainers' LAN, whose connection cannot carry their updates."""
 
-from __future__ import annotations
-
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import ADAMW, ROUND_TOKENS, list_dropped, start_run

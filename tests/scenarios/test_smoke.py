@@ -1,7 +1,5 @@
 """The shortest whole story: three peers, a kill and a return."""
 
-from __future__ import annotations
-
 import pytest
 from lab.virtual.scenes import play_smoke
 from lab.virtual.world import World

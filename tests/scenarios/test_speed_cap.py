@@ -1,7 +1,5 @@
 """A stated speed counts only as far as others can audit it, and the end waits for real work."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise

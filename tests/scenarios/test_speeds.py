@@ -1,7 +1,5 @@
 """Machines and links of unequal speed, with the shipped shares and grace periods."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """A run without a quorum says so on every screen within 30 s, and says how to go on."""
 
-from __future__ import annotations
-
 import pytest
 from lab.virtual.scenes import start_run, tiny_run
 from lab.virtual.world import World

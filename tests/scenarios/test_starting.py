@@ -1,7 +1,5 @@
 """How long machines on home connections wait for their first round, at `fineweb-124m`'s size."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path

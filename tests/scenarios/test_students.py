@@ -1,7 +1,5 @@
 """A student without valid targets waits and is not blamed, and never trains on the data alone."""
 
-from __future__ import annotations
-
 import pytest
 from lab.attacks.catalogue import Attack
 from lab.virtual.scenes import list_dropped, tiny_run

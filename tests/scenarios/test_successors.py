@@ -1,7 +1,5 @@
 """A run that lacks a quorum, was interrupted or is finished goes on in its successor."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The tokenizer travels apart from the weights, and reaches every model that a peer exports."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Of two voters one decides, so a second machine never stops a run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The summary, the report and the model card name the work that audits have not cleared."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

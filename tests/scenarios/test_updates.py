@@ -1,7 +1,5 @@
 """The updates that count: no invalid one, every zero, and a look-ahead from a logged update."""
 
-from __future__ import annotations
-
 import pytest
 from lab.attacks.catalogue import Attack
 from lab.virtual.machine import Machine

@@ -1,7 +1,5 @@
 """The displayed counts of a run equal those of its block log, and a peer's those of its events."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

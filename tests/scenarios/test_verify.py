@@ -1,7 +1,5 @@
 """`psyche-peer verify` on a model and an archive that a forger has changed."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

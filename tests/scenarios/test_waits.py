@@ -1,7 +1,5 @@
 """A peer that makes no progress names the true cause within 30 s or three rounds."""
 
-from __future__ import annotations
-
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import ROUND_TOKENS, start_run, tiny_run

@@ -1,7 +1,5 @@
 """Runs of every shape, from the founding to the finished model."""
 
-from __future__ import annotations
-
 import shutil
 from typing import Any
 from unittest.mock import patch

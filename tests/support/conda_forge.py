@@ -1,7 +1,5 @@
 """Programs from conda-forge, for tests that need a real server."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

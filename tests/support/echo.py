@@ -1,7 +1,5 @@
 """A TCP server's answer to everything: the same again."""
 
-from __future__ import annotations
-
 import asyncio
 
 

@@ -1,7 +1,5 @@
 """The package's requirements, and packages that single tests install apart from the environment."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from configparser import ConfigParser

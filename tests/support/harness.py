@@ -1,7 +1,5 @@
 """lm-evaluation-harness for the nightly tests, and tasks on local files."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """A `Clock` that only tests move."""
 
-from __future__ import annotations
-
 
 class ManualClock:
     """A clock that moves only when told to."""

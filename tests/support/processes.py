@@ -1,7 +1,5 @@
 """Waiting for the exit of processes that are not our children."""
 
-from __future__ import annotations
-
 import os
 import select
 import sys

@@ -1,7 +1,5 @@
 """The README's commands, and the machines and terminals on which a user types them."""
 
-from __future__ import annotations
-
 import os
 import re
 import select

@@ -4,8 +4,6 @@ Any peer may be late for any round, or be dropped and return. So these waits ask
 happens eventually.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Each has a network namespace, and an /etc/passwd that gives it a home directory 
 finds its configuration and keys where it always does.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

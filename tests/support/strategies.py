@@ -1,7 +1,5 @@
 """Hypothesis strategies for identities, ids and every message of the wire."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from enum import IntEnum
 from types import UnionType

@@ -1,7 +1,5 @@
 """A real WireGuard VPN between the sites of an emulated internet."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The package as a user installs it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The links, sections, files and commands that the documentation names match the code."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shlex

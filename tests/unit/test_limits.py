@@ -1,7 +1,5 @@
 """Fixed limits leave room for the largest run that a configuration allows."""
 
-from __future__ import annotations
-
 from psyche_p2p.config.schema import MembersConfig
 from psyche_p2p.net.bulk.client import Lane
 from psyche_p2p.net.bulk.rpc import MAX_CHANNELS

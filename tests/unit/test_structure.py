@@ -3,8 +3,6 @@
 There is no import cycle, constructors assign everything, and no decision reads an objective's name.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

@@ -1,16 +1,12 @@
 """Headless Chromium, driven over its DevTools pipe."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
 import subprocess
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
-
-from typing_extensions import Self
+from typing import Any, Self
 
 PROGRAM = next(filter(None, map(shutil.which, ("chromium", "google-chrome", "chrome"))), None)
 _OPTIONS = (

@@ -1,7 +1,5 @@
 """Single-machine optimizers for baselines: dense Muon and AdamW."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import torch

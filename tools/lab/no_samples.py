@@ -1,7 +1,5 @@
 """A sample source without data."""
 
-from __future__ import annotations
-
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.data.manifest import Manifest

@@ -1,7 +1,5 @@
 """Line and bar charts as SVG, without a plotting library. Equal data gives equal bytes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Resource usage of a peer's processes, read from /proc."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress
@@ -70,7 +68,7 @@ def sample(pid: int) -> Sample | None:
     try:
         status = (_PROC / f"{pid}/status").read_text()
         files = len(list((_PROC / f"{pid}/fd").iterdir()))
-    except (OSError, ProcessLookupError):
+    except OSError, ProcessLookupError:
         return None
     return Sample(
         time_ms=time.time_ns() // 1_000_000,

@@ -5,8 +5,6 @@ rounds, so one replica and one model for each tier serve all peers. No time is m
 `tools/compare` and the benchmarks of training build on this.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Real English for benchmarks: the State of the Union addresses, and the GCIDE dictionary."""
 
-from __future__ import annotations
-
 import gzip
 import random
 import subprocess

@@ -4,8 +4,6 @@ A CloseRound also lists updates that it does not accept, and names witnesses by 
 round's committee. So the answers come from a replay of the log, and not from its blocks alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`psyche-peer inspect audit`: re-execute a round and compare its trainers' updates."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import replace

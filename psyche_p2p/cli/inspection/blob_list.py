@@ -3,8 +3,6 @@
 It only reads, and takes no lock: the store's peer may be running, and evicting blobs meanwhile.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -52,7 +50,7 @@ def _check_blob(folders: StoreFolders, blob_hash: BlobHash, size_bytes: int) -> 
         header = read_layout(data).header
     except FileNotFoundError:
         return None
-    except (OSError, BlobError):
+    except OSError, BlobError:
         return ListedBlob(blob_hash, size_bytes, None, is_damaged=True)
     is_damaged = compute_blob_hash(compute_manifest([data])) != blob_hash
     return ListedBlob(blob_hash, size_bytes, header, is_damaged)

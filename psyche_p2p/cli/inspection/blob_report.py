@@ -5,8 +5,6 @@ only lists its pieces, each of which holds the stripes of one shard. Tier 0 is t
 each higher tier halves the FFN width (docs/concepts/glossary.md).
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`psyche-peer dashboard`: show a run from its peers' event logs, without a running peer."""
 
-from __future__ import annotations
-
 import signal
 import time
 from contextlib import suppress

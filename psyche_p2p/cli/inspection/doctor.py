@@ -1,7 +1,5 @@
 """`psyche-peer doctor`: check this machine and its connections."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """`psyche-peer inspect`: the command group, and the commands for run files and keys."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

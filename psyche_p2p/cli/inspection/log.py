@@ -1,12 +1,10 @@
 """`psyche-peer inspect log`: show a stored block log, or verify it from genesis."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -168,7 +166,7 @@ def _describe(decided: DecidedBlock) -> dict[str, Any]:
     commands = [_decode(data) for data in block.commands]
     return {
         "height": block.height,
-        "time": datetime.fromtimestamp(block.time_ms / 1000, timezone.utc).isoformat(),
+        "time": datetime.fromtimestamp(block.time_ms / 1000, UTC).isoformat(),
         "view": block.view,
         "proposer": block.proposer,
         "signatures": len(decided.certificate.signatures),
@@ -218,7 +216,7 @@ class _BlockLines:
         self._names.update((account.peer, account.name) for account in state.accounts)
 
     def format(self, block: Block) -> str:
-        time = datetime.fromtimestamp(block.time_ms / 1000, timezone.utc)
+        time = datetime.fromtimestamp(block.time_ms / 1000, UTC)
         commands = [self._describe(_decode(data)) for data in block.commands]
         return _LINE.format(
             block.height,

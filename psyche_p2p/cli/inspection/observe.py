@@ -4,8 +4,6 @@ An observer has no run state and so does not know the committee. It reports how 
 precommitted a block, not whether they form a quorum.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """`psyche-peer distill`: the three runs of a staged distillation, on this machine."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`psyche-peer data score`: score training data with a teacher model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

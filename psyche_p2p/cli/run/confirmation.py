@@ -1,7 +1,5 @@
 """Ask the user before a command undoes work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 An order is a command that the run's owner signs. It takes effect through the run's block log.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """`psyche-peer run`: the command group."""
 
-from __future__ import annotations
-
 import click
 
 from psyche_p2p.cli import LazyCommand, LazyGroup

@@ -5,8 +5,6 @@ A round is *sealed* once its updates are fixed. The log does not judge their sum
 that failed (docs/concepts/sharding.md).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The mempool's part for one sharded round: at most one statement per sender and kind."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

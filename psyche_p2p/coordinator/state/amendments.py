@@ -4,8 +4,6 @@ Rules change only between epochs, when no round is open. Every round records its
 so audits and peers that catch up replay old rounds at the old rate.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from psyche_p2p.common.errors import Rejected

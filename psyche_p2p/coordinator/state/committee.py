@@ -5,8 +5,6 @@ one member does not reorder the others (D. Thaler and C. Ravishankar, "A Name-Ba
 for Rendezvous", 1996).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 

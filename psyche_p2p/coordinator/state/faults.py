@@ -11,8 +11,6 @@ Attackers beyond f are at least half of the voters, and could fork the log. Sign
 statement if one of them is honest even then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from psyche_p2p.common.ids import PeerId

@@ -8,8 +8,6 @@ Any peer can state a bad connection, and retract that. So the seating ignores su
 cause no new draw, and move no other reducer out of its group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from statistics import median_low
 

@@ -1,7 +1,5 @@
 """Integer arithmetic for the replicated state, which must be exact on every machine."""
 
-from __future__ import annotations
-
 
 def ceil_div(dividend: int, divisor: int) -> int:
     """Divide and round up. `math.ceil(a / b)` would pass through a float, and lose large values."""

@@ -8,8 +8,6 @@ They follow from the configuration alone. Intervals that followed the size of th
 after peers had deleted what the longer ones need, and a trainer could change them by being late.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from psyche_p2p.coordinator.state.integers import ceil_div

@@ -1,7 +1,5 @@
 """The account ledger, bucketed so that a block rehashes only the accounts that it changes."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass

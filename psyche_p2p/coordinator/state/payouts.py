@@ -5,8 +5,6 @@ two epochs, and the log accepts it as paid only if it begins where the last paid
 point is paid twice. Money moves elsewhere (docs/how-to/operate.md).
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Preconditions shared by the commands; each raises Rejected with the reason."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

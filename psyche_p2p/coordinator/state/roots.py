@@ -6,8 +6,6 @@ root before it. The earlier ones matter, because an honest joiner that downloads
 signs all that follows from them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 

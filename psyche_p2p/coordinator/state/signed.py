@@ -1,7 +1,5 @@
 """Signed statements, and the injectable functions that sign and verify them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, TypeAlias

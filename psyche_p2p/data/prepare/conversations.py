@@ -4,8 +4,6 @@ The loss mask has two encodings. A file sets the top bit (`READ_ONLY`) of a mask
 the arrays returned here hold its complement, `~token`, which is negative.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path

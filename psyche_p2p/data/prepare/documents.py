@@ -9,8 +9,6 @@ Files may be compressed, and may be local, at any `fsspec` URL, or those of a da
 Face hub (`splits.py`). Only a command's arguments lead here, never a run's configuration.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import lzma

@@ -4,15 +4,13 @@ Chats get a completion-only loss mask: every token outside the assistant's turns
 `~token`, which is negative. The pieces that are encoded come from `documents.py`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import chain, groupby, islice
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -55,8 +53,6 @@ _SPAN_CHARACTERS = 240
 _CHATS_AT_ONCE = 32
 _THREADS = min(os.cpu_count() or 1, 16)
 """The groups of chats that are in work at once. The tokenizer spreads each over all cores."""
-_ItemT = TypeVar("_ItemT")
-_ResultT = TypeVar("_ResultT")
 Ids = npt.NDArray[np.int64]
 
 
@@ -202,15 +198,15 @@ class TokenizerEncoder:
                 yield from self._tokenizer.encode_batch(texts, add_special_tokens=is_plain)
 
 
-def _map_groups(
-    encode: Callable[[Sequence[_ItemT]], list[_ResultT]], items: Sequence[_ItemT]
-) -> list[_ResultT]:
+def _map_groups[ItemT, ResultT](
+    encode: Callable[[Sequence[ItemT]], list[ResultT]], items: Sequence[ItemT]
+) -> list[ResultT]:
     """Encode items in order. Some groups are in the sandbox while others are tokenized."""
     groups = _split(items)
     return list(chain.from_iterable(map_in_threads(encode, groups, min(_THREADS, len(groups)))))
 
 
-def _split(items: Sequence[_ItemT]) -> list[Sequence[_ItemT]]:
+def _split[ItemT](items: Sequence[ItemT]) -> list[Sequence[ItemT]]:
     return [items[at : at + _CHATS_AT_ONCE] for at in range(0, len(items), _CHATS_AT_ONCE)]
 
 
@@ -410,6 +406,6 @@ def _read_eos_token(folder: Path) -> str:
     """Return the EOS token named in the tokenizer settings, or ''."""
     try:
         end = json.loads((folder / TOKENIZER_SETTINGS).read_bytes()).get("eos_token")
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         return ""
     return str(end.get("content") if isinstance(end, dict) else end or "")

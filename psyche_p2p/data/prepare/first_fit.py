@@ -4,8 +4,6 @@ A run shuffles and holds out whole samples. If chats were packed in the order of
 neighbouring rows would share a sample, and so be trained in one step or be held out together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Decoders of input files: legacy text encodings, JSON arrays, CSV, PDF and Word documents."""
 
-from __future__ import annotations
-
 import codecs
 import csv
 import io

@@ -14,8 +14,6 @@ OpenAI, Shantanu Jain). The file o200k_base.xz holds the length of every token, 
 then the bytes of all tokens.
 """
 
-from __future__ import annotations
-
 import json
 import lzma
 from collections.abc import Iterable, Mapping, Sequence

@@ -9,8 +9,6 @@ Megatron's own `GPTDataset` reads the tokens and would train on the prompts too.
 to mask span 0 and read the scores.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable
 from pathlib import Path

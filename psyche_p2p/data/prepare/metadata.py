@@ -5,8 +5,6 @@ split, shuffled and packed. So each line waits in a spool under the hash of its 
 the lines are put in order at the end, by the hashes of what the token files hold.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable, Iterator, Sequence

@@ -10,8 +10,6 @@ tokenizes them into a spool file, and resumes as above. The second packs them in
 takes a small part of the time, so it has no checkpoints, and is repeated after a crash.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import fcntl
 import json

@@ -7,8 +7,6 @@ is pinned, shuffled and served like any other data. Those bytes never reach the 
 On-policy distillation can take conversations instead, one in each sample, with a masked prompt.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -89,7 +87,7 @@ def decode_prompt(sample_t: Ids) -> PromptRow | None:
     is_text_t = sample_t >= 0  # the prompt before the row is masked, and so is the padding after it
     try:
         columns = json.loads(sample_t[is_text_t].astype(np.uint8).tobytes())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     tokens = to_ids(sample_t[: is_text_t.argmax()])
     return PromptRow(tokens, columns) if len(tokens) and isinstance(columns, dict) else None

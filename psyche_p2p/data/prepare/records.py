@@ -9,8 +9,6 @@
 | `question` and `answer`, `instruction` and `output`, ... | a chat of one turn |
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -127,7 +125,7 @@ def read_template_kwargs(given: Any, name: str = "--chat-template-kwargs") -> di
     try:
         kwargs = json.loads(given) if isinstance(given, str) else given
         json.dumps(kwargs, allow_nan=False)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         kwargs = None
     if not isinstance(kwargs, dict):
         raise InputError(f"{name} is not a JSON object", 'write it as {"enable_thinking": false}')

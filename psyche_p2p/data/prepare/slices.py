@@ -3,8 +3,6 @@
 Rows are numbered through all files in their order, so they have to be counted first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

@@ -5,8 +5,6 @@ turns the answers `NA`, `007` and `2020-01-01` into nothing, 7.0 and a timestamp
 loading script either.
 """
 
-from __future__ import annotations
-
 import glob
 import re
 from collections.abc import Iterator, Mapping, Sequence

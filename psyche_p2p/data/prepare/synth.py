@@ -5,8 +5,6 @@ sample, because the next sample would then start in the middle of the row. The s
 exercise are in a separate column and are appended to the question.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator, Mapping, Sequence

@@ -8,8 +8,6 @@ A request is a batch of conversations, since a round trip costs more than a rend
 memory and time hold for the batch, and the one on output for each rendering.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

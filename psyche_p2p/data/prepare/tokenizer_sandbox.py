@@ -5,8 +5,6 @@ trainer runs the tokenizer of the run's founder without its operator asking for 
 bounds the process that runs it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ Both resume in the same way. A checkpoint records the length that is safely on d
 truncates the file to that length.
 """
 
-from __future__ import annotations
-
 import os
 import zlib
 from array import array

@@ -1,7 +1,5 @@
 """The frozen base model of a LoRA run: locating it, verifying it and merging adapters into it."""
 
-from __future__ import annotations
-
 import dataclasses
 import shlex
 from collections.abc import Callable

@@ -5,8 +5,6 @@ quantization the scales are codes too (QLoRA, arXiv 2305.14314). The matrix is r
 which holds its values exactly, so that a run's own NF4 quantization finds the same codes again.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import replace

@@ -4,8 +4,6 @@ That catches whatever our reading of a checkpoint misses: a key of its config th
 tensor that is converted in another way, or a module that does more than the probes have seen.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager

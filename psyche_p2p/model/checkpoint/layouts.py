@@ -4,8 +4,6 @@ transformers renames tensors as it loads them, and fuses some, such as a layer's
 for that are applied here to one tensor or layer at a time, so a model need not fit in memory.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy

@@ -5,8 +5,6 @@ their structure is validated. A checkpoint that a peer saved during a run also r
 that committed its weights, from which the run can be resumed.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

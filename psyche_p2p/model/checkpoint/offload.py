@@ -11,8 +11,6 @@ If a mapped file is truncated, the next read of it ends the process with SIGBUS.
 the files' stamps for that, and for changes that would go unnoticed.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 import warnings

@@ -3,8 +3,6 @@
 (https://huggingface.co/docs/peft/developer_guides/checkpoint)
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping

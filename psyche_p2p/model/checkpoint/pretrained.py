@@ -8,8 +8,6 @@ on sample data times the norm of its `down_proj` column; weight norms alone are 
 Shape suffixes: b sample, t token, f FFN neuron.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress

@@ -7,8 +7,6 @@ host memory can fail, and a file truncated under a mapping ends the process with
 ever unpickled. (https://github.com/huggingface/safetensors)
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping

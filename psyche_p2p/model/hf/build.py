@@ -3,8 +3,6 @@
 Outside the sandbox, a stranger's config may come here only after the sandbox has built it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Guards that keep libraries from asking the Hugging Face hub, or from waiting for it in vain."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ model of any size takes little memory and time, and computes the same on every m
 Shape suffixes: b sample, t position, d hidden, v vocabulary.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import zlib
@@ -147,7 +145,7 @@ def _read_size(config: Any, key: str, default: int) -> int:
     """Return a size that only estimates use, and that some models lack or state for each layer."""
     try:
         size = getattr(config, key)
-    except (AttributeError, RuntimeError):  # the latter if the layers differ in it
+    except AttributeError, RuntimeError:  # the latter if the layers differ in it
         return default
     return size if type(size) is int and size > 0 else default
 
@@ -234,7 +232,7 @@ def _isolates_documents(decoder: Any, tokens_1t: Tensor) -> bool:
     positions_1t = torch.arange(_SHORT_TOKENS).repeat(1, 2)
     try:
         packed_1td = _run(decoder, torch.cat([first, second], dim=1), position_ids=positions_1t)
-    except (TypeError, ValueError):  # it takes no positions, or refuses those of packed documents
+    except TypeError, ValueError:  # it takes no positions, or refuses those of packed documents
         return False
     return _is_close(packed_1td[:, _SHORT_TOKENS:], _run(decoder, second))
 
@@ -252,7 +250,7 @@ def _has_cache(decoder: Any, tokens_1t: Tensor) -> bool:
         cache = getattr(decoder(input_ids=tokens_2t[:, :-1], use_cache=True, **prompt), name)
         cache.reorder_cache(rows)
         out = decoder(input_ids=tokens_2t[rows, -1:], use_cache=True, **step, **{name: cache})
-    except (AttributeError, TypeError, ValueError, RuntimeError):
+    except AttributeError, TypeError, ValueError, RuntimeError:
         return False
     return _is_close(out.last_hidden_state[2, -1], _run(decoder, tokens_2t[1:, 2:])[0, -1], _CACHED)
 

@@ -5,8 +5,6 @@ word may name a repository. So the kernel bounds the child's memory and CPU time
 as soon as it tries to open a connection, write a file or start a program.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ Hardware multiplies bf16 operands exactly, accumulates in float32 and rounds the
 float32 kernel on widened operands does the same, many times faster than torch's bf16 fallback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -13,8 +13,6 @@ gradients on to their inputs, but get none themselves (after arXiv 2509.22418).
 Shape suffixes: b batch, t position, d hidden, f FFN neuron.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

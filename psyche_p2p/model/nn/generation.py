@@ -1,7 +1,5 @@
 """Text generation by transformers' `generate`, with its KV cache, on a model's own modules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -6,8 +6,6 @@ has no tiers.
 Shape suffixes: b batch, t position, n position in the whole batch, d hidden.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from functools import partial

@@ -7,8 +7,6 @@ Only a trainer's warm-up makes graphs. A round cannot wait for the compiler, sin
 its update and then its membership, so there a shape without a graph runs eagerly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial

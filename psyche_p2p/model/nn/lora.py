@@ -1,7 +1,5 @@
 """LoRA modules: a frozen, optionally quantized base model whose only parameters are adapters."""
 
-from __future__ import annotations
-
 import copy
 import weakref
 from collections.abc import Callable, Mapping, Sequence

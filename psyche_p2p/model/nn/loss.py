@@ -10,8 +10,6 @@ The loss mask is in the tokens (`spec/packing.py`).
 Shape suffixes: b sample, t token, n position, d hidden, v vocabulary.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -128,7 +126,7 @@ def linear_loss(
     loss = loss if finish is None else _Finished(loss, finish)
     if not torch.is_grad_enabled():
         return _run(hidden_nd, weight_vd, loss, _Wanted(hidden=False, weight=False))[0]
-    value: Tensor = _LinearLoss.apply(hidden_nd, weight_vd, loss)  # type: ignore[no-untyped-call]
+    value: Tensor = _LinearLoss.apply(hidden_nd, weight_vd, loss)
     return value
 
 

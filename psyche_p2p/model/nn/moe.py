@@ -10,8 +10,6 @@ A tier holds the first neurons of every expert, and the whole router.
 Shape suffixes: b batch, t position, n token, d hidden, e expert, k selected expert.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The choice of compute precision. Master weights and gradients are fp32 in any case."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext

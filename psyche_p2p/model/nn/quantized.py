@@ -10,8 +10,6 @@ devices where it gives the same bits as the reference here.
 Shape suffixes: i input, o output, b quantization group, n weight within a group.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from functools import cache
@@ -172,7 +170,7 @@ def multiply(x: Tensor, matrix: Matrix, *, transposes: bool = True) -> Tensor:
     x = x.to(product_type(x))
     product: Tensor = _Product.apply(
         x, list(matrix.shape), transposes, matrix.scales, *matrix.codes
-    )  # type: ignore[no-untyped-call]
+    )
     return product
 
 

@@ -7,8 +7,6 @@ architecture equals `llama`; it also allows squared ReLU and biases. `qwen3` add
 Shape suffixes: b batch, t position, d hidden, h head, k head dimension, v vocabulary.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext

@@ -7,8 +7,6 @@ The sum is approximately normal, and bounded at 3.5 standard deviations. LoRA's 
 integer a weight, which makes it uniform within ±1 / sqrt(fan_in), as in peft.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

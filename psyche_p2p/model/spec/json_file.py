@@ -1,7 +1,5 @@
 """Strict parsing of untrusted JSON: bounded size, one top-level object, no duplicate keys."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

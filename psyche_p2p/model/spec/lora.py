@@ -5,8 +5,6 @@ A matrix W of a decoder layer gets two factors, A and B, and acts as W + alpha /
 hash and aggregate is small, and the base model is frozen, and may be quantized.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from enum import Enum

@@ -7,8 +7,6 @@ backward pass. `tools/bench plan` holds the sum against the peak of a real peer 
 A higher tier is a smaller model. `recomputes` means activation checkpointing.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -7,9 +7,7 @@ target's bits above its id hold a signed number of steps, which gives its weight
 numpy or torch.
 """
 
-from __future__ import annotations
-
-from typing import Any, TypeVar
+from typing import Any
 
 ID_BITS = 24
 _WEIGHT_BITS = 6
@@ -21,10 +19,9 @@ BEGINS = 1 << (ID_BITS + _WEIGHT_BITS)
 STEPS_PER_DOUBLING = 15
 MAX_WEIGHT_STEPS = 30
 """The most steps in either direction, so that a weight lies between 1/4 and 4."""
-TokensT = TypeVar("TokensT", bound=Any)
 
 
-def to_ids(tokens: TokensT) -> TokensT:
+def to_ids[TokensT: Any](tokens: TokensT) -> TokensT:
     """Return the token ids without their marks."""
     signs = tokens >> 63  # all ones for a negative value, else zero
     ids: TokensT = (tokens ^ signs) & ID_MASK  # so the XOR is `~` exactly where it is masked

@@ -12,8 +12,6 @@ So `root(t)` is exactly what a model sliced to tier t can compute.
 From a run's first step on, the roots in its log also cover the optimizer's state (`bind_roots`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache

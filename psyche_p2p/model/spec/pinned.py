@@ -4,8 +4,6 @@ These are the base model of a LoRA run, and the teacher of on-policy distillatio
 server. Both are found, downloaded, consented to and served in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal

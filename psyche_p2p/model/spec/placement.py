@@ -6,8 +6,6 @@ peer plans its own: what does not fit its device is *offloaded*, and read from a
 Every plan leaves room for one sample in fp32, in which an audit confirms a difference.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from functools import lru_cache

@@ -6,8 +6,6 @@ files, and every peer copies them into its checkpoints: only the keys below are 
 files of a tokenizer are plain data.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from functools import cache

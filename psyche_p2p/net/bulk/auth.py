@@ -10,8 +10,6 @@ use-after-free (github.com/grpc/grpc/issues/36693): a thousand simultaneous conn
 process. So `BulkServer.renew` replaces the server when the list changes.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

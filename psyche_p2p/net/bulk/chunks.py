@@ -1,7 +1,5 @@
 """Chunk-wise reads from the blob store, for serving to other peers."""
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref

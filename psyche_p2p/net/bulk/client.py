@@ -4,9 +4,6 @@ A long response is streamed in *pieces* of up to 1 MiB. These are unrelated to t
 sharded update, from which only `excerpt` reads.
 """
 
-from __future__ import annotations
-
-import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
@@ -14,10 +11,9 @@ from enum import Enum, auto
 from functools import partial
 from itertools import islice
 from random import Random
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, Self, TypeAlias
 
 import grpc
-from typing_extensions import Self
 
 from psyche_p2p.common.errors import WireError
 from psyche_p2p.common.ids import BlobHash, Height, PeerId, RunId, Tier, short_id
@@ -67,7 +63,6 @@ from psyche_p2p.wire.requests import (
     TimeReply,
 )
 
-ItemT = TypeVar("ItemT")
 MakePass: TypeAlias = Callable[[PeerId], JoinerPass]
 """Signs a *pass* for the called peer: a joiner's proof that it may download the run's files."""
 
@@ -157,7 +152,7 @@ class BulkClient:
         indices: Sequence[int],
         stall_s: float | None = None,
         lane: Lane = Lane.CHUNKS,
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Stream chunks in the given order, unverified. Closing the generator cancels the call.
 
         `stall_s` replaces this client's longest wait for a chunk.
@@ -318,7 +313,7 @@ class BulkClient:
         limit: int,
         stall_s: float | None = None,
         lane: Lane = Lane.CALLS,
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the messages of a server-streaming call, at most `limit` of them."""
         call = self._method(contact, lane, "unary_stream", method)(request)
         count = 0
@@ -350,7 +345,7 @@ class BulkClient:
         except grpc.aio.AioRpcError as error:
             self._channels.on_status(contact, lane, error.code())
             raise from_rpc_error(short_id(contact.peer), error) from error
-        except asyncio.TimeoutError as error:
+        except TimeoutError as error:
             self._channels.on_status(contact, lane, grpc.StatusCode.DEADLINE_EXCEEDED)
             raise Unreachable(f"peer {short_id(contact.peer)}: {error}") from error
         self._channels.on_status(contact, lane, grpc.StatusCode.OK)
@@ -367,7 +362,7 @@ def compress_ranges(indices: Sequence[int]) -> list[ChunkRange]:
     return ranges
 
 
-def _decode(contact: Contact, message_type: type[ItemT], raw: bytes) -> ItemT:
+def _decode[ItemT](contact: Contact, message_type: type[ItemT], raw: bytes) -> ItemT:
     try:
         return decode(message_type, raw)
     except WireError as error:

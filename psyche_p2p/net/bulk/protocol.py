@@ -7,8 +7,6 @@ A long response is streamed in *pieces* of up to 1 MiB, which are unrelated to t
 sharded update. A limit on a response's pieces thus bounds its size.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

@@ -4,8 +4,6 @@ gRPC can dial only addresses, not peer ids. So each channel dials a local Unix s
 connection to that socket is forwarded to the channel's peer in a stream of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

@@ -5,17 +5,14 @@ member method and a flood of joiners cannot starve members. A server listens on 
 private directory, to which it splices the streams of other peers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, Self
 
 import grpc
-from typing_extensions import Self
 
 from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.errors import PsycheError, ResourceError
@@ -32,7 +29,6 @@ _STOP_GRACE_S = 0.5
 _NAME_BYTES = 8
 _MEMBER_STREAMS = CallLimits(burst_s=5.0, concurrent_calls=512, total_calls=4096)
 _log = get_logger(__name__)
-ItemT = TypeVar("ItemT")
 UnaryMethod = Callable[["Call", bytes], Awaitable[bytes]]
 ServerStreamMethod = Callable[["Call", bytes], Awaitable[None]]
 ClientStreamMethod = Callable[["Call"], Awaitable[bytes]]
@@ -183,7 +179,9 @@ class CallWrapper:
 
         return grpc.stream_unary_rpc_method_handler(handle)
 
-    async def _serve(self, context: Any, run: Callable[[Call], Awaitable[ItemT]]) -> ItemT | None:
+    async def _serve[ItemT](
+        self, context: Any, run: Callable[[Call], Awaitable[ItemT]]
+    ) -> ItemT | None:
         """Run one call within its gate, limits and deadlines; an error becomes its status."""
         is_stuck = False
         try:
@@ -192,7 +190,7 @@ class CallWrapper:
                     return await run(call)
                 finally:
                     is_stuck = call.is_writing
-        except (PsycheError, asyncio.TimeoutError) as error:
+        except (TimeoutError, PsycheError) as error:
             code = status_code(error)
             _log.debug("call refused", code=code.name, cause=str(error))
             if is_stuck:

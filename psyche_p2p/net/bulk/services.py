@@ -1,7 +1,5 @@
 """RPC methods of the bulk plane: blobs, the block log, run descriptions and anti-entropy."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterator, Sequence

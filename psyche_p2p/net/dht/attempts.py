@@ -1,7 +1,5 @@
 """Dialing bootstrap addresses, and the clock check that comes with it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

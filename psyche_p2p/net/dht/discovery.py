@@ -5,15 +5,12 @@ and records after a daemon restart, and redials unreachable bootstrap peers so t
 swarms merge. Peers known from earlier sessions replace bootstrap peers that are gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
-
-from typing_extensions import Self
+from typing import Self
 
 from psyche_p2p.common.clock import Clock, SystemClock
 from psyche_p2p.common.errors import (

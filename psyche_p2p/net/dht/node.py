@@ -4,8 +4,6 @@ hivemind does not notice that the daemon has died and would wait forever; this w
 pending calls instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import importlib.util
@@ -17,7 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.common.ids import PeerId
@@ -47,7 +45,7 @@ def _load(name: str) -> Any:
         try:
             with _stub_packages():
                 return importlib.import_module(name)
-        except (ImportError, AttributeError):  # another version, built differently
+        except ImportError, AttributeError:  # another version, built differently
             return importlib.import_module(name)
 
 
@@ -97,7 +95,6 @@ An honest lookup names one. The response holds all entries under each key, up to
 # hivemind ends a search at the first entry whose expiry is >= a threshold. That comparison is
 # always false for NaN, even if the expiry is infinite, so the search is never cut short.
 _NEVER_SUFFICIENT = math.nan
-T = TypeVar("T")
 
 
 class DHTProtocol(_node.DHTProtocol):  # type: ignore[misc,name-defined]
@@ -207,7 +204,7 @@ class Dht:
                     ),
                     START_TIMEOUT_S,
                 )
-            except (OSError, EOFError, asyncio.TimeoutError) as error:
+            except (TimeoutError, OSError, EOFError) as error:
                 raise daemon_gone() from error
             finally:
                 _sockets.reset(token)
@@ -291,7 +288,7 @@ class Dht:
         _retrieve_error(task)
         self._p2p._client.control.close()
 
-    async def _unless_gone(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _unless_gone[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work`; raise Unavailable on timeout or as soon as the daemon dies."""
         task = asyncio.ensure_future(work)
         task.add_done_callback(_retrieve_error)  # it may fail just as its caller gives up
@@ -312,7 +309,7 @@ def _retrieve_error(task: asyncio.Future[Any]) -> None:
         task.exception()
 
 
-def _result_of(task: asyncio.Future[T]) -> T:
+def _result_of[T](task: asyncio.Future[T]) -> T:
     """Return the task's result, translating any of hivemind's exceptions to Unavailable."""
     error = task.exception()
     if error is None or isinstance(error, Unavailable):

@@ -5,8 +5,6 @@ entries are rejected, because an unprotected key goes to the writer with the lat
 (docs/reference/protocol.md, "Discovery").
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Iterable

@@ -4,15 +4,13 @@ All entries of a key travel in one libp2p message of at most 4 MiB. A key whose 
 becomes unreadable, so without a bound a thousand Sybil identities could hide a run.
 """
 
-from __future__ import annotations
-
 import copy
 import heapq
 import secrets
 import time
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.net.dht.records import CLOCK_TOLERANCE_S, MAX_RECORD_LIFE_S
@@ -24,7 +22,6 @@ MAX_KEYS = 128
 
 A node is responsible for the keys of only a few runs, unless an attacker forges runs.
 """
-NameT = TypeVar("NameT", bytes, int)
 
 
 class BoundedStorage:
@@ -103,7 +100,7 @@ class BoundedStorage:
         ]
         return self._replace_one(self._storage, newer, key, is_ours=subkey == self._own)
 
-    def _replace_one(
+    def _replace_one[NameT: (bytes, int)](
         self, storage: Any, newer: Iterable[NameT], name: NameT, *, is_ours: bool
     ) -> bool:
         """Evict the highest-ranked of `newer` to make room for `name`, and return True if so.

@@ -4,8 +4,6 @@ An *anchor* is a certified snapshot of the replicated state at an epoch's end. I
 epoch's blocks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque
@@ -45,7 +43,7 @@ class Epoch:
 
 async def fetch_epochs(
     client: BulkClient, contacts: Sequence[Contact], start: State, kept_height: int = 0
-) -> AsyncGenerator[Epoch, None]:
+) -> AsyncGenerator[Epoch]:
     """Yield the epochs from the one that begins in `start`, up to the sources' newest anchor.
 
     The block at `kept_height` is always among the yielded entries of its epoch: if an anchor would
@@ -81,7 +79,7 @@ async def fetch_epochs(
 
 async def fetch_old_epochs(
     client: BulkClient, contacts: Sequence[Contact], start: State, kept_height: int = 0
-) -> AsyncGenerator[Epoch, None]:
+) -> AsyncGenerator[Epoch]:
     """Like `fetch_epochs`, but leave out the latest epochs, whose rounds may still be audited.
 
     An epoch is yielded only once a later, verified state proves that no audit needs its rounds. So

@@ -4,8 +4,6 @@ All sources are asked for the next block, and the first that has it serves the f
 is replaced when its log ends, when it fails, or when a hedged request to another overtakes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Sequence
@@ -37,7 +35,7 @@ _log = get_logger(__name__)
 
 async def fetch_log(
     client: BulkClient, contacts: Sequence[Contact], start: State
-) -> AsyncGenerator[tuple[DecidedBlock, State], None]:
+) -> AsyncGenerator[tuple[DecidedBlock, State]]:
     """Yield the verified blocks after `start`, each with the state after it.
 
     Ends when no responsive contact has more.

@@ -12,8 +12,6 @@ Members that do not back an offer are sources too. They may be downloading the s
 serve the chunks that they have, so that joiners together need about one copy from its backers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -5,8 +5,6 @@ height and the offered snapshots are mere claims, which are verified when they a
 are only displayed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

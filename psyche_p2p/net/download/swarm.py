@@ -6,8 +6,6 @@ hash and writes it. Written chunks survive a restart.
 A *source* is a peer that may hold the blob. An *order* is one request to a source for some chunks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
@@ -335,7 +333,7 @@ class Swarm:
         try:
             with Watchdog(2 * self._rules.stall_s):
                 chunks = await self._fetch_chunks(source, blob_hash, found.manifest.size_bytes)
-        except (PsycheError, asyncio.TimeoutError) as error:
+        except (TimeoutError, PsycheError) as error:
             self._note_error(source, error)
             return None
         if compute_manifest(chunks) != found.manifest:
@@ -437,7 +435,7 @@ class Swarm:
             return await self._fetch_chunks(source, blob_hash, size_bytes)
         except NotHeld:  # it may have some chunks, or the blob has fewer than were promised
             return []
-        except (PsycheError, asyncio.CancelledError):
+        except PsycheError, asyncio.CancelledError:
             # An unfinished call keeps nothing, so a link that has become slow could fail for ever.
             # The next attempt takes a plan, which keeps each chunk and measures the source again.
             record.bytes_per_s = None

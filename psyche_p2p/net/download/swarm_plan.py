@@ -6,8 +6,6 @@ remainder in proportion to its bandwidth. Once all chunks are requested, idle so
 ones expected last (endgame mode), and the first copy to arrive is kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ This is the only repair of lost votes and round statements, so no partner may ho
 begin on schedule, beside those that hang.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -210,7 +208,7 @@ class Reconciler:
         try:
             await asyncio.wait_for(self._exchange(contact), EXCHANGE_S)
             self._core.on_success(contact.peer)
-        except (PsycheError, asyncio.TimeoutError) as error:
+        except (TimeoutError, PsycheError) as error:
             _log.debug("anti-entropy failed", peer=short_id(contact.peer), cause=str(error))
             self._core.on_failure(contact.peer, self._clock.monotonic_s())
             self._on_failure(contact.peer)

@@ -3,8 +3,6 @@
 Without this, two peers that reach only the bootstrap peer would never hear each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

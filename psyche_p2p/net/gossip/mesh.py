@@ -11,8 +11,6 @@ The daemon's own gossipsub is off, because any stranger can fill its memory with
 disconnecting the stranger frees none of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable

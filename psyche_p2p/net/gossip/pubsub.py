@@ -8,15 +8,11 @@ banned. The *sender* is the signer of the envelope inside. They differ when a pe
 peer's envelope.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Protocol
-
-from typing_extensions import Self
+from typing import Protocol, Self
 
 from psyche_p2p.common.errors import WireCode, WireError
 from psyche_p2p.common.ids import PeerId, RunId, short_id

@@ -9,8 +9,6 @@ slot, because a second, conflicting statement must be kept as evidence of miscon
 these statements twice, so a sender's newest must always find room: they replace its oldest.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Each request has its own connection, so all requests fail immediately when the d
 hivemind's client shares one connection and would wait forever.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
@@ -50,7 +48,7 @@ class ControlSocket:
         """Send one request on a new connection and return the response."""
         try:
             answer = await asyncio.wait_for(self._exchange(request), timeout_s)
-        except asyncio.TimeoutError as error:
+        except TimeoutError as error:
             cause = f"the libp2p daemon has not answered in {timeout_s:g} s"
             raise Unavailable(cause, "try again later") from error
         except (OSError, EOFError) as error:

@@ -7,8 +7,6 @@ Callers restore other state (handlers, records) for each new `generation`. A dae
 or outgrows its memory limit is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import importlib.util
@@ -21,9 +19,9 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Self
 
 import psutil
-from typing_extensions import Self
 
 from psyche_p2p.common.errors import ConfigError, PsycheError, ResourceError, Unavailable
 from psyche_p2p.common.ids import PeerId
@@ -327,7 +325,7 @@ class Daemon:
             _kill(process.pid, signal.SIGTERM)
             try:
                 await asyncio.wait_for(process.wait(), TERMINATE_TIMEOUT_S)
-            except asyncio.TimeoutError:
+            except TimeoutError:
                 _kill(process.pid, signal.SIGKILL)
                 await process.wait()
         if self._output is not None:

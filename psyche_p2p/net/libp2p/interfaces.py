@@ -4,8 +4,6 @@ An address alone does not tell a LAN from a VPN or from Docker's bridge: all use
 The kind is a guess, so it only ranks addresses, and removes none.
 """
 
-from __future__ import annotations
-
 import re
 from enum import IntEnum
 from functools import lru_cache
@@ -72,5 +70,5 @@ def _is_tunnel(interface: str) -> bool:
     """Return True for an interface of WireGuard or TUN, whose name the user may have chosen."""
     try:
         return "pointopoint" in psutil.net_if_stats()[interface].flags.split(",")
-    except (OSError, KeyError):  # a sandbox forbids the query, or the interface has just gone
+    except OSError, KeyError:  # a sandbox forbids the query, or the interface has just gone
         return False

@@ -10,8 +10,6 @@ sends it instead. Landlock (https://docs.kernel.org/userspace-api/landlock.html)
 and no privileges.
 """
 
-from __future__ import annotations
-
 import ctypes
 import enum
 import os

@@ -4,8 +4,6 @@ Only the protocols that peers use are supported: IP address or DNS name, TCP or 
 relay circuit. hivemind's multiaddr code encodes /p2p incorrectly, and the daemon rejects it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A peer's one port number, for TCP and QUIC: choosing it, listing its addresses, and probing."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket
@@ -87,7 +85,7 @@ def can_listen(addresses: Sequence[Multiaddr]) -> bool:
     """Return whether this machine has one of the addresses, and their ports are free."""
     try:
         return bool(_reserve(addresses))
-    except (ResourceError, ConfigError):
+    except ResourceError, ConfigError:
         return False
 
 
@@ -147,7 +145,7 @@ async def is_libp2p_at(address: Multiaddr, timeout_s: float) -> bool:
 
     try:
         return not address.is_quic and await asyncio.wait_for(exchange_header(), timeout_s)
-    except (OSError, EOFError, asyncio.TimeoutError):
+    except TimeoutError, OSError, EOFError:
         return False
 
 

@@ -1,7 +1,5 @@
 """The libp2p daemon's streams: dialing, opening, and admission of incoming ones."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -8,8 +8,6 @@ A hub acts only on connections that it already has, and states only addresses th
 a caller cannot aim it or another peer at a third party (docs/reference/protocol.md, "Hubs").
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import ExitStack, closing

@@ -4,8 +4,6 @@ In a *dial-back*, this peer asks a connected peer to dial it, and learns the add
 peer sees (`hub.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -9,8 +9,6 @@ peer is *listed* if a DHT lookup has found its record in one of this peer's runs
 is listed or a seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import OrderedDict
@@ -18,9 +16,8 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Self
 from weakref import WeakSet
-
-from typing_extensions import Self
 
 from psyche_p2p.common.errors import PsycheError, Unavailable
 from psyche_p2p.common.ids import PeerId, short_id

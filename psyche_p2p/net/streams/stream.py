@@ -3,14 +3,12 @@
 A stream has no buffer of its own, so a reader that stalls exerts backpressure on the writer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.common.ids import PeerId
@@ -35,7 +33,6 @@ This is longer than the 300 s after which gRPC itself closes an idle connection 
 _BACKLOG = 1024
 _ACCEPT_RETRY_S = 0.1
 _log = get_logger(__name__)
-MessageT = TypeVar("MessageT")
 
 
 class Stream:
@@ -76,7 +73,7 @@ class Stream:
         """Write one length-prefixed message."""
         await self.write(encode_frame(encode(message)))
 
-    async def receive(self, message_type: type[MessageT]) -> MessageT:
+    async def receive[MessageT](self, message_type: type[MessageT]) -> MessageT:
         """Read one length-prefixed message, within `ANSWER_TIMEOUT_S`."""
         with Watchdog(ANSWER_TIMEOUT_S):
             frame = await read_frame(self.read_exactly, max_encoded_bytes(message_type))

@@ -1,7 +1,5 @@
 """Block log sync: replay the local log, skip old epochs, and fetch the missing blocks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing

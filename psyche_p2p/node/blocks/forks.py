@@ -1,7 +1,5 @@
 """Fork detection: comparing the local block log with other peers' and with a trusted block."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Mapping, Sequence

@@ -1,12 +1,9 @@
 """The genesis: made by the founder, fetched by all others, and compared with local inputs."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from psyche_p2p.common.errors import DataError, ModelError, Unavailable
 from psyche_p2p.common.ids import Height, ParamRoot, PeerId, SchemaHash, short_id
@@ -123,9 +120,6 @@ def _data_remedy(config: RunConfig) -> str:
     return "copy the data of a peer in the run, and give it as --data-dir"
 
 
-DocumentT = TypeVar("DocumentT")
-
-
 class OtherPeers:
     """Client that fetches other peers' genesis, schema and data manifest, to compare with ours."""
 
@@ -202,7 +196,7 @@ class OtherPeers:
         encoded = await self._client.data_files(contact, self._ours.run_id)
         return decode_manifest(encoded, f"the manifest of {short_id(contact.peer)}")
 
-    async def _first(
+    async def _first[DocumentT](
         self,
         contacts: Sequence[Contact],
         ask: Callable[[Contact], Awaitable[DocumentT]],

@@ -5,8 +5,6 @@ epochs by their anchors, and the rest block by block. The owner's orders are sen
 (`orders.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The log of a finished run takes no more blocks. The owner's orders that mark it 
 stay beside the log as confirmations, where `run payout` and `run continue` read them.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Any

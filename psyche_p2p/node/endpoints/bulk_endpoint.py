@@ -5,15 +5,12 @@ answers anyone with what is public: the run's description, its log and the time.
 offered snapshots and a teacher's scores only against a pass (`joining/admission.py`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
-
-from typing_extensions import Self
+from typing import Self
 
 from psyche_p2p.annotators.forwarding import Forwarder
 from psyche_p2p.annotators.teachers import REQUESTS_AT_ONCE

@@ -11,8 +11,6 @@ joiners would wait for each other.
 If the run's teacher is a server, the proxy also passes the trainer's rollouts on to the founder.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets
@@ -22,10 +20,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, Self, TypeAlias
 from urllib.parse import unquote
-
-from typing_extensions import Self
 
 from psyche_p2p.annotators.forwarding import ANSWER_S
 from psyche_p2p.common.errors import PsycheError, Unavailable

@@ -1,7 +1,5 @@
 """The queue of outgoing envelopes, which one task gossips in order."""
 
-from __future__ import annotations
-
 import asyncio
 
 from psyche_p2p.common.log import get_logger

@@ -6,8 +6,6 @@ A turn that is not used lapses. A *hurried* audit gets longer turns, and all the
 round is open.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from psyche_p2p.coordinator import State

@@ -11,8 +11,6 @@ In a sharded round, a trainer commits to a small blob, the index. It names one p
 the part of the update that this shard's reducers sum (docs/concepts/sharding.md).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress

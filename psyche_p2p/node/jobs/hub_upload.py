@@ -5,8 +5,6 @@ It prints the commit id; on failure the last line of stderr gives the cause. hug
 the token (HF_TOKEN, or `hf auth login`) and the endpoint (HF_ENDPOINT).
 """
 
-from __future__ import annotations
-
 import sys
 
 from huggingface_hub import HfApi

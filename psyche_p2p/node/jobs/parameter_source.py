@@ -1,7 +1,5 @@
 """Download of weight snapshots from several members in parallel, verified against the log."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -4,8 +4,6 @@ The weights follow from public data: the last agreed snapshot and every update a
 peer can therefore recompute them, in a separate trainer process.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import replace

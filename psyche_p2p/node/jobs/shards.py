@@ -8,14 +8,12 @@ part of one update that falls into one shard, and a shard's reducers sum its pie
 place is its position within its shard. See docs/concepts/sharding.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Protocol, TypeAlias, TypeVar
+from typing import Protocol, TypeAlias
 
 from psyche_p2p.blobs import BlobError, BlobStore, BlobView, Origin, read_layout
 from psyche_p2p.blobs.shards import (
@@ -55,7 +53,6 @@ from psyche_p2p.wire.messages import AttestedBlob, ShardSum
 from psyche_p2p.wire.records import ClosedRound, OpenRound
 
 ShardWork: TypeAlias = FetchPiece | ReduceShard | FetchSum | CheckSums
-ResultT = TypeVar("ResultT")
 _CHECK_S = 30.0
 """Seconds allowed for fetching one stripe of every accepted update, to check a sum."""
 _SMALL_CALLS_AT_ONCE = 8
@@ -241,7 +238,7 @@ class ShardWorker:
                 pairs = zip(request.sums, tables, strict=True)
                 refuted = tuple(named for named, table in pairs if table[place] != true_hash)
                 stripe = shard.index + place * shard.count
-        except (StorageError, Unavailable, BlobError, asyncio.TimeoutError) as error:
+        except (TimeoutError, StorageError, Unavailable, BlobError) as error:
             _log.info("sum not checked", round=closed.round, cause=str(error) or "too slow")
         self._dispatch(SumsChecked(closed.round, shard.index, stripe, refuted))
 
@@ -319,7 +316,7 @@ def _reduce(mean: WeightedMean, stripe: Stripe, closed: ClosedRound) -> bytes:
         return mean.reduce(stripe, closed.bits).encode()
 
 
-async def _gather(fetches: Iterable[Awaitable[ResultT]]) -> list[ResultT]:
+async def _gather[ResultT](fetches: Iterable[Awaitable[ResultT]]) -> list[ResultT]:
     """Run fetches concurrently, and leave none running if one fails."""
     tasks = [asyncio.ensure_future(fetch) for fetch in fetches]
     try:

@@ -9,8 +9,6 @@ There are two kinds of pin. Every snapshot is pinned to its round, and is releas
 A lasting snapshot is also pinned to `ALWAYS`, which the store never evicts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Container, Mapping

@@ -5,8 +5,6 @@ before it joins. That is quicker than its first rounds would be with a cautious 
 that is too slow for the run never holds one up.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from collections import deque
@@ -179,7 +177,7 @@ def _read_speeds(path: Path) -> dict[str, Speed]:
     """Read the stored speeds, skipping damaged ones: a missing speed is simply measured again."""
     try:
         speeds = {key: Speed(*entry) for key, entry in json.loads(path.read_bytes()).items()}
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         return {}
     return {key: speed for key, speed in speeds.items() if _is_plausible(speed)}
 

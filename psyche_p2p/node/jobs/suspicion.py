@@ -10,8 +10,6 @@ The thresholds are calibrated on honest runs (`tools/bench audits clipping`).
 Shape suffixes: p and q update, n value, s signal, b block, k value in a block.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -99,7 +97,7 @@ def measure_deviations(
     """
     if len(samples) < 2 or not stripes:
         return {}
-    samples_p = np.array([*samples.values()])
+    samples_p = np.array([*samples.values()], np.float64)
     drawn = secret.sample(stripes, min(len(stripes), _MAX_STRIPES))
     now = []
     before = []
@@ -146,7 +144,8 @@ def _compare(now_pn: Floats, before_pn: Floats, samples_p: Floats) -> Floats:
         with_mean_p + _expect_least(-with_mean_p, signal_p),
         with_own_p + _expect_least(-with_own_p, signal_p**2),
     ]
-    return np.nan_to_num(np.stack(deviations, axis=1))
+    deviations_ps: Floats = np.nan_to_num(np.stack(deviations, axis=1))
+    return deviations_ps
 
 
 def _normalize(rows_pn: Floats) -> Floats:

@@ -1,7 +1,5 @@
 """The node's client of the trainer process, which it restarts after a crash."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from asyncio.subprocess import Process
@@ -9,9 +7,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
-from typing import Any, Protocol, TypeAlias
-
-from typing_extensions import Self
+from typing import Any, Protocol, Self, TypeAlias
 
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import (
@@ -151,7 +147,7 @@ class TrainerProcess:
         process = self._started()
         try:
             await asyncio.wait_for(process.wait(), _GRACE_S if self._was_ready else 0)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             with suppress(ProcessLookupError):
                 process.kill()
             await process.wait()

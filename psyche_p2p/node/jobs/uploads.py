@@ -1,7 +1,5 @@
 """Background upload of the newest checkpoint to the Hugging Face Hub."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil
@@ -118,7 +116,7 @@ class Uploader:
         process = await self._start(work)
         try:
             out, stderr = await asyncio.wait_for(process.communicate(), UPLOAD_TIMEOUT_S)
-        except asyncio.TimeoutError as error:
+        except TimeoutError as error:
             raise Unavailable("the hub does not answer", "it will be retried") from error
         finally:
             if process.returncode is None:

@@ -1,11 +1,8 @@
 """Run discovery: resolve a run's name in the DHT, and fetch descriptions from its peers."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from psyche_p2p.common.errors import ConfigError, RemoteError, Unavailable, VersionError
 from psyche_p2p.common.ids import PeerId, RunId, Tier, short_id
@@ -24,7 +21,6 @@ TIMEOUT_S = 30.0
 _RETRY_S = 0.5
 STRAGGLER_S = 2.0
 """Seconds to wait for the next description once half of the peers have responded."""
-FoundT = TypeVar("FoundT")
 _log = get_logger(__name__)
 
 
@@ -110,7 +106,7 @@ async def describe(
     return list(answers.results.values())
 
 
-async def _retry(
+async def _retry[FoundT](
     attempt: Callable[[], Awaitable[FoundT | None]], explain: Callable[[], str]
 ) -> FoundT:
     """Retry `attempt` until it returns a value; raise Unavailable at the timeout."""

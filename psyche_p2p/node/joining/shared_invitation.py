@@ -4,8 +4,6 @@ This is a policy of that peer. To the log it is an ordinary invitation, whose us
 so a request leaves no state here.
 """
 
-from __future__ import annotations
-
 from itertools import count
 
 from psyche_p2p.common.ids import PeerId

@@ -4,8 +4,6 @@ The configuration pins each file by its hash. The files stay in the run's direct
 trainer puts them into every checkpoint, and the node serves them to joining peers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Mapping

@@ -13,8 +13,6 @@ The cache is read as a directory. The hub's client is not called, so no token is
 (https://huggingface.co/docs/huggingface_hub/guides/manage-cache)
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from pathlib import Path
@@ -101,7 +99,7 @@ async def _holds(snapshot: Path, pin: str) -> bool:
         if (snapshot / name).stat().st_size != int(size):
             return False
         found = await asyncio.to_thread(digest_file, snapshot / name)
-    except (OSError, StorageError):
+    except OSError, StorageError:
         return False
     return found == FileDigest(int(size), bytes.fromhex(digest))
 

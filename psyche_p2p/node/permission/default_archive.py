@@ -1,7 +1,5 @@
 """Whether a run's founder keeps an archive without having asked for one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from psyche_p2p.common.log import get_logger

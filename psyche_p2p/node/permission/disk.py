@@ -1,7 +1,5 @@
 """The disk space that a run needs on this machine, and the refusal of a disk that would fill."""
 
-from __future__ import annotations
-
 import math
 import shutil
 from contextlib import suppress

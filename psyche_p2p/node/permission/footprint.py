@@ -5,8 +5,6 @@ options. The consent prompt shows its result, and the peer sets up its trainer a
 from the same result, so a run cannot do more than was shown.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

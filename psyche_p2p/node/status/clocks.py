@@ -1,7 +1,5 @@
 """The comparison of this machine's clock with those of the run's other peers."""
 
-from __future__ import annotations
-
 import asyncio
 
 from psyche_p2p.common.clock import Clock

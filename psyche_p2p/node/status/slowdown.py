@@ -1,7 +1,5 @@
 """Why a run is slower than its machines could be, and what would help, in words."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from psyche_p2p.common.events import Slowdown, SpeedsCapped

@@ -8,8 +8,6 @@
 A run's successors have their directories beside its own.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, TypeAlias

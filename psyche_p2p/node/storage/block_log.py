@@ -10,8 +10,6 @@ certified copy of the state at an epoch's end. A gap is an epoch of which the fi
 anchor, because its blocks were pruned or never fetched.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import shutil
@@ -25,9 +23,7 @@ from heapq import merge
 from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NamedTuple
-
-from typing_extensions import Self
+from typing import NamedTuple, Self
 
 from psyche_p2p.common.errors import DiskFull, StorageError, WireError
 from psyche_p2p.common.files import (

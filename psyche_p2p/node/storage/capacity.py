@@ -1,7 +1,5 @@
 """Sizing the blob store: room for snapshots and the updates since, within the free disk."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

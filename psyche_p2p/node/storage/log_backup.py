@@ -4,8 +4,6 @@ Blocks can be fetched again, but only by a peer that still knows its run, and on
 peer has them. With the backup, a damaged head is restored, and `run continue` needs no blocks.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -44,7 +42,7 @@ def read_backup(log_path: Path) -> LogBackup | None:
     path = locate_backup(log_path)
     try:
         data = strip_checksum(path.read_bytes())
-    except (FileNotFoundError, WireError):
+    except FileNotFoundError, WireError:
         return None
     except OSError as error:
         raise storage_error("cannot read", path, error) from error

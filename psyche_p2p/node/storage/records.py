@@ -1,17 +1,14 @@
 """Small dataclasses in a home, as JSON files that only their user can read."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 
 from psyche_p2p.common.errors import StorageError
 from psyche_p2p.common.files import make_folder, storage_error, write_atomically
 
-RecordT = TypeVar("RecordT")
 _JSON = ConfigDict(ser_json_bytes="hex", val_json_bytes="hex", ser_json_inf_nan="constants")
 _adapters: dict[Any, TypeAdapter[Any]] = {}
 
@@ -23,7 +20,7 @@ def write_record(path: Path, record: object, omitted: Collection[str] = ()) -> N
     write_atomically(path, text + b"\n", mode=0o600)
 
 
-def read_record(kind: type[RecordT], path: Path) -> RecordT | None:
+def read_record[RecordT](kind: type[RecordT], path: Path) -> RecordT | None:
     """Read a dataclass; None if there is no such file, and StorageError if it is damaged."""
     try:
         text = path.read_bytes()

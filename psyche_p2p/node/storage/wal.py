@@ -13,8 +13,6 @@ torn write from a damaged body that happens to end in zeros. Any other checksum 
 corruption, and the peer must not vote as if its WAL were complete (`consensus.wal`).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

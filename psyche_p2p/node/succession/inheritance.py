@@ -4,8 +4,6 @@ The result is the snapshot that the successor's founder offers too, byte for byt
 loads it like any snapshot of its own, and serves it to the members that have to download it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

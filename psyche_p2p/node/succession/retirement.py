@@ -1,7 +1,5 @@
 """Retiring the runs that a successor replaces, and keeping the rounds that it leaves behind."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finding a run's successor in the network, and moving a peer's options and files to it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

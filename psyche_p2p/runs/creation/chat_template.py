@@ -6,8 +6,6 @@ tokenizer lacks is spelled as ordinary text, which works. Only the end of a repl
 special token, because generation stops at a token.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from psyche_p2p.common.errors import DataError, ModelError

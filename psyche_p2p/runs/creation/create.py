@@ -10,8 +10,6 @@ To pin data or weights is to put their hash into the configuration. Tiers are ne
 tier 0 is the full model, and a higher tier is a smaller one (docs/concepts/glossary.md).
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ Of a large dataset, a run with a budget takes only what it needs: files in a see
 twice the budget is kept. The held-out samples are drawn from that part, like those to train on.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Default hyperparameters of a new run: optimizer, learning rate and checkpoints."""
 
-from __future__ import annotations
-
 from psyche_p2p.config import CheckpointConfig, ModelConfig, RunConfig
 from psyche_p2p.config.optimizers import OptimizerName
 from psyche_p2p.model.spec.memory import FLOAT_BYTES

@@ -17,8 +17,6 @@ This is fitted to our own runs of 64 and 224 rounds, on 2 to 32 simulated machin
 only 29,000 parameters. It is untested at the sizes to which it is applied.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

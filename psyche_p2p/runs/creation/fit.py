@@ -6,8 +6,6 @@ the bus the GPU waits, so:
     step_ratio = 1 + seconds on the bus / seconds of matmuls, for one sample
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

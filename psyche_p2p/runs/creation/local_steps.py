@@ -8,8 +8,6 @@ The time that early steps hide is not counted as saved, since their staleness co
 Otherwise a few local steps would seem enough, of which most would be stale.
 """
 
-from __future__ import annotations
-
 import math
 
 from psyche_p2p.config import RunConfig

@@ -1,7 +1,5 @@
 """Whether a new run trains LoRA, and its adapters and memory estimates if it does."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from psyche_p2p.common.errors import ModelError

@@ -1,7 +1,5 @@
 """Measure a new run's model on this machine, by letting a real trainer work on a few samples."""
 
-from __future__ import annotations
-
 import math
 import os
 import time
@@ -13,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -92,7 +90,6 @@ _TRIED_PROMPTS = 8
 _TIMED_ROLLOUTS = (8, 32)
 _TIMED_TOKENS = 4
 _DECODINGS = 2  # a received update is decoded twice: to validate it, and to add it to the mean
-_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -432,7 +429,7 @@ def _measure_user_share(since: os.times_result) -> float:
     return user_s / (user_s + system_s) if user_s else 1.0
 
 
-def _time(action: Callable[[], _Result]) -> tuple[_Result, float]:
+def _time[Result](action: Callable[[], Result]) -> tuple[Result, float]:
     began_s = time.perf_counter()
     return action(), time.perf_counter() - began_s
 

@@ -1,7 +1,5 @@
 """The two origins of a new run, a run file and a dataset, behind one interface for `create.py`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from copy import deepcopy

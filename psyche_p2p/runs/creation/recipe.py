@@ -5,8 +5,6 @@ take under 40 steps, and more as long as 1,000 steps remain. `sample_length.py` 
 samples short enough for such steps. `tools/bench recipe` compares the result with TRL's trainers.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 from functools import partial

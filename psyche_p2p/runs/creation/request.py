@@ -1,7 +1,5 @@
 """What the creator of a run asks for. `create.py` makes a run directory of it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

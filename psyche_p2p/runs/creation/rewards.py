@@ -1,7 +1,5 @@
 """The rewards and the prompts of a new GRPO run."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import textwrap

@@ -5,8 +5,6 @@ batch would hold 65 short chats, and two epochs over 200 of them would be five s
 samples divide the same tokens into more steps. Long rows get longer samples instead.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The teacher of a new run: checking it against the student, and pinning it in `[teacher]`."""
 
-from __future__ import annotations
-
 from importlib.metadata import version
 from pathlib import Path
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The owner writes the configuration, and the model card repeats it. So a dishones
 anything there, without a single false update.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 

@@ -4,8 +4,6 @@ In this package a StorageError means that something is missing. A RemoteError or
 that something is false.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The model is written again, by the code that peers use, and the files are compar
 Comparing parsed values would miss whatever another library parses differently.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Repeating a run's rounds: every check of its witnesses and reducers, and every step."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ rounds can replace a model. The draw by step length finds those.
 An owner can dilute either draw with honest rounds, so no sample bounds the harm of what it misses.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import defaultdict

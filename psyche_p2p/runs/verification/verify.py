@@ -1,7 +1,5 @@
 """`verify`: repeat every step of a run from its archive, and re-execute a sample of its updates."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -1,19 +1,14 @@
 """A coroutine on a thread, so that a replay can wait inside the unchanged training step."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
-from typing import Generic, TypeVar
 
 import torch
 
-ResultT = TypeVar("ResultT")
 
-
-class Coroutine(Generic[ResultT]):
+class Coroutine[ResultT]:
     """Runs a function as a coroutine: on its own thread, but only while `resume` waits for it.
 
     The function calls `suspend` when it `is_due`. Its thread preserves its stack and torch's

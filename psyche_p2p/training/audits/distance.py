@@ -17,8 +17,6 @@ zeros. The projection tells them apart, since it is about 1 for the former, and 
 Shape suffixes: b block, k value within a block.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 

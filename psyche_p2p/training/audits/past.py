@@ -6,8 +6,6 @@ rounds since the snapshot. Only that section of a second replica is ever in memo
 An update that was rebased needs two sets of weights: the predicted ones, and the true ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 

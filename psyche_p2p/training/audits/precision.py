@@ -1,7 +1,5 @@
 """The precision self-test: some models amplify bf16's rounding until their gradient is noise."""
 
-from __future__ import annotations
-
 import torch
 
 from psyche_p2p.common.errors import ResourceError

@@ -13,14 +13,11 @@ model, resized to the producer's shapes, and waits on the host during those roun
 Only a trainer with several ranks needs a second model.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from torch import Tensor
 
@@ -112,7 +109,6 @@ _SCORED_AT_ONCE = 8
 """The rollouts that an auditor's teacher scores between two chances to suspend the replay."""
 _SEVERITY: tuple[AuditOutcome, ...] = ("pass", "abstain", "differ", "mismatch", "fail")
 """The outcomes from the mildest to the worst; `Reexecuted.outcome` defines them."""
-ResultT = TypeVar("ResultT")
 
 
 class AuditExecutor:
@@ -406,7 +402,7 @@ class Replay:
 
         return self._judge(compute, measure, precision)
 
-    def _judge(
+    def _judge[ResultT](
         self,
         compute: Callable[[Precision], ResultT],
         measure: Callable[[ResultT | None, ResultT], float],

@@ -3,8 +3,6 @@
 The files are in the store, since the system's temporary directory may itself be in RAM.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import accumulate
 

@@ -1,7 +1,5 @@
 """The check of a GPU before a trainer's first round, and whenever a loss is not finite."""
 
-from __future__ import annotations
-
 import math
 
 import torch

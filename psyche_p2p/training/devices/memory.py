@@ -8,8 +8,6 @@ If the full model still does not fit, a peer can be a helper, or train a higher 
 `recomputes` means activation checkpointing.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 import traceback
@@ -500,7 +498,7 @@ def _free_in_container(groups: Path = Path("/sys/fs/cgroup")) -> int:
         used = int((groups / "memory.current").read_text())
         stat = dict(line.split() for line in (groups / "memory.stat").read_text().splitlines())
         return max(0, limit - used + int(stat["inactive_file"]))
-    except (OSError, ValueError, KeyError):  # no such group, or one without a limit
+    except OSError, ValueError, KeyError:  # no such group, or one without a limit
         return sys.maxsize
 
 

@@ -1,7 +1,5 @@
 """Selection of the training devices and of the number of CPU threads."""
 
-from __future__ import annotations
-
 import os
 import platform
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What updates and snapshots must look like. Imports no torch, so that the node can check them."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from psyche_p2p.blobs import MAX_BLOB_BYTES, Expectation, list_tensors

@@ -4,8 +4,6 @@ A message is a line of JSON. Both ends are trusted, but the pipe is strict: a me
 type or shape is a bug, and should fail at its source. Nothing is ever unpickled.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import signal

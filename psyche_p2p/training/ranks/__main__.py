@@ -4,8 +4,6 @@ HOST:PORT is the peer's --rendezvous, from which the model and the data come. Th
 when the peer stops, and otherwise with an error, after which torchrun starts it again.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

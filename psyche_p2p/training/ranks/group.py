@@ -4,8 +4,6 @@ Tensors of the model travel through the default group, which is NCCL on GPUs. Ca
 through a gloo group, so that an idle rank does not spin on its GPU.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import pickle

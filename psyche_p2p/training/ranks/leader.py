@@ -7,8 +7,6 @@ The ranks meet at the rendezvous: a `torch.distributed.TCPStore` that rank 0 ser
 called `store` here. It is not the blob store.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess
@@ -18,7 +16,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from ipaddress import IPv4Address
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 import torch
 import torch.distributed as dist
@@ -40,8 +38,6 @@ _JOIN_S = 900.0
 """The seconds that rank 0 waits for all other ranks to report that they are ready."""
 _POLL_S = 0.05
 _MAX_PORT = 65_535
-_P = ParamSpec("_P")
-_ResultT = TypeVar("_ResultT")
 _log = get_logger(__name__)
 
 
@@ -53,9 +49,9 @@ class Team:
     members: tuple[RankReady, ...]
     on_loss: Callable[[str], None]
 
-    def call(
-        self, method: Callable[Concatenate[Rank, _P], _ResultT], *args: _P.args, **_: _P.kwargs
-    ) -> list[_ResultT]:
+    def call[**P, ResultT](
+        self, method: Callable[Concatenate[Rank, P], ResultT], *args: P.args, **_: P.kwargs
+    ) -> list[ResultT]:
         """Run a method on every rank, with positional arguments, and return their results."""
         group = self.rank.group
         if group.device.type == "cuda":

@@ -6,8 +6,6 @@ the owner, and the rows of the new working weights come back (as in J. Liu et al
 Scalable", arXiv 2502.16982).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -19,7 +17,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from psyche_p2p.codec import VectorLayout
-from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.config import RunConfig, decode_run_config
@@ -271,8 +268,6 @@ def _shard_model(model: Transformer, precision: Precision, group: RankGroup) -> 
     """
     from torch.distributed import fsdp  # takes seconds
 
-    if not hasattr(fsdp.FSDPModule, "set_reduce_scatter_unused_params"):
-        raise ResourceError("several devices need a newer PyTorch", "pip install 'torch>=2.13'")
     mesh = dist.init_device_mesh(group.device.type, (group.ranks,))
     policy = fsdp.MixedPrecisionPolicy(precision.dtype, torch.float32, cast_forward_inputs=False)
     routers = [module for module in model.modules() if isinstance(module, Router)]

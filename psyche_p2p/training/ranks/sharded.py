@@ -1,9 +1,7 @@
 """The model, gradients and working copy of all ranks, behind the interfaces of a single process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -19,8 +17,6 @@ from psyche_p2p.training.cancellation import RoundCancelled
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ranks.leader import Team
 from psyche_p2p.training.ranks.rank import Rank
-
-_ResultT = TypeVar("_ResultT")
 
 
 class ShardedModel(Transformer):
@@ -67,7 +63,7 @@ class ShardedAccumulator(GradientAccumulator):
         """Return the gradients of the tensors that rank 0 owns."""
         return self._team.rank.gradients
 
-    def fit_memory(self, round_index: int, attempt: Callable[[], _ResultT]) -> _ResultT:  # noqa: ARG002
+    def fit_memory[ResultT](self, round_index: int, attempt: Callable[[], ResultT]) -> ResultT:  # noqa: ARG002
         """Make one attempt: the other ranks would wait in a collective for one that retries."""
         return attempt()
 

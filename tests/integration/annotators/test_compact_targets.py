@@ -1,7 +1,5 @@
 """The encoding of targets: its size, and its effect on the loss."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

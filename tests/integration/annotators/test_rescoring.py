@@ -1,7 +1,5 @@
 """Stored teacher scores: complete, resumable, and bound to one teacher and one dataset."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import replace

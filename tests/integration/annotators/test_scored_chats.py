@@ -1,7 +1,5 @@
 """Ordinary chats, from `data prepare` over a teacher's scores to what a student learns of them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Teachers: local and served models give equal scores, and invalid responses are errors."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from types import SimpleNamespace

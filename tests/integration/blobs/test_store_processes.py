@@ -1,7 +1,5 @@
 """The store shared by real processes that are killed at the worst moments, and on full disks."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """What the commands for keys, data and models advise works in the state that they advise it in."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

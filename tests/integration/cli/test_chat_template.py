@@ -1,7 +1,5 @@
 """`run create --chat-template`: a base model learns a template, and every result has it."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`tools` and `chat_template_kwargs` give TRL's tokens, and a trained model keeps the option."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`psyche-peer distill`: three runs of real peers, and no stage run twice."""
 
-from __future__ import annotations
-
 import shutil
 from itertools import pairwise
 from pathlib import Path

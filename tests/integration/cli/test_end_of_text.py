@@ -1,7 +1,5 @@
 """A model that is trained from scratch stops generating where its data ends a document."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

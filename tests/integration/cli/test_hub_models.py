@@ -1,7 +1,5 @@
 """Models on the hub: refusals that cost no download, and the revision of an adapter's base."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The command line against one real founder: all that needs a terminal, a signal or a port."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -1,7 +1,5 @@
 """`run create` on chats with long prompts, several turns or several files."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

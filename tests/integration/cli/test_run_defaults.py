@@ -1,7 +1,5 @@
 """What `run create --from MODEL --data SOURCE` chooses unasked: LoRA, and enough steps."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`psyche-peer run create --from MODEL --data SOURCE`: a fine-tuning run with defaults."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

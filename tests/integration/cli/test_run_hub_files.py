@@ -1,7 +1,5 @@
 """`run create` pins as many of a Hub dataset's token files as its budget needs."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A run file takes the packing length and the held-out rows from the prepared data."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """`psyche-peer run payout`: statements are recomputed from the log, and paid only once."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

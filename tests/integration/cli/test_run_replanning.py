@@ -1,7 +1,5 @@
 """The recipe for a budget far below the dataset's size, and for a successor's budget and data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

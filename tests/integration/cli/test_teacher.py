@@ -1,7 +1,5 @@
 """`psyche-peer data score`: from prepared data and a server to a directory of scores."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`psyche-peer checkpoint upcycle`: an MoE that computes what its dense parent does."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

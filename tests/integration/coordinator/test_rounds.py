@@ -1,7 +1,5 @@
 """Closing rounds: timing, dropping of absent members, and points."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One seed, one PeerId: our code, the go daemon with our key file, and py-libp2p agree."""
 
-from __future__ import annotations
-
 import importlib.util
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Chats are packed with little padding, and give the same files however the work is divided."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path

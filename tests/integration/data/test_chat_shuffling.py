@@ -1,7 +1,5 @@
 """Chats and pairs are shuffled before they are packed and held out, whatever interrupts that."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from itertools import chain, count

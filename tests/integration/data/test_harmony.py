@@ -1,7 +1,5 @@
 """The Harmony format: the same tokens as GPT-OSS, with prompts masked from the loss."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Datasets above 100 MB: a budget decides which files are read, and how much is downloaded."""
 
-from __future__ import annotations
-
 import io
 from contextlib import closing
 from pathlib import Path

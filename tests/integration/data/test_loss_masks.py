@@ -1,7 +1,5 @@
 """With the published chat templates that TRL ships, each chat is right, refused or reported."""
 
-from __future__ import annotations
-
 import re
 from importlib.metadata import distribution
 from pathlib import Path

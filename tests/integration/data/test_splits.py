@@ -1,7 +1,5 @@
 """Datasets by their hub name, split and subset. The hub is a stand-in that speaks its protocol."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Converting SYNTH rows to conversations, with and without interruptions."""
 
-from __future__ import annotations
-
 import json
 import struct
 from dataclasses import replace

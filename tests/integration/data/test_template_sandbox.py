@@ -1,7 +1,5 @@
 """Chat templates render as in transformers, within limits on memory, time and output."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What the FAQ says about Qwen3's thinking, with the published template that TRL ships."""
 
-from __future__ import annotations
-
 from importlib.metadata import distribution
 from itertools import groupby
 from pathlib import Path

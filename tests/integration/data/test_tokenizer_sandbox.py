@@ -1,7 +1,5 @@
 """A run's tokenizer gives the usual results, within limits on memory and output."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """`tools/compare`: the default hooks are the shipped code, and a researcher's mistakes show."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import subprocess

@@ -1,7 +1,5 @@
 """The accounting of `tools/bench goodput`."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from itertools import pairwise

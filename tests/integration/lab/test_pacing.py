@@ -1,7 +1,5 @@
 """A paced trainer is equally slow in training, in audits and when it measures its speed."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The benchmarks of scale: the simulator's link arithmetic, and the bars that `--check` applies."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

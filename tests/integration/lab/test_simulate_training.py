@@ -1,7 +1,5 @@
 """The optimizers train peers of all tiers in one process."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

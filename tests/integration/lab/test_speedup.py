@@ -1,7 +1,5 @@
 """`tools/bench speedup`: its options, its budgets and its time to equal loss."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

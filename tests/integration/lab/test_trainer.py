@@ -1,7 +1,5 @@
 """The options of the lab's trainer process work together."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

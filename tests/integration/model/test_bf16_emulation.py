@@ -1,7 +1,5 @@
 """Emulated bf16 arithmetic against torch's own bf16 kernels."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 from unittest.mock import patch

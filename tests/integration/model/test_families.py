@@ -1,7 +1,5 @@
 """Current families, and some that nothing here names, in every use of a model."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress
@@ -93,7 +91,7 @@ def assert_works(folder: Path) -> None:
     for resident_layers in (None, 1):
         nf4 = adapt(folder, BaseForm(BasePrecision.NF4, bool(resident_layers), resident_layers))
         gradients.append(torch.autograd.grad(compute_loss(nf4, TOKENS_1T), [*nf4.parameters()]))
-    assert all(map(torch.equal, *gradients))
+    assert all(map(torch.equal, *gradients, strict=True))
 
     adapter = folder.with_name("adapter")
     write_adapter(adapter, model.config, dict(model.named_parameters()), str(folder), {})

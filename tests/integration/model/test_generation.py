@@ -1,7 +1,5 @@
 """Generation through transformers gives the tokens of the model's own forward pass."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A checkpoint writer process is killed while it writes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

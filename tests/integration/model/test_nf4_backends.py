@@ -1,7 +1,5 @@
 """bitsandbytes as the NF4 backend: the same bits as the reference, or it is not used."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`checkpoint merge` of adapters written by peft, against peft's own `merge_and_unload`."""
 
-from __future__ import annotations
-
 import json
 import os
 import weakref

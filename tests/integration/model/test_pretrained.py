@@ -1,7 +1,5 @@
 """Pretrained models: the loss and gradients of transformers, and checkpoints that it can load."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

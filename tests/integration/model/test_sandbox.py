@@ -1,7 +1,5 @@
 """Configs in the sandbox: published ones at their real sizes, and a hostile founder's."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Text towers of multimodal models and pretrained MoE models, against transformers and peft."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -3,8 +3,6 @@
 The tolerance is for other CPUs and thread counts: reordered float sums diverge slowly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

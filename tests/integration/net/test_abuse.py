@@ -1,7 +1,5 @@
 """Denial of service on the bulk plane: memory stays bounded and honest traffic is served."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Only trusted certificates reach the member service, on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The tuned allocator retains chunk-sized buffers, shared among threads, and nothing larger."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

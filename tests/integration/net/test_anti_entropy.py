@@ -1,7 +1,5 @@
 """Anti-entropy delivers what gossip loses to all peers within a deadline, in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from dataclasses import replace
 from random import Random

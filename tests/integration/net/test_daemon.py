@@ -1,7 +1,5 @@
 """The supervised libp2p daemon: start, restart after a crash, and cleanup."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

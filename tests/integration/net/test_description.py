@@ -1,7 +1,5 @@
 """Run descriptions are verified before use, on real sockets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Workarounds for hivemind: socket leaks, cancelled calls and routing table floods."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

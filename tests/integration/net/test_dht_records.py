@@ -1,7 +1,5 @@
 """DHT record validation: only a peer's own, fresh, signed, well-formed record is accepted."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import pytest

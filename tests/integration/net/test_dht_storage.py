@@ -1,7 +1,5 @@
 """DHT storage is bounded, and a flood does not evict established entries."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Discovery between real daemons: lookup by run, republishing, recovery and error messages."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time
@@ -446,7 +444,7 @@ async def test_failed_node_start_leaks_no_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def fail(**_: object) -> None:
-        raise asyncio.TimeoutError
+        raise TimeoutError
 
     def count_files() -> int:
         return len(list(Path("/proc/self/fd").iterdir()))

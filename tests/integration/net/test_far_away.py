@@ -1,7 +1,5 @@
 """The bulk plane over paths with a high latency or little bandwidth."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Gossip between real daemons on the loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
@@ -83,7 +81,7 @@ async def receives(listener: SigningGossip, message_id: bytes) -> bool:
     try:
         while (await asyncio.wait_for(listener.receive(), 0.2)).id != message_id:
             pass
-    except asyncio.TimeoutError:
+    except TimeoutError:
         return False
     return True
 

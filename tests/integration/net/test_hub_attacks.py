@@ -1,7 +1,5 @@
 """Hostile callers and hostile hubs, with real daemons."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

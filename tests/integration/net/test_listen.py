@@ -1,7 +1,5 @@
 """Listen addresses are checked before the daemon starts, and errors name the cause."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

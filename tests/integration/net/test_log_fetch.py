@@ -1,7 +1,5 @@
 """The log arrives complete and verified despite faulty sources, on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager

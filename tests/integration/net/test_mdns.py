@@ -1,7 +1,5 @@
 """mDNS advertisement and discovery, on the loopback interface."""
 
-from __future__ import annotations
-
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.mdns import advertising_on_lan, discover_on_lan
 

@@ -1,7 +1,5 @@
 """Multiaddrs: round trips, libp2p's test vectors, and error messages."""
 
-from __future__ import annotations
-
 import importlib.util
 import subprocess
 import sys

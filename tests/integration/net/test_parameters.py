@@ -1,7 +1,5 @@
 """A joining peer gets parameters that match the log, or a clear error, on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -1,7 +1,5 @@
 """Paths between real daemons: direct, punched and spliced, and their repair."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import closing

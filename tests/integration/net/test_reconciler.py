@@ -1,7 +1,5 @@
 """Anti-entropy over real sockets: lost statements and missing blocks reach all peers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence

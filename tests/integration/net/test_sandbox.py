@@ -1,7 +1,5 @@
 """The libp2p daemon's sandbox: what a hijacked daemon can reach, and what an honest one needs."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Serving chunks from the store: corrupted data is never served."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from pathlib import Path

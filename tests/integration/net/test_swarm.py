@@ -1,7 +1,5 @@
 """A download succeeds or fails with a clear error despite faulty holders, on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

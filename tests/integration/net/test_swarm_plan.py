@@ -1,7 +1,5 @@
 """The download plan in virtual time: throughput, load balance and tolerance of bad sources."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

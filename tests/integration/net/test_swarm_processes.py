@@ -1,7 +1,5 @@
 """Downloads with real faults: holder processes killed by SIGKILL, and full disks."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import signal

@@ -1,7 +1,5 @@
 """Reliable cancellation of tasks, and of work in threads."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Fetching run descriptions when a peer hangs, on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

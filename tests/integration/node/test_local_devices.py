@@ -1,7 +1,5 @@
 """One peer on several devices, with real trainer processes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Snapshot download from four members, some of them faulty, with the node's real components."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """The node's client against real trainer processes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """A real peer uploads the final model to a stand-in hub."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The gradients of the distillation losses, against finite differences."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """DPO from the data's columns to the gradient, against TRL."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

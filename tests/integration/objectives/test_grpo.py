@@ -1,7 +1,5 @@
 """GRPO from the data's columns to the gradient and its audit, against TRL and against forgers."""
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import replace

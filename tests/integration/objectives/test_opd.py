@@ -1,7 +1,5 @@
 """On-policy distillation from `run create` to the gradient and its audit, against forgers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager

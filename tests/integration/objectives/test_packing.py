@@ -1,7 +1,5 @@
 """Packed chats do not see each other, in any model family."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The sampler: its distribution, and its KV cache against plain forward passes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import patch
 

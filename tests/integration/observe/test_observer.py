@@ -1,7 +1,5 @@
 """Interoperability: the py-libp2p observer verifies what go-libp2p peers publish."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import json

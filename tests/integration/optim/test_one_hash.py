@@ -1,7 +1,5 @@
 """One root after 1,000 steps, and the same bytes on the wire, with any of this CPU's kernels."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

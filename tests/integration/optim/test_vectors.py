@@ -1,7 +1,5 @@
 """The golden vectors of training hold with other CPU kernels."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

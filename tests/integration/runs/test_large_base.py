@@ -1,7 +1,5 @@
 """`run create`, `eval` and `generate` with a model that does not fit, and a GRPO peer with one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

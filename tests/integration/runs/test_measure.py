@@ -1,7 +1,5 @@
 """Measuring a model's speed takes as little work as gives a typical time per sample."""
 
-from __future__ import annotations
-
 import time
 from itertools import count
 from pathlib import Path

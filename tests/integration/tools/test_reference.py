@@ -1,7 +1,5 @@
 """The generated reference is current, and the documentation site builds."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

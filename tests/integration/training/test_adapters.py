@@ -1,7 +1,5 @@
 """LoRA runs: peers agree in either quantization, and the result loads in peft."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Audits of each kind of training: honest work passes in every round, and other data fails."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """torch.compile up to its graphs, without generating code, and the fallbacks to eager."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator

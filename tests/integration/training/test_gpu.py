@@ -1,7 +1,5 @@
 """Faults of a simulated CUDA GPU, and bugs that only such a device shows."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.training.gpu import expect_pass, needs_simulated_gpu

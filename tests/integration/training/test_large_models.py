@@ -1,7 +1,5 @@
 """Models of billions of parameters, tested without holding more than a part of one in memory."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path

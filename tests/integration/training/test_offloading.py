@@ -1,7 +1,5 @@
 """A base model that is read from files: the same work as a resident one, and what can go wrong."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from dataclasses import replace

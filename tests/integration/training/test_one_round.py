@@ -1,7 +1,5 @@
 """examples/one_round.py runs as a reader would start it, and shows what it says."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

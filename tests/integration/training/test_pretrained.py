@@ -1,7 +1,5 @@
 """Fine-tuning a pretrained model: from `run create --from` to checkpoints for transformers."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A trainer of several ranks (FSDP2 over gloo) against a single process."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import asdict, replace
 from pathlib import Path

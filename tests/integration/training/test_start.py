@@ -1,7 +1,5 @@
 """The modules that a trainer imports at start-up."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """How a run pins its teacher, and how a trainer obtains it: downloaded, its own, or a server."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

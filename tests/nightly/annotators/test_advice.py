@@ -1,7 +1,5 @@
 """What `data score`, `distill` and the SYNTH format advise works where they advise it."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """On-policy distillation on two real peers, of which the second is given only an invite code."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -6,8 +6,6 @@
 The server's model must have the name by which this machine finds it: a directory or a hub name.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import urllib.request

@@ -1,7 +1,5 @@
 """A run of the Python API with real peers: DPO on a real model."""
 
-from __future__ import annotations
-
 import json
 import random
 from pathlib import Path

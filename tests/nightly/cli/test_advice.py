@@ -1,7 +1,5 @@
 """The longer cases of `scenarios/test_advice.py`: advised commands on virtual peers."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

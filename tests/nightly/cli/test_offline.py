@@ -1,7 +1,5 @@
 """Without a network, `eval` and `run create` fail within a minute, with their real timeouts."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

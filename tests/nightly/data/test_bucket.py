@@ -1,7 +1,5 @@
 """A corpus in a bucket on loopback: of SeaweedFS for s3://, and of an emulator for gs://."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

@@ -1,7 +1,5 @@
 """The harness of `tools/bench community`, with a few machines."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from lab.bench.community.community import list_figures

@@ -1,7 +1,5 @@
 """`tools/bench competitors` still fits our trainer, torchft and hivemind."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

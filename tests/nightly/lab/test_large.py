@@ -1,7 +1,5 @@
 """The stages of `tools/bench large`, with a toy model."""
 
-from __future__ import annotations
-
 import subprocess
 
 from psyche_p2p.common.child import module_command

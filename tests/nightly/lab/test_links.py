@@ -1,7 +1,5 @@
 """Eight real peers on home connections, with a quarter of the updates of `tools/bench links`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The demonstration as the quick start runs it, with real peers and at full length."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

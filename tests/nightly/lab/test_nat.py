@@ -1,7 +1,5 @@
 """The transport and `doctor` across real routers: nftables, conntrack and miniupnpd."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

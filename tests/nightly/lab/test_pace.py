@@ -1,7 +1,5 @@
 """`tools/bench pace` still fits the trainer that it patches."""
 
-from __future__ import annotations
-
 import subprocess
 
 from psyche_p2p.common.child import module_command

@@ -1,7 +1,5 @@
 """`tools/bench recipe` still fits `run create`, TRL and transformers."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

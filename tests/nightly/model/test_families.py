@@ -1,7 +1,5 @@
 """Every family of the guide's table on two real peers, with the README's commands."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

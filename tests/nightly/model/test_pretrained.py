@@ -1,7 +1,5 @@
 """A real model from the Hugging Face Hub."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

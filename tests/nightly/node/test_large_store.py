@@ -1,7 +1,5 @@
 """A run of 1.2B parameters on home connections, with scaled bytes, until its stores are full."""
 
-from __future__ import annotations
-
 import gc
 from itertools import pairwise
 from typing import Any

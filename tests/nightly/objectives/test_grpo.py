@@ -1,7 +1,5 @@
 """GRPO on a real model: learning on three peers, and the audits of bf16 and of forgers."""
 
-from __future__ import annotations
-
 import json
 import re
 from itertools import permutations

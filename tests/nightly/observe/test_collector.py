@@ -1,7 +1,5 @@
 """A real peer exports to a real OpenTelemetry collector, Rotel, which forwards to the test."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Compose accepts the telemetry stack, whose containers no test can start."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

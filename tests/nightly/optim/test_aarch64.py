@@ -1,7 +1,5 @@
 """An ARM machine, emulated by qemu, reaches the roots and sends the bytes that x86 does."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -5,8 +5,6 @@ which makes it sensitive to rounding. Two machines are played in one process, wi
 quantizer, mean, AdamW and look-ahead. `pytest -s` prints the accuracies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import cache
 from statistics import fmean

@@ -1,7 +1,5 @@
 """What `run create` advises works in the state that it advises it in."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

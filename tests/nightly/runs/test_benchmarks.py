@@ -1,7 +1,5 @@
 """`eval --tasks` with the real lm-evaluation-harness."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The commands of the organizer's guide on real peers, against a stand-in for the Hub."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The installation compiles what peers import, and little else."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

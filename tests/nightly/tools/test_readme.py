@@ -1,7 +1,5 @@
 """The README's commands, run word for word on machines that have only the wheel."""
 
-from __future__ import annotations
-
 import filecmp
 import json
 import os

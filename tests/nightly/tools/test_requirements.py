@@ -1,7 +1,5 @@
 """The requirements in setup.cfg fit beside other trainers', and their oldest versions work."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

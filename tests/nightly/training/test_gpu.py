@@ -1,7 +1,5 @@
 """All scenes on the simulated GPU, real peers on it, and Inductor."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Audits in bf16 at the presets' largest growth: 32 local steps, with 16 times the batch size."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

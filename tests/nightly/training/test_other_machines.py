@@ -1,7 +1,5 @@
 """A user's first commands on a pretended Mac, and with pretended cards."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """Peers that train LoRA with `adamw` follow peft with `torch.optim.AdamW`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Ranks that torchrun starts in another network namespace."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

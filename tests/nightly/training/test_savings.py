@@ -1,7 +1,5 @@
 """The memory savings of local steps cost neither loss nor audits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from statistics import fmean
 

@@ -4,8 +4,6 @@ It refuses what vLLM refuses. `tests/nightly/annotators/test_vllm.py` sends the 
 requests to both.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Iterator

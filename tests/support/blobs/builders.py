@@ -1,7 +1,5 @@
 """Small blobs of every kind, and their expectations."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

@@ -5,8 +5,6 @@
 Each value follows from the bytes beside it by docs/reference/protocol.md, "Blobs", alone.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Listings of the blobs and pins of a store."""
 
-from __future__ import annotations
-
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.common.ids import BlobHash, RoundIndex
 

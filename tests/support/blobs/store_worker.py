@@ -5,8 +5,6 @@ python -m tests.support.blobs.store_worker
 Each output line is printed after the action that it reports.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

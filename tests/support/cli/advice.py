@@ -1,7 +1,5 @@
 """Commands that need no peer: type one, read its advice, and follow that."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

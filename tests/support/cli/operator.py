@@ -1,7 +1,5 @@
 """Helpers that run `psyche-peer` commands as an operator would, and check their output."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -3,8 +3,6 @@
 python -m tests.support.cli.other_version start ...
 """
 
-from __future__ import annotations
-
 import importlib
 
 from psyche_p2p.common import version

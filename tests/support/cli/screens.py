@@ -1,7 +1,5 @@
 """What a virtual machine's screens show."""
 
-from __future__ import annotations
-
 import io
 
 from lab.virtual.machine import Machine

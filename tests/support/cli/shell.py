@@ -1,7 +1,5 @@
 """Run CLI commands in the test process."""
 
-from __future__ import annotations
-
 import pytest
 
 from psyche_p2p.cli.main import main

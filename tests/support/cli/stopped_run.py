@@ -1,7 +1,5 @@
 """A run directory, and the home of a stopped peer with that run's block log."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A shell on virtual machines: the real commands, with the world's network, clock and processes."""
 
-from __future__ import annotations
-
 import io
 import re
 import shlex

@@ -3,8 +3,6 @@
 python -m tests.support.cli.without_torch run status
 """
 
-from __future__ import annotations
-
 import sys
 
 from psyche_p2p.cli.main import main

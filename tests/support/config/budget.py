@@ -1,7 +1,5 @@
 """Run lengths in rounds, as tests think of them, converted to the tokens of a configuration."""
 
-from __future__ import annotations
-
 from typing import Any
 
 _IN_ROUNDS = (("run", "total"), ("schedule", "warmup"), ("schedule", "decay"))

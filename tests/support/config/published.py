@@ -1,7 +1,5 @@
 """The config.json of some published models, and runs of them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

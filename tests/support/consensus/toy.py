@@ -1,7 +1,5 @@
 """A minimal application and network for consensus tests: the state is the list of blocks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Signed verdicts and orders, and the convictions that they lead to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -1,15 +1,10 @@
 """A chi-squared test for uniformity, without a statistics library."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Sequence
-from typing import TypeVar
-
-Item = TypeVar("Item", bound=Hashable)
 
 
-def chi_squared_statistic(counts: Counter[Item], items: Sequence[Item]) -> float:
+def chi_squared_statistic[Item: Hashable](counts: Counter[Item], items: Sequence[Item]) -> float:
     """Return sum((observed - expected)^2 / expected) for equal expected counts."""
     expected = counts.total() / len(items)
     return sum((counts[item] - expected) ** 2 / expected for item in items)

@@ -1,7 +1,5 @@
 """Helpers that start a run in mid-training and close its head round."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs of many short epochs, and fake peers that serve their pruned logs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice

@@ -1,7 +1,5 @@
 """A run with an owner in memory, and the tickets with which keys join it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A run whose rounds follow speeds, and a trainer that enters it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from psyche_p2p.common.ids import PeerId

@@ -1,7 +1,5 @@
 """Mutates one field of a command, at any depth, as a Byzantine proposer might."""
 
-from __future__ import annotations
-
 from dataclasses import fields, is_dataclass, replace
 from enum import IntEnum
 from typing import Any

@@ -1,7 +1,5 @@
 """A finished run with a certificate for every block, as a member stores it."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A run of nine voters in two groups of four, and the statements about its sums."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from psyche_p2p.common.ids import BlobHash, PeerId

@@ -3,8 +3,6 @@
 PYTHONPATH=tools python -m tests.support.vectors.regenerate  # only when the protocol changes
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any

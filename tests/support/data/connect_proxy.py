@@ -1,7 +1,5 @@
 """An HTTP proxy on a real socket, which supports CONNECT and asks for a password."""
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

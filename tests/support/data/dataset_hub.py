@@ -1,7 +1,5 @@
 """A stand-in for the Hugging Face hub that serves one dataset, `org/chats`, from a directory."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -4,8 +4,6 @@ Like the Hub, it lists files in pages, redirects each download to a signed URL o
 limits the rate of requests in fixed windows (https://huggingface.co/docs/hub/rate-limits).
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import lzma

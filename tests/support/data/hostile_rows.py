@@ -3,8 +3,6 @@
 python -m tests.support.data.hostile_rows  # what openai-harmony makes of them (install it first)
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from importlib import import_module

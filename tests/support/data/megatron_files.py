@@ -4,8 +4,6 @@ pip download --no-deps megatron-core && unzip megatron_core-*.whl -d megatron-co
 PYTHONPATH=.:megatron-core python -m tests.support.data.megatron_files     # a digest for each file
 """
 
-from __future__ import annotations
-
 import hashlib
 from importlib import import_module
 from pathlib import Path

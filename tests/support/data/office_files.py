@@ -1,7 +1,5 @@
 """PDF and Word files for tests, written by pypdf and python-docx."""
 
-from __future__ import annotations
-
 import zipfile
 from pathlib import Path
 

@@ -6,8 +6,6 @@ After each batch it prints its progress and waits for a line or EOF on stdin. Ba
 each is checkpointed, so that there are many moments at which it can be killed.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A parquet file in the format of PleIAs/SYNTH, with its edge cases."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A small, deterministic tokenizer that is trained locally instead of downloaded."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

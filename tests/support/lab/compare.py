@@ -1,7 +1,5 @@
 """`tools/compare` on a run of four rounds, which takes a fraction of a second for each rule."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

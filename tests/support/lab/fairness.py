@@ -1,7 +1,5 @@
 """Simulated runs in which as many peers as consensus tolerates keep up an attack."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

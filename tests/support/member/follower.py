@@ -1,9 +1,7 @@
 """A single member on a virtual clock, fed with the blocks and statements of a test's World."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.config import RunConfig
@@ -23,9 +21,6 @@ from psyche_p2p.member.member import MemberConfig, MemberCore, PersistedState
 from psyche_p2p.wire import Envelope, Phase
 from tests.support.coordinator.recorded import certify_last
 from tests.support.coordinator.world import BOTH, START_MS, World, make_join
-
-EffectT = TypeVar("EffectT", bound=Effect)
-MessageT = TypeVar("MessageT")
 
 
 def in_training(config: RunConfig, tiers: Mapping[int, int]) -> World:
@@ -127,18 +122,18 @@ class Follower:
         return effects
 
 
-def of_kind(kind: type[EffectT], effects: Iterable[Effect]) -> list[EffectT]:
+def of_kind[EffectT: Effect](kind: type[EffectT], effects: Iterable[Effect]) -> list[EffectT]:
     """Return the effects of one type, in order."""
     return [effect for effect in effects if isinstance(effect, kind)]
 
 
-def published(kind: type[MessageT], effects: Iterable[Effect]) -> list[MessageT]:
+def published[MessageT](kind: type[MessageT], effects: Iterable[Effect]) -> list[MessageT]:
     """Return the messages of one type that are sent for the first time."""
     sent = [send.envelope.message for send in of_kind(Send, effects) if not send.is_repeat]
     return [message for message in sent if isinstance(message, kind)]
 
 
-def repeated(kind: type[MessageT], effects: Iterable[Effect]) -> list[MessageT]:
+def repeated[MessageT](kind: type[MessageT], effects: Iterable[Effect]) -> list[MessageT]:
     """Return the messages of one type that are retransmitted."""
     sent = [send.envelope.message for send in of_kind(Send, effects) if send.is_repeat]
     return [message for message in sent if isinstance(message, kind)]

@@ -1,7 +1,5 @@
 """An in-memory run of whole members, with fixed short network and training delays."""
 
-from __future__ import annotations
-
 import heapq
 from dataclasses import dataclass
 

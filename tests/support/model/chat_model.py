@@ -1,7 +1,5 @@
 """A tiny random chat model with a real tokenizer, and data for it."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterable, Iterator

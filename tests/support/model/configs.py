@@ -1,7 +1,5 @@
 """Small model configurations that the tests of this package share."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from psyche_p2p.config import ModelConfig

@@ -4,8 +4,6 @@ Nothing in the package knows these families. They stand for what users fine-tune
 module writes the table of them into the guide.
 """
 
-from __future__ import annotations
-
 import re
 from copy import deepcopy
 from dataclasses import dataclass, field

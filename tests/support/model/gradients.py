@@ -1,7 +1,5 @@
 """Plain cross-entropy, and its gradient."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor

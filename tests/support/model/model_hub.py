@@ -1,7 +1,5 @@
 """A stand-in for the Hugging Face hub that serves the commits of one model to the real client."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

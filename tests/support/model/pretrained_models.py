@@ -1,7 +1,5 @@
 """Tiny random stand-ins for pretrained models, built and saved by `transformers`."""
 
-from __future__ import annotations
-
 import copy
 import re
 from pathlib import Path

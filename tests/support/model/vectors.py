@@ -1,7 +1,5 @@
 """Golden vectors of the model: its schema, initial weights, parameter roots and sample order."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

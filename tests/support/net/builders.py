@@ -1,7 +1,5 @@
 """Peers on loopback: identities, certificates, stores, and the bulk servers of a few members."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager

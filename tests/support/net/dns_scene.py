@@ -3,8 +3,6 @@
 Run `dns_scene.py FOLDER` in new mount and network namespaces, since it mounts FOLDER over /etc.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """A test downloader, Alice, that fetches a small blob from given contacts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Gossip of a real daemon that also signs, as a peer's member does."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Virtual-time simulation of lossy gossip and of anti-entropy with network delays."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Sequence
 from functools import partial

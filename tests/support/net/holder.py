@@ -4,8 +4,6 @@ Arguments: a directory, its name, the certificates' validity span, and the blob'
 Prints its port, and exits when its standard input closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Faulty Log services: forged blocks, gaps, excess blocks, stalls and crashes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import replace

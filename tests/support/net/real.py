@@ -1,7 +1,5 @@
 """Test helpers for real daemons on loopback, with ephemeral ports and polling instead of sleeps."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

@@ -4,8 +4,6 @@ It applies the daemon's rules for that version of Landlock, or none for version 
 listens on `HOME/bus`, on an abstract socket of that name, and on `FOLDER/streams`.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Peers with real daemons on loopback, some of which behave as if behind NAT."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing

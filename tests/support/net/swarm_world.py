@@ -1,7 +1,5 @@
 """Virtual-time simulation of a `SwarmPlan`, with slow, distant and faulty sources."""
 
-from __future__ import annotations
-
 import heapq
 from dataclasses import dataclass, field
 from itertools import count

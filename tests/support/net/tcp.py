@@ -4,8 +4,6 @@ Both ends still splice gRPC's Unix sockets to streams, as in a peer. Stream limi
 transport's to enforce, and are tested with it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os
@@ -17,8 +15,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-
-from typing_extensions import Self
+from typing import Self
 
 from psyche_p2p.common.clock import SYSTEM_ENTROPY
 from psyche_p2p.common.ids import PeerId

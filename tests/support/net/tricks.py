@@ -1,7 +1,5 @@
 """Byzantine members: Fetch services that corrupt, stall or crash."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from itertools import count

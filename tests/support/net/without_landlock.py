@@ -1,7 +1,5 @@
 """Starts a daemon under a seccomp filter that denies Landlock, as an old Docker's does."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

@@ -1,7 +1,5 @@
 """A fake trainer without torch that fails as scripted: `brief_trainer.py FATES IN OUT`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

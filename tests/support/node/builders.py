@@ -1,7 +1,5 @@
 """Run configurations and peer options for the tests of a node's parts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Invite codes as text, for tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any

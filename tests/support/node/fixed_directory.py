@@ -1,7 +1,5 @@
 """Fakes for tests that know their peers' addresses and need no DHT."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

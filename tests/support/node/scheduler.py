@@ -1,7 +1,5 @@
 """A trainer's scheduler whose collaborators are recording fakes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A local fake of the Hugging Face Hub that accepts uploads and gates all downloads."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """A virtual peer that gets none of the updates that it has missed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """An HTTP server in the place of a chat's incoming webhook."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An OTLP/HTTP server that keeps what it receives."""
 
-from __future__ import annotations
-
 import gzip
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Events of a healthy run, for tests of the dashboard and trackers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 

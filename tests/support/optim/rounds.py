@@ -3,8 +3,6 @@
 python -m tests.support.optim.rounds '{"name": "adamw", "steps": 1000}'    # prints the roots
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ The last two are exact on every machine. An update is not, since CPUs and torch 
 differently, so a few projections of it are compared within a tolerance.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """Other machines than the one that runs the tests; `sitecustomize.py` lists them."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

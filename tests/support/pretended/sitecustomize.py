@@ -9,8 +9,6 @@ Only this project's code sees the name of the system, or the GTX 1080. Libraries
 that is not there.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import platform

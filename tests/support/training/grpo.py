@@ -1,7 +1,5 @@
 """A tiny GRPO run, and trainers that forge their rollouts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace

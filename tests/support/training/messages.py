@@ -1,7 +1,5 @@
 """Builders of the trainer's messages. Imports no torch."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

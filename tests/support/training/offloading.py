@@ -1,7 +1,5 @@
 """The comparison of a resident and an offloaded LoRA trainer, on any device."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """A tiny run of on-policy distillation, and teachers that lie or are down."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A trainer process without the client that restarts it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 

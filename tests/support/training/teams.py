@@ -1,7 +1,5 @@
 """Trainers with several processes, the first of which is the test's own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace

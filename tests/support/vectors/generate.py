@@ -5,8 +5,6 @@
 Each value follows from the inputs beside it by docs/reference/protocol.md alone.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from importlib import import_module
 from pathlib import Path

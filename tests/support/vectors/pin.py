@@ -1,7 +1,5 @@
 """Ties PROTOCOL_VERSION to the golden vectors, so that neither changes without the other."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

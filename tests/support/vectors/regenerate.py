@@ -7,8 +7,6 @@ Without a higher version or --amend, changed vectors are written but not pinned,
 is 1: their diff shows what changed, and tests/unit/vectors/test_pin.py fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys
@@ -46,7 +44,7 @@ def _is_training_unchanged() -> bool:
     try:
         stored = _read(optim.FILE)
         return not list(optim.find_differences(stored, optim.compute_vectors(stored)))
-    except (OSError, LookupError, ValueError, WireError):  # missing, or of another shape or codec
+    except OSError, LookupError, ValueError, WireError:  # missing, or of another shape or codec
         return False
 
 

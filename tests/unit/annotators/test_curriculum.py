@@ -1,7 +1,5 @@
 """Anchors, repeated prompts and the reasoning effort follow from a sample's place in the data."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The built-in rewards, and a user's own in its process."""
 
-from __future__ import annotations
-
 import math
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Teacher targets: exact top-k logits, for any micro-batch size."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The Python API, used without the command line."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

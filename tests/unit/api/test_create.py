@@ -1,7 +1,5 @@
 """`create_run` refuses the arguments that it would otherwise ignore."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ Whatever would start a peer, download a model or need a run is replaced by a moc
 signature.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Disk corruption is detected, reported, and repaired by fetching only the bad chunks."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The chunk manifest: one hash for a blob, and every chunk checkable on its own."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

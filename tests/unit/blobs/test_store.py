@@ -1,7 +1,5 @@
 """The store in one process: whole blobs, partial ones, pins and the budget."""
 
-from __future__ import annotations
-
 import fcntl
 import functools
 import os

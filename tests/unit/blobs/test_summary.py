@@ -1,7 +1,5 @@
 """The numbers about a blob, against ones counted by hand."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

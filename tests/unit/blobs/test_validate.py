@@ -1,7 +1,5 @@
 """Validation of untrusted blobs: every kind of defect is refused with its reason."""
 
-from __future__ import annotations
-
 import re
 import tracemalloc
 from collections.abc import Callable

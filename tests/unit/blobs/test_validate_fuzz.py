@@ -1,7 +1,5 @@
 """Random damage: nothing raises, nothing damaged is accepted, memory stays in proportion."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The golden blobs stay put, and each is what it says it is."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

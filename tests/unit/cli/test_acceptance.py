@@ -1,7 +1,5 @@
 """What a stored log says about an update. Rollbacks are in `tests/scenarios/test_inspection.py`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

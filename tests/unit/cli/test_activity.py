@@ -1,7 +1,5 @@
 """The sign of life of a slow step."""
 
-from __future__ import annotations
-
 import os
 import select
 from types import SimpleNamespace

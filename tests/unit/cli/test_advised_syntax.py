@@ -1,7 +1,5 @@
 """Every command and option that a string of the package names exists."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The errors and verdicts of `psyche-peer inspect audit`. A scenario covers a real audit."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`psyche-peer inspect blob` without an argument, on a store that has no log beside it."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 from pathlib import Path

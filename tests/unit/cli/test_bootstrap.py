@@ -1,7 +1,5 @@
 """`psyche-peer bootstrap` refuses bad addresses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 

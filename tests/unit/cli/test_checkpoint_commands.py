@@ -1,7 +1,5 @@
 """The `checkpoint`, `eval`, `generate` and schema commands."""
 
-from __future__ import annotations
-
 import io
 import json
 import shutil

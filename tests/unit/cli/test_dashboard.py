@@ -1,7 +1,5 @@
 """`psyche-peer dashboard --report`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`psyche-peer inspect data`: the hash to pin, and which file differs."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`psyche-peer data prepare` and `inspect data`: what they print, and how they refuse."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`psyche-peer doctor`: findings about the machine, and the classification of NAT."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`eval --tasks` on a run in progress. The nightly tier has the real lm-evaluation-harness."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`psyche-peer inspect blob`: output and exit codes, on a terminal and in a pipe."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """`run invite --list` shows the invitations that a home has issued."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`psyche-peer inspect log`: a stored log is shown, verified, and its first fault is named."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

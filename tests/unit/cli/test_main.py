@@ -1,7 +1,5 @@
 """The CLI's entry point: its output and exit codes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The observer counts only verified messages, and each of them once."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """An option has one meaning in all commands."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A run directory or a home of an older protocol version is refused, and stays as it is."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path

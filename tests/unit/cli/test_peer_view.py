@@ -1,7 +1,5 @@
 """The terminal view of a peer: its content, hostile text, and that it is never silent."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import logging

@@ -1,7 +1,5 @@
 """`run amend` and other orders without a network, and the start of an edited run file."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Callable, Iterator

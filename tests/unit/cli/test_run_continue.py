@@ -1,7 +1,5 @@
 """`psyche-peer run continue` and `run create --from`, in homes that virtual peers have left."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`psyche-peer run status|withdraw` where no network is needed."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

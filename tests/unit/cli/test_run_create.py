@@ -1,7 +1,5 @@
 """`psyche-peer run create FILE`: the run is reproducible on another machine."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

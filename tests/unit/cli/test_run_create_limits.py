@@ -1,7 +1,5 @@
 """What `run create` cannot express is refused, and data of an unknown shape gets a remedy."""
 
-from __future__ import annotations
-
 import pytest
 
 from psyche_p2p.common.errors import ExitCode

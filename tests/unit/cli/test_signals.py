@@ -1,7 +1,5 @@
 """What a peer's command does on SIGHUP, which a closed terminal or ssh connection sends."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An option or a key that does not exist is refused before anything is written."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

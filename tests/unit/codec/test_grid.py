@@ -1,7 +1,5 @@
 """The codec of updates: its size and error, equal results in numpy and torch, and hostile bytes."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Stripes cover a model once, and their blocks end at every tensor and every tier."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from numpy.typing import NDArray

@@ -1,7 +1,5 @@
 """Top-k logits round-trip within the stated error, and damaged or hostile bytes are refused."""
 
-from __future__ import annotations
-
 import tracemalloc
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """No child process imports from the working directory."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

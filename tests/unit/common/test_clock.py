@@ -1,7 +1,5 @@
 """The manual clock moves when told to, and only forwards."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The error tree: one line each, and documented exit codes."""
 
-from __future__ import annotations
-
 from psyche_p2p.common import errors
 from psyche_p2p.common.errors import ExitCode, PsycheError, WireCode, WireError
 from tests.support.paths import ROOT

@@ -1,7 +1,5 @@
 """Atomic files: the old content or the new, and never a leftover."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -1,7 +1,5 @@
 """PeerIds are libp2p's, and lead back to their keys."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

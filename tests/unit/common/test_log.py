@@ -1,7 +1,5 @@
 """Log lines: events with fields, for machines and for people."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -1,7 +1,5 @@
 """Text that peers agree on must be judged alike by every version of Python."""
 
-from __future__ import annotations
-
 import pytest
 
 from psyche_p2p.common.text import is_printable

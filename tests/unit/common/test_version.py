@@ -1,7 +1,5 @@
 """Input of another protocol version is refused in one line, before the rest of it is parsed."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,10 +1,8 @@
 """The run id depends on every value of a configuration, and never on its TOML spelling."""
 
-from __future__ import annotations
-
 from enum import Enum
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -28,7 +26,6 @@ from psyche_p2p.crypto.identity import Identity
 from tests.support.paths import ROOT
 
 CONFIGS = ROOT / "configs"
-SectionT = TypeVar("SectionT", bound=ConfigSection)
 NANO = (CONFIGS / "nano.toml").read_text()
 
 
@@ -170,7 +167,7 @@ def _with_other_value(config: RunConfig, key: str) -> RunConfig:
     return _replaced(config, key.split("."), other)
 
 
-def _replaced(section: SectionT, path: list[str], value: Any) -> SectionT:
+def _replaced[SectionT: ConfigSection](section: SectionT, path: list[str], value: Any) -> SectionT:
     name, *rest = path
     inner = _replaced(getattr(section, name), rest, value) if rest else value
     return section.model_copy(update={name: inner})

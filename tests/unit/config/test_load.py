@@ -1,7 +1,5 @@
 """Configuration errors name the file, the key, the value, the constraint and the closest key."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """One table holds the traits of the objectives. `test_structure.py` keeps decisions on it."""
 
-from __future__ import annotations
-
 from typing import Any, get_args
 
 import pytest

@@ -1,7 +1,5 @@
 """One table holds the traits of the optimizers, and nothing else decides by their names."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from typing import get_args

@@ -1,7 +1,5 @@
 """What a peer without torch checks of a run's pretrained model."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Cross-key validation: each rule is violated once."""
 
-from __future__ import annotations
-
 import time
 from math import inf, nan
 from typing import Any

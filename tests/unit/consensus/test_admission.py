@@ -1,7 +1,5 @@
 """Validation of Byzantine consensus messages, and memory bounds under flooding."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Consensus on one height among a few peers: view changes, locking and equivocation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

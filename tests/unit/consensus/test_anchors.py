@@ -1,7 +1,5 @@
 """Anchors: what proves a state to a peer that skips an epoch, and what does not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import fields, replace
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Certificates, and the chain they make from genesis on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Crash recovery between any two effects, with and without the write-ahead log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """A quorum takes the vote of a voter that is gone, and the voter's return restores it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any

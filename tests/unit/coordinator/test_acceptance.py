@@ -1,7 +1,5 @@
 """Acceptance of contributions: valid signatures, a quorum, no duplicates, no equivocation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

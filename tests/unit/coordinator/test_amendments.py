@@ -1,7 +1,5 @@
 """The owner's amendments: when they take effect, and which ones the log refuses."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

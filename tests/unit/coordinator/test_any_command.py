@@ -1,7 +1,5 @@
 """Stateful fuzzing: any command in any phase is accepted, or rejected without side effects."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

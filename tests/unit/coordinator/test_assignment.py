@@ -1,7 +1,5 @@
 """Batch and teacher assignment: complete, disjoint, stable under departures, and unbiased."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Verdicts in the log: cheaters are convicted, honest trainers never, and passes prove."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """A conviction in a `muloco` run undoes at most eight times the convicts' work."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The token budget: missing samples are dealt again, and only accepted ones end the run."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Rounds are sized for an invitee that catches up, but not for long."""
 
-from __future__ import annotations
-
 from itertools import groupby
 from typing import Any
 

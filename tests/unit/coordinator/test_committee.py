@@ -1,7 +1,5 @@
 """Committees, quorums and the order of proposers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Points: vested after some epochs and paid once."""
 
-from __future__ import annotations
-
 import pytest
 
 from psyche_p2p.api.status import report_run

@@ -1,7 +1,5 @@
 """Who decides blocks alone, and what the other voters can and cannot do."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

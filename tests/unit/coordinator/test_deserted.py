@@ -1,7 +1,5 @@
 """A deserted round closes at once, and no proposer or minority can fake or empty one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

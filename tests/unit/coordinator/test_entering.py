@@ -1,7 +1,5 @@
 """A peer that enters mid-epoch votes at once, and a block lets in only a few."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The run's lifecycle: phases, mid-epoch entry, every way an epoch ends, pause and finish."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

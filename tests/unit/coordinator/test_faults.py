@@ -1,7 +1,5 @@
 """Departures do not lower the fault bound, and only signers that vouch confirm a root."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from dataclasses import replace

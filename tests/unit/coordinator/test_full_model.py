@@ -1,7 +1,5 @@
 """Who holds the full model, and who can begin or end the run's wait for it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Helpers in the log: their slots, their points, and when their mode may change."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

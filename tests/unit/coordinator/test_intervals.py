@@ -1,7 +1,5 @@
 """Intervals follow the audit period, and a rewind reaches as many periods back at any length."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

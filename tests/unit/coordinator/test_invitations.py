@@ -1,7 +1,5 @@
 """Admission by invitation: expiry, uses, revocation and forgery, as the log decides them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A trainer that enters or returns gets slots in the open rounds, and gains nothing by that."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The account ledger: which peers have an account, and its cost per block."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Admission and withdrawal of peers, and the limits on both."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

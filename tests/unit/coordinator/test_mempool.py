@@ -1,7 +1,5 @@
 """The mempool: bounded per sender, and pruned of statements that no block can use."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Iterator
 from dataclasses import replace

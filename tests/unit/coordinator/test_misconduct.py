@@ -1,7 +1,5 @@
 """Ejection needs a proof, and any proof ejects."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The outer momentum: its formula, and the value that each round records."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

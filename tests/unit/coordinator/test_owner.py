@@ -1,7 +1,5 @@
 """The owner's bans and invitations override the configuration and a peer's past."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Block building: which commands are due, and that they always fit into a block."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

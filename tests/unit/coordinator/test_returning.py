@@ -1,7 +1,5 @@
 """What the run waits for when a dropped trainer enters again."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Rewinds: how far back they go, what they restore, and who can cause one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 from itertools import pairwise

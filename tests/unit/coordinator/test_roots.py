@@ -1,7 +1,5 @@
 """Agreement on per-tier param roots, when members hold different tiers of the model."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

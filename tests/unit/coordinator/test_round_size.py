@@ -1,7 +1,5 @@
 """The planner: a round's bits and growth follow its exchange, and f members cannot bias them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import Any

@@ -1,7 +1,5 @@
 """A MuLoCo round that has lost most of its samples takes a shorter step."""
 
-from __future__ import annotations
-
 import pytest
 
 from psyche_p2p.config import RunConfig

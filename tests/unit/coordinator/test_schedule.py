@@ -1,7 +1,5 @@
 """Learning rate schedules as float32 bits."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

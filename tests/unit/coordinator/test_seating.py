@@ -1,7 +1,5 @@
 """Who reduces if some voters state a bad connection, truthfully or not."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from itertools import combinations

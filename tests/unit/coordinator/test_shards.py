@@ -1,7 +1,5 @@
 """Groups, sealed rounds and the settlement of their sums."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Shares of a round: by speed, within the limits that trainers were granted or have earned."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

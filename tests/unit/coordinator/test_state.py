@@ -1,7 +1,5 @@
 """Encoding and root hash of the state, in every phase."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import fields, replace
 
@@ -124,7 +122,7 @@ def test_damaged_bytes_are_refused_or_have_another_root(data: st.DataObject) -> 
     whole[position] ^= data.draw(st.integers(1, 255))
     try:
         damaged = decode_state(bytes(whole), CONFIG)
-    except (WireError, Rejected):
+    except WireError, Rejected:
         return
     assert state_root(damaged) != state_root(state) or damaged.block_hash != state.block_hash
 

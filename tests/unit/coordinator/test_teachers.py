@@ -1,7 +1,5 @@
 """Teachers in the log: a student is never blamed for its teacher, and never trains without one."""
 
-from __future__ import annotations
-
 import pytest
 
 from psyche_p2p.wire import Phase

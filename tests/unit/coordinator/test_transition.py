@@ -1,7 +1,5 @@
 """Block validation in `apply`; a rejected block changes nothing."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Golden vectors: the coordinator gives identical results on every machine and version."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Who votes: peers that join, leave and return."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

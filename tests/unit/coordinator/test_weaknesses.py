@@ -4,8 +4,6 @@ The numbers only tell them apart. Faults in training, data or the command line a
 that code.
 """
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """TLS certificates are derived from an identity and bound to it alone."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The hash: published BLAKE3 values, and no two lists of parts that collide."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

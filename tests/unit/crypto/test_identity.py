@@ -1,7 +1,5 @@
 """Signatures belong to one context, one message and one signer."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Key files: only our own, whole, and closed to others."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

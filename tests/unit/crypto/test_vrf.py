@@ -1,7 +1,5 @@
 """The VRF has one output per key and message, even for a malicious prover."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """The built-in corpus: the same on every machine, of known origin, and large enough."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Reading documents: pieces depend only on the input, and reading resumes at any cursor."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

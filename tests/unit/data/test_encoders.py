@@ -1,7 +1,5 @@
 """Chat encoding: the completion-only loss mask, with different chat templates."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Data as people have it: JSON arrays, tables, legacy encodings, PDF and Word, and broken files."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import sys

@@ -1,7 +1,5 @@
 """Downloads reach only the listed hosts, at public addresses, also after redirects."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import closing

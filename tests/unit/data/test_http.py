@@ -1,7 +1,5 @@
 """One mirror: its headers and connections, trusted certificates, and the deadline over TLS."""
 
-from __future__ import annotations
-
 import os
 import resource
 import socket

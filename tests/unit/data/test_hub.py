@@ -1,7 +1,5 @@
 """The preset's token files, on a local server with the Hub's layout, redirects and rate limits."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Data manifests: describing differences, and parsing untrusted input."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

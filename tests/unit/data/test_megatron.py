@@ -1,7 +1,5 @@
 """Megatron's indexed datasets are what Megatron itself would have written."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

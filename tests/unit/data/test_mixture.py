@@ -1,7 +1,5 @@
 """Data mixtures: exact proportions in every cycle, and no repeats within a pass."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

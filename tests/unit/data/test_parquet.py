@@ -1,7 +1,5 @@
 """Pre-tokenized parquet: loss masks, packed sequences, and malformed input."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

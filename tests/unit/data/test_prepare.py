@@ -1,7 +1,5 @@
 """Dataset preparation: the same output despite interruptions, and errors that name the damage."""
 
-from __future__ import annotations
-
 import random
 import signal
 import subprocess

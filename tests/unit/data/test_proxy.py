@@ -1,7 +1,5 @@
 """Downloads through HTTPS_PROXY, on a machine whose own DNS knows almost no name."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """TRL's column conventions, and the count of what is cut or skipped."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

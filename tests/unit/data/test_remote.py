@@ -1,7 +1,5 @@
 """Tokens over HTTP on real sockets: lazy download, verification, and mirror failover."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Samples: windows of the text, held-out ones never trained on, one shuffled order per pass."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

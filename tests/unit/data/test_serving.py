@@ -1,7 +1,5 @@
 """Serving data and base models to peers: only content that matches the pinned hashes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Token files: canonical order, full validation, and one-line errors with a hint."""
 
-from __future__ import annotations
-
 import os
 import tracemalloc
 from collections.abc import Callable

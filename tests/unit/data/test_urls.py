@@ -1,7 +1,5 @@
 """The credentials in a dataset's URL serve the download, and appear nowhere else."""
 
-from __future__ import annotations
-
 import gzip
 import threading
 import traceback

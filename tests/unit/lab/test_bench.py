@@ -1,7 +1,5 @@
 """`tools/bench` lists all benchmarks, and the docs have their results."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

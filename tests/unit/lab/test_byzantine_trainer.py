@@ -1,7 +1,5 @@
 """The data attacks of the Byzantine trainer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

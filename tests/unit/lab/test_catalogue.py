@@ -1,7 +1,5 @@
 """Every attack of the catalogue is described, and carried out by the engines that list it."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import shlex

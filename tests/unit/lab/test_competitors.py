@@ -1,7 +1,5 @@
 """The records, figures and bounds of `tools/bench competitors`, without running any system."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`tools/bench distill` tunes every method alike, and judges the peers on other seeds."""
 
-from __future__ import annotations
-
 import pytest
 from lab.bench.distill.distill import Comparison
 from lab.bench.distill.months import SCARCE, Case, draw_rows, draw_test_prompts, is_right

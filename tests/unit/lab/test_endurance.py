@@ -1,7 +1,5 @@
 """The verdict of `tools/bench endurance` names each kind of growth, and passes a steady run."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import asdict, replace

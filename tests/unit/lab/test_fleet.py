@@ -1,7 +1,5 @@
 """`tools/bench fleet` takes too long for a test, but its runs must stay valid."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

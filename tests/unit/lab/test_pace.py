@@ -1,7 +1,5 @@
 """The arithmetic of `tools/bench pace`, what its check refuses, and the sizes of its stand-ins."""
 
-from __future__ import annotations
-
 import pytest
 from lab.bench.pace.narrow_run import RANK, describe_base
 from lab.bench.pace.peers import list_problems

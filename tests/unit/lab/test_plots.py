@@ -1,7 +1,5 @@
 """The benchmark page's plots, summary and tables agree with the committed results."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """`tools/bench recipe` tunes TRL on one seed, and judges the default plan on three others."""
 
-from __future__ import annotations
-
 import pytest
 from lab.bench.figures import Result
 from lab.bench.recipe.recipe import Comparison

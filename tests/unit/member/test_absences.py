@@ -1,7 +1,5 @@
 """When a voter reports another as absent."""
 
-from __future__ import annotations
-
 from psyche_p2p.member.inputs import CallFailed, ChunkReceived
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import Absence

@@ -1,7 +1,5 @@
 """The member's outbox: order of effects, and timers."""
 
-from __future__ import annotations
-
 from psyche_p2p.common.ids import EpochIndex, RunId
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator.mempool import Mempool

@@ -1,7 +1,5 @@
 """A member's audit duties: judging, the audits that end a run, and its statements in a rewind."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 

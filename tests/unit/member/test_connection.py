@@ -1,7 +1,5 @@
 """When a reducer states that its connection is bad, and when it takes that back."""
 
-from __future__ import annotations
-
 import pytest
 
 from psyche_p2p.common import events

@@ -1,7 +1,5 @@
 """Which reports of small differences a member shows, and whose versions they quote."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

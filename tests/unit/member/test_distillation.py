@@ -1,7 +1,5 @@
 """Teachers are a round ahead, and students train on valid targets or not at all."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """A peer stops after three divergences in a row, but not for rare faults or on false evidence."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import pytest

@@ -1,7 +1,5 @@
 """When a peer counts as gone, and the waits that end on evidence although the deadline is hours."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

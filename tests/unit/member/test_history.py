@@ -1,7 +1,5 @@
 """Accepted updates build only on work in the log, whatever happens to earlier ones."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Who audits a trainer that stops during the run, and whose pass clears it."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

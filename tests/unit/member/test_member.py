@@ -1,7 +1,5 @@
 """Whole members in an in-memory run: whatever binds a peer is persisted before it is sent."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

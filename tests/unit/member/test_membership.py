@@ -1,7 +1,5 @@
 """A member's lifecycle: joining, warmup, final attestation, recount and withdrawal."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A member's param roots: attesting them, and resyncing when the log contradicts them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """A peer keeps the past rounds that audits, recounts and returning peers need."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from psyche_p2p.common.ids import RoundIndex

@@ -1,7 +1,5 @@
 """The size that a witness asks for, given its own measurements of the exchange."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A member's round duties: it trains and commits once, fetches once, and attests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

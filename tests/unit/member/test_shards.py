@@ -1,7 +1,5 @@
 """A witness without a seat: which pieces and sums it believes, and when it steps in."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

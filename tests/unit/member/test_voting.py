@@ -1,7 +1,5 @@
 """When a member starts consensus on the next block, and how it handles others' votes."""
 
-from __future__ import annotations
-
 import pytest
 
 from psyche_p2p.common import events

@@ -1,7 +1,5 @@
 """Checkpoint round trips at every tier, with our reader and with transformers."""
 
-from __future__ import annotations
-
 import json
 import warnings
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Damaged and hostile checkpoints: a one-line error that names the file, in bounded memory."""
 
-from __future__ import annotations
-
 import json
 import os
 import struct

@@ -1,7 +1,5 @@
 """Evaluation: the mean over tokens at every tier."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

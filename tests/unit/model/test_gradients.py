@@ -1,7 +1,5 @@
 """Gradient computation: the choice of precision, and no host syncs between micro-batches."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

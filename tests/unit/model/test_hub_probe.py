@@ -1,7 +1,5 @@
 """Libraries do not wait for a Hugging Face hub that does not answer."""
 
-from __future__ import annotations
-
 import socket
 from unittest.mock import Mock
 

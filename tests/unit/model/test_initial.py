@@ -1,7 +1,5 @@
 """Weight initialization: its distribution, its seeds, and slices as prefixes."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

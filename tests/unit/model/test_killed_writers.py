@@ -1,7 +1,5 @@
 """Atomic directories: a writer killed at any moment leaves the old checkpoint or the new one."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Loading: strategies, tier inference, double slicing, and the load summary."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

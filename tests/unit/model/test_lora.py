@@ -1,7 +1,5 @@
 """Quantized layers, and distributed fine-tuning (full and LoRA) against AdamW on one machine."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """The chunked loss against torch's own cross-entropy, values and gradients."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 from unittest import mock

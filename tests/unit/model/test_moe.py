@@ -1,7 +1,5 @@
 """MoE: equivalence with transformers at every tier, and load balancing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from statistics import pstdev
 

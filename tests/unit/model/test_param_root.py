@@ -1,7 +1,5 @@
 """The parameter root: a slice's own root, its proof, and incremental updates."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

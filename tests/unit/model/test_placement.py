@@ -1,7 +1,5 @@
 """The placement of a LoRA base model. `tools/bench gpu offload` traces these plans."""
 
-from __future__ import annotations
-
 import pytest
 
 from psyche_p2p.config import LoRAConfig, Quantization, RunConfig, load_run_config

@@ -1,7 +1,5 @@
 """Parameter shapes against the modules, and the settings that the schema hash depends on."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

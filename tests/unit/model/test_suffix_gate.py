@@ -1,7 +1,5 @@
 """The suffix gate: closed, only the prefix is computed; open, the whole FFN."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

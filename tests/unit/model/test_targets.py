@@ -1,7 +1,5 @@
 """The loss mask: masked tokens add no loss or gradient, and the mean is over the others."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

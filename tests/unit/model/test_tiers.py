@@ -1,7 +1,5 @@
 """Tiers: zero gradients beyond the prefix, and slices that match the full model at their tier."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

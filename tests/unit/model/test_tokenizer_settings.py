@@ -1,7 +1,5 @@
 """Tokenizer and generation settings reach a checkpoint only through the allowlist."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The transformer against Hugging Face's Llama and Qwen3 on the same weights."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Golden vectors that another implementation must reproduce (docs/reference/protocol.md)."""
 
-from __future__ import annotations
-
 import json
 
 from tests.support.model.vectors import FILE, compute_vectors

@@ -1,7 +1,5 @@
 """Asking several peers, in virtual time. A peer is the number of seconds after which it answers."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -1,7 +1,5 @@
 """The cache of served chunks."""
 
-from __future__ import annotations
-
 from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.net.bulk.chunks import CACHED_CHUNKS, ChunkCache
 

@@ -1,7 +1,5 @@
 """The gossip filter without a network: accepting, ignoring, rejecting and banning."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Members that let their exchanges hang do not delay anti-entropy with the others."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from types import SimpleNamespace

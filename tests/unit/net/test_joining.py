@@ -1,7 +1,5 @@
 """A joiner's choice among the described logs, and its patience with a slow snapshot."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
@@ -68,7 +66,7 @@ class SlowLink:
 
     async def fetch(
         self, _contact: Contact, _blob: BlobHash, indices: Sequence[int], *_: object
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         chunks = [bytes(chunk) for chunk in split_chunks(BLOB.pieces)]
         for index in indices:
             async with self._wire:

@@ -1,7 +1,5 @@
 """Token buckets and call limiters, in virtual time."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

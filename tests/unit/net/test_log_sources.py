@@ -1,7 +1,5 @@
 """No hung, slow or Byzantine source blocks or misleads a log download, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Container

@@ -1,7 +1,5 @@
 """Bookkeeping of offered snapshots and requested tiers."""
 
-from __future__ import annotations
-
 from psyche_p2p.common.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.net.download.parameters import ParameterOffers
 from psyche_p2p.wire.requests import ParameterOffer

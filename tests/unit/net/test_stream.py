@@ -1,7 +1,5 @@
 """A byte stream on a pair of sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import closing

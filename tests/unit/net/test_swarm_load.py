@@ -1,7 +1,5 @@
 """Many downloads from many peers: the calls are bounded, also while the peers are slow."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Sequence
@@ -50,7 +48,7 @@ class Holders:
 
     async def fetch(
         self, contact: Contact, blob_hash: BlobHash, *_: object
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         blob = await self._find("Fetch", contact, blob_hash)
         yield blob[::-1] if contact == self.corrupting else blob
 
@@ -183,7 +181,7 @@ class SlowHolder:
 
     async def fetch(
         self, _contact: Contact, _blob_hash: BlobHash, chunks: Sequence[int], *_: object
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         for chunk in chunks:
             await asyncio.sleep(3)
             yield self._chunks[chunk]

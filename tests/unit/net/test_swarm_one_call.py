@@ -1,7 +1,5 @@
 """A fast source delivers a blob of several chunks in one call, which is verified as a whole."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from pathlib import Path
@@ -47,7 +45,7 @@ class Holders:
 
     async def fetch(
         self, _contact: Contact, _blob: BlobHash, indices: Sequence[int], *_: object
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         fault = None if self.calls else self._fault
         self.calls.append("Fetch")
         if max(indices) >= len(CHUNKS):

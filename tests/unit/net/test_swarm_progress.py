@@ -1,7 +1,5 @@
 """A download lasts for as long as verified chunks arrive above the minimum rate."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from pathlib import Path
@@ -53,7 +51,7 @@ class Trickle:
 
     async def fetch(
         self, _contact: object, _blob: object, indices: Sequence[int], *_: object
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         chunks = list(split_chunks(BLOB.pieces))
         for index in indices:
             yield bytes(chunks[index])

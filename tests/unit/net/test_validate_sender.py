@@ -1,7 +1,5 @@
 """Gossip sender rules: non-members may join and report warm-up; only the owner gives orders."""
 
-from __future__ import annotations
-
 from psyche_p2p.common.ids import EpochIndex, ParamRoot, RoundIndex, RunId
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.gossip.pubsub import validate_sender

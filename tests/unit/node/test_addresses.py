@@ -1,7 +1,5 @@
 """The dialing order, the addresses that a hub or a code states, and a founder without a hub."""
 
-from __future__ import annotations
-
 import logging
 import re
 from types import SimpleNamespace

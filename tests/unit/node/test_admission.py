@@ -1,7 +1,5 @@
 """Joiner passes and knocks, over real gRPC sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

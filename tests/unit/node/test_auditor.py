@@ -1,7 +1,5 @@
 """The auditor: whose work it draws, how much time it takes, and what it makes of a replay."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

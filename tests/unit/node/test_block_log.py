@@ -1,7 +1,5 @@
 """The block log on disk: reading back, torn writes and corruption."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from itertools import accumulate

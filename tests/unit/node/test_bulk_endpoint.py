@@ -1,7 +1,5 @@
 """The bulk endpoint's bandwidth limit, on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Coroutine

@@ -1,7 +1,5 @@
 """A joiner takes the base model from its Hugging Face cache, and a hostile run gains nothing."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Block log sync: pulling blocks, replay, fork detection and trusted blocks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Checkpoints are published only with an agreed root, and old ones are pruned."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from functools import cache

@@ -1,7 +1,5 @@
 """A run's footprint is shown and accepted before anything of the run is written."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from contextlib import nullcontext

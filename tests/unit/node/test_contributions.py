@@ -1,7 +1,5 @@
 """Fetching, validation and retention of committed updates and teacher targets."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

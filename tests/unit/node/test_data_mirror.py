@@ -1,7 +1,5 @@
 """The data mirror's read-ahead, and its wait for the founder."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

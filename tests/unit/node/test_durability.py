@@ -1,7 +1,5 @@
 """What a peer is about to tell others is on its disk first, so that a power cut cannot undo it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Trainers share an evaluation, and another's report alone decides nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

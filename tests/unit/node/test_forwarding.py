@@ -1,7 +1,5 @@
 """A member's rollouts reach the founder's server: through the real proxy, gRPC and HTTP client."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Sequence

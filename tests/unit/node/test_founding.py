@@ -1,7 +1,5 @@
 """From a template to a run: its id, the permit, and the run that a file stands for later."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

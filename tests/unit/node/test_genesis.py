@@ -1,7 +1,5 @@
 """Genesis: its inputs, and errors on a mismatch."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

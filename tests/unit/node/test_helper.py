@@ -1,7 +1,5 @@
 """`--helper-fraction`: what is refused, and where it is switched off."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

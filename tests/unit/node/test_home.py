@@ -1,7 +1,5 @@
 """A peer's home directory: its lock, and the state that survives a restart."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

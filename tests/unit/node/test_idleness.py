@@ -1,7 +1,5 @@
 """A trainer without samples is told why, once, and is benchmarked again."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The node process must not import torch."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Invite codes: round trip, damage detection, and discovery on the LAN."""
 
-from __future__ import annotations
-
 import pytest
 
 from psyche_p2p.common.errors import ConfigError, Unavailable

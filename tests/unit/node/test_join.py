@@ -1,7 +1,5 @@
 """Errors for a run file that differs from the network's run, and announced addresses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

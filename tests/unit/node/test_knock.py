@@ -1,7 +1,5 @@
 """Knocking, against a machine in the middle, a false owner and a flood."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, replace
 from pathlib import Path

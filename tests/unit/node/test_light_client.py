@@ -1,7 +1,5 @@
 """The light client verifies a run's log from genesis, and then only what is new."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A peer with several local processes: one contribution, no orphans, and every death is noticed."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

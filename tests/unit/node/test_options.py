@@ -1,7 +1,5 @@
 """A peer's options: from their declaration to the command line and to the trainer."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The stages of a peer in isolation: replay, bounded queues, and an interruptible shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

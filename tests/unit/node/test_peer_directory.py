@@ -1,7 +1,5 @@
 """The peer directory: participants, limits on non-members, and notifications of moved peers."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any, cast

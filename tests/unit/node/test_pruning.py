@@ -1,7 +1,5 @@
 """Pruned block logs: restart, join, crashes, forks, and the commands that read a log."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Events and log lines derived from blocks."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A peer that is behind chooses between a snapshot and replaying by the bytes to download."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The trainer's scheduler keeps the weights in step with the log without delaying training."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import replace

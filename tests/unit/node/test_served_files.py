@@ -1,7 +1,5 @@
 """A peer serves the operator's files only if the operator shares them, whatever the run says."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

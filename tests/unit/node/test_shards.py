@@ -1,7 +1,5 @@
 """A sharded round on real stores: pieces, sums, and the recomputation of one stripe."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

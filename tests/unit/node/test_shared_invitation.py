@@ -1,7 +1,5 @@
 """An open founder under a flood of join requests."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from pathlib import Path

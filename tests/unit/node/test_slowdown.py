@@ -1,7 +1,5 @@
 """What the operator is told about the size of rounds, and about a run that is slower than alone."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Snapshots: verification of untrusted blobs, retention, and the size of the store."""
 
-from __future__ import annotations
-
 import math
 import shutil
 from collections.abc import Callable, Mapping

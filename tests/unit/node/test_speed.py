@@ -1,7 +1,5 @@
 """The trainer's speed is measured once, follows real rounds, and survives restarts."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The default store of a run of 1.2B parameters holds all that judges and rewinds need."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

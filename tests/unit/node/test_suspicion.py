@@ -1,7 +1,5 @@
 """The alarm: how updates deviate from each other, and which one is audited next."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`TaskTree` and `finish_unless`: propagation of failures and cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

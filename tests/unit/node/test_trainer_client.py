@@ -1,7 +1,5 @@
 """Real trainer processes, and their restart after a crash."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
@@ -9,10 +7,9 @@ from collections.abc import Awaitable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import cast
+from typing import Self, cast
 
 import pytest
-from typing_extensions import Self
 
 from psyche_p2p.common.errors import DataError, ExitCode, ModelError, ResourceError
 from psyche_p2p.common.files import FileStamp, stamp_file

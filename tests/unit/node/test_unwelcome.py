@@ -3,8 +3,6 @@
 The peers here are witnesses, which need no trainer; the check is the same.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

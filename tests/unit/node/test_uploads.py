@@ -1,7 +1,5 @@
 """Checkpoint uploads through huggingface_hub, against a local fake hub."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from asyncio.subprocess import PIPE

@@ -1,7 +1,5 @@
 """The WAL and the commitment file: round trips, torn writes and corruption."""
 
-from __future__ import annotations
-
 import errno
 import tempfile
 from pathlib import Path

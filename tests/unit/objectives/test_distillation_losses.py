@@ -1,7 +1,5 @@
 """The top-k and tail-bucket KL: against the full KL, against finite differences, and its sign."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest import mock
 

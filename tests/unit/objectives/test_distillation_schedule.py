@@ -1,7 +1,5 @@
 """The ramps: exact at both ends, replaced by the synergy keys, the same for gate and KD."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

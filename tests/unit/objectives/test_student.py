@@ -1,7 +1,5 @@
 """The student's loss: the effect of the teacher's top-k mass, and micro-batch invariance."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import Any
 

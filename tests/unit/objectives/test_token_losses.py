@@ -1,7 +1,5 @@
 """Per-token losses and weights, against their definitions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

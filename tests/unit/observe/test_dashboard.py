@@ -1,7 +1,5 @@
 """The dashboard: content, metrics, and access from the local machine only."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

@@ -1,7 +1,5 @@
 """The event stream: every event survives the file, and no disk or reader can break the peer."""
 
-from __future__ import annotations
-
 import errno
 import json
 import math

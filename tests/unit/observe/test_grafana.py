@@ -1,7 +1,5 @@
 """The Grafana dashboard queries only metrics that a peer exports."""
 
-from __future__ import annotations
-
 import json
 import re
 import urllib.parse

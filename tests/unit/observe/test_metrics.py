@@ -1,7 +1,5 @@
 """A metric is named only where it is measured, and no name or value can harm a sink."""
 
-from __future__ import annotations
-
 import io
 import json
 import math

@@ -1,7 +1,5 @@
 """The model card: its figures, and escaping of peer-supplied text."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Which events become messages, also across a restart of the peer."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The opening of a report: date, duration, contributors and replies."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from psyche_p2p.common.events import Event, FormerPoints, MemberChanged, Recorded, Replied

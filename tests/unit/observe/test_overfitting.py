@@ -1,7 +1,5 @@
 """Warnings when the held-out loss turns up, or the loss on general text rises."""
 
-from __future__ import annotations
-
 import pytest
 
 from psyche_p2p.common.events import Evaluated, RunFound

@@ -1,7 +1,5 @@
 """Folding events into curves, rounds and members, in bounded memory."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Metrics and log lines over OTLP."""
 
-from __future__ import annotations
-
 import io
 import os
 import socket

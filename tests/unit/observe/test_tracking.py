@@ -1,7 +1,5 @@
 """`--track`: curves reach the tracker, and tracker failures do not affect the peer."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from pathlib import Path

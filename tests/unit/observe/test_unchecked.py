@@ -1,7 +1,5 @@
 """Which trainers a result names, with what share, and what the owner is told."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

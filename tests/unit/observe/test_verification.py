@@ -1,7 +1,5 @@
 """Verification counts across repeated and rotated events, and what a rollback leaves on display."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The options of the `verify` command that summaries and model cards print."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

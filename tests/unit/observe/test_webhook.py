@@ -1,7 +1,5 @@
 """A webhook gets text that can mention nobody, holds nothing up, and keeps its URL secret."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -1,7 +1,5 @@
 """The weighted mean: tokens, holders, helpers, and a shard's sums."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

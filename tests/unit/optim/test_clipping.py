@@ -1,7 +1,5 @@
 """Clipping of MuLoCo's updates: the median, who has a say in it, the cap, and exactness."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

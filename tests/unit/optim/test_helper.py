@@ -1,7 +1,5 @@
 """Helper mode: the rotating block, and a working copy of some neurons."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

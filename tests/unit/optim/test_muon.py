@@ -1,7 +1,5 @@
 """Local Muon steps: their sizes, the step by token frequency, and the working copy."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

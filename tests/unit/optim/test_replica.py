@@ -1,7 +1,5 @@
 """The replicated step equals torch's optimizers, and the roots cover all of its state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Updates, their encoding and the replicated steps match their golden vectors."""
 
-from __future__ import annotations
-
 import json
 
 from tests.support.optim.vectors import FILE, compute_vectors, find_differences

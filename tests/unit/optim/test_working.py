@@ -1,7 +1,5 @@
 """The working copy's savings: memory for large matrices, and kernel launches for small tensors."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The figures of the organizer's guide are the package's own estimates."""
 
-from __future__ import annotations
-
 import math
 import re
 import shlex

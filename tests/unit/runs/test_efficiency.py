@@ -1,7 +1,5 @@
 """The estimate of MuLoCo's sample efficiency follows published runs, and keeps to their range."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The cards that can train a LoRA run: the default quantization, the plan, and the docs' table."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from pathlib import Path

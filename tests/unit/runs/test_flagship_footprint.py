@@ -1,7 +1,5 @@
 """`fineweb-600m` fits a home's machine, by the package's own estimates."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

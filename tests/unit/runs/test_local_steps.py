@@ -1,7 +1,5 @@
 """When `run create` gives a LoRA fine-tuning local steps, how many, and what it says of them."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Any

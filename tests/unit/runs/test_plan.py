@@ -1,7 +1,5 @@
 """The plan of a fine-tuning run and its summary, for a machine of known speed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

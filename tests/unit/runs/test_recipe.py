@@ -1,7 +1,5 @@
 """The batch size, batch growth and schedule of supervised fine-tuning."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The model that a stopping peer leaves, and its closing lines."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The plan of on-policy distillation on a GPU, with the times of `tools/bench distill`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

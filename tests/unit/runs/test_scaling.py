@@ -1,7 +1,5 @@
 """The plan of a preset for many GPUs on home connections."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The predicted speedup, for machines of known speed, and what the summary advises."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The total weight decay of `fineweb-600m` depends neither on its planning nor on its machines."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

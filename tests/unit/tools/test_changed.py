@@ -1,7 +1,5 @@
 """tools/test --changed: which files count as changed, and which tests they select."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path

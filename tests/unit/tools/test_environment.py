@@ -1,7 +1,5 @@
 """The tools: launchers that are all alike, and their environment, made once by one of many."""
 
-from __future__ import annotations
-
 import importlib.util
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """The report of `tools/test --gpu`, with a program in place of the scenes."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """The package's shipped files and the floors of its dependencies."""
 
-from __future__ import annotations
-
 import configparser
 import os
 import re
@@ -47,7 +45,9 @@ def is_in_build_context(path: str) -> bool:
         parts = pattern.removeprefix("**/").split("/")
         for start in starts:
             candidates = names[start : start + len(parts)]
-            if len(candidates) == len(parts) and all(map(fnmatchcase, candidates, parts)):
+            if len(candidates) == len(parts) and all(
+                map(fnmatchcase, candidates, parts, strict=True)
+            ):
                 is_included = line.startswith("!")
     return is_included
 

@@ -1,7 +1,5 @@
 """Audits of one round by re-execution: honest work passes, and other work or false claims fail."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Sequence

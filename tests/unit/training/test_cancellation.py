@@ -1,7 +1,5 @@
 """A cancelled round stops within a micro-batch, and leaves the trainer as it was."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Device selection: the requested device, or a one-line error."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

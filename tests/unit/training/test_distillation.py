@@ -1,7 +1,5 @@
 """Teacher and student trainers: targets reach the student, and without them it never trains."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import fields, replace
 from pathlib import Path

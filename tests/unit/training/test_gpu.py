@@ -1,7 +1,5 @@
 """A few scenes on the simulated GPU; the nightly tier plays all."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.training.gpu import expect_pass, needs_simulated_gpu

@@ -1,7 +1,5 @@
 """A trainer given a hostile founder's model: no code, no hub, no unlisted setting."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

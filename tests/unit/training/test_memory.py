@@ -1,7 +1,5 @@
 """Memory estimates and checks: a refusal names the tier or precision that fits."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

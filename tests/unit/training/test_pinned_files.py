@@ -1,7 +1,5 @@
 """Downloading a pinned model from a hub, or from peers of which one is Byzantine."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from dataclasses import replace

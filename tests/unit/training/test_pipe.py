@@ -1,7 +1,5 @@
 """The typed pipe: messages round-trip, and anything else is refused."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import is_dataclass
 from functools import cache

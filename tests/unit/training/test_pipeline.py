@@ -1,7 +1,5 @@
 """An update is stored beside the next round's passes, and is announced only once it is durable."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from dataclasses import replace

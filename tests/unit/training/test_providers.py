@@ -1,7 +1,5 @@
 """A run of every data provider trains a step and evaluates, through the trainer that peers use."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing

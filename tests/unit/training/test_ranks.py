@@ -1,7 +1,5 @@
 """How samples, tensors and messages are shared between the ranks of a trainer."""
 
-from __future__ import annotations
-
 import math
 import pickle
 from collections import deque

@@ -1,7 +1,5 @@
 """MuLoCo's early steps: their arithmetic, when they are discarded, and their audits."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The replies of a report: their prompts, their time limit, and the weights that write them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

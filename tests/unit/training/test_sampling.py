@@ -1,7 +1,5 @@
 """Sample generations: their prompt, their time limit, and that they leave training unchanged."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Span-normalized losses in a run, and the trainer's utilization."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

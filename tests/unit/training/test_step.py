@@ -1,7 +1,5 @@
 """The training step: an update is a pure function of the log, under both optimizers."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path

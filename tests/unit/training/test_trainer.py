@@ -1,7 +1,5 @@
 """The trainer's commands, and its handling of out-of-memory errors and non-finite losses."""
 
-from __future__ import annotations
-
 import tracemalloc
 from dataclasses import replace
 from pathlib import Path

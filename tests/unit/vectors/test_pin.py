@@ -1,7 +1,5 @@
 """The golden vectors cannot change while the protocol version stays."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

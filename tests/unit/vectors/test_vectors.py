@@ -1,7 +1,5 @@
 """The golden vectors stay put: a change here is a change of the protocol."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

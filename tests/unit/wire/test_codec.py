@@ -1,7 +1,5 @@
 """The codec: a message has one encoding, and bytes from outside give a message or a WireError."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 from typing import Any
 

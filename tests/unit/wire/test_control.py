@@ -1,7 +1,5 @@
 """The control socket's codec: the daemon's field numbers, and arbitrary responses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Signed envelopes round-trip, and any changed byte invalidates them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Framing: any chunking of a stream gives the same frames, and lengths allocate nothing."""
 
-from __future__ import annotations
-
 import tracemalloc
 from itertools import pairwise
 

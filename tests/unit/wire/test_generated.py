@@ -1,7 +1,5 @@
 """The committed protobuf code is what proto/ generates."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Varints: every value has one encoding, and nothing else decodes."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -4,8 +4,6 @@ This is the production peer, except that its driver tampers with the member's in
 is honest until `set_attack` selects an attack. Its `--trainer-command`, if any, is the lab's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shlex

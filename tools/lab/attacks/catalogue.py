@@ -5,8 +5,6 @@
   (`lab.trainer.byzantine`). `set_attack` switches between them while the peer runs.
 """
 
-from __future__ import annotations
-
 import sys
 from enum import Enum
 from pathlib import Path

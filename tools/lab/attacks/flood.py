@@ -3,8 +3,6 @@
 python -m lab.attacks.flood subscriptions|gossip|kademlia ADDRESS RUN_ID
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

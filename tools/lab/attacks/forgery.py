@@ -1,7 +1,5 @@
 """Forged updates and sums: the payload of an honest blob, changed and sealed again."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`tools/bench`: each benchmark is a module of this package with a click command `bench`."""
 
-from __future__ import annotations
-
 import click
 
 from psyche_p2p.cli import LazyCommand, LazyGroup

@@ -1,7 +1,5 @@
 """The options, saved results and output that the benchmarks with several parts share."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

@@ -1,7 +1,5 @@
 """`tools/bench links`: the start and the exchanges of eight real peers on home connections."""
 
-from __future__ import annotations
-
 import signal
 import tempfile
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`tools/bench nat`: connections, training and recovery across real NAT routers."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Starting and following the local networks of benchmarks."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import time

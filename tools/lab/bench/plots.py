@@ -8,8 +8,6 @@ This command measures nothing. To replace the results, first run any of these:
   tools/bench synergy --json > docs/results/synergy.jsonl
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Benchmark output as JSON lines, and bounds on its figures."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -6,8 +6,6 @@ noise. The others are the utilization of eight virtual peers that train it on ho
 connections, with simulated compute, without and with a witness that keeps an archive.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -14,8 +14,6 @@ of replaying one round for each tier. It says unclear when bf16 moves an update 
 allow, or when other samples do not.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from pathlib import Path

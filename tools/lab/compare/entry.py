@@ -1,7 +1,5 @@
 """A row of the comparison, as the command line names it: FILE[+FILE...][:NAME=VALUE,...]."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys

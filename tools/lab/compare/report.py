@@ -1,7 +1,5 @@
 """The table and the plots of a comparison."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -23,7 +21,7 @@ def format_table(results: Results) -> Iterator[str]:
     rows = [_HEADER, *(_make_row(name, runs, results[SHIPPED]) for name, runs in results.items())]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for name, *numbers, verdict in rows:
-        cells = map(str.rjust, numbers, widths[1:])
+        cells = map(str.rjust, numbers, widths[1:], strict=False)
         yield "  ".join((name.ljust(widths[0]), *cells, verdict))
 
 

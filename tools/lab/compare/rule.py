@@ -7,8 +7,6 @@
 An update is a dictionary of float32 tensors by parameter name, in the shapes of its trainer's tier.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar

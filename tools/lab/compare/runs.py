@@ -1,7 +1,5 @@
 """The runs of a comparison: their settings, their training and their estimated time."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Shape suffixes: p update, n parameter, b sample or block, t token.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """`tools/experiments`: compare mixes of tiers with full peers and with a lone peer."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The result of one run as a JSON file, so that a matrix of runs can be resumed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass

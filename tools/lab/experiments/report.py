@@ -3,8 +3,6 @@
 The first record of each seed is its baseline, and a run of one peer is its lone peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from lab.experiments.record import Record

@@ -3,8 +3,6 @@
 python -m lab.gpu cuda|mps [OPTIONS of lab.trainer]
 """
 
-from __future__ import annotations
-
 import sys
 
 from lab.gpu.plug import plug_in

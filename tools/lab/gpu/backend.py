@@ -1,7 +1,5 @@
 """The simulated GPU's place in torch: its dispatch key, its device guard and its Python module."""
 
-from __future__ import annotations
-
 import ctypes
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """The simulated GPU's tensors and operators, which compute on the host."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

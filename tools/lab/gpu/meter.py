@@ -1,7 +1,5 @@
 """The simulated GPU's accounts: memory, kernels, transfers, waits, and a computed clock."""
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections import Counter

@@ -1,7 +1,5 @@
 """Plugging the simulated GPU into a process, for good. It has to come before torch's import."""
 
-from __future__ import annotations
-
 import ctypes
 import platform
 import subprocess

@@ -1,7 +1,5 @@
 """GRPO's sampler on a simulated GPU without values."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Rounds of full-sized models on a simulated GPU without values."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, ExitStack

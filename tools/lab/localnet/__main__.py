@@ -1,7 +1,5 @@
 """`tools/localnet`: run and check a complete network on this machine."""
 
-from __future__ import annotations
-
 import gc
 
 if __name__ == "__main__":

@@ -3,8 +3,6 @@
 All evidence comes from the honest peers' events. See docs/concepts/audits.md for the rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from lab.attacks.catalogue import Attack

@@ -4,8 +4,6 @@ In the same time, a model learns much more from BPE tokens than from bytes. The 
 `data prepare` and `run create` would prepare it, without their seconds of measuring and planning.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from fnmatch import fnmatch

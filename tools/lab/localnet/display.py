@@ -1,7 +1,5 @@
 """Progress display for a local network: a live table, or periodic log lines."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A local network's home directories and command lines, and the supervisor that runs it."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Mapping, Sequence

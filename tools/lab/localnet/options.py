@@ -1,7 +1,5 @@
 """Options and helpers that `localnet` shares with the developer tools."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The outcome of a local run: the figures that `--json` writes, and the problems found."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass

@@ -3,8 +3,6 @@
 The process runs in its own process group and dies with the supervisor.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

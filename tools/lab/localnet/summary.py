@@ -1,7 +1,5 @@
 """The closing summary of `tools/localnet`: what was trained, and what was verified."""
 
-from __future__ import annotations
-
 import textwrap
 from collections import Counter
 from collections.abc import Iterator, Sequence

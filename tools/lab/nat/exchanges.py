@@ -5,8 +5,6 @@ arithmetic of reducers are the shipped ones, but a group computes its sum only o
 sleep, and publish noise.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import statistics

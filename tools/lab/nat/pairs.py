@@ -3,8 +3,6 @@
 Each site runs this module: a daemon, its paths and an echo service, driven by lines of JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

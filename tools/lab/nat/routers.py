@@ -6,8 +6,6 @@ namespace has a link or route to the machine's own network. Addresses look publi
 and the peer ignore the documentation ranges.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile
@@ -16,8 +14,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
-
-from typing_extensions import Self
+from typing import Self
 
 from lab.wan import network
 from lab.wan.cable import hold_namespace

@@ -1,15 +1,11 @@
 """Real peers in homes behind NAT. Joiners get an invite code and nothing else."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import combinations
 from pathlib import Path
-from typing import TypeVar
-
-from typing_extensions import Self
+from typing import Self
 
 from lab.localnet.peer import Peer, Tally
 from lab.localnet.plan import PSYCHE_PEER, Plan, identity_of, make_run_config, write_run_file
@@ -26,7 +22,6 @@ _PACE = TrainerOptions(step_s=1.0)
 _BOOTSTRAP_PORT = 4001
 _GIVE_UP_S = 300.0
 _POLL_S = 0.1
-EventT = TypeVar("EventT", bound=events.Event)
 Figures = dict[str, float]
 
 
@@ -148,7 +143,7 @@ class Homes:
         peer.start(self._commands[peer.number])
 
 
-def list_events(peer: Peer, kind: type[EventT]) -> list[EventT]:
+def list_events[EventT: events.Event](peer: Peer, kind: type[EventT]) -> list[EventT]:
     return [event for event in peer.tally.noted if isinstance(event, kind)]
 
 

@@ -5,8 +5,6 @@ machine they would queue for its cores, and an exchange would measure that queue
 computes each stripe while the others wait, so a sum takes about as long as on one core.
 """
 
-from __future__ import annotations
-
 import fcntl
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Users' Python scripts as real processes, each on a machine of its own."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """`tools/sim`: simulate a run and draw its timeline, or search for a failing schedule."""
 
-from __future__ import annotations
-
 import gc
 import json
 import statistics
@@ -402,7 +400,7 @@ def main() -> int:
     except PsycheError as error:
         click.echo(f"error: {error}", err=True)
         return error.exit_code
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         return ExitCode.INTERRUPTED
 
 

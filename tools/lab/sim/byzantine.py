@@ -3,8 +3,6 @@
 A Byzantine peer holds only its own keys. It may delay, drop, duplicate, forge and replay messages.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Stubs for training and distillation: hashes stand in for blobs and parameter roots."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Virtual time, and a network with delay, loss, duplication, reordering and partitions."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable, Collection, Iterable

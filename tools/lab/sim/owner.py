@@ -1,7 +1,5 @@
 """The simulated owner of a run, which amends and rewinds it, bans attackers and pays members."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from lab.sim.peer import Environment

@@ -1,7 +1,5 @@
 """A simulated peer's anti-entropy: the shipped pool and core, over simulated calls."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """The faults and attacks of a simulated run, as data that can be printed and shrunk."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

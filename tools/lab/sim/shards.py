@@ -3,8 +3,6 @@
 A sum is only a hash. A false one is registered with the stripes in which it is wrong.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable

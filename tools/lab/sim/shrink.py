@@ -1,7 +1,5 @@
 """Shrinking of a failing schedule to a minimal one that still fails."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ A fake ("counted") signature is a hash of signer and content. That is unforgeabl
 simulation, because a Byzantine peer is given no other peer's keys.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any

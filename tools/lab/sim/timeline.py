@@ -1,7 +1,5 @@
 """A simulated run's timeline as a self-contained HTML file, with one lane per peer."""
 
-from __future__ import annotations
-
 import html
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The event trace of a simulated run, from which the timeline is drawn."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum
 

@@ -5,8 +5,6 @@ of a blob come from the least busy of its holders, and a peer serves a blob whil
 That assumes that sources are well chosen and uplinks never idle, so the times are lower bounds.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence

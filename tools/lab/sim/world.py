@@ -1,7 +1,5 @@
 """One simulated run: peers, links, faults and the monitor, from a schedule to a result."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`tools/bench soak`: run a real local network under continuous fault injection."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from itertools import cycle, islice

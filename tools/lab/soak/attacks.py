@@ -1,7 +1,5 @@
 """The soak test's Byzantine peer: its rotation of attacks, and round times under each."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Container, Sequence
 from statistics import median

@@ -1,7 +1,5 @@
 """Random fault injection that stays within the fault bound of consensus."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

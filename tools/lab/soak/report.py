@@ -1,7 +1,5 @@
 """The soak test's report: resource growth, statistics and failures."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from statistics import fmean, median

@@ -1,7 +1,5 @@
 """Round durations, from the times at which peers reported each round closed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import pairwise

@@ -3,8 +3,6 @@
 `TrainerOptions` describes the options. A stand-in does not import torch.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """An in-process run without a block log, in which the last round of any trainer can be audited."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -150,7 +148,7 @@ class AuditedRun:
         self.states = [self.open_state(each, number) for number, each in enumerate(participants)]
         self.events: list[object] = []
         """The trainers' progress and warnings."""
-        self.trainers = list(map(self._open_trainer, self.states, participants))
+        self.trainers = list(map(self._open_trainer, self.states, participants, strict=True))
         self.commands: list[ComputeUpdate] = []
         """The commands of the last round."""
         self.closed: list[ClosedRound] = []

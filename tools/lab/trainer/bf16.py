@@ -1,7 +1,5 @@
 """A trainer's precision, forced on any CPU and for a model of any size."""
 
-from __future__ import annotations
-
 from lab.trainer.patch import wrap
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.optim import muon

@@ -1,7 +1,5 @@
 """The attacks that happen inside a trainer: on its data, or in place of its local steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Builders of trainer commands, for programs that drive a trainer without a block log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

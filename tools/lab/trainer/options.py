@@ -1,7 +1,5 @@
 """The options of the lab's trainer process, as a value and as a command line."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass, fields
 from pathlib import Path

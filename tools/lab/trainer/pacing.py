@@ -1,7 +1,5 @@
 """Emulation of a slower machine: real computation, followed by sleep up to a stated duration."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Wrapping of the shipped trainer's functions in place, so that the lab's options stack."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any

@@ -6,8 +6,6 @@ blobs, so peers agree exactly if they applied the same blobs in the same order. 
 long as the training did, and passes.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

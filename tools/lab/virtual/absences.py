@@ -1,7 +1,5 @@
 """Scenes in which machines go away, and the time that the owner loses against training alone."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

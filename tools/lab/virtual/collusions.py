@@ -1,7 +1,5 @@
 """Random collusions: f of four to seven voters hold the full model, and attack it together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a power cut leaves of a directory: every byte that was synced, and some of the others."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The links between virtual machines: latency, bandwidth, loss, relays and partitions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A loop stands for a process. It can be suspended or aborted without its cooperat
 ahead whenever all loops wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools
@@ -18,11 +16,10 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from lab.virtual.processor import Processor
 
-ResultT = TypeVar("ResultT")
 _START_MS = 1_800_000_000_000
 _TURN_S = 1e-5
 """The duration of one iteration of a loop, so that time also passes for a task that polls."""
@@ -203,7 +200,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             self._ask_for_turn(max(0.0, timers[0].when() - self.time()))
 
 
-def run_virtually(work: Coroutine[Any, Any, ResultT]) -> ResultT:
+def run_virtually[ResultT](work: Coroutine[Any, Any, ResultT]) -> ResultT:
     """Like `asyncio.run`, in virtual time."""
     timeline = Timeline()
     with closing(VirtualLoop(timeline)) as loop:

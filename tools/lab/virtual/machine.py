@@ -1,14 +1,12 @@
 """A virtual machine: the `Host` of one real peer, and the faults that can befall it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from lab.attacks.byzantine_peer import ByzantineDriver
 from lab.attacks.catalogue import Attack, set_attack
@@ -28,8 +26,6 @@ from psyche_p2p.node.peer import Peer
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.observe.event_log import EventLog
 from psyche_p2p.optim.replica import Replica
-
-EventT = TypeVar("EventT", bound=events.Event)
 
 
 @dataclass
@@ -147,7 +143,7 @@ class Machine:
             save_key(self.identity, home.key_path)
         return home
 
-    def seen(self, kind: type[EventT], **values: object) -> list[EventT]:
+    def seen[EventT: events.Event](self, kind: type[EventT], **values: object) -> list[EventT]:
         """List the peer's events of one type, in all of its lives, that have these field values."""
         wanted = values.items()
         return [e for e in self._events[kind] if all(getattr(e, k) == v for k, v in wanted)]

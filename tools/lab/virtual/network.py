@@ -1,7 +1,5 @@
 """The `Network` of a virtual peer: a table in place of the DHT, and gossip sent directly."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

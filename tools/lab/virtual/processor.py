@@ -4,8 +4,6 @@ The costs are fitted to the CPU time of 4 to 32 real peers with their daemons. T
 what happens under overload, but it is no forecast of a round's duration.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 MESSAGE_S = 0.0011

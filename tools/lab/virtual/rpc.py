@@ -1,7 +1,5 @@
 """gRPC in memory: the shipped client calls the shipped methods, through their gates and limits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass
@@ -152,7 +150,7 @@ class _Call:
     async def read(self) -> object:
         try:
             message = await asyncio.wait_for(self._answers.get(), self._timeout_s)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             message = _make_error(StatusCode.DEADLINE_EXCEEDED)
         if isinstance(message, AioRpcError):
             raise message

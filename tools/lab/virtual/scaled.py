@@ -8,8 +8,6 @@ Training, audits and the protocol's timeouts are the shipped ones. Chunks shrink
 a blob has about as many as the large model's would, and each takes the time of a real chunk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections import Counter

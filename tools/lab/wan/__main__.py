@@ -1,7 +1,5 @@
 """`tools/bench wan`: run commands behind slow links, measure the links, or proxy a TCP port."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

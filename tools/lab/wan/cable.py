@@ -5,8 +5,6 @@ tbf`), which costs next to no CPU even at a gigabit, unlike the switch of `netwo
 delay and no loss.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator, Sequence

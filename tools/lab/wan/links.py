@@ -6,8 +6,6 @@ overflows its queue. The downlink serves in order of arrival, so a nearby flow d
 distant flow's earlier packets.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 import re

@@ -7,8 +7,6 @@ Peers see nothing but each other and their own loopback; they share the file sys
 and Unix sockets reach them from outside. For asyncio: `command` only builds an argument list.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform
@@ -16,9 +14,7 @@ import shutil
 import subprocess
 from collections.abc import Sequence
 from dataclasses import asdict
-from typing import Any
-
-from typing_extensions import Self
+from typing import Any, Self
 
 from lab.wan.links import Counters, PathProfile
 from lab.wan.switch import MAX_PEERS, TUN_DEVICE, address_of, kill_everyone_in

@@ -4,8 +4,6 @@ python -m lab.wan.probe serve ADDRESS      # echoes datagrams, sends bytes over 
 python -m lab.wan.probe ask ADDRESS COUNT MEBIBYTES      # one line of JSON
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

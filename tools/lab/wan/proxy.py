@@ -7,15 +7,12 @@ shows it any. Its memory is bounded: it stops reading while as much is on its wa
         reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
 import struct
 from collections import deque
-
-from typing_extensions import Self
+from typing import Self
 
 from lab.wan.links import BYTES_PER_MBIT, Link, PathProfile
 
@@ -89,7 +86,7 @@ class TcpProxy:
             far_reader, far_writer = await asyncio.open_connection(*self._target, limit=_READ_BYTES)
             writers.append(far_writer)
             await self._carry_both_ways(reader, writer, far_reader, far_writer)
-        except (ConnectionError, asyncio.CancelledError):
+        except ConnectionError, asyncio.CancelledError:
             for each in writers:
                 _reset(each)
         finally:

@@ -4,8 +4,6 @@ As in `cable.py`, the machines are network namespaces with no other way out, and
 their bandwidth at next to no cost in CPU. It adds no latency beyond that of its queues.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator, Sequence

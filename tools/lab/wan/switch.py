@@ -12,8 +12,6 @@ file is open, so there is nothing to clean up but processes. Linux only, and onl
 namespaces, ioctls of netdevice(7), /dev/net/tun).
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import json
@@ -111,7 +109,7 @@ class Switch:
         for target, packet, _ in self._network.advance(time.monotonic()):
             try:
                 os.write(self._devices[target], packet)
-            except BlockingIOError:  # noqa: PERF203 - `suppress` costs far more per packet
+            except BlockingIOError:
                 continue  # the device's queue is full: a real network would drop it too
 
 

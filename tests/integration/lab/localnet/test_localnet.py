@@ -1,7 +1,5 @@
 """The supervisor of tools/localnet, tested with stand-in peers."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -3,8 +3,6 @@
 They cannot be ejected. They can only try to split or delay the honest peers, and must fail at both.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

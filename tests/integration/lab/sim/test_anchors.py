@@ -1,7 +1,5 @@
 """Anchors of simulated runs with several epochs."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from lab.sim.schedule import OrderKind, Schedule

@@ -4,8 +4,6 @@ In every run the monitor checks that the surviving rounds train each sample once
 convict's failed round, and that all peers have one root.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

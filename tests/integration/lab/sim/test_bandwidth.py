@@ -1,7 +1,5 @@
 """The size of rounds on slow links, with the costs of training on an RTX 4090."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cache
 

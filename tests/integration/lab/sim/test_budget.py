@@ -1,7 +1,5 @@
 """The token budget on a simulated network: more machines save time, and faults cost no tokens."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from lab.sim.network import LinkModel

@@ -1,7 +1,5 @@
 """A peer with corrupted weights detects the divergence, resyncs and continues."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Mutation tests: each deliberate defect must fail a check that the sound code passes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache

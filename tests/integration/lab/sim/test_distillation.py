@@ -1,7 +1,5 @@
 """Distillation: students train on valid targets only, and are not blamed for a bad teacher."""
 
-from __future__ import annotations
-
 import pytest
 from lab.attacks.catalogue import Attack
 from lab.sim.network import LinkModel

@@ -1,7 +1,5 @@
 """Peers join a run that has begun."""
 
-from __future__ import annotations
-
 from statistics import median
 
 import pytest

@@ -1,7 +1,5 @@
 """Anti-entropy alone keeps a run going when messages are lost, also beside colluders."""
 
-from __future__ import annotations
-
 import statistics
 
 import pytest

@@ -1,7 +1,5 @@
 """Sharded aggregation under attacks and crashes; the monitor checks every settled round."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

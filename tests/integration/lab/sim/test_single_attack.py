@@ -1,7 +1,5 @@
 """Attackers within the fault bound: honest peers keep training and deciding, with little delay."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A deliberate straggler at most doubles a round's duration, whichever voters train."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from statistics import median

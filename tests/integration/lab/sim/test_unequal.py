@@ -1,7 +1,5 @@
 """Unequal trainers: no round waits for a slow machine, or for long for a false claim."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from statistics import median
 

@@ -1,7 +1,5 @@
 """tools/bench soak reports the failures of stand-in peers."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Emulated links are no better than requested. test_links.py checks exact times."""
 
-from __future__ import annotations
-
 import pytest
 from lab.wan.links import PathProfile
 from lab.wan.network import Wan

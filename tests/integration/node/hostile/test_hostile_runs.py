@@ -4,8 +4,6 @@
 `monitor.py` is the audit hook. PSYCHE_TEST_SAMPLES=long runs all 10,000 seeds, in about an hour.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ It has no network and trains nothing: it is for the supervisor's own logic. STAN
 environment maps a peer's number to its faults, as JSON: {"1": {"crash_at": 3}}.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

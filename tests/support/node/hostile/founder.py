@@ -5,8 +5,6 @@ mutating, the founder usually repairs the run as an attacker would: it derives t
 from the model's config.json again, and pins the mutated manifest and files.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import random

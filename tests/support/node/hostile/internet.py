@@ -1,7 +1,5 @@
 """DNS and web servers in memory, below the peer's own HTTP client and address policy."""
 
-from __future__ import annotations
-
 import io
 import re
 import socket

@@ -7,8 +7,6 @@ network is in memory, pauses between retries are skipped, and the machine report
 memory and disk, so that the peer's own checks have something to refuse.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

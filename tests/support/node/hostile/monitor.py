@@ -1,7 +1,5 @@
 """An audit hook (PEP 578) that records and blocks what a joining peer must never do."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

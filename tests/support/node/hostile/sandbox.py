@@ -3,8 +3,6 @@
 The real one spends minutes on a huge model, and then takes seconds to start again.
 """
 
-from __future__ import annotations
-
 import signal
 from functools import cache
 from unittest.mock import patch

@@ -5,8 +5,6 @@ PYTHONPATH=tools python -m tests.support.training.gpu cuda|mps [NAME ...]
 With `real` for the kind, they run on this machine's GPU; `report.py` does that for `tools/test`.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

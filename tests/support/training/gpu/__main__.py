@@ -1,7 +1,5 @@
 """Play scenes, or else all, and print each one's traceback as JSON; it is empty for a pass."""
 
-from __future__ import annotations
-
 import faulthandler
 import json
 import math
@@ -54,7 +52,7 @@ def main(kind: str, *names: str) -> int:
         ):
             try:
                 plays[name](Stage(kind, meter, Path(folder)))
-            except (Exception, pytest.fail.Exception):  # noqa: BLE001 - reported
+            except Exception, pytest.fail.Exception:  # noqa: BLE001 - reported
                 failures[name] = traceback.format_exc()
         sys.stderr.write(f"{name}: {time.process_time() - began_s:.1f} s\n{failures[name]}")
     sys.stdout.write(json.dumps(failures) + "\n")

@@ -1,7 +1,5 @@
 """Faults of the simulated GPU, what a trainer asks of it, and bugs that the scenes must catch."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 import math

@@ -1,7 +1,5 @@
 """The scenes for a real GPU: those that read no meter, and those that no simulation can play."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Each scene has a process of its own: a driver may crash one, and a CUDA error lasts until it exits.
 """
 
-from __future__ import annotations
-
 import platform
 import subprocess
 import sys

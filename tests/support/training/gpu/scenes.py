@@ -1,7 +1,5 @@
 """Kinds of training, each played through all of a trainer's commands by a GPU and a CPU peer."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """`tools/experiments`: its runs, bars, table and plot, and resuming."""
 
-from __future__ import annotations
-
 import xml.etree.ElementTree as ET
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A run with --cheater succeeds only after a failed audit, an ejection and a full rollback."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

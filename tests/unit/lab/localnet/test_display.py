@@ -1,7 +1,5 @@
 """The progress display of a local network."""
 
-from __future__ import annotations
-
 import io
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The demonstration has a held-out curve at any length."""
 
-from __future__ import annotations
-
 import pytest
 from lab.localnet.demo import DEMO_RUN
 from lab.localnet.plan import Plan, make_run_config

@@ -1,7 +1,5 @@
 """Figures derived from events: training share, traffic, losses and parameter roots."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`tools/sim`: its output, timeline, and shrinking of failures."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -6,8 +6,6 @@ prints those that break each rule. Extend `SEEDS` to include some; if there are 
 generator. `tools/sim --random --departures --seed N` plays one seed.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Container

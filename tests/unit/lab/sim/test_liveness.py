@@ -1,7 +1,5 @@
 """Liveness: the cost of a dead member, and the time to decide after a partition heals."""
 
-from __future__ import annotations
-
 import statistics
 from itertools import pairwise
 

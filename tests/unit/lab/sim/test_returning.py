@@ -1,7 +1,5 @@
 """A machine that was dropped counts again, also where the exchange outlasts the training."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Consensus over the real state machine: a deciding owner, membership changes, light clients."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 from statistics import mean

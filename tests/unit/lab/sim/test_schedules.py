@@ -1,7 +1,5 @@
 """Random schedules: no invariant is violated while faults stay within the bounds."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 

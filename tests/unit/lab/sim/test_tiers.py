@@ -1,7 +1,5 @@
 """Mixed-tier runs: all parameter roots advance, and Byzantine peers cannot change them."""
 
-from __future__ import annotations
-
 import pytest
 from lab.attacks.catalogue import Attack
 from lab.sim.duties import stub_param_roots

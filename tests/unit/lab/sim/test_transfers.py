@@ -1,7 +1,5 @@
 """Blob transfers in the simulator: queues on both links, relays, and sources that vanish."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from functools import partial

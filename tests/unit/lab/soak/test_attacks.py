@@ -1,7 +1,5 @@
 """The attack rotation, and round statistics per attack."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

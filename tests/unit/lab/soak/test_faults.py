@@ -1,7 +1,5 @@
 """When a faulted peer counts as absent, and when as recovered."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Shaped links: profile parsing, and packet delivery on a virtual clock."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

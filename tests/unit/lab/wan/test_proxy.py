@@ -1,7 +1,5 @@
 """The TCP proxy: bytes arrive whole and late, stall and resume, are cut, and memory is bounded."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Real network namespaces: link shaping, and cleanup of all processes. Needs root."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

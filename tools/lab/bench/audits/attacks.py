@@ -1,7 +1,5 @@
 """The parts that play whole runs on virtual peers, with a tiny model and the default audits."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

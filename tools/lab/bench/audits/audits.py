@@ -1,7 +1,5 @@
 """The group of commands. Its parts load on demand, since one imports transformers."""
 
-from __future__ import annotations
-
 import click
 
 from psyche_p2p.cli import LazyCommand, LazyGroup

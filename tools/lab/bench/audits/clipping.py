@@ -10,8 +10,6 @@ Three unequal virtual peers then measure how much longer a run takes than one wi
 This takes about eight CPU minutes. --quick runs only three unequal trainers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ Stand-ins: bf16 is emulated on a CPU, and noise of 0.02% on the small models' we
 trainer round otherwise than its auditor, as other hardware would.
 """
 
-from __future__ import annotations
-
 import gc
 import tempfile
 from collections.abc import Callable, Iterator, Sequence

@@ -12,8 +12,6 @@ sixteen 5 rounds before it. The benchmark takes about 35 CPU minutes. --quick ru
 four trainers.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

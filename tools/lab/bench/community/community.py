@@ -14,8 +14,6 @@ were chosen on seed 0, and --tune compares them with the neighbouring ones. --qu
 safety of a short run. --keep also keeps the peers' logs.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The runs that `tools/bench community` compares."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

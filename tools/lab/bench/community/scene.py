@@ -1,7 +1,5 @@
 """The community's machines and churn, and its job: `llama-100m`, scaled down to train on a CPU."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal

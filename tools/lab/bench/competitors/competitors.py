@@ -12,8 +12,6 @@ seed, the first case and a quarter of the samples, which are too few for the bou
 --json also prints each curve of loss against time.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

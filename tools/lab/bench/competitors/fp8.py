@@ -4,8 +4,6 @@ The algorithm and the traffic are the same: each peer receives one shard of ever
 averages those, and sends the result to all. Both transfers are in fp8, with a scale for each block.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The training job that all systems share: model, samples, schedule and simulated compute."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, astuple, dataclass
 from functools import cached_property

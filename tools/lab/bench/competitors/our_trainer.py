@@ -1,7 +1,5 @@
 """The shipped trainer with a `Recorder`. Its arguments are `JOB PEER IN OUT`."""
 
-from __future__ import annotations
-
 import gc
 
 if __name__ == "__main__":

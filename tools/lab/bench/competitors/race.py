@@ -1,7 +1,5 @@
 """One system's run: start four peers, kill one halfway, and evaluate what the others recorded."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Simulated compute, and the files in which a peer of any system records its work and weights."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Neither library assigns samples, so the peers take their batches from a counter 
 That costs them no traffic, and divides the work perfectly after the kill.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

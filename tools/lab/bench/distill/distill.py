@@ -25,8 +25,6 @@ times. It also runs them with audits and uplinks of 20 Mbit/s.
 All parts together take about 25 CPU minutes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial

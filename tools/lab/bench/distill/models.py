@@ -3,8 +3,6 @@
 Shape suffixes: b row, t position of an answer, v vocabulary.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Sequence

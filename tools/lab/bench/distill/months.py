@@ -4,8 +4,6 @@ A prompt has 120 right answers, so one answer for each prompt says little about 
 teacher's distribution names every month that may come next.
 """
 
-from __future__ import annotations
-
 import calendar
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """One distillation by two real peers, with the commands that a user would type."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from contextlib import ExitStack, closing

@@ -6,8 +6,6 @@ shares and audits are the shipped ones. A shared server is a queue that serves o
 another; the traffic of its scores is left out.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path

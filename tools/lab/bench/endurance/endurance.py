@@ -10,8 +10,6 @@ directory must stay within its disk budget. Ctrl-C evaluates the rounds so far. 
 machine distorts the times.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

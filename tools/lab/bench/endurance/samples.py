@@ -1,7 +1,5 @@
 """Samples of two running peers. Taking one costs the same in the last round as in the first."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

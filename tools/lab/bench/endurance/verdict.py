@@ -1,7 +1,5 @@
 """The verdict on a long run's samples: what grew over its second half, and what went wrong."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """The account of a simulated night: the use of every online GPU's time, and what went wrong."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """A volunteer who begins to cheat during a night, and how long the run takes to catch it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from lab.attacks.catalogue import Attack

@@ -4,8 +4,6 @@ A volunteer stays for four hours on average, as in the sahajBERT run (M. Diskin 
 Deep Learning in Open Collaborations", 2021). The other times are assumptions.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

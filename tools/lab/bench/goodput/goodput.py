@@ -18,8 +18,6 @@ hours from the run's first hour on. The organizer's machine stays on, and nobody
 Each run prints where the rest of the time went. --check bounds the medians over the seeds.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

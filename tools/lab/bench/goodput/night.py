@@ -4,8 +4,6 @@ The peers' log has the planned run's rounds, steps and timeouts. A tiny model st
 one, and each of its samples for `SAMPLE_SCALE` real ones.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator

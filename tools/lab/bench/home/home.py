@@ -1,7 +1,5 @@
 """`tools/bench home`: the command."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

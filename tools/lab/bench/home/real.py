@@ -1,7 +1,5 @@
 """Two real peers on loopback, with trainers that mostly sleep, under floods of messages."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

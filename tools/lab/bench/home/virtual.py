@@ -1,7 +1,5 @@
 """Random homes and absent friends, on virtual peers with a model of 27,000 parameters."""
 
-from __future__ import annotations
-
 import gc
 import math
 import multiprocessing

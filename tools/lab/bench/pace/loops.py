@@ -5,8 +5,6 @@
 It answers each line `MACHINES STEPS PASSES_S` of its input with the seconds of a step.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from functools import cache
@@ -70,7 +68,7 @@ class PacedModel(nn.Module):
         layer_s = (1 - _FORWARD_SHARE) * passes_s / len(self.layers)
         x = torch.zeros(())
         for number, layer in enumerate(self.layers):
-            x = _PacedLayer.apply(x, scales, ends_s - number * layer_s, *layer.parameters())  # type: ignore[no-untyped-call]
+            x = _PacedLayer.apply(x, scales, ends_s - number * layer_s, *layer.parameters())
         return x
 
 

@@ -4,8 +4,6 @@ The base has the real one's layers, but only 16 hidden features. Rank and FFN wi
 that the adapter has as many tensors and parameters, and is cut into about as many stripes.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -13,8 +13,6 @@ short   two peers at 1 Gbit/s, steps of 1.3 s, in a run that is too short for lo
 All four take about ten minutes.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager

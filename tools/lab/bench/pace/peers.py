@@ -1,7 +1,5 @@
 """One or two real peers, which train a run to its end."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """A run's throughput, from its founder's events (pure)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

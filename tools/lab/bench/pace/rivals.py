@@ -1,7 +1,5 @@
 """The rivals' seconds a step: a plain loop on one machine, and DDP on several."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ of the samples alone, and add up over them, so an audit reproduces them. Until a
 kept in one small gradient, since a CPU could not even write a whole one in a GPU's time.
 """
 
-from __future__ import annotations
-
 import gc
 
 if __name__ == "__main__":

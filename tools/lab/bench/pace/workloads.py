@@ -1,7 +1,5 @@
 """What the benchmark trains, how long an RTX 4090 takes for it, and the machines that stand in."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The rows of the tasks: dictionary definitions with their subjects, and short chats."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

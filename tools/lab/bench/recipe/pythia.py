@@ -7,8 +7,6 @@ To both trainers, the base is a model of two layers whose input embeddings come 
 Shape suffixes: b row or sample, t position, d hidden.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

@@ -24,8 +24,6 @@ Debian's package dict-gcide.
 --quick takes 100 rows, one learning rate and one seed, and has no bounds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The rounds of a planned run, of which the last may be shorter than the others."""
 
-from __future__ import annotations
-
 from itertools import accumulate, pairwise
 
 import torch

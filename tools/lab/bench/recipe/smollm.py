@@ -3,8 +3,6 @@
 A token costs a CPU core about 10 ms, so here the rows are reduced instead of the model.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

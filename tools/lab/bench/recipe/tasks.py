@@ -1,7 +1,5 @@
 """What describes one training of `tools/bench recipe`: a task, and the side that trains it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto

@@ -5,8 +5,6 @@ Both sides end as a transformers model, so no code of psyche-p2p takes part in t
 Shape suffixes: b row, t position, v vocabulary.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

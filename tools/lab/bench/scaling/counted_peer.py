@@ -1,7 +1,5 @@
 """`psyche-peer` with counters, whose totals it appends to a file whenever a round closes."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

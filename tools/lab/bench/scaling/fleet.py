@@ -11,8 +11,6 @@ Each peer trains one sample per round, in one local step. If the peers disagree 
 the command fails even without --check.
 """
 
-from __future__ import annotations
-
 import resource
 import signal
 import sys

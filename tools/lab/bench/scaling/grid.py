@@ -8,8 +8,6 @@ With --check, no run at 1 Gbit/s may exceed 1.05. Any other run above 1.05 must 
 slower than a single machine, and no run below 1 may give that warning.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import product
 

@@ -5,8 +5,6 @@ updates have a size but no content, and there are no audits. Traffic counts one 
 message, and no transport overhead. With `--batch-s 1`, the bandwidth determines the round time.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 import time

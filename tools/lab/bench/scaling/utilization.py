@@ -9,8 +9,6 @@ with a gigabit uplink, or committee.group_size = 2. As a cross-check, virtual pe
 complete node code repeat three of the cases.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A cell of `tools/bench utilization` on whole virtual nodes, with real downloads and audits."""
 
-from __future__ import annotations
-
 from lab.bench.figures import Result
 from lab.virtual.scaled import ENTROPY_RATIO, EVEN_MODEL, scale_up
 from lab.virtual.scenes import tiny_run

@@ -1,7 +1,5 @@
 """What the benchmarks of pre-training share: a tiny model, its run, and the time to equal loss."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -14,8 +14,6 @@ is printed, and has neither model nor data. With --keep, `output.txt` has all th
 printed, for the tutorial. --quick takes the tiny model throughout, and has no bounds.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

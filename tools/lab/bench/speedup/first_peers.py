@@ -1,7 +1,5 @@
 """Real peers that follow the README, each pinned to a core."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A common first fine-tune: short chats between people, of which some teach the model a name."""
 
-from __future__ import annotations
-
 import json
 import random
 import sys

@@ -12,8 +12,6 @@ and --tune compares them with the neighbouring ones.
 This takes about a CPU hour. --quick compares only eight equal peers, on one seed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ Its arguments are a job's file and the base model's dtype.
 It imports nothing of psyche-p2p, whose start-up would count against it.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

@@ -14,8 +14,6 @@ is the part of the gain in held-out loss that they would give as full peers.
 This takes about 25 CPU minutes. --quick compares the recipes on one seed and a third of the tokens.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

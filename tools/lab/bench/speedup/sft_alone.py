@@ -4,8 +4,6 @@ It imports nothing of psyche-p2p, whose start-up would count against it. Batch s
 TRL's defaults, and it trains on all rows.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

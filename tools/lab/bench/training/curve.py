@@ -12,8 +12,6 @@ the rise of a round's training loss above its lowest earlier value. Use --record
 is meant to move nano's curve, and explain why in the commit message.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator, Mapping, Sequence

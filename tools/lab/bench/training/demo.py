@@ -5,8 +5,6 @@ loss spikes by more than 1 nat (`demo.leap`), if fewer than 70% of the generated
 training text, or if the command takes a minute. The last bound needs two idle cores.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -12,8 +12,6 @@ follows from its FLOPs or its memory traffic, at an assumed speed (`lab/gpu/mete
 memory is its nominal size in GiB, minus 1 GB.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Iterator

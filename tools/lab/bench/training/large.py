@@ -15,8 +15,6 @@ whole and differs from the base. --quick takes Llama 3.2 1B, with 2.5 GB for eac
 for the merge.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

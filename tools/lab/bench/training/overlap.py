@@ -12,8 +12,6 @@ This takes about 8 CPU minutes. --quick trains for an eighth of the time, on one
 bound: so few rounds suffer more from staleness.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -11,8 +11,6 @@ With --check, the exit code is 11 unless `plan.memory` is 1 to 1.3, or with --ma
 With --minutes, the duration must also be within 30%, and the silence at most 5 s.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import subprocess

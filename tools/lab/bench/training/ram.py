@@ -8,8 +8,6 @@ A second run with a tiny model gives the part that does not grow. --max-memory g
 RAM per parameter that a PC of 32 GB has for Llama 3.2 1B.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from functools import partial

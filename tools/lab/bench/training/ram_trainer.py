@@ -4,8 +4,6 @@ All that is on the host is real. Only what would depend on the GPU's values is r
 that needs the most memory.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """A Llama of real size with random weights, written without ever holding it in memory."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import dataclass

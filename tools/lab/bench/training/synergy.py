@@ -15,8 +15,6 @@ This takes about 75 CPU minutes, and needs Debian's package dict-gcide. --quick 
 pretrained mix, on one seed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
