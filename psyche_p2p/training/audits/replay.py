@@ -6,7 +6,8 @@ own precision. If the result is further than `MIN_LIMIT` from the published one,
     distance = published against the fp32 replay
     limit    = max(MIN_LIMIT, 4 * the bf16 replay against the fp32 one)
 
-If that limit is too wide for a verdict, local steps fail if they contain little of the replay.
+A distance within `MIN_LIMIT` still passes. Otherwise, if the limit is too wide for a verdict, local
+steps fail if they contain little of the replay.
 
 A replay runs a few micro-batches at a time, between the peer's own rounds. It uses the peer's own
 model, resized to the producer's shapes, and waits on the host during those rounds (`spill.py`).
@@ -425,13 +426,15 @@ class Replay:
             if other is not precision:
                 results[other] = compute(other)
         exact = results[Precision.FLOAT32]
+        if (distance := measure(None, exact)) <= MIN_LIMIT:  # as an auditor in fp32 would find
+            return Reexecuted(self._work.round, distance, MIN_LIMIT)
         rounding = measure(results[Precision.BFLOAT16], exact)
         has_local_steps = project_local_steps is not None
         margin = _LOCAL_STEPS_MARGIN if has_local_steps else _MARGIN
         routed_limit = _ROUTED_LOCAL_STEPS_LIMIT if has_local_steps else _ROUTED_LIMIT
         limit = max(routed_limit if self._has_experts else MIN_LIMIT, margin * rounding)
         result = Reexecuted(
-            self._work.round, measure(None, exact), min(limit, FAR), tolerance=self._work.tolerance
+            self._work.round, distance, min(limit, FAR), tolerance=self._work.tolerance
         )
         if project_local_steps is None or result.outcome != "abstain":
             return result

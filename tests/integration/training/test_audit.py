@@ -180,6 +180,14 @@ def test_auditor_abstains_on_an_ill_conditioned_model_and_convicts_no_honest_tra
     assert [run.audit(precision=ours).outcome for ours in Precision] == ["abstain", "abstain"]
 
 
+def test_fp32_work_on_an_ill_conditioned_model_passes_in_any_precision(tmp_path: Path) -> None:
+    """A trainer of Pythia falls back to fp32, and a verifier may still begin in bf16."""
+    config = make_config("adamw", model={"init_std": 1.0, "num_layers": 8})
+    run = AuditedRun(tmp_path, config, (FP32,))
+    run.play()
+    assert [run.audit(precision=ours).outcome for ours in Precision] == ["pass", "pass"]
+
+
 def test_suspended_lora_replay_and_the_peers_own_work_do_not_disturb_each_other(
     tmp_path: Path,
 ) -> None:
