@@ -31,7 +31,7 @@ _CUDA = r"(cuda-[\w-]+|nvidia-[\w-]+|triton)=="
 @click.option("--upgrade", is_flag=True, help="Take the newest versions that fit.")
 def main(upgrade: bool) -> None:
     """Lock versions that fit setup.cfg, for every platform. Present ones are kept."""
-    options = ["--extra=dev", "--extra=observer", "--overrides=tools/overrides.txt"]
+    options = ["--extra=dev", "--extra=observer", "--overrides=overrides.txt"]
     if upgrade:
         options.append("--upgrade")
     versions = _resolve(VERSIONS, "", options, left_out=_CUDA)

@@ -34,7 +34,7 @@ _REMEMBERED_BLOCKS = 1024
 _REMEMBERED_IDS = 1 << 14
 _INSTALL = (
     "in a clone of this project, run: pip install uv && "
-    "uv pip install --overrides tools/overrides.txt '.[observer]'"
+    "uv pip install --overrides overrides.txt '.[observer]'"
 )
 
 
@@ -176,7 +176,7 @@ class ObservedRun:
 def _watch(
     observed: ObservedRun, peers: list[Multiaddr], count: int | None, *, as_json: bool
 ) -> ExitCode:
-    sys.modules.setdefault("coincurve", ModuleType("coincurve"))  # see tools/overrides.txt
+    sys.modules.setdefault("coincurve", ModuleType("coincurve"))  # see overrides.txt
     # these need the observer extra, and cannot share a process with hivemind
     import trio
 
