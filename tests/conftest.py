@@ -161,6 +161,10 @@ def pytest_collection_finish() -> None:
         vars(sandbox)["open_sandbox"] = cache(sandbox.open_sandbox)
 
 
+def pytest_unconfigure() -> None:
+    gc.unfreeze()  # or triton would report its objects as leaks
+
+
 def _turn(item: pytest.Item) -> int:
     turns = (turn for turn, place in enumerate(_LONGEST) if _is_in(item, place))
     return next(turns, len(_LONGEST))

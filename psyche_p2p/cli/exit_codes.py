@@ -18,9 +18,16 @@ def run_command(
 
     `prog_name` names the program in usage lines, where click would print `python -m MODULE`.
     """
-    # Skip the final garbage collection: it took longer than the rest of a peer's shutdown.
-    atexit.register(gc.freeze)
+    atexit.register(_prepare_last_collection)
     sys.exit(_exit_code(command, arguments, prog_name))
+
+
+def _prepare_last_collection() -> None:
+    """Skip the final garbage collection, which takes longer than the rest of a peer's shutdown."""
+    if "triton" in sys.modules:  # it would report its uncollected objects as leaks
+        gc.unfreeze()
+    else:
+        gc.freeze()
 
 
 def _exit_code(

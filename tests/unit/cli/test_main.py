@@ -226,6 +226,14 @@ def test_help_does_not_import_torch() -> None:
     assert result.stdout.splitlines()[-1] == "[]"
 
 
+@pytest.mark.slow
+def test_command_that_has_imported_torchs_compiler_exits_silently() -> None:
+    """With a CUDA build of torch, that imports triton, which reports leaks at the exit."""
+    code = "import gc, torch._dynamo; gc.freeze(); from psyche_p2p.cli.main import main; main()"
+    command = [sys.executable, "-c", code, "--version"]
+    assert subprocess.run(command, capture_output=True, text=True, check=True).stderr == ""
+
+
 def list_paths(command: click.Command | None, path: str = "") -> Iterator[str]:
     """Yield the words that name a command, and those of each command below it."""
     yield path
