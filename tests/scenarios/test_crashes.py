@@ -102,7 +102,8 @@ def test_colluders_cannot_have_a_late_trainer_given_up(
     world: World, monkeypatch: pytest.MonkeyPatch, faults: int
 ) -> None:
     """They call each round deserted and omit its update, while its connection drops at times."""
-    _, *others, trainer = start(world, 3 * faults + 1)
+    # In a shorter round, the delay and the outage together would outlast the grace period.
+    _, *others, trainer = start(world, 3 * faults + 1, 2 * _TRAINING_S)
     colluders = {machine.id for machine in others[:faults]}
     seal = IdentitySigner.seal
 
