@@ -32,6 +32,10 @@ for _name, _examples in (("fast", 20), ("default", 40), ("long", 3000)):
     )
 settings.load_profile(os.environ.get("PSYCHE_TEST_SAMPLES", "default"))
 
+# epoll refuses a timeout of more than 24 days, which a slow mirror's settings may ask for.
+if float(os.environ.get("HF_HUB_ETAG_TIMEOUT", "0")) > 3600:
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = "3600"
+
 _HANGS_AFTER_S = (
     ("lab/wan", 60.0),
     ("net", 180.0),

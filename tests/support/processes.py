@@ -1,23 +1,18 @@
-"""Waiting for the exit of processes that are not our children."""
+"""Waiting for processes that are not this one's children."""
 
-import os
-import select
-import sys
+import time
+from contextlib import suppress
 
-import pytest
+import psutil
 
 _TIMEOUT_S = 60.0
 
 
-def open_pidfd(pid: int) -> int:
-    """Return a descriptor that becomes readable when the process exits; skip without Linux."""
-    if sys.platform == "linux":
-        return os.pidfd_open(pid)
-    pytest.skip("only Linux has process descriptors")
-
-
-def expect_all_ended(descriptors: list[int]) -> None:
-    """Assert that the processes of these pidfds exit, and close the descriptors."""
-    for descriptor in descriptors:
-        assert select.select([descriptor], [], [], _TIMEOUT_S)[0], "a process was left behind"
-        os.close(descriptor)
+def expect_all_ended(processes: list[psutil.Process]) -> None:
+    """Assert that these processes exit. One that its parent has not reaped has ended too."""
+    deadline_s = time.monotonic() + _TIMEOUT_S
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+                assert time.monotonic() < deadline_s, "a process was left behind"
+                time.sleep(0.02)

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 from lab.trainer.commands import make_train
 
@@ -15,7 +16,7 @@ from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.jobs import trainer_client as trainer_module
 from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerLost
 from psyche_p2p.training.ipc.messages import UpdateStored
-from tests.support.processes import expect_all_ended, open_pidfd
+from tests.support.processes import expect_all_ended
 from tests.unit.node.test_local_devices import setup_with
 from tests.unit.node.test_trainer_client import BITS
 
@@ -38,9 +39,9 @@ def ranks_of(pid: int) -> list[int]:
 @contextmanager
 def watched(*pids: int) -> Iterator[None]:
     """Assert that these processes exit soon after the block."""
-    descriptors = [open_pidfd(pid) for pid in pids]
+    processes = [psutil.Process(pid) for pid in pids]
     yield
-    expect_all_ended(descriptors)
+    expect_all_ended(processes)
 
 
 def listening_of(pid: int) -> set[str]:

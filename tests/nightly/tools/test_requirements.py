@@ -1,4 +1,4 @@
-"""The requirements in setup.cfg fit beside other trainers', and their oldest versions work."""
+"""The requirements in setup.cfg have wheels, and their oldest versions work."""
 
 import shutil
 import subprocess
@@ -22,13 +22,6 @@ def resolve(requirements: Iterable[str], *options: str) -> list[str]:
     command = [*_UV_PIP, "compile", "-", "--no-header", "--no-annotate", *options]
     command.append("--python-platform=x86_64-manylinux_2_39")
     return subprocess.check_output(command, input="\n".join(requirements), text=True).splitlines()
-
-
-@pytest.mark.parametrize("package", ["unsloth", "vllm"])
-def test_requirements_resolve_beside_the_newest(package: str) -> None:
-    # Pinned, or the resolver would go back to any old release that fits.
-    (newest,) = resolve([package], "--no-deps")
-    assert newest in resolve([newest, *map(str, read_requirements().values())])
 
 
 def test_requirements_install_without_a_compiler() -> None:

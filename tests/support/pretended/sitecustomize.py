@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 
 _OURS = tuple(str(Path(__file__).parents[3] / name) for name in ("psyche_p2p", "tests", "tools"))
 _LINUX_SYMBOLS = ("renameat2", "prctl", "mallopt", "malloc_trim")
-_LINUX_FUNCTIONS = ("fdatasync", "sched_getaffinity", "sched_setaffinity", "pidfd_open")
+_LINUX_FUNCTIONS = ("fdatasync", "sched_getaffinity", "sched_setaffinity")
 _MAX_SOCKET_PATH = 103
 
 

@@ -19,6 +19,7 @@ _WORDS = r"((?: (?:--?[a-z-]+|[A-Z\d][\w/.]*|\w+\.py|nf4|\.\.\.)(?![\w-]))*)"
 _OF_OTHER_PROGRAMS = {
     *("--max-logprobs", "--max-model-len"),  # vLLM
     "--revision",  # hf
+    "--overrides",  # uv
 }
 
 

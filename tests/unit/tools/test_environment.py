@@ -130,7 +130,7 @@ def test_a_damaged_stamp_makes_it_again(tmp_path: Path, content: str) -> None:
 @pytest.mark.slow
 def test_many_that_start_at_once_install_once(tmp_path: Path) -> None:
     root = project(tmp_path)
-    context = multiprocessing.get_context("fork")
+    context = multiprocessing.get_context("spawn")
     starters = [context.Process(target=ensure, args=(root, "run")) for _ in range(8)]
     for starter in starters:
         starter.start()

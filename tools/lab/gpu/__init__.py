@@ -1,4 +1,4 @@
-"""A simulated GPU, which the CPU build of torch takes for `cuda:0` or `mps:0`.
+"""A simulated GPU, which torch takes for `cuda:0` or `mps:0`.
 
     from lab.gpu.plug import plug_in
     meter = plug_in("cuda")  # before torch is imported

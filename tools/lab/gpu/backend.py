@@ -2,7 +2,7 @@
 
 import ctypes
 from contextlib import nullcontext
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -148,7 +148,8 @@ def _patch_cuda(meter: Meter) -> None:
 
 
 def _patch_metal(meter: Meter) -> None:
-    _replace(torch.backends.mps, is_available=lambda: True, is_macos_or_newer=lambda *_: True)
+    is_available = cache(lambda: True)  # torch's compiler unwraps it
+    _replace(torch.backends.mps, is_available=is_available, is_macos_or_newer=lambda *_: True)
     _replace(torch.backends.mps, is_built=lambda: True)
     _replace(
         torch.mps,

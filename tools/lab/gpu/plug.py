@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 
 from lab.gpu.meter import Meter
 
-_TORCH = "2.13."
+_TORCH = "2.16."
 _IS_ACCELERATOR = "_ZN2at11accelerator13isAcceleratorEN3c1010DeviceTypeE"
 """`at::accelerator::isAccelerator`. If it is true, autograd wants the device's streams."""
 
@@ -21,8 +21,8 @@ def why_unavailable() -> str:
     if platform.system() != "Linux" or not which("cc"):
         return "the simulated GPU needs Linux and a C compiler"
     found = version("torch")
-    if not (found.startswith(_TORCH) and found.endswith("+cpu")):
-        return f"the simulated GPU rests on internals of torch {_TORCH}x+cpu, and this is {found}"
+    if not found.startswith(_TORCH):
+        return f"the simulated GPU rests on internals of torch {_TORCH}x, and this is {found}"
     return ""
 
 

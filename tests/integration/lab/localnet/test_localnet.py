@@ -13,6 +13,7 @@ from typing import Any
 from urllib.request import urlopen
 
 import click
+import psutil
 import pytest
 from lab.localnet.__main__ import localnet as localnet_command
 from lab.localnet.plan import identity_of
@@ -22,7 +23,7 @@ from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.common.errors import ConfigError, ResourceError
 from psyche_p2p.config import load_run_config, run_id
 from tests.support.paths import ROOT, SUPPORT
-from tests.support.processes import expect_all_ended, open_pidfd
+from tests.support.processes import expect_all_ended
 
 STAND_IN = SUPPORT / "lab" / "localnet" / "stand_in.py"
 LOCALNET = [sys.executable, "-m", "lab.localnet"]
@@ -256,8 +257,8 @@ def test_time_limit_waits_for_a_start_until_the_network_counts_as_stalled(tmp_pa
 @contextmanager
 def endless_network(
     folder: Path, misfortunes: dict[str, Any]
-) -> Iterator[tuple[subprocess.Popen[str], list[int], str]]:
-    """A network that is up and never ends, open descriptors of all its processes, its page."""
+) -> Iterator[tuple[subprocess.Popen[str], list[psutil.Process], str]]:
+    """A network that is up and never ends, all its processes, its page."""
     arguments = ["--keep", str(folder / "work"), "--json", str(folder / "out.json")]
     with subprocess.Popen(
         [*LOCALNET, *PROGRAM, *NANO, *THREE_PEERS, *arguments],
@@ -273,7 +274,7 @@ def endless_network(
             homes = [folder / "work" / f"peer{number}" for number in range(3)]
             pids = [launch["pid"] for home in homes for launch in launches(home)]
             pids += [int((home / "child").read_text()) for home in homes]
-            yield process, [open_pidfd(pid) for pid in pids], page
+            yield process, [psutil.Process(pid) for pid in pids], page
         finally:
             process.kill()
 
@@ -283,7 +284,7 @@ def endless_network(
 def test_dashboard_shows_all_peers_and_an_interrupt_leaves_none_behind(
     tmp_path: Path, number: signal.Signals
 ) -> None:
-    with endless_network(tmp_path, ENDLESS) as (process, descriptors, page):
+    with endless_network(tmp_path, ENDLESS) as (process, processes, page):
         with urlopen(f"{page}status.json", timeout=WAIT_S) as answer:
             shown = json.load(answer)
         assert shown["progress"].startswith("round 3,")
@@ -291,7 +292,7 @@ def test_dashboard_shows_all_peers_and_an_interrupt_leaves_none_behind(
         assert len({peer["peer"][0] for peer in shown["peers"]}) == 3
         process.send_signal(number)
         assert process.wait(WAIT_S) == 130
-        expect_all_ended(descriptors)
+        expect_all_ended(processes)
     outcome = json.loads((tmp_path / "out.json").read_text())
     assert (outcome["ok"], outcome["interrupted"], outcome["problems"]) == (False, True, [])
 
@@ -299,22 +300,21 @@ def test_dashboard_shows_all_peers_and_an_interrupt_leaves_none_behind(
 @pytest.mark.nightly
 def test_a_peer_that_will_not_leave_is_killed_and_named(tmp_path: Path) -> None:
     deaf = {**ENDLESS, "1": {**ENDLESS["1"], "deaf": True}}
-    with endless_network(tmp_path, deaf) as (process, descriptors, _):
+    with endless_network(tmp_path, deaf) as (process, processes, _):
         process.send_signal(signal.SIGINT)
         assert process.wait(WAIT_S) == 130
-        expect_all_ended(descriptors)
+        expect_all_ended(processes)
     outcome = json.loads((tmp_path / "out.json").read_text())
     assert outcome["problems"] == ["peer 1 did not leave within 5 s of Ctrl-C"]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the kernel's help is Linux's")
 def test_peers_do_not_outlive_a_killed_supervisor(tmp_path: Path) -> None:
-    with endless_network(tmp_path, ENDLESS) as (process, descriptors, _):
+    with endless_network(tmp_path, ENDLESS) as (process, processes, _):
         process.kill()
-        expect_all_ended(descriptors[:3])
-        for descriptor in descriptors[3:]:  # grandchildren are their peers' own affair
-            if sys.platform == "linux":
-                signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+        expect_all_ended(processes[:3])
+        for grandchild in processes[3:]:  # grandchildren are their peers' own affair
+            grandchild.kill()
 
 
 @pytest.mark.nightly

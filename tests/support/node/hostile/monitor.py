@@ -124,10 +124,10 @@ def _check_path(permitted: Permissions, path: Any, dir_fd: int | None, *, writes
     real = os.path.realpath(Path(start, os.fsdecode(path)))
     if real == os.devnull or _is_below(real, permitted.run_directory):
         return ""
+    if real == str(Path(permitted.run_directory).parent):  # `runs` is created and listed
+        return ""
     if writes:
-        return (
-            "" if real == str(Path(permitted.run_directory).parent) else "write"
-        )  # mkdir of `runs`
+        return "write"
     is_readable = _is_below(real, permitted.data_directory, *_INSTALLATION, *_MEMORY_STATISTICS)
     return "" if is_readable else "read"
 

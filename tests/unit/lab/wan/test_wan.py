@@ -7,12 +7,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 from lab.wan.links import PathProfile
 from lab.wan.network import Wan, why_unavailable
 
 from psyche_p2p.common.errors import ResourceError
-from tests.support.processes import expect_all_ended, open_pidfd
+from tests.support.processes import expect_all_ended
 
 TOOL = [sys.executable, "-m", "lab.wan"]
 REASON = why_unavailable()
@@ -99,9 +100,9 @@ def start_a_run() -> tuple[subprocess.Popen[bytes], list[int]]:
 def test_nothing_is_left_when_the_tool_is_killed(how: signal.Signals) -> None:
     running, pids = start_a_run()
     inside = {namespace_of(str(pid)) for pid in pids}
-    descriptors = [open_pidfd(pid) for pid in pids]
+    processes = [psutil.Process(pid) for pid in pids]
     running.send_signal(how)
-    expect_all_ended(descriptors)
+    expect_all_ended(processes)
     running.communicate(timeout=20)
     assert len(inside) == 2
     assert not inside & namespaces_on_this_machine()
