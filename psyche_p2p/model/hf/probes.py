@@ -273,12 +273,12 @@ def probe_head(model: Any) -> HeadShape:
     inputs: list[Tensor] = []
 
     def plant(_head: Any, arguments: tuple[Tensor], logits_btv: Tensor) -> Tensor:
-        inputs.append(arguments[0].float())
+        inputs.append(arguments[0].float().cpu())  # Apple's GPUs have no float64
         return planted_v.expand_as(logits_btv).clone()
 
     with head.register_forward_hook(plant):
         logits_v = model(input_ids=tokens_1t, use_cache=False).logits[0, -1]
-    hidden_1td = _run(find_decoder(model), tokens_1t).float()
+    hidden_1td = _run(find_decoder(model), tokens_1t).float().cpu()
     if len(inputs) == 1 and (inputs[0].shape, logits_v.shape) == (
         hidden_1td.shape,
         planted_v.shape,

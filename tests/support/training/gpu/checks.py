@@ -498,7 +498,7 @@ def refuse_what_a_gpu_refuses(stage: Stage) -> None:
     refused += [lambda: ones @ ones.bfloat16(), lambda: ones.new_empty(1 << 33)]
     refused += [lambda: ones.normal_(generator=torch.Generator().manual_seed(99))]
     if stage.kind == "mps":
-        refused += [ones.double, lambda: torch.geqrf(ones)]
+        refused += [ones.double, lambda: torch.mode(ones)]
     for action in refused:
         with pytest.raises((RuntimeError, TypeError)):
             action()
