@@ -94,8 +94,8 @@ TensorLine = Annotated[
     str, Field(pattern=rf"^({_LAYER_TENSOR}{_SIZES}{_ROLE}|[A-Za-z0-9_.]{{1,256}}{_SIZES})$")
 ]
 """`NAME SIZE... [ROLE]`: a tensor's name, shape and role (`config/pretrained.py`)."""
-_SINCE_5_17 = r"(5\.(1[7-9]|[2-9][0-9]|[1-9][0-9]{2})|[6-9]\.[0-9]{1,3})"
-LibraryVersion = Annotated[str, Field(pattern=rf"^({_SINCE_5_17}\.[0-9a-z.+]{{1,32}})?$")]
+_SINCE_5_18 = r"(5\.(1[89]|[2-9][0-9]|[1-9][0-9]{2})|[6-9]\.[0-9]{1,3})"
+LibraryVersion = Annotated[str, Field(pattern=rf"^({_SINCE_5_18}\.[0-9a-z.+]{{1,32}})?$")]
 """A version of transformers that a peer may be told to install. Older ones execute a config's code.
 """
 _TOKENIZER_FILE = (

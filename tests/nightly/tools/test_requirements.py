@@ -63,9 +63,6 @@ def test_models_lora_and_merging_work_at_the_floors(oldest_python: Path) -> None
     folders = ("tests/unit/vectors", "tests/unit/model", "tests/integration/model")
     # Plugins of the borrowed packages do not fit their older versions. No test uses one.
     command = [str(oldest_python), "-m", "pytest", "-q", "--disable-plugin-autoload", *folders]
-    # transformers 5.17 needs huggingface_hub 1, which forgets a cached revision before it downloads
-    # a newer one. So it has none to fall back on.
-    command += ["-k", "not test_cached_model_is_used_if_the_hub_lacks_the_newest_files"]
     # Some of these families are newer than the floor, and the fuzzing takes a quarter of an hour.
     command += ["--ignore=tests/integration/model/test_families.py"]
     command += ["--deselect=tests/integration/model/test_sandbox.py::test_hostile_config"]
