@@ -267,7 +267,7 @@ class Daemon:
             exit_code = await self._process.wait()
         finally:
             await cancel_all(watching)
-        await self._output  # collect its final output
+        await asyncio.shield(self._output)  # its final output, which a shutdown awaits too
         last_line = self._lines[-1] if self._lines else ""
         _log.warning("the libp2p daemon died", exit_code=exit_code, last_line=last_line[:200])
         await self._set_running(is_running=False)
@@ -329,7 +329,7 @@ class Daemon:
                 _kill(process.pid, signal.SIGKILL)
                 await process.wait()
         if self._output is not None:
-            await self._output
+            await asyncio.shield(self._output)
             self._output = None
 
 

@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -103,6 +104,25 @@ async def test_killed_daemon_restarts_at_same_address(monkeypatch: pytest.Monkey
         await bob.control.connect(daemon.peer_id, daemon.listen)
         assert daemon.restarts == 1
     assert [death.exit_code for death in deaths] == [-signal.SIGKILL]
+
+
+async def test_shutdown_succeeds_while_a_dead_daemons_output_is_read(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    drain, has_died = Daemon._drain_output, asyncio.Event()
+
+    async def linger(daemon: Daemon, process: asyncio.subprocess.Process, ready: Any) -> None:
+        await drain(daemon, process, ready)
+        await process.wait()
+        asyncio.get_running_loop().call_later(0.1, has_died.set)
+        await asyncio.sleep(0.5)
+
+    monkeypatch.setattr(Daemon, "_drain_output", linger)
+    async with daemon_of("alice") as daemon:
+        folder = daemon.folder
+        kill(daemon)
+        await has_died.wait()
+    assert not folder.exists()
 
 
 async def test_hung_daemon_is_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
