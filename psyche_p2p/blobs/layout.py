@@ -44,6 +44,7 @@ from psyche_p2p.wire import (
     max_encoded_bytes,
 )
 from psyche_p2p.wire.framing import MAX_VARINT_BYTES, decode_varint
+from psyche_p2p.wire.messages import Arithmetic
 
 _HASH_STEP_BYTES = 1 << 20
 _HEADER_BYTES = 16 << 10
@@ -78,6 +79,7 @@ class Origin:
     helper: Helper | None = None
     param_round: int = 0
     """The number of rounds applied to the weights that the work was made from."""
+    arithmetic: Arithmetic | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,6 +212,7 @@ def draft_header(
         previous=previous,
         helper=origin.helper,
         max_tier=max_tier,
+        arithmetic=origin.arithmetic,
     )
 
 
@@ -313,6 +316,7 @@ def _check_presence(header: BlobHeader) -> Iterator[str]:
         ("codec", header.codec is not None, targets, targets),
         ("targets_commitment", header.targets_commitment is not None, (), update),
         ("param_round", header.param_round > 0, (), _FROM_A_BATCH),
+        ("arithmetic", header.arithmetic is not None, (), _FROM_A_BATCH),
         ("previous", header.previous is not None, (), update),
         ("shard_count", header.shard_count > 0, STRIPED, (*STRIPED, *update)),
     ):

@@ -304,6 +304,7 @@ def _describe_header(header: BlobHeader) -> Report:
         "loss": header.loss,
         "param_round": header.param_round,
         "previous": None if header.previous is None else header.previous.hex(),
+        **({} if header.arithmetic is None else {"arithmetic": asdict(header.arithmetic)}),
         "payload_hash": header.payload_hash.hex(),
         "tensors": len(header.tensors),
         **({"shard_count": header.shard_count} if header.shard_count else {}),

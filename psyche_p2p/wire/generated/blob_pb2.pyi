@@ -56,8 +56,26 @@ class CodecParameters(_message.Message):
     top_k: int
     def __init__(self, name: _Optional[str] = ..., payload: _Optional[str] = ..., chunk_size: _Optional[int] = ..., top_k: _Optional[int] = ...) -> None: ...
 
+class Arithmetic(_message.Message):
+    __slots__ = ("environment", "fingerprint", "is_bfloat16", "micro_batch", "threads", "graphs", "is_repeatable")
+    ENVIRONMENT_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    IS_BFLOAT16_FIELD_NUMBER: _ClassVar[int]
+    MICRO_BATCH_FIELD_NUMBER: _ClassVar[int]
+    THREADS_FIELD_NUMBER: _ClassVar[int]
+    GRAPHS_FIELD_NUMBER: _ClassVar[int]
+    IS_REPEATABLE_FIELD_NUMBER: _ClassVar[int]
+    environment: str
+    fingerprint: int
+    is_bfloat16: bool
+    micro_batch: int
+    threads: int
+    graphs: str
+    is_repeatable: bool
+    def __init__(self, environment: _Optional[str] = ..., fingerprint: _Optional[int] = ..., is_bfloat16: _Optional[bool] = ..., micro_batch: _Optional[int] = ..., threads: _Optional[int] = ..., graphs: _Optional[str] = ..., is_repeatable: _Optional[bool] = ...) -> None: ...
+
 class BlobHeader(_message.Message):
-    __slots__ = ("version", "kind", "run_id", "epoch", "round", "batch", "producer", "tier", "schema_hash", "codec", "tensors", "sections", "tokens", "loss", "payload_hash", "targets_commitment", "param_round", "previous", "shard_count", "shard", "helper", "max_tier")
+    __slots__ = ("version", "kind", "run_id", "epoch", "round", "batch", "producer", "tier", "schema_hash", "codec", "tensors", "sections", "tokens", "loss", "payload_hash", "targets_commitment", "param_round", "previous", "shard_count", "shard", "helper", "max_tier", "arithmetic")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
@@ -80,6 +98,7 @@ class BlobHeader(_message.Message):
     SHARD_FIELD_NUMBER: _ClassVar[int]
     HELPER_FIELD_NUMBER: _ClassVar[int]
     MAX_TIER_FIELD_NUMBER: _ClassVar[int]
+    ARITHMETIC_FIELD_NUMBER: _ClassVar[int]
     version: int
     kind: BlobKind
     run_id: bytes
@@ -102,7 +121,8 @@ class BlobHeader(_message.Message):
     shard: int
     helper: _common_pb2.Helper
     max_tier: int
-    def __init__(self, version: _Optional[int] = ..., kind: _Optional[_Union[BlobKind, str]] = ..., run_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., round: _Optional[int] = ..., batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., producer: _Optional[bytes] = ..., tier: _Optional[int] = ..., schema_hash: _Optional[bytes] = ..., codec: _Optional[_Union[CodecParameters, _Mapping]] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., sections: _Optional[_Iterable[_Union[Section, _Mapping]]] = ..., tokens: _Optional[int] = ..., loss: _Optional[float] = ..., payload_hash: _Optional[bytes] = ..., targets_commitment: _Optional[_Union[_round_pb2.SignedCommitment, _Mapping]] = ..., param_round: _Optional[int] = ..., previous: _Optional[bytes] = ..., shard_count: _Optional[int] = ..., shard: _Optional[int] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ..., max_tier: _Optional[int] = ...) -> None: ...
+    arithmetic: Arithmetic
+    def __init__(self, version: _Optional[int] = ..., kind: _Optional[_Union[BlobKind, str]] = ..., run_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., round: _Optional[int] = ..., batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., producer: _Optional[bytes] = ..., tier: _Optional[int] = ..., schema_hash: _Optional[bytes] = ..., codec: _Optional[_Union[CodecParameters, _Mapping]] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., sections: _Optional[_Iterable[_Union[Section, _Mapping]]] = ..., tokens: _Optional[int] = ..., loss: _Optional[float] = ..., payload_hash: _Optional[bytes] = ..., targets_commitment: _Optional[_Union[_round_pb2.SignedCommitment, _Mapping]] = ..., param_round: _Optional[int] = ..., previous: _Optional[bytes] = ..., shard_count: _Optional[int] = ..., shard: _Optional[int] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ..., max_tier: _Optional[int] = ..., arithmetic: _Optional[_Union[Arithmetic, _Mapping]] = ...) -> None: ...
 
 class ChunkManifest(_message.Message):
     __slots__ = ("size_bytes", "chunks")

@@ -1,11 +1,23 @@
 from psyche_p2p.wire.generated import common_pb2 as _common_pb2
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from collections.abc import Iterable as _Iterable, Mapping as _Mapping
 from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class DifferenceKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    DIFFERENCE_KIND_UNSPECIFIED: _ClassVar[DifferenceKind]
+    DIFFERENCE_KIND_SMALL: _ClassVar[DifferenceKind]
+    DIFFERENCE_KIND_UNEXPLAINED: _ClassVar[DifferenceKind]
+    DIFFERENCE_KIND_SCORES: _ClassVar[DifferenceKind]
+DIFFERENCE_KIND_UNSPECIFIED: DifferenceKind
+DIFFERENCE_KIND_SMALL: DifferenceKind
+DIFFERENCE_KIND_UNEXPLAINED: DifferenceKind
+DIFFERENCE_KIND_SCORES: DifferenceKind
 
 class Commitment(_message.Message):
     __slots__ = ("epoch", "round", "batch", "blob_hash", "size_bytes", "payload_hash", "tokens_per_s", "needs_previous")
@@ -158,16 +170,16 @@ class Verdict(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., round: _Optional[int] = ..., tier: _Optional[int] = ..., student: _Optional[bytes] = ..., is_failed: _Optional[bool] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ...) -> None: ...
 
 class Difference(_message.Message):
-    __slots__ = ("peer", "round", "distance", "is_of_scores")
+    __slots__ = ("peer", "round", "distance", "kind")
     PEER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     DISTANCE_FIELD_NUMBER: _ClassVar[int]
-    IS_OF_SCORES_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     round: int
     distance: float
-    is_of_scores: bool
-    def __init__(self, peer: _Optional[bytes] = ..., round: _Optional[int] = ..., distance: _Optional[float] = ..., is_of_scores: _Optional[bool] = ...) -> None: ...
+    kind: DifferenceKind
+    def __init__(self, peer: _Optional[bytes] = ..., round: _Optional[int] = ..., distance: _Optional[float] = ..., kind: _Optional[_Union[DifferenceKind, str]] = ...) -> None: ...
 
 class LastAudit(_message.Message):
     __slots__ = ("peer", "last_round", "has_passed", "time_ms")

@@ -209,6 +209,7 @@ def header(**changes: Any) -> wire.BlobHeader:
     }
     empty: dict[str, Any] = {"tensors": (), "sections": ()}
     empty |= dict.fromkeys(("batch", "codec", "targets_commitment", "helper", "previous"))
+    empty["arithmetic"] = None
     for field in fields(wire.BlobHeader):
         values.setdefault(field.name, empty.get(field.name, 0))
     return wire.BlobHeader(**values)
