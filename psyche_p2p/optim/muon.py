@@ -17,13 +17,13 @@ a bias that no mean over trainers removes. Dividing by a public function of c_i 
 Shape suffixes: n matrix of a batch, r row, c column, v vocabulary, d hidden.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 import torch
 from torch import Tensor
 
 from psyche_p2p.model.nn.moe import BALANCE_SIZE, ROUTER_BIAS
-from psyche_p2p.model.nn.precision import emulate_if_slow, is_bfloat16_fast, may_use_bfloat16
+from psyche_p2p.model.nn.precision import emulate_if_slow
 from psyche_p2p.optim.muloco import MATRIX_SIZE, TABLE_SIZE, choose_step_size
 
 _NARROW = 256
@@ -64,15 +64,14 @@ _IN_CACHE = 1 << 18
 def muon_step_(
     momentum: Mapping[str, Tensor],
     token_counts_v: Tensor,
-    dtype: torch.dtype | None = None,
+    dtype: torch.dtype = torch.float32,
     has_suffix_gate: bool = False,
 ) -> None:
     """Overwrite each tensor's momentum with its step, in units of the learning rate.
 
-    Matrices are orthogonalized in `dtype` (or `choose_dtype`).
+    Matrices are orthogonalized in `dtype`.
     """
     alike: dict[torch.Size, list[Tensor]] = {}  # hidden matrices of one shape go in batches
-    dtype = dtype or choose_dtype(momentum.values())
     for name, tensor in momentum.items():
         size = choose_step_size(name, tensor.shape, len(token_counts_v))
         if size == MATRIX_SIZE:
@@ -116,13 +115,6 @@ def _table_step_(table_vd: Tensor, token_counts_v: Tensor, dtype: torch.dtype) -
     # would have the whole update clipped.
     longest = TABLE_SIZE * table_vd.numel() ** 0.5
     table_vd.mul_(longest / _compute_norm(table_vd).clamp(min=longest))
-
-
-def choose_dtype(tensors: Collection[Tensor]) -> torch.dtype:
-    """Choose the dtype for orthogonalization: bf16 where a large model gains from it."""
-    device = next((tensor.device for tensor in tensors), torch.device("cpu"))
-    is_faster = may_use_bfloat16(tensors) and is_bfloat16_fast(device)
-    return torch.bfloat16 if is_faster else torch.float32
 
 
 def _balance(matrices_nrc: Tensor, floor: float) -> Tensor:

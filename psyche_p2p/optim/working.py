@@ -26,7 +26,7 @@ from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.memory import is_large_matrix
 from psyche_p2p.model.spec.tiers import Neurons, matformer_prefix_dim
 from psyche_p2p.optim.muloco import KEPT_EARLY
-from psyche_p2p.optim.muon import choose_dtype, muon_step_
+from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.optim.optimizer import Tensors
 
 MOMENTUM = 0.85
@@ -74,8 +74,8 @@ class WorkingCopy:
         """For the small tensors, the sum of the steps since `load`."""
         self.start: Tensors = {}
         """The weights that `load` was given, and not a copy: `sum_steps` reads them again."""
-        self.dtype: torch.dtype | None = None
-        """The dtype for orthogonalization; None to choose by device."""
+        self.dtype = torch.float32
+        """The dtype for orthogonalization, which is that of the forward and backward passes."""
         self.offloads_momentum = False
         """True to keep the large matrices' momentum in host memory, which changes no result."""
 
@@ -132,20 +132,19 @@ class WorkingCopy:
     ) -> None:
         """Take a local step in these tensors, with the gradients clipped by `scale`."""
         steps = _without_idle_experts(gradients)
-        dtype = self.dtype or choose_dtype(steps.values())
         large = {name: step for name, step in steps.items() if name in self._large}
         small = [name for name in steps if name not in large]
         small_steps = [steps[name] for name in small]
         for name in steps:
             if name not in self._momentum:
-                self._allocate(name, dtype)
+                self._allocate(name, self.dtype)
 
         # In place throughout: the gradient's memory becomes Nesterov's blend, then the step.
         if small:
             _blend_(small_steps, [self._momentum[name] for name in small], scale)
         for name, step in large.items():  # one at a time, since each may need a copy in fp32
             _blend_stored_(step, self._momentum[name], scale)
-        muon_step_(steps, counts_v, dtype, self._has_suffix_gate)
+        muon_step_(steps, counts_v, self.dtype, self._has_suffix_gate)
         if small:
             torch._foreach_mul_(small_steps, gain)
             torch._foreach_add_([self._sums[name] for name in small], small_steps)

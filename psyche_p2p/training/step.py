@@ -1,7 +1,7 @@
 """The training step on one page. An update is a pure function of what the log names.
 
     trainer:   `compute_update`, then `clip_and_quantize`
-    auditor:   `compute_update` again, `clip`, and the distance from the published update
+    auditor:   both again; if the values differ, `clip`, and the distance from the published update
     everyone:  `apply_round`
 
 With overlap, round r begins while round r - 1 is exchanged. The trainer then *looks ahead*: it
@@ -95,6 +95,8 @@ def _describe_work(
     batch: RoundBatch,
     early_steps: int,
 ) -> LocalWork:
+    state.working.dtype = gradients.precision.dtype
+
     # 4. The forward and backward passes, over the part of the batch that the optimizer asks for.
     def backpropagate(part: slice) -> Tensors:
         gradients.compute(command.round, batch.samples[part])

@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.data.samples import SampleSource
+from psyche_p2p.model.nn.precision import is_bfloat16_fast, may_use_bfloat16
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.lora import is_token_table
 from psyche_p2p.objectives.cross_entropy import as_text
@@ -27,6 +28,9 @@ class Muon(torch.optim.Optimizer):  # type: ignore[misc]
         self._parameters = dict(named)
         super().__init__(self._parameters.values(), {"lr": 0.0})
         self._working = WorkingCopy(self._parameters, max_grad_norm=0.0)
+        device = next(iter(self._parameters.values())).device
+        if may_use_bfloat16(self._parameters.values()) and is_bfloat16_fast(device):
+            self._working.dtype = torch.bfloat16  # as a trainer would
         self._token_counts_v = token_counts_v
 
     def step(self, closure: Callable[[], float] | None = None) -> None:

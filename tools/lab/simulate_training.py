@@ -257,9 +257,9 @@ class Simulation:
         width = tier_width(config.model, tier)
         true = _as_tensors(self._replica.weights)
         working.load(slice_state(true if predicted is None else predicted, width))
-        working.dtype = None if precision is None else precision.dtype
         micro_batch = min(len(tokens_bt), self._setting.micro_batch)
         gradients = GradientAccumulator(config, model, micro_batch, print, precision)
+        working.dtype = gradients.precision.dtype
 
         def backpropagate(part: slice) -> Tensors:
             batch = Batch(self._objective, tokens_bt[part])

@@ -1,7 +1,5 @@
 """The precision self-test: some models amplify bf16's rounding until their gradient is noise."""
 
-import torch
-
 from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.model.nn.precision import Precision
@@ -71,7 +69,6 @@ class PrecisionTest:
         self._next_round = command.round + rules_of(state.config).intervals.long_rounds
         if distance > MAX_ROUNDING:
             gradients.precision = Precision.FLOAT32
-            state.working.dtype = torch.float32
             cause = f"this model's bf16 gradient has a relative error of {distance:.2f}"
             self._emit(Warned(f"{cause}: training in float32 from now on, which is slower"))
 

@@ -9,7 +9,7 @@ from torch import Tensor
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.optim import muon
 from psyche_p2p.optim.muloco import MuLoCo
-from psyche_p2p.optim.muon import choose_dtype, muon_step_, orthogonalize
+from psyche_p2p.optim.muon import muon_step_, orthogonalize
 from psyche_p2p.optim.optimizer import LocalWork, Tensors
 from psyche_p2p.optim.working import WorkingCopy
 from tests.support.optim.rounds import MODEL, draw_values
@@ -116,18 +116,6 @@ def test_token_rows_step_by_frequency_and_in_proportion_to_their_gradient() -> N
     muon_step_({HEAD: rows_vd}, torch.tensor([39.0, 0.5, 0.5, 0.0]))
     expected = torch.tensor([4.0, 0.15, 0.15e4, 0.1]).rsqrt()
     torch.testing.assert_close(rows_vd[:, 0] / rows_vd[0, 0], expected / expected[0])
-
-
-@pytest.mark.parametrize(
-    ("is_fast", "size", "dtype"),
-    [(True, 1000, torch.float32), (True, 10**7, torch.bfloat16), (False, 10**7, torch.float32)],
-)
-def test_small_models_take_the_same_steps_on_every_device(
-    monkeypatch: pytest.MonkeyPatch, is_fast: bool, size: int, dtype: torch.dtype
-) -> None:
-    """Otherwise an audit on another device would fail."""
-    monkeypatch.setattr(muon, "is_bfloat16_fast", lambda _device: is_fast)
-    assert choose_dtype([torch.empty(size, device="meta")]) is dtype
 
 
 @pytest.mark.slow

@@ -2,7 +2,6 @@
 
 from lab.trainer.patch import wrap
 from psyche_p2p.model.nn.precision import Precision
-from psyche_p2p.optim import muon
 from psyche_p2p.training import state
 
 
@@ -10,4 +9,3 @@ def install(precision: str) -> None:
     """Train and audit in `precision`, unless the self-test finds that bf16 is too coarse."""
     forced = Precision(precision)
     wrap(state, "best_precision", lambda *_: forced)
-    wrap(muon, "choose_dtype", lambda *_: forced.dtype)
