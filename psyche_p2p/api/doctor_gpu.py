@@ -26,6 +26,7 @@ from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.hf.hub import hub_offline
 from psyche_p2p.model.nn.precision import Precision
+from psyche_p2p.training.audits.repetition import MAX_OVERHEAD, Repetition
 from psyche_p2p.training.devices.health import describe_error, require_sound_device
 from psyche_p2p.training.devices.memory import available_bytes, return_freed_memory
 from psyche_p2p.training.devices.select import describe_driver, find_device_problem, find_gpu
@@ -111,8 +112,9 @@ def _examine_lora(folder: Path, device: torch.device) -> Iterator[Finding]:
     )
     gpu = InProcessTrainer(config, folder / "store", device=str(device), base=str(stored.folder))
     began_s = time.monotonic()
-    gpu.trainer.warm_up()
+    repetition = gpu.trainer.warm_up()
     compiling_s = time.monotonic() - began_s
+    yield _describe_repetition("LoRA", repetition)
     yield _compare_devices("LoRA", gpu, folder, 1)
     gradients = gpu.trainer.gradients
     how = f"compiled in {compiling_s:.0f} s" if gradients.compiles else "eager"
@@ -139,9 +141,19 @@ def _examine_pretraining(folder: Path, device: torch.device) -> Iterator[Finding
     # The built-in decoder has graphs of its own. Without a reset, they would be made for the
     # shapes of both models, and so differ from those of a real run.
     torch.compiler.reset()
-    gpu.trainer.warm_up()
+    yield _describe_repetition("pre-training", gpu.trainer.warm_up())
     yield _compare_devices("pre-training", gpu, folder, _LOCAL_STEPS)
     yield from _list_warnings(gpu)
+
+
+def _describe_repetition(subject: str, found: Repetition) -> Finding:
+    """Say whether replays of this GPU's updates can be exact. It trains soundly either way."""
+    detail = "do not repeat bit for bit, so its updates claim no exactness"
+    if found.does_repeat:
+        choice = "uses" if found.overhead < MAX_OVERHEAD else "does without"
+        detail = f"repeat bit for bit with deterministic kernels, which cost {found.overhead:+.1%}"
+        detail += f", so a trainer {choice} them"
+    return Finding("repetition", f"{subject} steps {detail}")
 
 
 def _change_nano(changes: dict[str, Any]) -> RunConfig:

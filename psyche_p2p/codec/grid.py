@@ -110,6 +110,11 @@ class Quantized:
         values_bk *= (STEPS[self.codes_b] * np.asarray(factor, np.float32))[:, None]
         return values_bk
 
+    def has_values_of(self, other: Quantized) -> bool:
+        """Return True if both have the same integers on the same grids."""
+        has_grids = np.array_equal(self.codes_b, other.codes_b)
+        return has_grids and np.array_equal(self.integers_bk, other.integers_bk)
+
     def compute_squared_norm(self) -> float:
         """Return the values' sum of squares, which is the same on every machine."""
         return self._squared_norm

@@ -5,6 +5,7 @@ Master weights are fp32, so gradients are too, whatever the precision of the mat
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 
 import torch
 
@@ -23,12 +24,13 @@ def accumulate_gradients(
     precision: Precision = Precision.FLOAT32,
     shard: tuple[int, int] = (0, 1),
     pause: Callable[[int], None] = lambda _: None,
+    context: Callable[[], AbstractContextManager[object]] = nullcontext,
 ) -> dict[str, float]:
     """Add the batch's gradient to every `parameter.grad`, and return the terms of its objective.
 
     `shard` is a rank and the number of ranks: only its share of each micro-batch is computed, so
     that the ranks' results add up. `pause` is called after each micro-batch with its size, when no
-    activations are held.
+    activations are held. Each micro-batch runs within a `context`, and `pause` outside it.
     """
     whole = batch.weighed()  # before it is split, so that the parts' terms add up to its means
     size = micro_batch or len(batch)
@@ -41,10 +43,12 @@ def accumulate_gradients(
     for begin in range(0, len(batch), max(1, size)):
         rows = range(begin, min(begin + size, len(batch)))
         own = share_of(rows, *shard)
-        if own:
-            parts.append(backpropagate(whole[own.start : own.stop], policy, precision, predicted))
-        else:  # a rank without samples still joins the collectives
-            backpropagate(whole[:1], policy, precision, predicted, 0.0)
+        with context():
+            if own:
+                part = whole[own.start : own.stop]
+                parts.append(backpropagate(part, policy, precision, predicted))
+            else:  # a rank without samples still joins the collectives
+                backpropagate(whole[:1], policy, precision, predicted, 0.0)
         pause(len(rows))
     if not parts:
         return {LOSS: 0.0}

@@ -102,7 +102,8 @@ def _begin(pipe: MessagePipe, setup: Setup, stack: ExitStack) -> Callable[[objec
     if state.recomputes and state.device.type == "cpu":
         unmap_freed_tensors()
     trainer = Trainer(state, pipe.send)
-    trainer.warm_up()
+    with trainer.use_device():
+        trainer.warm_up()
     stack.enter_context(keep_awake())
     pipe.send(trainer.ready(time.monotonic() - began))
     return CommandDispatcher(trainer, AuditExecutor(state), pipe.send).submit

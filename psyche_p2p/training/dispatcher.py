@@ -143,7 +143,7 @@ def _compute(trainer: Trainer, audits: AuditExecutor, command: object) -> object
             return trainer.make_targets(command)
         case Reexecute():
             trainer.has_begun.set()  # a replay does not read the master weights
-            return audits.run(command, trainer.gradients.precision)
+            return audits.run(command, trainer.gradients.describe())
         case Measure():
             return trainer.measure()
         case Evaluate():

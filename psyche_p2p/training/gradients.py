@@ -3,7 +3,9 @@
 import math
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -16,13 +18,16 @@ from psyche_p2p.model.nn.precision import Precision, best_precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.objectives.objective import LOSS, Batch
-from psyche_p2p.training.devices.health import describe_error
+from psyche_p2p.training.arithmetic import use_kernels
+from psyche_p2p.training.devices.health import compute_fingerprint, describe_error
 from psyche_p2p.training.devices.memory import (
     advise_on_memory,
     is_out_of_memory,
     return_freed_memory,
 )
+from psyche_p2p.training.devices.select import describe_environment
 from psyche_p2p.training.ipc.messages import Warned
+from psyche_p2p.wire.messages import Arithmetic
 
 Emit = Callable[[object], None]
 _FIRST_BACKOFF_ROUNDS = 32
@@ -63,12 +68,37 @@ class GradientAccumulator:
         """Listed once: walking the modules takes milliseconds, which a GPU's step would wait."""
         self.precision = precision or best_precision(model)
         self.compiles = compiles
+        self.graphs = ""
+        """What the compiled graphs were made for."""
+        self.environment = describe_environment(model.output_weight.device)
+        self.is_repeatable = False
+        """True to claim that results repeat, for which a GPU uses its deterministic kernels."""
+        self.changes = 0
+        """The number of times that a lack of memory or the compiler has changed the arithmetic."""
         self._emit = emit
         self._pause = pause
         self.seconds = 0.0
         """The total time spent in `compute`. `RolloutBatchMaker` adds its sampling time to it."""
         self.terms = defaultdict[str, float](float)
         """For each term of the objective, the sum over batches of its mean times `Batch.count`."""
+
+    def describe(self, *, samples: int | None = None, changes: int | None = None) -> Arithmetic:
+        """Return the arithmetic of batches of up to `samples`, since there were so many `changes`.
+
+        It claims no repeatability if there has been another change.
+        """
+        device = self._model.output_weight.device
+        # No graph was made for checkpointing that a lack of memory has added.
+        is_steady = changes in (None, self.changes) and not (self.compiles and self._recomputes)
+        return Arithmetic(
+            environment=self.environment,
+            fingerprint=compute_fingerprint(device),
+            is_bfloat16=self.precision is Precision.BFLOAT16,
+            micro_batch=min(self.micro_batch, samples or self.micro_batch),
+            threads=torch.get_num_threads() if device.type == "cpu" else 0,
+            graphs=self.graphs if self.compiles else "",
+            is_repeatable=self.is_repeatable and is_steady,
+        )
 
     def read(self) -> Mapping[str, Tensor]:
         """Return the last gradients by parameter name; the caller may overwrite them."""
@@ -126,6 +156,7 @@ class GradientAccumulator:
     def stop_compiling(self, cause: str) -> None:
         """Run eagerly from now on, and say why."""
         self.compiles = False
+        self.changes += 1
         remedy = "training without it, which is slower; --no-compile skips the attempt"
         self._emit(Warned(f"torch.compile failed ({cause}): {remedy}"))
 
@@ -133,19 +164,14 @@ class GradientAccumulator:
         for parameter in self._parameters.values():
             parameter.grad = None
         try:
-            with run_layers(
+            terms = accumulate_gradients(
                 self._model,
-                compiles=self.compiles,
-                recomputes=self._recomputes,
-                is_warm_up=is_warm_up,
-            ):
-                terms = accumulate_gradients(
-                    self._model,
-                    batch,
-                    micro_batch=self.micro_batch,
-                    precision=self.precision,
-                    pause=self._pause,
-                )
+                batch,
+                micro_batch=self.micro_batch,
+                precision=self.precision,
+                pause=self._pause,
+                context=partial(self._use_modes, is_warm_up=is_warm_up),
+            )
             if not self.compiles or math.isfinite(terms[LOSS]):
                 return terms
             self.stop_compiling(f"its loss is {terms[LOSS]}")
@@ -155,9 +181,24 @@ class GradientAccumulator:
             self.stop_compiling(describe_error(error))
         return self._accumulate(batch)  # only once more: it is eager now
 
+    @contextmanager
+    def _use_modes(self, *, is_warm_up: bool) -> Iterator[None]:
+        """Choose the kernels for one micro-batch. Between two, other work may use the model."""
+        model = self._model
+        compiles = self.compiles
+        is_deterministic = self.is_repeatable or model.output_weight.is_cpu
+        with (
+            use_kernels(is_deterministic=is_deterministic, compiles=compiles),
+            run_layers(
+                model, compiles=compiles, recomputes=self._recomputes, is_warm_up=is_warm_up
+            ),
+        ):
+            yield
+
     def _shrink(self) -> None:
         """Halve the micro-batch, or else checkpoint activations, or else raise ResourceError."""
         self._full_micro_batch = self._full_micro_batch or self.micro_batch
+        self.changes += 1
         if self.micro_batch > 1:
             self.micro_batch = (self.micro_batch + 1) // 2
             self._emit(Warned(f"out of memory; micro-batch size reduced to {self.micro_batch}"))
@@ -171,9 +212,34 @@ class GradientAccumulator:
 
     def _grow(self) -> None:
         """Undo every `_shrink`: restore the micro-batch size, and stop checkpointing."""
-        self.micro_batch = self._full_micro_batch or self.micro_batch
+        if self._full_micro_batch is None:
+            return
+        self.micro_batch = self._full_micro_batch
         self._full_micro_batch = None
         self._recomputes = False
+        self.changes += 1
+
+
+def open_accumulator(
+    config: RunConfig,
+    model: Transformer,
+    arithmetic: Arithmetic,
+    pause: Callable[[int], None] = lambda _: None,
+) -> GradientAccumulator:
+    """Return an accumulator with an arithmetic's settings, which emits no warnings."""
+    precision = Precision.of(arithmetic)
+    compiles = bool(arithmetic.graphs)
+    gradients = GradientAccumulator(
+        config,
+        model,
+        arithmetic.micro_batch,
+        lambda _: None,
+        precision,
+        compiles=compiles,
+        pause=pause,
+    )
+    gradients.is_repeatable = arithmetic.is_repeatable
+    return gradients
 
 
 def wait_for_device(device: torch.device) -> None:

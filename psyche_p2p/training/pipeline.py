@@ -27,6 +27,7 @@ from psyche_p2p.training.ipc.messages import Computed, ComputeUpdate, Failed, Up
 from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.state import ReplicaState
 from psyche_p2p.training.step import find_start, is_ahead
+from psyche_p2p.wire.messages import Arithmetic
 
 _HANDOVER_S = 0.01
 """The seconds in which the node answers `Computed` with the next round, if that is open."""
@@ -116,7 +117,8 @@ class UpdatePipeline:
         parts: Sequence[Quantized],
         tokens: int,
         loss: float,
-        rollouts: bytes = b"",
+        rollouts: bytes,
+        arithmetic: Arithmetic,
     ) -> Callable[[], SealedBlob]:
         """Keep an update for the next look-ahead, and return the function that stores it."""
         blob = Future[BlobHash]()
@@ -126,7 +128,14 @@ class UpdatePipeline:
 
         def store() -> SealedBlob:
             sealed = self._replicator.store_update(
-                _name_previous(start), parts, tokens, loss, start.param_round, rollouts, threads
+                _name_previous(start),
+                parts,
+                tokens,
+                loss,
+                start.param_round,
+                rollouts,
+                threads,
+                arithmetic,
             )
             blob.set_result(sealed.blob_hash)
             return sealed

@@ -43,6 +43,7 @@ from psyche_p2p.training.state import (
 )
 from psyche_p2p.training.step import apply_round
 from psyche_p2p.wire import BlobKind
+from psyche_p2p.wire.messages import Arithmetic
 from psyche_p2p.wire.requests import ParameterOffer
 
 _MAX_OWN_BYTES = 32 << 20
@@ -97,6 +98,7 @@ class Replicator:
         param_round: int,
         rollouts: bytes = b"",
         threads: int = 1,
+        arithmetic: Arithmetic | None = None,
     ) -> SealedBlob:
         """Put the quantized stripes of an update into the store, and return its blob."""
         state = self._replicated
@@ -104,7 +106,7 @@ class Replicator:
         origin = make_origin(state, command, state.peer, state.tier)
         draft = draft_header(
             BlobKind.UPDATE,
-            replace(origin, helper=state.helper, param_round=param_round),
+            replace(origin, helper=state.helper, param_round=param_round, arithmetic=arithmetic),
             self._tensor_entries,
             tokens=tokens,
             loss=loss,

@@ -44,11 +44,11 @@ def measure_speed(
     with torch.random.fork_rng(gpus):
         seconds = _time(partial(compute, count))  # the first pass allocates
         if state.device.type != "cpu" or seconds < _FIRST_ENOUGH_S:
-            seconds = _time_fastest(partial(compute, count))
+            seconds = time_fastest(partial(compute, count))
         most = gradients.micro_batch
         while seconds < _SATURATED_S and count < most:
             count = min(_GROWTH * count, most)
-            seconds = _time_fastest(partial(compute, count))
+            seconds = time_fastest(partial(compute, count))
     has_local_steps = state.config.optimizer.traits.has_local_steps
     step_s = measure_local_step(state, gradients.read()) if has_local_steps else 0.0
     return Measured(samples * state.config.data.sequence_length / seconds, step_s)
@@ -63,17 +63,18 @@ def measure_local_step(state: TrainingState, gradients: Tensors) -> float:
         state.working.descend(gradients, counts_v, learning_rate=0.0)
         wait_for_device(state.device)
 
-    return _time_fastest(step)
+    return time_fastest(step)
 
 
-def _time_fastest(action: Callable[[], None]) -> float:
+def time_fastest(action: Callable[[], object]) -> float:
+    """Return the seconds of an action, which is repeated if it is short."""
     timings_s: list[float] = []
     while len(timings_s) < _TRIES and sum(timings_s) < _ENOUGH_S:
         timings_s.append(_time(action))
     return min(timings_s)
 
 
-def _time(action: Callable[[], None]) -> float:
+def _time(action: Callable[[], object]) -> float:
     began = time.perf_counter()
     action()
     return time.perf_counter() - began

@@ -27,6 +27,7 @@ from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import ComputeUpdate, TargetsStored
 from psyche_p2p.training.ipc.rounds import make_commitment
 from psyche_p2p.training.state import TrainingState, make_origin
+from psyche_p2p.wire.messages import Arithmetic
 
 
 class MissingTargets(Unavailable):
@@ -60,7 +61,9 @@ def teach(
     targets = _score(state, command, gradients)
     if not targets.is_finite():
         raise LossDiverged("the teacher's targets are not finite", "lower the learning rate")
-    sealed = seal_targets(state, command, param_round, targets)
+    # Running out of memory repeats all micro-batches, so they have one arithmetic.
+    arithmetic = gradients.describe(samples=command.batch.size)
+    sealed = seal_targets(state, command, param_round, targets, arithmetic)
     state.store.pin(sealed.blob_hash, command.round)  # or a full store would evict it first
     state.store.add(sealed)
     return TargetsStored(make_commitment(sealed))
@@ -86,11 +89,16 @@ def _score(
 
 
 def seal_targets(
-    state: TrainingState, command: MakeTargets, param_round: int, targets: TeacherTargets
+    state: TrainingState,
+    command: MakeTargets,
+    param_round: int,
+    targets: TeacherTargets,
+    arithmetic: Arithmetic | None = None,
 ) -> SealedBlob:
     """Serialize this trainer's targets for a student's batch as a blob."""
     top = TopLogits(*targets.to_arrays())
-    origin = replace(make_origin(state, command, state.peer, UNIVERSAL), param_round=param_round)
+    origin = make_origin(state, command, state.peer, UNIVERSAL)
+    origin = replace(origin, param_round=param_round, arithmetic=arithmetic)
     return seal_teacher_targets(origin, top, state.config.model.vocab_size)
 
 

@@ -31,6 +31,11 @@ from psyche_p2p.objectives.evaluation import average_metrics
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.optimizer import split_samples
 from psyche_p2p.training.audits.precision import PrecisionTest
+from psyche_p2p.training.audits.repetition import (
+    MAX_OVERHEAD,
+    Repetition,
+    try_deterministic_kernels,
+)
 from psyche_p2p.training.batches import RoundBatch, open_batch_maker
 from psyche_p2p.training.cancellation import RoundCancelled
 from psyche_p2p.training.devices.health import require_sound_device
@@ -40,7 +45,7 @@ from psyche_p2p.training.devices.memory import (
     return_freed_memory,
     translate_out_of_memory,
 )
-from psyche_p2p.training.devices.select import describe_devices, describe_environment
+from psyche_p2p.training.devices.select import describe_devices
 from psyche_p2p.training.forgetting import measure_general_loss, read_canary
 from psyche_p2p.training.gradients import Emit, GradientAccumulator
 from psyche_p2p.training.ipc.messages import (
@@ -84,12 +89,16 @@ class _Round:
     """The round in training, and what it has counted. Other commands run between its two parts."""
 
     start: Start
+    changes: int
+    """As in `GradientAccumulator`, when the round began."""
     begun: Begun | None = None
     """Set after its early steps."""
     milestones: Iterator[Progressed] = field(default_factory=lambda: iter(()))
     """The progress after each of its remaining micro-batches."""
     terms: dict[str, float] = field(default_factory=dict)
     """As in `GradientAccumulator`."""
+    most_samples: int = 0
+    """The size of its largest micro-batch."""
     test_s: float = 0.0
     """The time of the precision self-test before it."""
     device_s: float = 0.0
@@ -118,6 +127,7 @@ class Trainer(Replicator):
             compiles=bool(state.options.compile),
             pause=self._on_micro_batch,
         )
+        state.working.dtype = self.gradients.precision.dtype
         self._batches = open_batch_maker(state, self.gradients, emit)
         self.precision_test = PrecisionTest(state, self.gradients, self._batches, emit)
         self._on_device: _Round | None = None
@@ -137,7 +147,7 @@ class Trainer(Replicator):
         return replace(
             super().ready(seconds),
             device=describe_devices(state.devices),
-            environment=describe_environment(state.device),
+            environment=self.gradients.environment,
             precision=self.gradients.precision.value,
             data_manifest=BlobHash(state.samples.manifest.digest),
             memory_bytes=state.estimate_memory(self.gradients.micro_batch // len(state.devices)),
@@ -153,10 +163,11 @@ class Trainer(Replicator):
             offloaded_layers=state.count_offloaded_layers(),
         )
 
-    def warm_up(self) -> None:
-        """Pay the first pass's one-time costs now, or the first round would be late.
+    def warm_up(self, max_overhead: float = MAX_OVERHEAD) -> Repetition:
+        """Pay the first pass's one-time costs, and test whether steps repeat bit for bit.
 
-        A restarted peer remembers its speed, so it runs no benchmark that would pay them.
+        Those costs would make the first round late, and a restarted peer runs no benchmark that
+        would pay them. A GPU keeps its deterministic kernels if they cost less than `max_overhead`.
         """
         state = self._state
         if state.config.model.lora.quantization is Quantization.NF4:
@@ -164,9 +175,15 @@ class Trainer(Replicator):
             choose_nf4_backend(state.device, self.gradients.precision.dtype)
         if self.gradients.compiles:
             try:
-                self._compile_layers()
+                self._compile_layers(self.gradients)
             except PsycheError as error:  # such as unreachable data, which a round will report too
                 self.gradients.stop_compiling(error.cause)
+        if isinstance(state.model, ShardedModel):  # no replay adds in the order of its collectives
+            return Repetition()
+        gradients = self.gradients
+        found = try_deterministic_kernels(state, gradients, self._batches, self._compile_layers)
+        gradients.is_repeatable = found.does_repeat and found.overhead < max_overhead
+        return found
 
     @contextmanager
     def use_device(self) -> Iterator[None]:
@@ -238,8 +255,11 @@ class Trainer(Replicator):
                 )
             parts = clip_and_quantize(state, command, update)
             report = self._batches.report(command, batch)
+            arithmetic = self.gradients.describe(
+                samples=current.most_samples, changes=current.changes
+            )
             store = self.pipeline.hold(
-                start, parts, batch.samples.count(), report.loss, report.attachment
+                start, parts, batch.samples.count(), report.loss, report.attachment, arithmetic
             )
 
         # All of this is read now, since `finish` may run beside the next round.
@@ -348,17 +368,20 @@ class Trainer(Replicator):
             **{f"expert_load/quantile={decile / 10}": load for decile, load in loads},
         }
 
-    def _compile_layers(self) -> None:
+    def _compile_layers(self, gradients: GradientAccumulator) -> None:
         """Make a graph for each shape of micro-batch that rounds are likely to have."""
         state = self._state
-        with self.use_device():
-            state.working.load(state.masters)
-            # torch has a graph for one sample a rank. The second size makes one for all others.
-            counts = sorted({len(state.devices), self.gradients.micro_batch})
-            for count, sample in product(counts, self._batches.list_typical_samples()):
-                if not self.gradients.compiles:  # the compiler has failed
-                    return
-                self.gradients.warm_up(Batch(sample.objective, sample.tokens_bt.repeat(count, 1)))
+        state.working.load(state.masters)
+        # torch has a graph for one sample a rank. The second size makes one for all others.
+        counts = sorted({len(state.devices), gradients.micro_batch})
+        gradients.graphs = (
+            f"samples {counts}, tier {state.tier}, helper {state.helper}, checkpointing "
+            f"{state.recomputes}, threads {gradients.describe().threads}"
+        )
+        for count, sample in product(counts, self._batches.list_typical_samples()):
+            if not gradients.compiles:  # the compiler has failed
+                return
+            gradients.warm_up(Batch(sample.objective, sample.tokens_bt.repeat(count, 1)))
 
     def _find_round(self, command: ComputeUpdate) -> _Round:
         """Return the paused round if its early steps are still valid, or else begin a new one."""
@@ -371,7 +394,7 @@ class Trainer(Replicator):
         began_s = time.monotonic()
         start = self.pipeline.begin(command)  # now: a round may be applied while we train
         self.precision_test.run_if_due(command)
-        return _Round(start, test_s=time.monotonic() - began_s)
+        return _Round(start, self.gradients.changes, test_s=time.monotonic() - began_s)
 
     @contextmanager
     def _count_for(self, current: _Round) -> Iterator[None]:
@@ -400,12 +423,15 @@ class Trainer(Replicator):
         current.milestones = _list_milestones(command, len(batch.samples), micro_batch)
         return batch
 
-    def _on_micro_batch(self, _samples: int) -> None:
+    def _on_micro_batch(self, samples: int) -> None:
         # Several ranks must stop together, so they decide among themselves (`ranks/rank.py`).
         if not isinstance(self.gradients, ShardedAccumulator):
             self._state.cancellation.check()
         current = self._on_device
-        if current is not None and (progress := next(current.milestones, None)) is not None:
+        if current is None:
+            return
+        current.most_samples = max(current.most_samples, samples)
+        if (progress := next(current.milestones, None)) is not None:
             self._emit(progress)
 
     def _load_masters(self) -> None:

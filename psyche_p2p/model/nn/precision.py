@@ -15,6 +15,7 @@ from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.memory import FLOAT32_PARAMETERS
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.wire.messages import Arithmetic
 
 # The sides of the matrices whose product is timed.
 _CPU_SIZE = 256
@@ -29,6 +30,10 @@ class Precision(Enum):
 
     FLOAT32 = "float32"
     BFLOAT16 = "bfloat16"
+
+    @staticmethod
+    def of(arithmetic: Arithmetic) -> Precision:
+        return Precision.BFLOAT16 if arithmetic.is_bfloat16 else Precision.FLOAT32
 
     @property
     def dtype(self) -> torch.dtype:

@@ -180,6 +180,7 @@ def recall_command(state: ReplicaState, work: Work, header: BlobHeader) -> Compu
         local_steps=closed.local_steps,
         bits=closed.bits,
         previous=previous,
+        shard_count=closed.shard_count,
         is_untaught=signed is None,  # witnesses refuse a student's update that names no targets
         lookahead=closed.lookahead,
     )

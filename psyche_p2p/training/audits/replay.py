@@ -1,7 +1,8 @@
 """Replaying a round of another trainer: its update, or its targets, must follow from the log.
 
-The auditor rebuilds that round's weights (`past.py`), and runs the training step (`step.py`) in its
-own precision. If the result is further than `MIN_LIMIT` from the published one, it confirms:
+The auditor rebuilds that round's weights (`past.py`), and runs the training step (`step.py`) with
+the trainer's arithmetic if it can (`arithmetic.py`), and else with its own. Equal values end the
+audit. If the result is further than `MIN_LIMIT` from the published one, the auditor confirms:
 
     distance = published against the fp32 replay
     limit    = max(MIN_LIMIT, 4 * the bf16 replay against the fp32 one)
@@ -15,8 +16,9 @@ Only a trainer with several ranks needs a second model.
 """
 
 import gc
+import math
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -26,7 +28,6 @@ from psyche_p2p.annotators.on_policy import measure_score_error
 from psyche_p2p.annotators.targets import TeacherTargets, make_targets
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.blobs.rollouts import decode_rollouts, round_scores
-from psyche_p2p.codec import Quantized, Stripe
 from psyche_p2p.common.errors import (
     LocalError,
     PsycheError,
@@ -37,24 +38,26 @@ from psyche_p2p.common.errors import (
 )
 from psyche_p2p.common.events import AuditOutcome
 from psyche_p2p.common.ids import PeerId, can_replay
+from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.distillation import get_targets
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
+from psyche_p2p.training.arithmetic import adopt, list_unlike, use_threads
 from psyche_p2p.training.audits.coroutine import Coroutine
 from psyche_p2p.training.audits.distance import FAR, measure_distance, measure_projection
 from psyche_p2p.training.audits.past import HeldWeights, PastWeights, read_header, recall_command
 from psyche_p2p.training.audits.spill import copy_to_host
-from psyche_p2p.training.batches import RoundBatch, read_batch
+from psyche_p2p.training.batches import RoundBatch, open_batch_maker, read_batch
 from psyche_p2p.training.devices.memory import (
     choose_audit_device,
     require_replay_memory,
     return_freed_memory,
     translate_out_of_memory,
 )
-from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.gradients import GradientAccumulator, open_accumulator
 from psyche_p2p.training.ipc.messages import (
     ComputeUpdate,
     Rebuild,
@@ -69,14 +72,23 @@ from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.ranks.sharded import ShardedModel
 from psyche_p2p.training.rollouts import (
     ask_teacher,
+    collect_rollouts,
     compare_margins,
     make_batch,
     measure_margins,
     recall_groups,
 )
 from psyche_p2p.training.state import TrainingState, make_working_copy, open_beside
-from psyche_p2p.training.step import begin_update, clip, compute_update, is_rebased
+from psyche_p2p.training.step import (
+    begin_update,
+    clip,
+    clip_and_quantize,
+    compute_update,
+    is_rebased,
+)
+from psyche_p2p.training.targets_io import seal_targets
 from psyche_p2p.wire import BlobHeader
+from psyche_p2p.wire.messages import Arithmetic
 
 MIN_LIMIT = 0.2
 """The distance (`distance.py`) up to which work always passes. An honest bf16 update is at a
@@ -106,6 +118,10 @@ _MAX_STABLE_ROUNDING = 0.5
 Chaotic local steps take honest updates below `_LEAST_PROJECTION`, but have done so only where the
 auditor's own replays were more than 0.95 apart.
 """
+_SLACK = 2
+"""The factor by which a peer shrinks its micro-batch, or its threads, for an exact replay."""
+_THOROUGH_SLACK = 16
+"""The same for a verifier, which has no rounds to keep up with."""
 _SCORED_AT_ONCE = 8
 """The rollouts that an auditor's teacher scores between two chances to suspend the replay."""
 _SEVERITY: tuple[AuditOutcome, ...] = ("pass", "abstain", "differ", "mismatch", "fail")
@@ -148,13 +164,13 @@ class AuditExecutor:
         seconds = self._clock() - began_s
         return Rebuilt(weights is not None, seconds if own.device.type == "cpu" else 0.0)
 
-    def run(self, command: Reexecute, precision: Precision) -> Reexecuted | Suspended:
-        """Run a replay for about `command.seconds`.
+    def run(self, command: Reexecute, own: Arithmetic) -> Reexecuted | Suspended:
+        """Run a replay for about `command.seconds`. `own` is the arithmetic of this trainer.
 
         Unless the command `is_resumed`, this drops any suspended replay and begins a new one.
         """
         if not command.is_resumed:
-            self._call.start(partial(self._run_whole, command, precision))
+            self._call.start(partial(self._run_whole, command, own))
         elif not self._call.is_suspended:
             raise LocalError(f"no replay of round {command.work.round} is suspended")
         self._state.working.release()
@@ -171,13 +187,15 @@ class AuditExecutor:
         self._past = None
         gc.collect()
 
-    def _run_whole(self, command: Reexecute, precision: Precision) -> Reexecuted:
+    def _run_whole(self, command: Reexecute, own: Arithmetic) -> Reexecuted:
         past = self._take_past(command.work)
         state = self._open(past.header)
         state = replace(state, micro_batch=min(state.micro_batch, command.micro_batch))
+        most = max(command.micro_batch, command.max_micro_batch)
+        own = replace(own, micro_batch=min(own.micro_batch, most))
         self._replay = Replay(state, past, partial(self._pause, state))
         try:
-            return self._replay.check(precision)
+            return self._replay.check(own)
         finally:
             self._earlier_samples = self.samples
             self._replay = None
@@ -265,19 +283,56 @@ class Replay:
         self.is_confirming = False
         """True once the first replay was further than `MIN_LIMIT` from the published work."""
 
-    def check(self, precision: Precision = Precision.FLOAT32) -> Reexecuted:
-        """Replay the work in this precision, and in the other too if the result is too far off."""
-        header = self._past.header
-        if self._work.is_targets:
-            return self._check_targets(header, precision)
+    def check(self, own: Arithmetic, *, is_thorough: bool = False) -> Reexecuted:
+        """Replay the work, and in both precisions if the result is too far off.
+
+        `own` is what this machine trains with, and its micro-batch is the largest that it allows.
+        A thorough replay spends more time on being exact, and also samples any rollouts again.
+        """
         state = self._state
-        command = recall_command(state, self._work, header)
-        if state.config.objective.traits.has_rollouts:
-            return self._check_rollouts(header, command, precision)
-        return self._check_update(header, command, read_batch(state, command), precision)
+        header = self._past.header
+        used = self._choose_arithmetic(own, is_thorough=is_thorough)
+        with use_threads(used.threads):
+            if self._work.is_targets:
+                return self._check_targets(header, used)
+            command = recall_command(state, self._work, header)
+            if not state.config.objective.traits.has_rollouts:
+                return self._check_update(header, command, read_batch(state, command), used)
+            if is_thorough and (batch := self._repeat_rollouts(command, used)) is not None:
+                return self._check_update(header, command, batch, used)
+            return self._check_rollouts(header, command, used)
+
+    def _choose_arithmetic(self, own: Arithmetic, *, is_thorough: bool) -> Arithmetic:
+        """Take over the stated arithmetic where that can make the replay exact."""
+        work = self._work
+        stated = self._past.header.arithmetic
+        usual = replace(own, micro_batch=self._state.micro_batch, graphs="")
+        if stated is None or stated.fingerprint != own.fingerprint:
+            return usual
+        step_samples = math.ceil(work.update.batch.size / work.closed.local_steps)
+        micro_batch = min(usual.micro_batch, step_samples)
+        if is_thorough:
+            return adopt(own, stated, micro_batch, _THOROUGH_SLACK)
+        adopted = adopt(own, stated, micro_batch, _SLACK)
+        # Another precision can take several times as long.
+        is_worthwhile = adopted.is_bfloat16 == own.is_bfloat16 and not list_unlike(adopted, stated)
+        return adopted if is_worthwhile else usual
+
+    def _repeat_rollouts(self, command: ComputeUpdate, used: Arithmetic) -> Batch | None:
+        """Sample and score as a trainer does; return the batch if the update carries just that."""
+        state = self._state
+        state.working.load(self._read_weights(), command.round)
+        maker = open_batch_maker(state, self._open_gradients(used), lambda _: None)
+        try:
+            batch = maker.make(command)
+        except PsycheError:  # such as a missing teacher, without which forged work must still fail
+            return None
+        ours = collect_rollouts(batch.groups, batch.scores).encode(command.batch)
+        theirs = read_layout(state.store.read(self._work.update.blob_hash)).sections()[-1]
+        return batch.samples if ours == theirs else None
 
     def _check_rollouts(
-        self, header: BlobHeader, command: ComputeUpdate, precision: Precision
+        self, header: BlobHeader, command: ComputeUpdate, used: Arithmetic
     ) -> Reexecuted:
         """Check the rewards, the tokens against their noise, the gradient, and then any scores.
 
@@ -303,14 +358,18 @@ class Replay:
             in_limits = compare_margins(theirs, ours, has_experts=self._has_experts)
             return min(FAR, MIN_LIMIT * in_limits)
 
-        tokens = self._judge(compute, measure, precision)
+        precision = Precision.of(used)
+        tokens = self._judge({precision: compute(precision)}, compute, measure)
         if tokens.outcome == "fail":
             return tokens
         # Only the outcome "fail" may end the audit here, or a trainer could hide a false
         # gradient behind slightly wrong tokens.
         batch = make_batch(state, groups, published.scores)
-        update = self._check_update(header, command, batch, precision)
-        result = max(update, tokens, key=lambda result: _SEVERITY.index(result.outcome))
+        update = self._check_update(header, command, batch, used)
+        worst = max(update, tokens, key=lambda result: _SEVERITY.index(result.outcome))
+        # The rollouts have passed only within tolerances, so the work as a whole is not exact.
+        unlike = ("the rollouts or their feedback",) if update.is_exact else update.unlike
+        result = replace(worst, is_exact=False, unlike=unlike)
         if published.scores is None or result.outcome == "fail":
             return result
         if state.teacher is None:
@@ -323,7 +382,7 @@ class Replay:
         return replace(result, score_error=score_error)
 
     def _check_update(
-        self, header: BlobHeader, command: ComputeUpdate, batch: Batch, precision: Precision
+        self, header: BlobHeader, command: ComputeUpdate, batch: Batch, used: Arithmetic
     ) -> Reexecuted:
         """Run the trainer's step on the batch, and compare it with the published update."""
         state = self._state
@@ -332,45 +391,53 @@ class Replay:
         # `tokens` is the update's weight in the mean, so a false count would buy influence.
         if header.previous != named or header.tokens != batch.count():
             return Reexecuted(work.round, FAR, MIN_LIMIT)
-        stripes = list_stripes(state.config.model, work.closed.shard_count)
+        stripes = list_stripes(state.config.model, command.shard_count)
         bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
+        read_published = partial(read_update, state.config, state.store, work.update.blob_hash)
 
-        def compute(precision: Precision) -> Tensors:
-            gradients = GradientAccumulator(
-                state.config,
-                state.model,
-                state.micro_batch,
-                lambda _: None,
-                precision,
-                pause=self._on_micro_batch,
-            )
-            state.working.dtype = precision.dtype
-            get_batch = partial(RoundBatch, batch)
-            if is_rebased(command, header.param_round):
-                begun = begin_update(state, command, gradients, get_batch, self._read_weights)
-                _, update = compute_update(state, command, gradients, begun, self._past.read_true)
-            else:
-                _, update = compute_update(state, command, gradients, get_batch, self._read_weights)
+        def compute(precision: Precision) -> dict[str, Tensor]:
+            is_bfloat16 = precision is Precision.BFLOAT16
+            plain = replace(used, is_bfloat16=is_bfloat16, micro_batch=state.micro_batch, graphs="")
+            update = self._take_step(command, batch, self._open_gradients(plain))
             return copy_to_host(state.store, clip(state, command, update))
 
         def measure(theirs: Tensors | None, ours: Tensors) -> float:
-            parts: Iterable[tuple[Stripe, Quantized]]
             if theirs is None:
-                parts = read_update(state.config, state.store, work.update.blob_hash)
-            else:  # our bf16 replay, as if we had published it
-                rounded = quantize_update(theirs, stripes, state.tier, command.bits, bound)
-                parts = zip(stripes, rounded, strict=True)
-            return measure_distance(parts, ours, state.tier)
+                return measure_distance(read_published(), ours, state.tier)
+            # our bf16 replay, as if we had published it
+            rounded = quantize_update(theirs, stripes, state.tier, command.bits, bound)
+            return measure_distance(zip(stripes, rounded, strict=True), ours, state.tier)
 
         def project(ours: Tensors) -> float:
-            parts = read_update(state.config, state.store, work.update.blob_hash)
-            return measure_projection(parts, ours, state.tier)
+            return measure_projection(read_published(), ours, state.tier)
 
-        if command.local_steps == 1:
-            return self._judge(compute, measure, precision)
-        return self._judge(compute, measure, precision, project_local_steps=project)
+        gradients = self._open_gradients(used)
+        update = self._take_step(command, batch, gradients)
+        pairs = zip(read_published(), clip_and_quantize(state, command, update), strict=True)
+        if all(theirs.has_values_of(ours) for (_, theirs), ours in pairs):
+            return Reexecuted(work.round, 0.0, MIN_LIMIT, is_exact=True)
+        results = {gradients.precision: copy_to_host(state.store, clip(state, command, update))}
+        del update, pairs  # a confirming replay needs their memory
+        has_local_steps = command.local_steps > 1
+        result = self._judge(results, compute, measure, project if has_local_steps else None)
+        if gradients.changes:  # it has run out of memory
+            used = replace(used, is_repeatable=False)
+        return replace(result, unlike=list_unlike(used, header.arithmetic))
 
-    def _check_targets(self, header: BlobHeader, precision: Precision) -> Reexecuted:
+    def _open_gradients(self, used: Arithmetic) -> GradientAccumulator:
+        return open_accumulator(self._state.config, self._state.model, used, self._on_micro_batch)
+
+    def _take_step(
+        self, command: ComputeUpdate, batch: Batch, gradients: GradientAccumulator
+    ) -> Tensors:
+        state = self._state
+        get_batch = partial(RoundBatch, batch)
+        if not is_rebased(command, self._past.header.param_round):
+            return compute_update(state, command, gradients, get_batch, self._read_weights)[1]
+        begun = begin_update(state, command, gradients, get_batch, self._read_weights)
+        return compute_update(state, command, gradients, begun, self._past.read_true)[1]
+
+    def _check_targets(self, header: BlobHeader, used: Arithmetic) -> Reexecuted:
         """Score the student's samples as its teacher, and compare with the published targets."""
         state = self._state
         work = self._work
@@ -386,14 +453,14 @@ class Replay:
             raise StorageError(f"round {work.round} had no targets")
         published = get_targets(batch)
 
-        def compute(precision: Precision) -> TeacherTargets:
+        def compute(precision: Precision, micro_batch: int = state.micro_batch) -> TeacherTargets:
             state.working.load(self._read_weights())
             state.model.suffix_gate = compute_gate(config, work.round)
             return make_targets(
                 state.model,
                 data.tokens_bt,
                 config.distillation,
-                micro_batch=state.micro_batch,
+                micro_batch=micro_batch,
                 precision=precision,
                 pause=self._on_micro_batch,
             )
@@ -401,23 +468,31 @@ class Replay:
         def measure(theirs: TeacherTargets | None, ours: TeacherTargets) -> float:
             return min(FAR, (theirs or published).measure_distance(ours))
 
-        return self._judge(compute, measure, precision)
+        precision = Precision.of(used)
+        targets = compute(precision, used.micro_batch)
+        request = MakeTargets(work.epoch, work.round, command.batch)
+        # Equal values have equal bytes, since the protocol fixes the version of zstd.
+        if targets.is_finite():  # or they could not be encoded
+            sealed = seal_targets(state, request, header.param_round, targets)
+            if sealed.header.payload_hash == header.payload_hash:
+                return Reexecuted(work.round, 0.0, MIN_LIMIT, is_exact=True)
+        result = self._judge({precision: targets}, compute, measure)
+        return replace(result, unlike=list_unlike(used, header.arithmetic))
 
     def _judge[ResultT](
         self,
+        results: dict[Precision, ResultT],
         compute: Callable[[Precision], ResultT],
         measure: Callable[[ResultT | None, ResultT], float],
-        precision: Precision,
-        *,
         project_local_steps: Callable[[ResultT], float] | None = None,
     ) -> Reexecuted:
-        """Replay in one precision, and in both if that is too far; return distance and limit.
+        """Return distance and limit, given one replay. If it is too far, add the other precision.
 
         `measure(theirs, ours)` is the distance between two results, where `theirs` is None for the
         published work. `project_local_steps(ours)` is that work's projection on a result, and is
         given only for an update of several local steps.
         """
-        results = {precision: compute(precision)}
+        (precision,) = results
         if (distance := measure(None, results[precision])) <= MIN_LIMIT:
             return Reexecuted(self._work.round, distance, MIN_LIMIT)
         self.is_confirming = True

@@ -1,17 +1,21 @@
-"""The check of a GPU before a trainer's first round, and whenever a loss is not finite."""
+"""A fixed trial computation, which checks a GPU, and tells any device's kernels from others."""
 
 import math
+from functools import cache
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from psyche_p2p.common.errors import DeviceFault, ResourceError
 from psyche_p2p.config import ModelConfig
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.nn.precision import Precision, is_bfloat16_fast
 from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.optim.muon import muon_step_
+from psyche_p2p.training.arithmetic import use_kernels, use_threads
 from psyche_p2p.training.devices.memory import is_out_of_memory, return_freed_memory
 
 _MODEL = ModelConfig(
@@ -26,6 +30,8 @@ _MODEL = ModelConfig(
 )
 _MAX_VOCAB_SIZE = 1 << 19
 """Twice Gemma's. It bounds the check's memory, since a founder may choose any vocabulary."""
+_FINGERPRINT_VOCAB_SIZE = 2048
+"""Kernels that agree on short sums may split long ones differently."""
 _MAX_ERROR = 0.1
 """The largest relative error of any tested tensor on a sound device; bf16 causes about 0.01."""
 BUILD_REMEDY = (
@@ -63,6 +69,25 @@ def require_sound_device(device: torch.device, vocab_size: int = _MODEL.vocab_si
     if math.isnan(error) or error > _MAX_ERROR:
         cause = f"{device} computes wrong results: a test step has a relative error of"
         raise DeviceFault(f"{cause} {error:.2g}", remedy)
+
+
+@cache
+def compute_fingerprint(device: torch.device) -> int:
+    """Hash the bits of a fixed step, which follow the kernels that the libraries choose here.
+
+    Returns 0 for a GPU that lacks the deterministic kernels or the memory for it.
+    """
+    config = _MODEL.model_copy(update={"vocab_size": _FINGERPRINT_VOCAB_SIZE})
+    precisions = Precision if is_bfloat16_fast(device) else [Precision.FLOAT32]
+    try:
+        with use_threads(1), use_kernels(is_deterministic=True, compiles=False):
+            trials = [_compute_trial(config, device, precision) for precision in precisions]
+    except RuntimeError:
+        return 0
+    arrays = [tensor.numpy() for trial in trials for tensor in trial]
+    if device.type == "cpu":  # which quantizes with numpy's own BLAS library
+        arrays += [np.vecdot(array, array) for array in arrays]
+    return int.from_bytes(hash_bytes(b"".join(array.tobytes() for array in arrays))[:4])
 
 
 def advise_on_fault(device: torch.device) -> str:

@@ -84,6 +84,7 @@ def describe_devices(devices: Sequence[torch.device]) -> str:
     return ",".join(map(str, devices))
 
 
+@cache
 def describe_environment(device: torch.device) -> str:
     """Name what can make two honest machines compute different updates."""
     try:
@@ -97,7 +98,9 @@ def describe_driver(device: torch.device) -> str:
     """Name a device and the PyTorch build that drives it."""
     build = f"PyTorch {torch.__version__}"
     if device.type != "cuda":
-        return f"{device}, {available_cores()} cores, {build}"
+        chip = torch.cpu.get_capabilities()["cpu_name"]
+        kind = torch.backends.cpu.get_cpu_capability() if device.type == "cpu" else device.type
+        return f"{chip} ({kind}), {build}"
     runtime = f"ROCm {torch.version.hip}" if torch.version.hip else f"CUDA {torch.version.cuda}"
     return f"{torch.cuda.get_device_name(device)}, {runtime}, {build}"
 

@@ -58,6 +58,7 @@ class ShardedAccumulator(GradientAccumulator):
         self._team: Team = model.team
         self._team.rank.pause = self._pause
         self.micro_batch *= len(self._team.members)
+        self.environment = f"{len(self._team.members)} ranks, {self.environment}"
 
     def read(self) -> Mapping[str, Tensor]:
         """Return the gradients of the tensors that rank 0 owns."""

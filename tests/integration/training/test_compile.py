@@ -13,11 +13,12 @@ import torch
 from lab.gpu.meter import Meter
 
 import psyche_p2p
+from psyche_p2p.common.ids import EpochIndex
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.nn import layer_modes, precision
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import recompute_activations
-from psyche_p2p.training.ipc.messages import Apply, Evaluate, Generate
+from psyche_p2p.training.ipc.messages import Apply, ComputeUpdate, Evaluate, Generate, Work
 from tests.support.model import chat_model, pretrained_models
 from tests.support.training.gpu.scenes import (
     Peer,
@@ -115,6 +116,27 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Iterator[Counter[str]]:
     torch.compiler.reset()
 
 
+def have_equal_values(first: Peer, second: Peer, command: ComputeUpdate) -> bool:
+    """Compare two trainers' updates without their headers, which state their arithmetic."""
+    return first.train(command).payload_hash == second.train(command).payload_hash
+
+
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch hides it, unless it is an error
+def test_replay_uses_the_graphs_also_around_a_round_of_its_own(
+    stage: Stage, counts: Counter[str]
+) -> None:
+    run = built_in("muloco")(stage)
+    peer = Peer(stage, run, device="cpu", compile=True)
+    peer.trainer.warm_up()
+    initial = peer.snapshot()
+    command = order_training(run[0], 0)
+    update = peer.train(command)
+    work = Work(EpochIndex(0), close(command, [update]), update, initial)
+    counts.clear()
+    assert peer.audit(work, between=partial(peer.train, command)).is_exact
+    assert counts["compiled"] == counts["calls"] > counts["graphs"] == 0
+
+
 def write_model(folder: Path, family: str) -> Path:
     chat_model.write_chat_model(folder)  # for its tokenizer
     pretrained_models.make_pretrained_model(family, vocab_size=320).save_pretrained(folder)
@@ -170,7 +192,7 @@ def test_unforeseen_shape_runs_eagerly_and_other_code_still_compiles(
     counts.clear()
     peer.trainer.gradients.micro_batch = 2
     command = order_training(run[0], 0)
-    assert peer.train(command) == Peer(stage, run, device="cpu").train(command)
+    assert have_equal_values(peer, Peer(stage, run, device="cpu"), command)
     assert (counts["graphs"], peer.warnings) == (0, [])
     torch.compile(lambda x: x + 1)(torch.ones(1))
     assert counts["graphs"] == 1
@@ -203,7 +225,7 @@ def test_faulty_compiler_costs_one_line_and_changes_no_update(
     run = built_in("adamw")(stage)
     faulty, eager = (Peer(stage, run, device="cpu", compile=on) for on in (True, False))
     faulty.trainer.warm_up()
-    assert faulty.train(order_training(run[0], 0)) == eager.train(order_training(run[0], 0))
+    assert have_equal_values(faulty, eager, order_training(run[0], 0))
     (warning,) = faulty.warnings
     assert warning.startswith(f"torch.compile failed ({cause}")
 
@@ -231,7 +253,7 @@ def test_each_wrong_graph_is_found_before_the_first_update(
     command = order_training(run[0], 0, samples=4)
     try:
         faulty.trainer.warm_up()
-        assert faulty.train(command) == eager.train(command)
+        assert have_equal_values(faulty, eager, command)
     finally:
         torch.compiler.reset()
     (warning,) = faulty.warnings

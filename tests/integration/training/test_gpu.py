@@ -14,6 +14,7 @@ IN_CI = (
     "full-device",
     "quantizing",
     "momentum",
+    "deterministic-kernels",
     "compare",
 )
 PLAYED = (
@@ -24,6 +25,7 @@ PLAYED = (
     "momentum",
     "offloading",
     "attention-memory",
+    "deterministic-kernels",
     "compare",
 )
 NIGHTLY = tuple(name for name in PLAYED if name not in IN_CI)

@@ -12,7 +12,14 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 import torch
-from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config, replay_in_turns
+from lab.trainer.audited_run import (
+    SAMPLES,
+    AuditedRun,
+    Participant,
+    describe_auditor,
+    make_config,
+    replay_in_turns,
+)
 
 from psyche_p2p import __version__
 from psyche_p2p.annotators.targets import make_targets
@@ -211,7 +218,7 @@ def test_replay_counts_its_samples_although_they_fill_no_micro_batch(tmp_path: P
     run = AuditedRun(tmp_path, make_config("muloco"), (FP32, FP32))
     run.play()
     audits = AuditExecutor(replace(run.states[1], micro_batch=64))
-    audits.run(Reexecute(run.describe(0), math.inf, micro_batch=64), Precision.FLOAT32)
+    audits.run(Reexecute(run.describe(0), math.inf, micro_batch=64), describe_auditor())
     assert audits.samples == run.commands[0].batch.size
 
 
@@ -236,7 +243,7 @@ def check_interleaving(run: AuditedRun) -> None:
     alone, size = work_alone(), command.batch.size
     false = run.train_on_other_samples(0, size)
     for work, outcome in ((run.describe(0), "pass"), (run.describe(0, false), "fail")):
-        whole = audits.run(Reexecute(work, math.inf, 1), Precision.FLOAT32)
+        whole = audits.run(Reexecute(work, math.inf, 1), describe_auditor())
         result = replay_in_turns(audits, work, between=between)
         assert replace(result, seconds=0.0) == replace(whole, seconds=0.0)
         assert result.outcome == outcome
@@ -283,7 +290,7 @@ def test_narrower_work_is_replayed_on_the_own_model_and_waits_in_files(
     assert min(files[:-1]) > files[-1] == 0
     false = run.describe(1, run.train_on_other_samples(1, 4))
     assert replay_in_turns(audits, false).outcome == "fail"
-    audits.run(Reexecute(false, 0.0, 1), Precision.FLOAT32)
+    audits.run(Reexecute(false, 0.0, 1), describe_auditor())
     audits.abandon()
     train_meanwhile()
     assert files[-1] == 0
@@ -315,13 +322,13 @@ def test_abandoned_replay_leaves_nothing_behind(tmp_path: Path, name: str) -> No
     audits, command = AuditExecutor(run.states[1]), Reexecute(run.describe(0), 0.0, 1)
     resumed, earlier = replace(command, is_resumed=True), set(threading.enumerate())
     for turn in (command, resumed, resumed):  # into the second local step
-        assert isinstance(audits.run(turn, Precision.FLOAT32), Suspended)
+        assert isinstance(audits.run(turn, describe_auditor()), Suspended)
     (abandoned,) = set(threading.enumerate()) - earlier
     assert replay_in_turns(audits, run.describe(1)).distance < 0.01
     abandoned.join(timeout=60)
     assert not abandoned.is_alive()
     with pytest.raises(LocalError, match="is suspended"):
-        audits.run(resumed, Precision.FLOAT32)
+        audits.run(resumed, describe_auditor())
     own = run.trainers[1].train(run.commands[1]).commitment.blob_hash
     assert own == run.describe(1).update.blob_hash
 
@@ -405,6 +412,6 @@ def test_trainer_with_memory_only_for_bf16_survives_its_self_test(tmp_path: Path
 
 def test_a_trainer_states_the_versions_that_a_report_shows(tmp_path: Path) -> None:
     stated = AuditedRun(tmp_path, make_config("adamw")).trainers[0].ready(0.0).environment
-    assert all(
-        part in stated for part in ("cpu", __version__, version("torch"), version("transformers"))
-    )
+    kernels = torch.backends.cpu.get_cpu_capability()
+    versions = __version__, version("torch"), version("transformers")
+    assert all(part in stated for part in (kernels, *versions))

@@ -264,6 +264,10 @@ def test_host_threads_change_no_bit(
         config = make_audited_config(optimizer, 2, model=WIDE)
         run = AuditedRun(tmp_path / str(threads), config, shard_count=shard_count, samples=2)
         run.play(3)
-        return run.closed, run.trainers[0].roots, run.audit().distance
+        # The headers state the threads, so only the payloads are equal.
+        blobs = (run.states[0].store.read(each.accepted[0].blob_hash) for each in run.closed)
+        payloads = [read_layout(blob).header.payload_hash for blob in blobs]
+        sums = [each.sums for each in run.closed]
+        return payloads, sums, run.trainers[0].roots, run.audit().distance
 
     assert play(3) == play(1)

@@ -49,7 +49,7 @@ from psyche_p2p.training.pipeline import Unstored
 from psyche_p2p.training.state import TrainingState, open_training_state
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
-from psyche_p2p.wire.messages import ShardSum
+from psyche_p2p.wire.messages import Arithmetic, ShardSum
 from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE, ClosedRound, Group, Lookahead
 
 SAMPLES = 8
@@ -89,6 +89,12 @@ def make_setup(folder: Path, config: RunConfig, number: int, **given: Any) -> Se
     )
 
 
+def describe_auditor(precision: Precision = Precision.FLOAT32) -> Arithmetic:
+    """Return the arithmetic of an auditor that is unlike all trainers, and so adopts nothing."""
+    is_bfloat16 = precision is Precision.BFLOAT16
+    return Arithmetic("", 0, is_bfloat16, SAMPLES, threads=0, graphs="", is_repeatable=False)
+
+
 def replay_in_turns(
     audits: AuditExecutor,
     work: Work,
@@ -97,7 +103,7 @@ def replay_in_turns(
 ) -> Reexecuted:
     """Replay some work, suspending it after every sample to call `between`."""
     command = Reexecute(work, seconds=0.0, micro_batch=1)
-    while isinstance(result := audits.run(command, precision), Suspended):
+    while isinstance(result := audits.run(command, describe_auditor(precision)), Suspended):
         between(result)
         command = replace(command, is_resumed=True)
     return result
@@ -190,7 +196,9 @@ class AuditedRun:
     ) -> Reexecuted:
         """Audit what `describe` names, or the targets that it was trained on, without a pause."""
         work = replace(self.describe(number, update), is_targets=is_targets, tolerance=tolerance)
-        result = self.audits.run(Reexecute(work, math.inf, _AUDITED_AT_ONCE), precision)
+        result = self.audits.run(
+            Reexecute(work, math.inf, _AUDITED_AT_ONCE), describe_auditor(precision)
+        )
         assert isinstance(result, Reexecuted), "it had all the time"
         return result
 
@@ -236,7 +244,6 @@ class AuditedRun:
 
     def _open_trainer(self, state: TrainingState, machine: Participant) -> Trainer:
         emit, precision = self.events.append, machine.precision
-        state.working.dtype = precision.dtype
         if machine.noise:
             generator = torch.Generator().manual_seed(self._config.run.seed)
             wrap(state.working, "load", partial(_load_noisily, machine.noise, generator))

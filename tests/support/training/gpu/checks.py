@@ -33,15 +33,25 @@ from psyche_p2p.model.spec import memory as estimates
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.memory import Device, estimate_sample_bytes, estimate_table_step_bytes
 from psyche_p2p.model.spec.placement import Placement
+from psyche_p2p.objectives.gradients import backpropagate
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.runs import infer
+from psyche_p2p.training.audits import repetition
 from psyche_p2p.training.audits.precision import measure_rounding
 from psyche_p2p.training.cancellation import Cancellation
 from psyche_p2p.training.devices import health, memory
 from psyche_p2p.training.devices.select import find_device_problem
 from psyche_p2p.training.dispatcher import respond
-from psyche_p2p.training.ipc.messages import Cancelled, Evaluate, Generate, Measure, Reexecute, Work
+from psyche_p2p.training.ipc.messages import (
+    Cancelled,
+    Evaluate,
+    Generate,
+    Measure,
+    Reexecute,
+    Reexecuted,
+    Work,
+)
 from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.rollouts import sample_in_batches
 from tests.support.lab.compare import EXAMPLES, GUESSING_LOSS, compare_briefly
@@ -299,6 +309,38 @@ def fall_back_from_compiling(stage: Stage) -> None:
     assert [bool(line) for line in lines] == ([True] if stage.kind == "cuda" else []), peer.warnings
 
 
+def keep_cheap_deterministic_kernels(stage: Stage) -> None:
+    """The timings are simulated: first that of the deterministic kernels, then the usual one."""
+    run = built_in("muloco")(stage)
+
+    def train(timings_s: list[float]) -> tuple[bool, set[bool], Reexecuted]:
+        """Return a new trainer's claim, the kernels of its round, and its own audit of that."""
+        peer = Peer(stage, run)
+        with patch.object(repetition, "time_fastest", side_effect=timings_s):
+            peer.trainer.warm_up()
+        modes = set()
+        peer.state.model.model.layers[0].register_forward_hook(
+            lambda *_: modes.add(torch.are_deterministic_algorithms_enabled())
+        )
+        with patch.object(peer.trainer.precision_test, "run_if_due"):
+            work = _describe_work(peer)
+        return peer.trainer.gradients.describe().is_repeatable, modes, peer.audit(work)
+
+    is_claimed, modes, result = train([1.04, 1.0])
+    assert (is_claimed, modes, result.is_exact) == (True, {True}, True)
+    is_claimed, modes, result = train([1.06, 1.0])
+    assert (is_claimed, modes, result.is_unexplained) == (False, {False}, False)
+
+    def lack_a_kernel(*args: Any) -> Any:
+        if torch.are_deterministic_algorithms_enabled():
+            raise RuntimeError("nll_loss does not have a deterministic implementation")
+        return backpropagate(*args)
+
+    with patch("psyche_p2p.objectives.gradients.backpropagate", lack_a_kernel):
+        is_claimed, modes, result = train([])
+    assert (is_claimed, modes, result.outcome) == (False, {False}, "pass")
+
+
 def keep_the_bus_idle(stage: Stage) -> None:
     """A local step moves only scalars, and a micro-batch makes only experts wait."""
 
@@ -484,6 +526,7 @@ def pass_the_doctor(stage: Stage) -> None:
     ):
         found = {finding.subject: finding for finding in doctor_gpu.examine_gpu()}
         assert {"LoRA", "pre-training", "speed", "peak memory"} < found.keys(), found
+        assert "repeat bit for bit with deterministic kernels" in found["repetition"].detail
         problems = {subject for subject, finding in found.items() if finding.remedy}
         assert problems <= {"speed", "warning", "compiler"}, found  # none means anything here
         stage.meter.spoiled = range(sys.maxsize)
@@ -553,6 +596,7 @@ FAULTS: dict[str, Callable[[Stage], None]] = {
     "no-compiler": fall_back_from_compiling,
 }
 USES: dict[str, Callable[[Stage], None]] = {
+    "deterministic-kernels": keep_cheap_deterministic_kernels,
     "idle-bus": keep_the_bus_idle,
     "quantizing": quantize_as_the_host_does,
     "helper-memory": fit_helpers_between_tiers,

@@ -75,7 +75,6 @@ class Peer:
         self.audits = AuditExecutor(self.state)
         if self.state.device.type == "cpu":  # even if it has bf16 instructions
             self.trainer.gradients.precision = Precision.FLOAT32
-            self.state.working.dtype = Precision.FLOAT32.dtype
 
     @property
     def warnings(self) -> list[str]:
