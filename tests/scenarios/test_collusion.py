@@ -1,8 +1,10 @@
 """Holders and judges that lie together, within the fault bound of all voters."""
 
+import asyncio
 from typing import Any
 
 import pytest
+from lab.attacks.byzantine_peer import ByzantineDriver
 from lab.attacks.catalogue import Attack
 from lab.virtual.collusions import CLOSE_MOMENTS, PLOTS, forge_weights, play_collusion
 from lab.virtual.machine import Machine
@@ -21,10 +23,14 @@ from lab.virtual.world import World
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import Rejected, RootContradicted
 from psyche_p2p.config import load_run_config
+from psyche_p2p.member.effects import AuditAtOnce, Effect
+from psyche_p2p.member.inputs import AuditEnded
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
+from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.options import RUN_FILE
 from psyche_p2p.node.storage.home import OWNER_KEY
+from psyche_p2p.wire import Verdict
 from psyche_p2p.wire.messages import OwnerAction
 from tests.support.cli.terminal import Terminal, find_command, until_trained
 from tests.support.node.withholding import withhold_updates
@@ -64,6 +70,30 @@ def test_one_colluder_among_three_judges_cannot_veto_a_conviction(world: World) 
         machine.turn_byzantine()
         machine.attack(attack)
     world.start_run(tiny_run(_OFTEN, lasting(4)))
+    with pytest.raises(Rejected, match="ejected"):
+        world.until_exit(cheater)
+
+
+def test_a_colluders_instant_pass_does_not_end_a_last_audit(world: World) -> None:
+    """The run is too short for routine audits, and the colluder passes without a replay."""
+    founder, *_, colluder, cheater = (world.add() for _ in range(7))
+    cheater.turn_byzantine()
+    cheater.attack(Attack.OTHER_TEXT)
+
+    class Colluder(ByzantineDriver):
+        def _perform(self, effect: Effect) -> None:
+            if not isinstance(effect, AuditAtOnce):
+                super()._perform(effect)
+                return
+            index = effect.last_rounds[-1] if effect.work is None else effect.work.round
+            passed = AuditEnded(Verdict(effect.peer, index, UNIVERSAL), effect)
+            asyncio.get_running_loop().call_soon(self._dispatch, passed)
+
+    colluder.turn_byzantine()
+    colluder.driver_type = Colluder
+    world.start_run(tiny_run("rounds.global_batch_size=14", lasting(4)))
+    world.until(lambda: founder.seen(events.PhaseEntered, phase="COOLDOWN"))
+    assert not any(machine.seen(events.Audited) for machine in world.machines)
     with pytest.raises(Rejected, match="ejected"):
         world.until_exit(cheater)
 

@@ -158,7 +158,7 @@ def test_two_colluders_that_alone_train_the_full_model_do_not_clear_each_other(
         assert all(re.search(rf"{colluder} \(.+? of the samples", output) for colluder in colluders)
     review = founder.seen(events.WorkReviewed)[-1]
     assert set(review.peers) == {colluder.id for colluder in colluders}
-    assert set(review.findings) == {"no last pass"}, "the log has their passes of each other"
+    assert set(review.findings) == {"no pass"}, "their passes of each other clear neither"
 
 
 def test_an_owner_that_missed_the_end_names_the_colluders_too(world: World) -> None:
@@ -217,7 +217,8 @@ def test_the_owner_undoes_an_accused_trainer_as_the_summary_advises(world: World
     for machine, attack in ((cheater, Attack.OTHER_TEXT), (colluder, Attack.FALSE_PASS)):
         machine.turn_byzantine()
         machine.attack(attack)
-    colluder.device.replay_factor = 3.0  # an earlier pass would end the last audit: a known limit
+    # Four machines allow for no colluder, so its earlier pass would end the last audit.
+    colluder.device.replay_factor = 3.0
     world.start_run(tiny_run(OFTEN, lasting(4)))
     owner = Terminal(world, founder)
     outputs = read_outputs(owner)

@@ -320,12 +320,12 @@ def test_a_pass_waits_for_the_next_block_except_at_the_runs_end() -> None:
 @pytest.mark.parametrize(
     ("tiers", "auditors"),
     [
-        pytest.param((0,) * 7, [JUDGE], id="more than f judges"),
+        pytest.param((0,) * 6, [JUDGE], id="no room for a colluder"),
+        pytest.param((0,) * 7, [JUDGE, PEERS[3]], id="one colluder"),
         pytest.param((0, 0, 0, 1, 1, 1, 1), [FOUNDER], id="the owner's peer"),
-        pytest.param((1, 0, 0, 0, 1, 1, 1), [JUDGE, PEERS[3]], id="all of f judges"),
     ],
 )
-def test_a_trainer_is_audited_after_one_pass_unless_its_judges_may_all_collude(
+def test_a_trainer_is_audited_once_a_pass_must_be_honest(
     tiers: list[int], auditors: list[PeerId]
 ) -> None:
     world = start(tiers)
@@ -336,15 +336,15 @@ def test_a_trainer_is_audited_after_one_pass_unless_its_judges_may_all_collude(
 
 
 @pytest.mark.slow
-def test_a_second_pass_of_one_judge_proves_a_trainer_once_the_other_judge_has_left() -> None:
+def test_one_pass_stays_too_few_when_the_other_judge_leaves() -> None:
     world = start((1, 0, 0, 0, 1, 1, 1))
     record(world, [JUDGE], make_verdict(CHEAT, 1))
     with pytest.raises(Rejected, match="such a pass"):
         record(world, [JUDGE], make_verdict(CHEAT, 2))
     withdraw(world, identity(4))
+    with pytest.raises(Rejected, match="such a pass"):
+        record(world, [JUDGE], make_verdict(CHEAT, 2))
     assert CHEAT in list_unaudited(world.state)
-    record(world, [JUDGE], make_verdict(CHEAT, 2))
-    assert CHEAT not in list_unaudited(world.state)
 
 
 def test_the_only_holder_of_the_full_model_does_not_prove_a_smaller_tier_alone() -> None:
@@ -363,6 +363,24 @@ def test_the_log_keeps_eight_passes_that_are_16_rounds_apart() -> None:
             record(world, [FOUNDER], make_verdict(CHEAT, index + 15))
         record(world, [JUDGE], make_verdict(CHEAT, index + 15))
     assert account_of(world, CHEAT).passed_rounds == tuple(range(34, 160, 16))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [7, 10])
+def test_the_passes_of_all_its_colluders_vest_none_of_a_cheaters_points(count: int) -> None:
+    """Two honest voters leave meanwhile, which takes no colluder along."""
+    world = start((0,) * count, run=OWNED, members={"vesting_epochs": 0})
+    colluders = PEERS[3 : 3 + (count - 1) // 3 - 1]
+    for number in (count, count - 1):
+        withdraw(world, identity(number))
+    record(world, colluders, make_verdict(CHEAT, 1))
+    for _ in range(2):
+        begin_next_epoch(world)
+    assert CHEAT in list_unaudited(world.state)
+    assert account_of(world, CHEAT).points == 0
+    record(world, [JUDGE], make_verdict(CHEAT, 2))
+    begin_next_epoch(world)
+    assert account_of(world, CHEAT).points > 0
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ from psyche_p2p.common.ids import BatchInterval, PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator.audits import list_kept_work
 from psyche_p2p.coordinator.membership import with_accounts
 from psyche_p2p.coordinator.rewinds import MAX_REWIND_POINTS, note_rewind_points, note_samples
+from psyche_p2p.coordinator.state.budget import is_spent
 from psyche_p2p.wire.messages import OwnerAction
 from psyche_p2p.wire.records import Slot
 from tests.support.coordinator.audits import (
@@ -88,26 +89,18 @@ def test_the_target_is_the_oldest_heavy_point_before_the_failure(
     assert list_kept_work(world.state) == {CHEAT: 0}
 
 
-def test_at_the_end_a_light_cheaters_failed_round_is_undone_and_no_more() -> None:
-    world = start_muloco()
-    train(world, 110, {CHEAT: 2})
-    world.state = replace(world.state, trained_samples=world.state.rules.total_samples)
-    assert convict(world, CHEAT, 109).rewind_target == 96
-    assert list_kept_work(world.state) == {CHEAT: 0}
-
-
-def test_light_colluders_reopen_the_end_once_each_and_undo_no_more_together() -> None:
-    """Each gets itself convicted in the last audits, the second after the first's rollback."""
+def test_light_colluders_undo_nothing_by_getting_convicted_at_the_end_of_a_short_run() -> None:
+    """Its only rewind point is the initial state. Together they have a twelfth of the samples."""
     world = start_muloco(8)
-    for colluder, end in ((CHEAT, 110), (OTHER, 126)):
-        train(world, end, {colluder: 1})
-        world.state = replace(world.state, trained_samples=world.state.rules.total_samples)
-        assert (convict(world, colluder, end - 1).rewind_target or 0) >= 96
-        with pytest.raises(Rejected):
-            record(world, [FOUNDER], make_verdict(colluder, end - 2, is_failed=True))
-        rewind(world)
-        close_rounds(world, 1)
-        assert colluder not in {slot.trainer for slot in world.state.open_rounds[-1].slots}
+    train(world, 30, {CHEAT: 1, OTHER: 1})
+    # Their shares of the first three rounds, which were really played, do not count.
+    light = (replace(account_of(world, peer), samples_since=(30,)) for peer in (CHEAT, OTHER))
+    rules = replace(world.state.rules, total_samples=world.state.trained_samples)
+    world.state = replace(with_accounts(world.state, light), rules=rules)
+    assert is_spent(world.state)
+    for colluder in (CHEAT, OTHER):
+        assert convict(world, colluder, 29).rewind_target is None
+    assert list_kept_work(world.state) == {CHEAT: 0, OTHER: 0}
 
 
 def test_a_point_without_roots_is_no_target() -> None:

@@ -7,6 +7,7 @@ import pytest
 from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.inputs import AuditEnded, BlocksReceived
+from psyche_p2p.member.last_audits import HEARTBEAT_MS
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import LastAudit, OwnerAction
 from tests.support.coordinator.audits import make_verdict, record, sign_order
@@ -70,14 +71,17 @@ def test_the_auditor_follows_from_blocks_after_the_departure() -> None:
     assert len(auditors) > 1
 
 
-def test_only_the_drawn_members_pass_clears_a_leaver() -> None:
+def test_the_drawn_members_pass_clears_a_leaver_and_a_colluders_does_not() -> None:
     world = leave()
     close_rounds(world, 3)
     (auditor,) = list_auditors(world)
-    me, *others = (m.peer for m in world.state.active_members if m.peer != auditor)
+    undrawn = (m.peer for m in world.state.active_members if m.peer not in (auditor, FOUNDER))
+    me, colluder, *_ = undrawn
     peer = Follower(world, CONFIG, me)
     peer.start()
-    assert not any(hear_pass(peer, colluder) for colluder in others)
+    assert not hear_pass(peer, colluder)
+    peer = Follower(world, CONFIG, me)
+    peer.start()
     assert hear_pass(peer, auditor)
 
 
@@ -117,8 +121,26 @@ def test_a_pass_is_repeated_at_the_end_for_the_members_that_missed_it() -> None:
 
     # A member that has restarted knows no pass, and audits the work again.
     other = next(m.peer for m in world.state.active_members if m.peer != auditor)
+    peer.wait(HEARTBEAT_MS)
     heartbeat = LastAudit(LEAVER, RoundIndex(29), has_passed=False, time_ms=world.clock_ms)
     assert published(LastAudit, peer.receive(world.sign(other, heartbeat))) == passed
+
+
+def test_a_flood_of_heartbeats_makes_an_auditor_repeat_its_pass_only_once_a_period() -> None:
+    """If it answered each, the other peers would ban it for exceeding their rate limit."""
+    world = leave(peers=7, rounds=30)
+    close_rounds(world, 3)
+    (auditor,) = list_auditors(world)
+    peer = Follower(world, CONFIG, auditor)
+    (request,) = of_kind(AuditAtOnce, peer.start())
+    peer.handle(AuditEnded(make_verdict(LEAVER, 29), request))
+    liars = [m.peer for m in world.state.active_members if m.peer != auditor][:2]
+    repeats = []
+    for time_ms in range(100):
+        heartbeat = LastAudit(LEAVER, RoundIndex(29), has_passed=False, time_ms=time_ms)
+        for liar in liars:
+            repeats += published(LastAudit, peer.receive(world.sign(liar, heartbeat)))
+    assert len(repeats) == 1
 
 
 def test_after_a_rewind_a_leavers_last_surviving_rounds_are_audited() -> None:

@@ -43,7 +43,7 @@ def catch_cheater(night: Night, cheat: str, first_round: int) -> Iterator[Figure
         yield Figure("rounds of cheating", rounds)
     yield Figure("ejected", is_ejected(), least=cheat != "other-text")
     yield Figure("ejected or named in the result", is_ejected() or is_named, least=1)
-    yield Figure("rolled back in full", is_undone, least=cheat == LAST_ROUNDS)
+    yield Figure("rolled back in full", is_undone)
 
 
 def _has_two_rounds_left(night: Night) -> bool:
