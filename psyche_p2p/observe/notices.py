@@ -31,6 +31,11 @@ CATCH_UP_REMEDY = (
     f"--batch-size ({BATCH_COST})"
 )
 """What a trainer needs that cannot catch up with its run."""
+UNEXPLAINED_CAUSES = (
+    "A forgery such as a backdoor looks like this, but so does a fault in either machine, or two "
+    "GPUs of one model that round differently"
+)
+"""What can make work differ from a replay that has its arithmetic."""
 _MAX_SIGNERS = 10
 
 

@@ -7,10 +7,10 @@ summary, the report and the model card all show `describe_unchecked` of that eve
 from collections.abc import Container, Iterator
 from typing import NamedTuple
 
-from psyche_p2p.common.events import AuditCoverage, Finding, WorkReviewed
+from psyche_p2p.common.events import AuditCoverage, DifferenceReported, Finding, WorkReviewed
 from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.audits import can_clear, find_clean_round
+from psyche_p2p.coordinator.audits import find_clean_round
 from psyche_p2p.observe.notices import advise_ban, advise_rollback
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.wire import Phase
@@ -20,7 +20,8 @@ _FAILURES: dict[Finding, str] = {
     "convicted": "was convicted of cheating",
     "failed": "failed an audit",
     "accused": "failed an audit according to another member",
-    "disputed": "published scores that differ from those of an auditor's teacher",
+    "scores": "published scores that differ from those of an auditor's teacher",
+    "unexplained": "published work that differs from a replay with the same arithmetic",
 }
 _GAPS: dict[Finding, str] = {
     "no pass": "it has not passed an audit by enough other machines",
@@ -63,8 +64,8 @@ def review_work(
             findings.append("failed")
         elif account.peer in seen.accusations:
             findings.append("accused")
-        elif account.peer in seen.disputes:
-            findings.append("disputed")
+        elif reports := _list_reports(seen, account.peer):
+            findings.append("scores" if reports[0].kind == "scores" else "unexplained")
         elif coverage in ("off", "alone"):
             continue
         elif not account.has_passed_audits:
@@ -72,9 +73,6 @@ def review_work(
         # Passes never expire, so only its last audit shows that a trainer is still honest.
         elif coverage == "complete" and account.peer in (without_last_pass or ()):
             findings.append("no last pass")
-        # Without the last audits, only the log shows who has passed it.
-        elif coverage != "complete" and _may_be_shielded(state, account):
-            findings.append("no pass")
         else:
             continue
         named.append(account)
@@ -88,13 +86,11 @@ def review_work(
     )
 
 
-def _may_be_shielded(state: State, account: Account) -> bool:
-    """Return True for a member whose logged passes may all come from its colluders."""
-    member = state.find_member(account.peer)
-    if member is None:
-        return False
-    auditors = (passed.auditor for passed in account.passes)
-    return not any(can_clear(state, auditor, member.peer, member.join) for auditor in auditors)
+def _list_reports(seen: RunHistory, peer: PeerId) -> list[DifferenceReported]:
+    """Return the reports that name a trainer. A small difference is no pass, which names it too."""
+    return [
+        each for each in seen.differences.values() if each.peer == peer and each.kind != "small"
+    ]
 
 
 def _find_coverage(state: State, trainers: list[Account], *, has_seen_end: bool) -> AuditCoverage:
@@ -113,8 +109,7 @@ def _advise(state: State, seen: RunHistory, account: Account) -> str:
     known = [account.failed_round, seen.accusations.get(peer)]
     if peer in seen.failed_audits:
         known.append(seen.failed_audits[peer].round)
-    if peer in seen.disputes:
-        known.append(seen.disputes[peer].round)
+    known += (report.round for report in _list_reports(seen, peer))
     failed_round = min((index for index in known if index is not None), default=None)
     is_dealt_with = account.is_banned and account.failed_round is not None
     if failed_round is None or is_dealt_with or state.rules.owner is None:
@@ -138,6 +133,10 @@ def describe_unchecked(seen: RunHistory) -> Iterator[Caveat]:
         trainer = f"{seen.name_of(peer)} ({share:.1%} of the samples)"
         if finding in _FAILURES:
             text = f"{trainer} {_FAILURES[finding]}, and that work is in the run's weights"
+            if authors := [
+                each.auditor for each in _list_reports(seen, peer) if each.kind == finding
+            ]:
+                text += f". This was reported by {', '.join(map(seen.name_of, authors))}"
             yield Caveat(text, is_failure=True, remedy=remedy)
         else:
             gaps.setdefault(finding, []).append(trainer)

@@ -392,11 +392,16 @@ def test_coarse_updates_hide_no_cheater(world: World, attack: Attack) -> None:
     assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}
 
 
-def start_experts_with_attacker(world: World, rounds: int) -> list[Machine]:
+def start_experts_with_attacker(world: World, rounds: int, stated: str = "") -> list[Machine]:
     """Start a mixture of experts with local steps, whose tolerance admits an update of zeros."""
     experts = "model.num_experts=8", "model.max_tier=0", "optimizer.local_steps=4"
     audits = OFTEN, "rounds.max_round_train_s=400"  # a last audit draws one of four rounds
-    return start_with_attacker(world, (0, 0, 0), *audits, *experts, lasting(rounds))
+    machines = [world.add() for _ in range(3)]
+    machines[-1].turn_byzantine()
+    machines[-1].device.environment = stated
+    world.start_run(tiny_run(*audits, *experts, lasting(rounds)))
+    world.until_round(0)
+    return machines
 
 
 def test_a_free_rider_in_a_mixture_of_experts_is_ejected(world: World) -> None:
@@ -408,9 +413,14 @@ def test_a_free_rider_in_a_mixture_of_experts_is_ejected(world: World) -> None:
     assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}
 
 
-def test_half_an_update_with_noise_stays_invisible_in_a_mixture_of_experts(world: World) -> None:
+@pytest.mark.parametrize("is_alike", [False, True], ids=["another machine", "the same machine"])
+def test_half_an_update_with_noise_among_experts_shows_only_on_equal_arithmetic(
+    world: World, is_alike: bool
+) -> None:
     """This is a limit of the threat model. The saboteur is honest in its last rounds."""
-    founder, _, saboteur = start_experts_with_attacker(world, rounds=16)
+    founder, _, saboteur = start_experts_with_attacker(
+        world, rounds=16, stated="" if is_alike else "another GPU"
+    )
     world.until_round(2)
     saboteur.attack(Attack.SCRAMBLED)
     world.until_round(9)
@@ -418,4 +428,4 @@ def test_half_an_update_with_noise_stays_invisible_in_a_mixture_of_experts(world
     result = world.until_exit(founder)
     audits = (audit for m in world.machines for audit in m.seen(events.Audited, peer=saboteur.id))
     assert {audit.verdict for audit in audits if 4 <= audit.round <= 9} == {"abstain"}
-    assert result.history.review == events.WorkReviewed("complete")
+    assert result.history.review.peers == ((saboteur.id,) if is_alike else ())

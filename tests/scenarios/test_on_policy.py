@@ -82,7 +82,7 @@ def test_false_scores_convict_nobody_but_every_result_and_verify_name_the_traine
     assert not founder.seen(events.Rewound)
     assert not founder.seen(events.Accused)
     for machine in (founder, witness):
-        (dispute,) = machine.seen(events.ScoresDisputed)
+        (dispute,) = machine.seen(events.DifferenceReported, kind="scores")
         assert (dispute.peer, dispute.auditor) == (liar.id, founder.id)
         assert machine.has_logged(f"psyche-peer run ban {liar.id} --failed-round {dispute.round}")
     (caveat,) = describe_unchecked(results[0].history)

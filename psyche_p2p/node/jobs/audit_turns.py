@@ -8,7 +8,9 @@ round is open.
 
 import asyncio
 
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.shares import get_speed
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.member.round_size import compute_turn_ms
 
@@ -20,6 +22,10 @@ _UNINTERRUPTED_TURNS = 16
 Within one, a round may open, or another member may pass the work. Shorter turns would spend more
 time on moving the suspended replay to the host.
 """
+_UNINTERRUPTED_SHARES = 2
+"""While no round is open, a micro-batch may have up to this multiple of the peer's own share."""
+_MAX_IDLE_S = 1.0
+"""The most idle time that is counted on. An evaluation or a straggler inflates the usual round."""
 _MAX_CHARGED_TURNS = 4
 """The most time that a turn can count for, as a multiple of the longest turn."""
 
@@ -42,6 +48,19 @@ def _find_training_ms(state: State) -> int:
 def _find_turn_s(state: State) -> float:
     turn_s = compute_turn_ms(state.rules, _find_training_ms(state)) / 1000
     return min(turn_s, find_longest_turn_s(state))
+
+
+def count_free_samples(state: State, me: PeerId, own_samples: int) -> int:
+    """Return how many samples a peer with this share can replay at once, and delay no round.
+
+    They may take a turn, or the time in which its device waits for the exchange.
+    """
+    member = state.find_member(me)
+    if state.head_round is None or member is None:
+        return _UNINTERRUPTED_SHARES * own_samples
+    sample_s = state.rules.sequence_length / max(1, get_speed(member))
+    idle_s = min(state.usual_round_ms / 1000 - own_samples * sample_s, _MAX_IDLE_S)
+    return round(max(_find_turn_s(state), idle_s) / sample_s)
 
 
 def _find_hurried_turn_s(state: State) -> float:

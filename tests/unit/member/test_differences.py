@@ -4,14 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from psyche_p2p.common.events import DifferenceReported, ScoresDisputed
+from psyche_p2p.common.events import DifferenceReported
 from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.config.schema import ObjectiveConfig
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.member.differences import MAX_REPORTS
 from psyche_p2p.member.effects import Report
 from psyche_p2p.wire import Join, Phase
-from psyche_p2p.wire.messages import Difference
+from psyche_p2p.wire.messages import Difference, DifferenceKind
 from tests.support.coordinator.world import World, identity, make_config
 from tests.support.member.follower import Follower, of_kind, published
 
@@ -30,9 +30,16 @@ def peer() -> Follower:
 
 
 def is_shown(
-    peer: Follower, by: PeerId, about: PeerId, index: int = 2, distance: float = 0.3
+    peer: Follower,
+    by: PeerId,
+    about: PeerId,
+    index: int = 2,
+    distance: float = 0.3,
+    kind: DifferenceKind = DifferenceKind.SMALL,
 ) -> bool:
-    effects = peer.receive(peer.world.sign(by, Difference(about, RoundIndex(index), distance)))
+    effects = peer.receive(
+        peer.world.sign(by, Difference(about, RoundIndex(index), distance, kind))
+    )
     return any(isinstance(report.event, DifferenceReported) for report in of_kind(Report, effects))
 
 
@@ -65,9 +72,7 @@ def test_implausible_reports_are_ignored(peer: Follower) -> None:
 
 
 def is_disputed(peer: Follower, by: PeerId, about: PeerId) -> bool:
-    dispute = Difference(about, RoundIndex(2), 7.0, is_of_scores=True)
-    reports = of_kind(Report, peer.receive(peer.world.sign(by, dispute)))
-    return any(isinstance(report.event, ScoresDisputed) for report in reports)
+    return is_shown(peer, by, about, distance=7.0, kind=DifferenceKind.SCORES)
 
 
 def test_colluders_cannot_crowd_out_a_dispute_of_scores(peer: Follower) -> None:
@@ -81,6 +86,17 @@ def test_colluders_cannot_crowd_out_a_dispute_of_scores(peer: Follower) -> None:
     assert not is_disputed(peer, OUTSIDER, LIAR)
     assert all(is_disputed(peer, honest, liar) for liar in (LIAR, *colluders))
     assert not is_disputed(peer, honest, LIAR), "it is shown once"
+
+
+def test_a_forger_cannot_keep_an_unexplained_difference_from_being_shown(peer: Follower) -> None:
+    """It accuses its auditor first, and its colluders use up the reports of another kind."""
+    honest, *colluders = OTHERS
+    kind = DifferenceKind.UNEXPLAINED
+    assert sum(is_shown(peer, colluder, LIAR) for colluder in colluders) == MAX_REPORTS
+    assert is_shown(peer, LIAR, honest, kind=kind)
+    assert not is_shown(peer, honest, LIAR, distance=1e300, kind=kind)
+    assert is_shown(peer, honest, LIAR, distance=0.0, kind=kind), "a coarser grid has no distance"
+    assert not is_shown(peer, honest, LIAR, index=1, kind=kind), "it is shown once"
 
 
 def test_a_member_that_restarts_with_other_versions_restates_them(peer: Follower) -> None:

@@ -16,7 +16,7 @@ from psyche_p2p.common import events
 from psyche_p2p.common.errors import ExitCode, Unavailable
 from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.membership import with_accounts
+from psyche_p2p.coordinator.membership import with_accounts, with_members
 from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.history import RoundHistory
@@ -226,6 +226,35 @@ async def test_draws_go_by_samples_and_never_to_the_own_work() -> None:
     drawn, total = Counter(audit.peer for audit in harness.audits), sum(samples.values())
     shares = {peer: count / drawn.total() for peer, count in drawn.items()}
     assert shares == pytest.approx({peer: n / total for peer, n in samples.items()}, abs=0.05)
+
+
+async def test_draws_prefer_a_like_machine_and_still_reach_the_others() -> None:
+    harness = Harness()
+    unlike = harness.state.find_member(THIRD)
+    assert unlike is not None
+    capabilities = replace(unlike.join.capabilities, environment="another GPU")
+    unlike = replace(unlike, join=replace(unlike.join, capabilities=capabilities))
+    harness.changed = with_members(harness.state, {THIRD: unlike})
+    async with harness.running():
+        await harness.pass_turns(2000, every_s=0.1)
+    drawn = Counter(audit.peer for audit in harness.audits)
+    assert drawn[FOURTH] / drawn[THIRD] == pytest.approx(2, rel=0.25)
+
+
+@pytest.mark.parametrize("is_closing", [False, True], ids=["in a round", "at the end"])
+async def test_an_exact_replay_takes_at_once_only_what_delays_no_round(
+    is_closing: bool,
+) -> None:
+    harness = Harness(share=0.2)
+    async with harness.running():
+        if is_closing:
+            harness.end_run()
+            harness.request_last(THIRD, [5])
+        await harness.pass_turns(1)
+    slots = harness.history.slots_of(RoundIndex(5))
+    (own,) = (slot.batch.size for slot in slots if slot.trainer == ME)
+    in_a_turn = round(ROUND_S / 4 * 1000 / harness.config.data.sequence_length)
+    assert harness.commands[0].max_micro_batch == (2 * own if is_closing else in_a_turn)
 
 
 async def test_draws_skip_own_work_and_larger_tiers() -> None:

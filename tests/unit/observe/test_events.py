@@ -83,7 +83,7 @@ def test_event_names_are_stable() -> None:
         "member", "members", "metrics", "paths",
         "peer_fault", "phase", "received", "reduced", "reducing_resumed", "reducing_stopped",
         "replied", "restarted", "resynced", "rewound", "root_agreed",
-        "round_closed", "round_resized", "run_found", "sampled", "scores_disputed", "slowdown",
+        "round_closed", "round_resized", "run_found", "sampled", "slowdown",
         "slowdown_ended",
         "speeds_capped", "stalled", "started", "stopped", "suspected",
         "traffic", "trained", "waiting", "weights_download_progress",

@@ -143,7 +143,7 @@ class Machine:
             save_key(self.identity, home.key_path)
         return home
 
-    def seen[EventT: events.Event](self, kind: type[EventT], **values: object) -> list[EventT]:
+    def seen[EventT: events.Event](self, kind: type[EventT], /, **values: object) -> list[EventT]:
         """List the peer's events of one type, in all of its lives, that have these field values."""
         wanted = values.items()
         return [e for e in self._events[kind] if all(getattr(e, k) == v for k, v in wanted)]
