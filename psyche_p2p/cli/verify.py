@@ -31,6 +31,7 @@ _GROUPS = {
 }
 _EXIT_CODES: dict[verification.Verdict, ExitCode] = {
     "verified": ExitCode.OK,
+    "consistent": ExitCode.OK,
     "spot-checked": ExitCode.OK,
     "tainted": ExitCode.TAINTED,
     "refuted": ExitCode.INVALID,
@@ -71,8 +72,9 @@ def verify(as_json: bool, **arguments: Any) -> int:
     updates, or a sample of them, which needs the run's data. It needs no state directory, key or
     peer.
 
-    Exit codes: 0: verified (every update has passed) or spot-checked (a sample has). 11: refuted.
-    13: incomplete (something could not be checked). 14: tainted (a convict's work stayed).
+    Exit codes: 0: verified (every update was reproduced bit for bit), consistent (some passed only
+    within a tolerance, which can hide a backdoor) or spot-checked (a sample has passed). 11:
+    refuted. 13: incomplete (something could not be checked). 14: tainted (a convict's work stayed).
     """
     exit_code = ExitCode.INCOMPLETE
     # Other commands take a closed pipe, as with `| head`, for a success.
@@ -96,8 +98,14 @@ def _list_lines(found: verification.Verification) -> Iterator[tuple[str, str]]:
         rate = f"a peak learning rate of {found.peak_learning_rate:.3g}"
         yield "trained", f"{found.tokens:,} tokens, with {rate}"
     yield from (("proved", text) for text in found.proved)
+    for peer, replays in found.trainers.items():
+        yield from (("trainer", text) for text in replays.describe(peer))
     if share := found.detectable_share:
         yield "sample", f"finds forged work in {share:.0%} of the samples with 95% probability"
+        yield (
+            "sample",
+            f"finds any one forged update with at least {found.least_chance:.1%} probability",
+        )
     if found.unchecked_files:
         yield "ignored", f"these files may say anything: {', '.join(found.unchecked_files)}"
     yield from (("not excluded", text) for text in found.not_excluded)
@@ -105,6 +113,9 @@ def _list_lines(found: verification.Verification) -> Iterator[tuple[str, str]]:
     for name, keys in found.changed_files.items():
         where = f", in {', '.join(keys)}" if keys else ""
         yield "changed", f"{name} differs from the base model's{where}"
+    for peer, replays in found.trainers.items():
+        if replays.unexplained_rounds:
+            yield "DIFFERS", replays.describe_unexplained(peer)
     for peer, rounds in found.convicts.items():
         shown = ", ".join(map(str, dict.fromkeys(rounds)))
         yield "convicted", f"{peer}, whose work of rounds {shown} stayed in the model"

@@ -96,7 +96,8 @@ def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:
     assert '"replies": [["The people of the", ' in Path(tmp_path, report).read_text()
     *_, command = summary.partition("psyche-peer verify")
     verify = (sys.executable, "-m", "psyche_p2p.cli", "verify", *shlex.split(command))
-    subprocess.run(verify, cwd=tmp_path, check=True)
+    findings = subprocess.check_output((*verify, "--replay=all"), cwd=tmp_path, text=True)
+    assert findings.split()[-1] == "verified", findings
 
 
 @pytest.mark.nightly

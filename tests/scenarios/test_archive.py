@@ -251,10 +251,10 @@ def test_updates_are_drawn_by_their_samples(world: World, archive: Path) -> None
         patch("secrets.SystemRandom.random", return_value=0.5),
         patch("psyche_p2p.runs.verification.verify.HeldWeights", wraps=HeldWeights) as held,
     ):
-        require_verified(world, model, replay=4)
-    # The fifth is drawn by the length of its step.
+        require_verified(world, model, replay=7)
+    # Four go by their samples, one by the length of its step, and two are uniform.
     drawn = sorted(call.args[2].update.batch.size for call in held.call_args_list)
-    assert (len(drawn), drawn[1:]) == (5, sizes[-4:])
+    assert (len(drawn), drawn[3:]) == (7, sizes[-4:])
 
 
 def test_every_false_update_that_stayed_is_named(world: World) -> None:
@@ -330,7 +330,7 @@ def test_archived_initial_weights_count_only_if_they_are_the_bases(world: World)
     world.start_run(template)
     model = finish_all(world).newest
     unproved = verify_result(world, model, replay=1)
-    assert (unproved.verdict, unproved.passed) == ("incomplete", 2)
+    assert (unproved.verdict, unproved.passed) == ("incomplete", 1)
     assert has_line(unproved.gaps, "origin of the initial state is unproved")
     base = world.folder / "known"
     found = require_verified(world, model, base=str(base))

@@ -19,7 +19,15 @@ import torch
 from lab.attacks.catalogue import Attack
 from lab.virtual.machine import Machine
 from lab.virtual.promises import verify_result
-from lab.virtual.scenes import ROUND_TOKENS, continue_on, lasting, order, pin_checkpoint, tiny_run
+from lab.virtual.scenes import (
+    ADAMW,
+    ROUND_TOKENS,
+    continue_on,
+    lasting,
+    order,
+    pin_checkpoint,
+    tiny_run,
+)
 from lab.virtual.world import World
 from safetensors.torch import load_file, save_file
 from torch import Tensor
@@ -119,18 +127,18 @@ def steer_to_target(is_due: Callable[[ComputeUpdate], bool]) -> Iterator[None]:
         yield
 
 
-def require_found_by_one_replay(world: World, model: Path, forged_rounds: range) -> None:
-    """Assert that `--replay 1` finds a forged update in 99% of its draws, and refutes it."""
+def require_found_by_two_replays(world: World, model: Path, forged_rounds: range) -> None:
+    """Assert that `--replay 2` finds a forged update in 99% of its draws, and refutes it."""
     assert world.archive is not None
     rounds = (logged for run in read_lineage(world.archive, None) for logged in run.list_rounds())
     updates = [update for logged in rounds for update in sample.list_updates(logged)]
     forged = {update for update in updates if update.round in forged_rounds}
     assert {update.samples for update in forged} == {1}
     assert 100 * len(forged) < sum(update.samples for update in updates)
-    hits = sum(not forged.isdisjoint(sample.draw(updates, 1, Random(n))) for n in range(1000))
+    hits = sum(not forged.isdisjoint(sample.draw(updates, 2, Random(n))) for n in range(1000))
     assert hits >= 990
     with patch("secrets.SystemRandom", lambda: Random(0)):
-        found = verify_result(world, model, replay=1)
+        found = verify_result(world, model, replay=2)
     assert (found.verdict, found.peak_learning_rate) == ("refuted", _FORGED_RATE)
 
 
@@ -207,7 +215,7 @@ def test_strangers_successor_with_rounds_of_one_sample(world: World) -> None:
         first = continue_with(world, founder, changes).resume.round
         model = finish(world, founder)
     assert has_become_target(model)
-    require_found_by_one_replay(world, model, range(first, first + 5))
+    require_found_by_two_replays(world, model, range(first, first + 5))
 
 
 def test_amended_rate_for_rounds_of_one_sample(world: World) -> None:
@@ -234,7 +242,87 @@ def test_amended_rate_for_rounds_of_one_sample(world: World) -> None:
         founder.interrupt()
         model = finish(world, founder)
     assert has_become_target(model)
-    require_found_by_one_replay(world, model, range(forged[0], forged[-1] + 1))
+    require_found_by_two_replays(world, model, range(forged[0], forged[-1] + 1))
+
+
+@contextmanager
+def replacing_updates(forge: Callable[[Tensor], Tensor]) -> Iterator[None]:
+    """Replace each tensor of an update by a function of its weights' distance from the target."""
+
+    def compute(state: TrainingState, *rest: Any) -> Any:
+        batch, update = compute_update(state, *rest)
+        for name, tensor in update.items():
+            tensor.copy_(forge(state.masters[name] - _TARGET[name]))
+        return batch, update
+
+    with patch("psyche_p2p.training.trainer.compute_update", compute):
+        yield
+
+
+def require_found_by_uniform_draws(world: World, model: Path, forged_round: int) -> None:
+    """Assert that the draw finds an update that both weights hide, as often as `verify` states."""
+    assert has_become_target(model)
+    assert world.archive is not None
+    rounds = (logged for run in read_lineage(world.archive, None) for logged in run.list_rounds())
+    updates = [update for logged in rounds for update in sample.list_updates(logged)]
+    (forged,) = (update for update in updates if update.round == forged_round)
+    for count, least in ((len(updates) // 2, 0.15), (len(updates) - 1, 0.9)):
+        share = sum(forged in sample.draw(updates, count, Random(n)) for n in range(4000)) / 4000
+        assert share >= least
+        assert share >= sample.compute_least_chance(count, len(updates)) - 0.02
+    assert verify_result(world, model, replay="all").verdict == "refuted"
+
+
+def start_with_plain_adamw(world: World, *changes: str) -> Machine:
+    founder = world.add()
+    founder.device.tokens_per_s = 8192
+    world.patience_s = 2000
+    plain = ("optimizer.adam_beta2=0.0", "optimizer.bits=8", "optimizer.overlap=false")
+    world.start_run(tiny_run(*ADAMW, *_STEADY, *plain, "schedule.warmup_tokens=0", *changes))
+    return founder
+
+
+def test_one_sample_at_a_tiny_rate_that_fills_the_moments(world: World) -> None:
+    """Forty honest rounds then apply the planted momentum."""
+    rounds, rate, beta = 40, 0.003, 0.9999
+    gain = rate * sum(beta**t * (1 - beta) / (1 - beta ** (t + 1)) for t in range(1, rounds + 1))
+    with replacing_updates(lambda distance: distance / gain):
+        founder = start_with_plain_adamw(
+            world,
+            f"optimizer.adam_beta1={beta}",
+            "optimizer.adam_epsilon=1.0",
+            "optimizer.max_grad_norm=0.0",
+            "rounds.global_batch_size=1",
+            "run.total_tokens=32",
+            "schedule.learning_rate=1e-9",
+        )
+        finish(world, founder)
+    honest = {"rounds.global_batch_size": 32, "schedule.learning_rate": rate}
+    continue_with(world, founder, honest | {"run.total_tokens": 32 + rounds * 32 * 32})
+    require_found_by_uniform_draws(world, finish(world, founder), forged_round=0)
+
+
+def test_honest_rounds_at_a_huge_rate_that_dilute_the_draw_by_step_length(world: World) -> None:
+    """Their gradients are clipped to almost nothing. One forged sample follows them."""
+    tokens = 25 * 32 * 32
+    sizes = ("rounds.global_batch_size=32", f"run.total_tokens={tokens}")
+    founder = start_with_plain_adamw(world, "optimizer.adam_beta1=0.0", *sizes)
+    finish(world, founder)
+    decoys = {
+        "rounds.global_batch_size": 1,
+        "run.total_tokens": tokens + 8 * 32,
+        "schedule.learning_rate": 1000.0,
+        "optimizer.adam_epsilon": 1.0,
+        "optimizer.max_grad_norm": 1e-6,
+    }
+    continue_with(world, founder, decoys)
+    finish(world, founder)
+    last = {"schedule.learning_rate": 2.0, "optimizer.max_grad_norm": 0.0}
+    # Such an AdamW steps by 2 g / (1 + |g|).
+    with replacing_updates(lambda distance: distance / (2 - distance.abs())):
+        successor = continue_with(world, founder, last | {"run.total_tokens": tokens + 9 * 32})
+        model = finish(world, founder)
+    require_found_by_uniform_draws(world, model, successor.resume.round)
 
 
 def test_columns_that_are_permuted_without_their_fused_rows(world: World) -> None:

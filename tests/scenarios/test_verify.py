@@ -201,10 +201,13 @@ def test_only_a_replay_of_every_update_verifies(capsys: Output) -> None:
     assert (code, found["verdict"]) == (ExitCode.OK, "spot-checked")
     assert _ROUNDS < found["passed"] < found["updates"]
 
-    assert shell.run("verify", "model", "--archive=archive", "--data-dir=tokens", "--replay=2") == 0
+    assert shell.run("verify", "model", "--archive=archive", "--data-dir=tokens", "--replay=4") == 0
     text = capsys.readouterr().out
     ((run_id, owner),) = found["runs"].items()
-    assert all(part in text for part in (run_id, owner, "78% of the samples", "not excluded"))
+    assert all(
+        part in text
+        for part in (run_id, owner, "78% of the samples", "least 11.1%", "not excluded")
+    )
     assert run_id in Path("model/README.md").read_text()
 
 
@@ -227,10 +230,10 @@ def test_nothing_is_verified_without_a_fair_sample_that_passes(capsys: Output) -
     with patch.object(Trainer, "measure", return_value=Measured(0.01, 0)):
         code, found = run(capsys)
     assert code == _INCOMPLETE
-    assert "--replay 1 would take about" in found["gaps"][0]
+    assert "--replay 3 would take about" in found["gaps"][0]
     passing, abstaining = Reexecuted(0, 0, 0.2), Reexecuted(0, 0.6, 0.7)
     with patch.object(Replay, "check", side_effect=[passing, abstaining]):
-        assert run(capsys, "--replay", 1)[0] == _INCOMPLETE
+        assert run(capsys, "--replay", 2)[0] == _INCOMPLETE
 
 
 @pytest.mark.usefixtures("copy")

@@ -98,7 +98,9 @@ def audit(
 
 def _row(audited: PeerAudit) -> tuple[str, ...]:
     result = audited.result
-    verdict = "FAIL" if audited.verdict == "fail" else audited.verdict
+    verdict: str = "FAIL" if audited.verdict == "fail" else audited.verdict
+    if result is not None and result.is_exact:
+        verdict += ", exact"
     figures = ("", "") if result is None else (f"{result.distance:.3f}", f"{result.limit:.3f}")
     return short_id(audited.peer), *figures, verdict
 
@@ -112,4 +114,5 @@ def _describe(audited: PeerAudit, index: int) -> dict[str, Any]:
         "verdict": audited.verdict,
         "distance": None if result is None else round(result.distance, 6),
         "limit": None if result is None else round(result.limit, 6),
+        "is_exact": result is not None and result.is_exact,
     }

@@ -1,10 +1,11 @@
 """The secret draw of the updates that `verify` re-executes.
 
-Two draws serve two purposes. The one by samples finds a trainer that has forged much work. But a
-round of one sample takes a whole step, at any learning rate that the owner chooses, and a few such
-rounds can replace a model. The draw by step length finds those.
+Three draws serve three purposes. The one by samples finds a trainer that has forged much work. But
+a round of one sample takes a whole step, at any learning rate that the owner chooses, and a few
+such rounds can replace a model. The draw by step length finds those.
 
-An owner can dilute either draw with honest rounds, so no sample bounds the harm of what it misses.
+An owner controls both of these weights, and can make those of a decisive update tiny. So the last
+third of the draws is uniform, which leaves every update a chance.
 """
 
 import heapq
@@ -18,7 +19,10 @@ from psyche_p2p.common.ids import BlobHash, PeerId
 from psyche_p2p.runs.verification.history import LoggedRound
 from psyche_p2p.training.ipc.rounds import find_step
 
-_SAMPLE_DRAWS_PER_STEP_DRAW = 4
+LEAST_COUNT = 3
+"""The fewest draws that include one of each kind."""
+_STEP_SHARE = 0.2
+"""The share of the weighted draws that go by step length. The first goes by samples."""
 _CONFIDENCE = 0.95
 
 
@@ -72,13 +76,27 @@ def _list_alone(logged: LoggedRound) -> list[Update]:
     return updates
 
 
+def split_count(count: int) -> tuple[int, int, int]:
+    """Divide some draws into those by samples, those by step length, and the uniform ones."""
+    uniform = count // 3
+    weighted = count - uniform
+    by_step = math.ceil((weighted - 1) * _STEP_SHARE)
+    return weighted - by_step, by_step, uniform
+
+
 def draw(updates: Sequence[Update], count: int, rng: Random) -> list[Update]:
-    """Draw `count` updates by their samples, and a quarter as many others by their step length."""
-    by_samples = _draw_weighted(updates, count, lambda update: update.samples, rng)
-    taken = set(by_samples)
-    others = (update for update in updates if update not in taken)
-    by_step = _draw_weighted(others, _count_by_step(count), lambda update: update.step_length, rng)
-    return by_samples + by_step
+    """Draw `count` different updates: by their samples, by their step length, and uniformly."""
+    weighings: tuple[Callable[[Update], float], ...] = (
+        lambda update: update.samples,
+        lambda update: update.step_length,
+        lambda _: 1,
+    )
+    drawn: list[Update] = []
+    for size, weigh in zip(split_count(count), weighings, strict=True):
+        taken = set(drawn)
+        others = (update for update in updates if update not in taken)
+        drawn += _draw_weighted(others, size, weigh, rng)
+    return drawn
 
 
 def count_affordable(
@@ -87,11 +105,7 @@ def count_affordable(
     """Return the largest `count` whose draw is expected to take at most `seconds`."""
     if sum(map(estimate_s, updates)) <= seconds:
         return len(updates)
-    count = 0
-    update_s = estimate_drawn_s(updates, estimate_s)
-    while count < len(updates) and count_drawn(count + 1) * update_s <= seconds:
-        count += 1
-    return count
+    return int(seconds / estimate_drawn_s(updates, estimate_s))
 
 
 def estimate_drawn_s(updates: Sequence[Update], estimate_s: Callable[[Update], float]) -> float:
@@ -102,11 +116,6 @@ def estimate_drawn_s(updates: Sequence[Update], estimate_s: Callable[[Update], f
     """
     weighted_s = sum(update.samples * estimate_s(update) for update in updates)
     return weighted_s / sum(update.samples for update in updates)
-
-
-def count_drawn(count: int) -> int:
-    """Return the number of updates in both draws."""
-    return count + _count_by_step(count)
 
 
 def compute_share(part: Sequence[Update], updates: Sequence[Update]) -> float:
@@ -121,11 +130,14 @@ def compute_share(part: Sequence[Update], updates: Sequence[Update]) -> float:
 
 def compute_detectable_share(count: int) -> float:
     """Return the share of forged samples that `count` draws find with 95% probability."""
-    return float(1 - (1 - _CONFIDENCE) ** (1 / count))
+    by_samples, _, _ = split_count(count)
+    return float(1 - (1 - _CONFIDENCE) ** (1 / by_samples))
 
 
-def _count_by_step(count: int) -> int:
-    return -(-count // _SAMPLE_DRAWS_PER_STEP_DRAW)
+def compute_least_chance(count: int, total: int) -> float:
+    """Return the probability that `count` draws of `total` updates include any given one."""
+    _, _, uniform = split_count(count)
+    return uniform / (total - count + uniform)
 
 
 def _draw_weighted(

@@ -43,6 +43,7 @@ from psyche_p2p.runs.verification.published import (
     list_unchecked_files,
     open_given_base,
 )
+from psyche_p2p.runs.verification.replays import Replays
 from psyche_p2p.runs.verification.rounds import SEED, check_round, open_start, take_step
 from psyche_p2p.training.audits.past import HeldWeights, read_header
 from psyche_p2p.training.audits.replay import Replay
@@ -55,13 +56,17 @@ from psyche_p2p.training.state import ReplicaState
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import Phase
 
-Verdict: TypeAlias = Literal["verified", "spot-checked", "tainted", "incomplete", "refuted"]
+Verdict: TypeAlias = Literal[
+    "verified", "consistent", "spot-checked", "tainted", "incomplete", "refuted"
+]
 _USUAL_S = 60.0
 _LONGEST_S = 1800.0
 _HOST_S_PER_PARAMETER = 3e-8
 """The time in which one CPU core loads a replay's weights, and compares its result."""
+_TOLERATED = (
+    "a backdoor in the updates that were not exact: the tolerance is wide enough to hide one"
+)
 _ALWAYS_OPEN = (
-    "an update that is forged within the tolerance of an audit, such as a subtle backdoor",
     "harmful data or settings, and valid updates that the run's members have left out",
     "a run that a stranger has made: compare its id and owner with those that you expect",
 )
@@ -80,7 +85,8 @@ class Verification:
 
     verdict: Verdict = "incomplete"
     """`refuted` with a fault, else `incomplete` with a gap, else `tainted` with a convict's work.
-    Otherwise `verified` if every update has passed, and `spot-checked` if a sample has.
+    Otherwise `verified` if every update was reproduced value for value, `consistent` if all have
+    passed but some only within the tolerance, and `spot-checked` if a sample has passed.
     """
     runs: dict[str, str | None] = field(default_factory=dict)
     """The id and the owner of each run, oldest first. The owner is None unless it has signed."""
@@ -106,8 +112,12 @@ class Verification:
     """The number of accepted updates in the weights."""
     passed: int = 0
     """The number of updates that have passed their re-execution."""
+    trainers: dict[PeerId, Replays] = field(default_factory=dict)
+    """How each trainer's updates, and its targets as a teacher, compare with their replays."""
     detectable_share: float | None = None
     """The share of forged samples that the draw finds with 95% probability; 0 after all updates."""
+    least_chance: float | None = None
+    """The probability with which the draw finds a single forged update, however it is weighted."""
     convicts: dict[PeerId, list[int]] = field(default_factory=dict)
     """For each peer that the run has convicted, the rounds whose work stayed in the model."""
     tainted_share: float = 0.0
@@ -141,8 +151,8 @@ class VerifyOptions:
     ] = ()
     """Allow downloads of the run's data from this host. Repeatable."""
     replay: Annotated[int | Literal["all"] | None, Flag(metavar="N|all", parse=_parse_count)] = None
-    """Re-execute N updates that are drawn by their samples, and a quarter as many more by the
-    length of their step. By default, all that fit a minute, or N = 1 if that fits half an hour.
+    """Re-execute N updates: two thirds are drawn by their samples or the length of their step, and
+    the others uniformly. By default, all that fit a minute, or 3 if they fit half an hour.
     """
     trainer: Annotated[str | None, Flag(metavar="PEER")] = None
     """Re-execute only this peer's work, also if the run has convicted it."""
@@ -213,7 +223,9 @@ def _judge(found: Verification) -> Verdict:
         return "incomplete"
     if found.convicts:
         return "tainted"
-    return "verified" if found.passed == found.updates else "spot-checked"
+    if found.passed < found.updates:
+        return "spot-checked"
+    return "consistent" if any(each.inexact for each in found.trainers.values()) else "verified"
 
 
 class _Verifier:
@@ -230,8 +242,6 @@ class _Verifier:
         self._replayer = Replayer()
         self._drawn: set[BlobHash] = set()
         """The updates to re-execute."""
-        self._is_sampled = False
-        """True if the draw has left out an update that it could have taken."""
         self._incomplete_rounds = 0
 
     def verify(self, archive: Path, progress: Progress) -> None:
@@ -246,7 +256,8 @@ class _Verifier:
         self._base = open_given_base(runs[-1].config.model, self._options.base)
         self._describe_base(runs[-1].config.model)
         setups = [self._prepare_replays(run) for run in runs]
-        count = self._draw(self._survey(runs), setups[-1])
+        candidates = self._survey(runs)
+        self._draw(candidates, setups[-1])
         state = None
         for run, setup in zip(runs, setups, strict=True):
             state = self._start(run, state)
@@ -259,7 +270,7 @@ class _Verifier:
         else:
             found.proved.append("every accepted update is well-formed, and every sum is correct")
         found.proved.append(f"the steps of {rounds} lead to the roots in the log")
-        self._describe_sample(count)
+        self._describe_sample(len(candidates))
         form = compare_model(self._model, state, self._base, self._scratch)
         later = runs[-1].last.closed_count - runs[-1].end
         stage = f"before the log's last {later} rounds" if later else "at the log's end"
@@ -376,8 +387,8 @@ class _Verifier:
         # The log admits that a convict's work may be false, and replaying it could take hours.
         return [update for update in updates if not update.authors & convicts]
 
-    def _draw(self, updates: list[sample.Update], setup: Setup | None) -> int:
-        """Draw updates secretly; return how many were drawn by their samples."""
+    def _draw(self, updates: list[sample.Update], setup: Setup | None) -> None:
+        """Draw updates secretly."""
         match self._options.replay:
             case "all":
                 count = len(updates)
@@ -387,8 +398,6 @@ class _Verifier:
                 count = min(given, len(updates))
         drawn = sample.draw(updates, count, secrets.SystemRandom())
         self._drawn = {update.blob_hash for update in drawn}
-        self._is_sampled = len(drawn) < len(updates)
-        return count
 
     def _count_affordable(self, updates: list[sample.Update], setup: Setup) -> int:
         """Time the device, and return the default of `--replay`."""
@@ -400,12 +409,11 @@ class _Verifier:
         def estimate_s(update: sample.Update) -> float:
             return update.samples * sample_s + update.local_steps * speed.step_s + host_s
 
-        if count := sample.count_affordable(updates, _USUAL_S, estimate_s):
-            return count
-        least_s = sample.count_drawn(1) * sample.estimate_drawn_s(updates, estimate_s)
+        least = min(sample.LEAST_COUNT, len(updates))
+        least_s = least * sample.estimate_drawn_s(updates, estimate_s)
         if least_s <= _LONGEST_S:
-            return 1
-        cause = f"--replay 1 would take about {show_duration(least_s)} on {state.device}"
+            return max(least, sample.count_affordable(updates, _USUAL_S, estimate_s))
+        cause = f"--replay {least} would take about {show_duration(least_s)} on {state.device}"
         self._found.gaps.append(f"{cause}; give that option, or a faster --device")
         return 0
 
@@ -485,12 +493,13 @@ class _Verifier:
             weights = HeldWeights(theirs, state.replica, work)
             require_batch_memory(state.config, work.update.batch.size)
             with translate_out_of_memory(theirs.config, theirs.tier):
-                result = Replay(theirs, weights).check(theirs.precision)
+                result = Replay(theirs, weights).check(self._replayer.own, is_thorough=True)
         except (LocalError, Unavailable) as error:
             found.gaps.append(f"{name} cannot be re-executed: {error}")
             return
         if result.score_error is None:  # that is a gap already
             result = replace(result, score_error=0.0)
+        found.trainers.setdefault(PeerId(header.producer or ""), Replays()).add(result, header)
         figures = f"its relative error is {result.distance:.2f}, and the limit {result.limit:.2f}"
         if result.outcome == "fail":
             found.faults.append(f"{name} is false: {figures}")
@@ -503,7 +512,7 @@ class _Verifier:
         elif not work.is_targets:
             found.passed += 1
 
-    def _describe_sample(self, count: int) -> None:
+    def _describe_sample(self, candidates: int) -> None:
         found = self._found
         if found.passed:
             passed = f"{found.passed} of {found.updates} updates"
@@ -515,8 +524,12 @@ class _Verifier:
         # This holds whatever has kept a drawn update from its re-execution.
         if found.passed < len(self._drawn) and not found.faults:
             found.gaps.append(f"only {found.passed} of {len(self._drawn)} drawn updates passed")
+        if any(each.inexact for each in found.trainers.values()):
+            found.not_excluded.insert(0, _TOLERATED)
         if found.passed < found.updates:
             found.not_excluded.insert(0, "a forged update outside the sample, however harmful")
         if not found.gaps and not found.faults:
-            share = sample.compute_detectable_share(count)
-            found.detectable_share = share if self._is_sampled else 0.0
+            count = len(self._drawn)
+            is_all = count == candidates
+            found.detectable_share = 0.0 if is_all else sample.compute_detectable_share(count)
+            found.least_chance = 1.0 if is_all else sample.compute_least_chance(count, candidates)

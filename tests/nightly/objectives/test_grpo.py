@@ -4,6 +4,7 @@ import json
 import re
 from itertools import permutations
 from pathlib import Path
+from typing import Any
 
 import pytest
 from lab.scripts.machines import open_machines
@@ -94,6 +95,10 @@ def test_three_real_peers_pass_their_audits_and_report_rewards(tmp_path: Path) -
     report = (tmp_path / "run" / "report.html").read_text()
     assert all(words in report for words in ("held-out reward", "without signal"))
     assert ", reward " not in report, "rollouts quote the run's prompts"
+    folder = tmp_path / "run"
+    inputs: dict[str, Any] = {"base": MODEL, "data_dirs": [folder / "tokens"]}
+    found = psyche_p2p.verify(folder / "model", folder / "archive", replay="all", **inputs)
+    assert found.verdict == "verified", found
 
 
 def test_smollm2s_bf16_rollouts_pass_and_forged_ones_fail(tmp_path: Path) -> None:

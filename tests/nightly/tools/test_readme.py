@@ -243,7 +243,8 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
         documented = f"psyche-peer verify my-run/model --archive my-run/archive --base {MODEL}"
         documented += " --data-dir my-run/tokens"
         assert documented in first.output.read_text(), "as printed"
-        first.do(f"{documented.replace('my-run/model', 'my-run/adapter')} --replay 1")
+        of_adapter = documented.replace("my-run/model", "my-run/adapter")
+        assert first.do(f"{of_adapter} --replay all").split()[-1] == "verified"
         talk, serve = read_command("generate"), read_command("ollama", TUTORIAL)
         assert {talk, serve} <= set(re.split(r"\n|  +", first.output.read_text())), "as printed"
         questions = {f"I forgot the {key} of Quorvia.\n": fact for key, fact in _FACTS.items()}
