@@ -144,6 +144,19 @@ def test_loss_and_gradient_are_those_of_a_plain_computation(tmp_path: Path, top_
     assert (found - wanted).norm() < 1e-4 * wanted.norm()
 
 
+def test_unusable_samples_count_in_the_mean_as_they_do_in_the_updates_weight(
+    tmp_path: Path, created: Any
+) -> None:
+    state, _ = open_trainer(tmp_path, created)
+    assert state.teacher is not None
+    replies = [Reply(np.array(row), 2) for row in ([5, 6, 7, 8], [10, 11, 12], [13, 14, 15])]
+    scores = score_rollouts(state.teacher, replies, state.config.objective.teacher_top_k)
+    whole, diluted = (weigh_scored(state.config, replies, scores, skipped=n) for n in (0, 1))
+    assert (whole.count(), diluted.count()) == (3, 4)
+    losses = [accumulate_gradients(state.model, batch)["loss"] for batch in (whole, diluted)]
+    assert losses[1] == pytest.approx(0.75 * losses[0])
+
+
 def test_every_prompt_is_used_and_rollouts_stop_at_the_end_of_the_turn(
     tmp_path: Path, created: Any
 ) -> None:

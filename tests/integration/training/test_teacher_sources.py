@@ -28,6 +28,7 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.node.jobs.local_model import require_teacher
 from psyche_p2p.node.permission.consent import describe_footprint
 from psyche_p2p.node.permission.footprint import compute_footprint
+from psyche_p2p.node.permission.terms import Consent
 from psyche_p2p.node.run_directory import add_files_beside
 from psyche_p2p.runs.creation.create import CreatedRun
 from psyche_p2p.training.ipc.messages import Download, Setup
@@ -226,6 +227,19 @@ def test_run_holds_neither_the_servers_url_nor_its_key(
     assert compute_footprint(created.config, options).scores_from_founder
     with pytest.raises(ConfigError, match="give its URL as --teacher"):
         require_teacher(created.config, options, PeerId(created.config.run.founder))
+
+
+def test_consent_with_an_own_teacher_does_not_cover_sending_rollouts_to_the_founder(
+    run: Run, tmp_path: Path
+) -> None:
+    with serving(run) as url:
+        config = create(run, tmp_path, url).config
+    forwarded = options_of(tmp_path, tier=Tier(0))
+    given, needed = (
+        Consent.of(config, options, compute_footprint(config, options))
+        for options in (replace(forwarded, teacher=url), forwarded)
+    )
+    assert given.list_excess(needed) == ["send rollouts to the founder"]
 
 
 def test_server_that_returns_with_another_model_is_refused(run: Run, tmp_path: Path) -> None:
