@@ -139,10 +139,10 @@ class Selector:
         return {test for test, source in self._tests.items() if source.uses(path)}
 
     def _list_indirect_users(self, path: str) -> set[str]:
-        """Return the tests of a module's importers, and so on, while a module is internal.
+        """Return the tests of a module's importers in its own directory, and so on.
 
-        A module is internal if no test imports it, or if all its importers are in its directory.
-        A test may import the latter for one detail, while the rest shows only in its importers.
+        A test may import a module for one detail, while the rest shows only in its importers. If no
+        test imports it, the importers in other directories count too.
         """
         found: set[str] = set()
         reached = {path}
@@ -152,10 +152,11 @@ class Selector:
             users = self._list_users(module)
             found |= users
             importers = {source.path for source in self._package if source.uses(module)}
-            directories = {PurePosixPath(each).parent for each in (module, *importers)}
-            if not users or len(directories) == 1:
-                pending += importers - reached
-                reached |= importers
+            if users:
+                directory = PurePosixPath(module).parent
+                importers = {each for each in importers if PurePosixPath(each).parent == directory}
+            pending += importers - reached
+            reached |= importers
         return found
 
     def _list_below(self, directory: str) -> set[str]:

@@ -57,7 +57,7 @@ def selector(tmp_path_factory: pytest.TempPathFactory) -> Selector:
         pytest.param("psyche_p2p/optim/unused.py", "direct large_clipping", id="only its area"),
         pytest.param("psyche_p2p/blobs/bits.py", "export package", id="through two importers"),
         pytest.param("psyche_p2p/data/hosts.py", "detail helper", id="internal to a directory"),
-        pytest.param("psyche_p2p/data/tokens.py", "detail", id="used by other directories"),
+        pytest.param("psyche_p2p/data/tokens.py", "detail helper", id="also used elsewhere"),
         pytest.param("psyche_p2p/data/hub.py", "helper", id="through two helpers"),
         pytest.param("psyche_p2p/member/rounds.py", "story", id="the protocol"),
         pytest.param("proto/psyche/v1/blob.proto", "codec story", id="the schema"),
@@ -96,6 +96,7 @@ def test_modules_select_the_tests_that_caught_bugs_planted_in_them() -> None:
         ("optim/working.py", "optim/test_working.py"),
         ("optim/working.py", "optim/test_helper.py"),
         ("data/hub.py", "data/test_hub.py"),
+        ("observe/summary.py", "observe/test_dashboard.py"),
     ):
         assert f"tests/unit/{test}" in selector.select([f"psyche_p2p/{module}"]).tests
 
