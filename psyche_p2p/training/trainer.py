@@ -109,16 +109,14 @@ class _Round:
 class Trainer(Replicator):
     """An executor of a peer's commands on its state; `emit` receives progress and warnings."""
 
-    def __init__(
-        self, state: TrainingState, emit: Emit, gradients: GradientAccumulator | None = None
-    ) -> None:
+    def __init__(self, state: TrainingState, emit: Emit) -> None:
         super().__init__(state)
         self._state = state
         self._emit = emit
         self.pipeline = UpdatePipeline(state, self)
         self._canary = read_canary(state.options.canary)
         kind = ShardedAccumulator if isinstance(state.model, ShardedModel) else GradientAccumulator
-        self.gradients = gradients or kind(
+        self.gradients = kind(
             state.config,
             state.model,
             state.micro_batch,

@@ -137,7 +137,7 @@ def test_other_commands_between_the_parts_change_nothing(tmp_path: Path) -> None
         trainer.measure()
         trainer.evaluate(Evaluate(2))
 
-    run.trainers[0] = Trainer(run.states[0], run.events.append)  # this one reports its progress
+    run.events.clear()
     made = train_in_two_parts(run, work)
     assert made.commitment.blob_hash == run.describe(0).update.blob_hash
     assert made.loss == read_header(run, run.describe(0).update.blob_hash).loss

@@ -31,7 +31,6 @@ from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.optim.aggregation import WeightedMean
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.training.audits.replay import AuditExecutor
-from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import (
     Apply,
     ComputeUpdate,
@@ -243,14 +242,11 @@ class AuditedRun:
         return replace(command, teacher=self.states[0].peer, targets_commitment=signed)
 
     def _open_trainer(self, state: TrainingState, machine: Participant) -> Trainer:
-        emit, precision = self.events.append, machine.precision
         if machine.noise:
             generator = torch.Generator().manual_seed(self._config.run.seed)
             wrap(state.working, "load", partial(_load_noisily, machine.noise, generator))
-        accumulator = GradientAccumulator(
-            state.config, state.model, state.micro_batch, emit, precision
-        )
-        return Trainer(state, emit, accumulator)
+        with patch.object(TrainingState, "precision", machine.precision):
+            return Trainer(state, self.events.append)
 
     def _apply(self, closed: ClosedRound) -> None:
         assert len({trainer.apply(Apply(closed)).roots[0] for trainer in self.trainers}) == 1
