@@ -5,10 +5,12 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import torch
 from lab.trainer import pacing
 from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config
 from lab.trainer.patch import Wrapper
 
+from psyche_p2p.training.devices.health import compute_fingerprint
 from psyche_p2p.training.trainer import Trainer
 
 SAMPLE_S, STEP_S = 1.0, 0.25
@@ -17,6 +19,7 @@ SAMPLE_S, STEP_S = 1.0, 0.25
 @pytest.fixture
 def paced_s(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Install pacing for one test, and return the list of durations that it would have taken."""
+    compute_fingerprint(torch.device("cpu"))  # a trainer does this once, before its first round
     durations: list[float] = []
 
     def record(seconds: float) -> nullcontext[None]:
