@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from ipaddress import IPv4Address
+from itertools import pairwise
 from pathlib import Path
 from random import Random
 
@@ -282,11 +283,11 @@ async def test_member_that_poses_as_a_hub_and_invents_peers_costs_bounded_memory
         tracemalloc.start()
         try:
             await flood()  # fills the tables, which then grow once as their entries turn over
-            before_bytes = await flood()
-            after_bytes = await flood()
+            retained_bytes = [await flood() for _ in range(3)]
         finally:
             tracemalloc.stop()
-        assert after_bytes - before_bytes < 32 << 10
+        # A leak grows with every flood. Streams that are still open raise only one measurement.
+        assert min(after - before for before, after in pairwise(retained_bytes)) < 32 << 10
         await alice.echo(bob)
         await bob.echo(alice)
 
