@@ -44,7 +44,7 @@ from psyche_p2p.wire import (
     max_encoded_bytes,
 )
 from psyche_p2p.wire.framing import MAX_VARINT_BYTES, decode_varint
-from psyche_p2p.wire.messages import Arithmetic
+from psyche_p2p.wire.messages import Arithmetic, Prefix
 
 _HASH_STEP_BYTES = 1 << 20
 _HEADER_BYTES = 16 << 10
@@ -189,6 +189,7 @@ def draft_header(
     targets_commitment: SignedCommitment | None = None,
     previous: BlobHash | None = None,
     max_tier: int = 0,
+    prefix: Prefix | None = None,
 ) -> BlobHeader:
     """Build a header without sections, for `seal_blob` to complete."""
     return BlobHeader(
@@ -213,6 +214,7 @@ def draft_header(
         helper=origin.helper,
         max_tier=max_tier,
         arithmetic=origin.arithmetic,
+        prefix=prefix,
     )
 
 
@@ -318,6 +320,7 @@ def _check_presence(header: BlobHeader) -> Iterator[str]:
         ("param_round", header.param_round > 0, (), _FROM_A_BATCH),
         ("arithmetic", header.arithmetic is not None, (), _FROM_A_BATCH),
         ("previous", header.previous is not None, (), update),
+        ("prefix", header.prefix is not None, (), update),
         ("shard_count", header.shard_count > 0, STRIPED, (*STRIPED, *update)),
     ):
         if not is_set and kind in required_by:

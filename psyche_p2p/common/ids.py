@@ -5,8 +5,10 @@ key's protobuf form. The key can be read back out of it, so a PeerId is enough t
 signature (https://github.com/libp2p/specs/blob/master/peer-ids/peer-ids.md).
 """
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import batched, chain, pairwise
 from typing import NewType, Protocol
 
 PeerId = NewType("PeerId", str)
@@ -27,6 +29,8 @@ Tier = NewType("Tier", int)
 
 PUBLIC_KEY_BYTES = 32
 SIGNATURE_BYTES = 64
+MAX_GAPS = 4
+"""The most gaps in a batch. Every attestation lists the batches of all its updates."""
 MAX_TIER = 7
 """The highest tier, and so the smallest model. Tier 0 is the full model.
 
@@ -43,21 +47,55 @@ _BASE58_VALUE = {character: value for value, character in enumerate(_BASE58)}
 
 @dataclass(frozen=True, slots=True, order=True)
 class BatchInterval:
-    """The sample indices `start <= i < end` given to one trainer."""
+    """The sample indices `start <= i < end` given to one trainer, except those in `gaps`."""
 
     start: int
     end: int
+    gaps: tuple[int, ...] = ()
+    """The start and the end of each interval that is left out, in ascending order."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.start < self.end:
             raise ValueError(f"a batch needs 0 <= start < end, not [{self.start}, {self.end})")
+        if not self.gaps:
+            return
+        are_rising = all(low < high for low, high in pairwise((self.start, *self.gaps, self.end)))
+        if not are_rising or len(self.gaps) % 2 or len(self.gaps) > 2 * MAX_GAPS:
+            raise ValueError(f"a batch needs at most {MAX_GAPS} separate gaps within its bounds")
+
+    @classmethod
+    def join(cls, parts: Sequence[range]) -> BatchInterval:
+        """Return the batch of these ascending ranges, none of which is empty."""
+        gaps: list[int] = []
+        for before, after in pairwise(parts):
+            if before.stop < after.start:
+                gaps += (before.stop, after.start)
+        return cls(parts[0].start, parts[-1].stop, tuple(gaps))
 
     @property
     def size(self) -> int:
-        return self.end - self.start
+        return self.end - self.start - sum(self.gaps[1::2]) + sum(self.gaps[::2])
+
+    @property
+    def parts(self) -> list[range]:
+        bounds = (self.start, *self.gaps, self.end)
+        return [range(start, end) for start, end in batched(bounds, 2, strict=True)]
+
+    @property
+    def indices(self) -> Iterator[int]:
+        return chain.from_iterable(self.parts)
+
+    def list_after(self, count: int) -> list[range]:
+        """Return the ranges that follow the first `count` samples."""
+        rest = []
+        for part in self.parts:
+            if count < len(part):
+                rest.append(part[count:])
+            count = max(0, count - len(part))
+        return rest
 
     def __str__(self) -> str:
-        return f"[{self.start}, {self.end})"
+        return " + ".join(f"[{part.start}, {part.stop})" for part in self.parts)
 
 
 @dataclass(frozen=True, slots=True)

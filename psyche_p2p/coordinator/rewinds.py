@@ -29,8 +29,8 @@ from psyche_p2p.coordinator.state.require import (
 )
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.wire.commands import PeerSignature, Rewind
-from psyche_p2p.wire.messages import Phase
-from psyche_p2p.wire.records import Account, ClosedRound, RewindPoint, RewindRound, Slot
+from psyche_p2p.wire.messages import AttestedBlob, Phase
+from psyche_p2p.wire.records import Account, ClosedRound, OpenRound, RewindPoint, RewindRound
 
 MAX_REWIND_POINTS = 8
 """The maximum number of rewind points that the state keeps."""
@@ -89,13 +89,14 @@ def _with_rewind_points(state: State, points: tuple[RewindPoint, ...]) -> State:
     return replace(state, rewind_points=points)
 
 
-def note_samples(state: State, accepted: Iterable[Slot]) -> State:
+def note_samples(state: State, opened: OpenRound, accepted: Iterable[AttestedBlob]) -> State:
     """Count a closing round's samples for their trainers, and for their teachers too."""
     supplied: Counter[PeerId] = Counter()
-    for slot in accepted:
-        supplied[slot.trainer] += slot.batch.size
-        if slot.teacher is not None:
-            supplied[slot.teacher] += slot.batch.size
+    teachers = {slot.trainer: slot.teacher for slot in opened.slots}
+    for blob in accepted:
+        supplied[blob.trainer] += blob.samples
+        if (teacher := teachers[blob.trainer]) is not None:
+            supplied[teacher] += blob.samples
     counted = []
     for account in filter(None, map(state.find_account, supplied)):
         before = (count_samples_since(state, account, point) for point in state.rewind_points)

@@ -10,6 +10,7 @@ from typing import Any
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import PeerId, StateRoot, short_id
 from psyche_p2p.coordinator.absences import apply_record_absence
+from psyche_p2p.coordinator.assignment import offer_to_joiners
 from psyche_p2p.coordinator.audits import apply_record_verdict
 from psyche_p2p.coordinator.blocks import (
     compute_block_hash,
@@ -25,7 +26,6 @@ from psyche_p2p.coordinator.epochs import (
     seat_new_voters,
 )
 from psyche_p2p.coordinator.full_model import note_full_holders
-from psyche_p2p.coordinator.late_slots import add_late_slots
 from psyche_p2p.coordinator.membership import apply_admit, apply_release, apply_revoke, with_members
 from psyche_p2p.coordinator.misconduct import (
     apply_eject_for_commitments,
@@ -116,7 +116,7 @@ def run_block(state: State, block: Block, commands: Iterable[AnyCommand], verify
     if enter_count > 1:
         raise Rejected(f"{enter_count} Enter commands, a block may have at most one")
     # After all commands, so that a round closes with the slots that it had before the block.
-    extended = seat_new_voters(add_late_slots(state, working))
+    extended = seat_new_voters(offer_to_joiners(state, working))
     return _note_passed_over(extended, proposer_order(state), block)
 
 

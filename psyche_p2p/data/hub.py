@@ -34,7 +34,7 @@ from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config.fields import HUB_HEADER_BYTES, MAX_HUB_FILES
 from psyche_p2p.config.schema import HubConfig, RunConfig
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.planner import find_max_growth
+from psyche_p2p.coordinator.sizes import find_max_growth
 from psyche_p2p.data.http import HUB_PIECE_BYTES, Mirrors, locate_partial
 from psyche_p2p.data.manifest import Manifest, ManifestEntry
 from psyche_p2p.data.samples import Permutation, Samples, SlotSamples

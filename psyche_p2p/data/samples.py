@@ -90,7 +90,7 @@ class SlotSamples(ABC):
 
     def train_samples(self, batch: BatchInterval) -> Samples:
         """Return the training samples of a batch."""
-        return self._gather([self._train_slot(index) for index in range(batch.start, batch.end)])
+        return self._gather([self._train_slot(index) for index in batch.indices])
 
     def heldout_samples(self, start: int, count: int) -> Samples:
         """Return up to `count` held-out samples, which are never trained on."""
@@ -154,7 +154,7 @@ class TokenSamples(SlotSamples):
 
     def prefetch(self, batch: BatchInterval) -> None:
         if self._downloader is not None:
-            slots = map(self._train_slot, range(batch.start, batch.end))
+            slots = map(self._train_slot, batch.indices)
             self._downloader.prefetch([self._find_span(slot) for slot in slots])
 
     def _find_span(self, slot: int) -> slice:
@@ -194,7 +194,7 @@ class MixedSamples:
 
     def train_samples(self, batch: BatchInterval) -> Samples:
         """Return the training samples of a batch."""
-        places = [self._mixing.place(index) for index in range(batch.start, batch.end)]
+        places = [self._mixing.place(index) for index in batch.indices]
         return self._gather(places, is_heldout=False)
 
     def heldout_samples(self, start: int, count: int) -> Samples:
@@ -203,7 +203,8 @@ class MixedSamples:
         return self._gather(places, is_heldout=True)
 
     def prefetch(self, batch: BatchInterval) -> None:
-        places = [self._mixing.place(index) for index in range(batch.start, batch.end)]
+        *_, newest = batch.parts  # the returned ones were offered before, far from these
+        places = [self._mixing.place(index) for index in newest]
         for number, part in enumerate(self.parts):
             # A part's indices are shuffled only within a cycle, so few lie between the wanted ones.
             if wanted := [within for owner, within in places if owner == number]:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import EpochIndex
 from psyche_p2p.config.fields import MAX_FLOAT, MAX_INTEGER, MAX_SPEED_RATIO
-from psyche_p2p.coordinator.state.budget import count_committed, is_spent, trim_returned
+from psyche_p2p.coordinator.state.budget import find_position, is_spent, trim_returned
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import amend_rules
 from psyche_p2p.wire.messages import Amendment, Phase
@@ -67,7 +67,7 @@ def _require_possible(state: State, amendment: Amendment) -> None:
         raise Rejected("this amendment changes nothing")
     if ratio is not None and ratio > MAX_SPEED_RATIO:
         raise Rejected(f"a speed ratio of {ratio:,}", "choose 0, which lifts the cap")
-    spent = count_committed(state) * rules.sequence_length
+    spent = find_position(state) * rules.sequence_length
     least = max(spent + 1, rules.schedule.warmup_tokens)
     if tokens is not None and not least <= tokens <= MAX_INTEGER:
         bound = f"at least {least:,}" if tokens < least else f"at most {MAX_INTEGER:,}"

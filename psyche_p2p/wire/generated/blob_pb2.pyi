@@ -75,7 +75,7 @@ class Arithmetic(_message.Message):
     def __init__(self, environment: _Optional[str] = ..., fingerprint: _Optional[int] = ..., is_bfloat16: _Optional[bool] = ..., micro_batch: _Optional[int] = ..., threads: _Optional[int] = ..., graphs: _Optional[str] = ..., is_repeatable: _Optional[bool] = ...) -> None: ...
 
 class BlobHeader(_message.Message):
-    __slots__ = ("version", "kind", "run_id", "epoch", "round", "batch", "producer", "tier", "schema_hash", "codec", "tensors", "sections", "tokens", "loss", "payload_hash", "targets_commitment", "param_round", "previous", "shard_count", "shard", "helper", "max_tier", "arithmetic")
+    __slots__ = ("version", "kind", "run_id", "epoch", "round", "batch", "producer", "tier", "schema_hash", "codec", "tensors", "sections", "tokens", "loss", "payload_hash", "targets_commitment", "param_round", "previous", "shard_count", "shard", "helper", "max_tier", "arithmetic", "prefix")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
@@ -99,6 +99,7 @@ class BlobHeader(_message.Message):
     HELPER_FIELD_NUMBER: _ClassVar[int]
     MAX_TIER_FIELD_NUMBER: _ClassVar[int]
     ARITHMETIC_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
     version: int
     kind: BlobKind
     run_id: bytes
@@ -122,7 +123,8 @@ class BlobHeader(_message.Message):
     helper: _common_pb2.Helper
     max_tier: int
     arithmetic: Arithmetic
-    def __init__(self, version: _Optional[int] = ..., kind: _Optional[_Union[BlobKind, str]] = ..., run_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., round: _Optional[int] = ..., batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., producer: _Optional[bytes] = ..., tier: _Optional[int] = ..., schema_hash: _Optional[bytes] = ..., codec: _Optional[_Union[CodecParameters, _Mapping]] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., sections: _Optional[_Iterable[_Union[Section, _Mapping]]] = ..., tokens: _Optional[int] = ..., loss: _Optional[float] = ..., payload_hash: _Optional[bytes] = ..., targets_commitment: _Optional[_Union[_round_pb2.SignedCommitment, _Mapping]] = ..., param_round: _Optional[int] = ..., previous: _Optional[bytes] = ..., shard_count: _Optional[int] = ..., shard: _Optional[int] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ..., max_tier: _Optional[int] = ..., arithmetic: _Optional[_Union[Arithmetic, _Mapping]] = ...) -> None: ...
+    prefix: Prefix
+    def __init__(self, version: _Optional[int] = ..., kind: _Optional[_Union[BlobKind, str]] = ..., run_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., round: _Optional[int] = ..., batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., producer: _Optional[bytes] = ..., tier: _Optional[int] = ..., schema_hash: _Optional[bytes] = ..., codec: _Optional[_Union[CodecParameters, _Mapping]] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., sections: _Optional[_Iterable[_Union[Section, _Mapping]]] = ..., tokens: _Optional[int] = ..., loss: _Optional[float] = ..., payload_hash: _Optional[bytes] = ..., targets_commitment: _Optional[_Union[_round_pb2.SignedCommitment, _Mapping]] = ..., param_round: _Optional[int] = ..., previous: _Optional[bytes] = ..., shard_count: _Optional[int] = ..., shard: _Optional[int] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ..., max_tier: _Optional[int] = ..., arithmetic: _Optional[_Union[Arithmetic, _Mapping]] = ..., prefix: _Optional[_Union[Prefix, _Mapping]] = ...) -> None: ...
 
 class ChunkManifest(_message.Message):
     __slots__ = ("size_bytes", "chunks")
@@ -131,3 +133,13 @@ class ChunkManifest(_message.Message):
     size_bytes: int
     chunks: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, size_bytes: _Optional[int] = ..., chunks: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class Prefix(_message.Message):
+    __slots__ = ("samples", "steps", "early_steps")
+    SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    STEPS_FIELD_NUMBER: _ClassVar[int]
+    EARLY_STEPS_FIELD_NUMBER: _ClassVar[int]
+    samples: int
+    steps: int
+    early_steps: int
+    def __init__(self, samples: _Optional[int] = ..., steps: _Optional[int] = ..., early_steps: _Optional[int] = ...) -> None: ...

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16psyche/v1/common.proto\x12\tpsyche.v1\"+\n\rBatchInterval\x12\r\n\x05start\x18\x01 \x01(\x04\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x04\"\x19\n\x06Helper\x12\x0f\n\x07percent\x18\x01 \x01(\rb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16psyche/v1/common.proto\x12\tpsyche.v1\"9\n\rBatchInterval\x12\r\n\x05start\x18\x01 \x01(\x04\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x04\x12\x0c\n\x04gaps\x18\x03 \x03(\x04\"\x19\n\x06Helper\x12\x0f\n\x07percent\x18\x01 \x01(\rb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,7 +32,7 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'psyche.v1.common_pb2', _glo
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_BATCHINTERVAL']._serialized_start=37
-  _globals['_BATCHINTERVAL']._serialized_end=80
-  _globals['_HELPER']._serialized_start=82
-  _globals['_HELPER']._serialized_end=107
+  _globals['_BATCHINTERVAL']._serialized_end=94
+  _globals['_HELPER']._serialized_start=96
+  _globals['_HELPER']._serialized_end=121
 # @@protoc_insertion_point(module_scope)

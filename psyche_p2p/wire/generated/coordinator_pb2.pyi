@@ -37,18 +37,6 @@ class MemberStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     MEMBER_STATUS_WITHDRAWN: _ClassVar[MemberStatus]
     MEMBER_STATUS_DROPPED: _ClassVar[MemberStatus]
     MEMBER_STATUS_EJECTED: _ClassVar[MemberStatus]
-
-class SizeReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    SIZE_REASON_UNSPECIFIED: _ClassVar[SizeReason]
-    SIZE_REASON_CONFIGURED: _ClassVar[SizeReason]
-    SIZE_REASON_SLOW_LINK: _ClassVar[SizeReason]
-    SIZE_REASON_NO_GAIN: _ClassVar[SizeReason]
-    SIZE_REASON_WAITS: _ClassVar[SizeReason]
-    SIZE_REASON_DEADLINE: _ClassVar[SizeReason]
-    SIZE_REASON_ROOM: _ClassVar[SizeReason]
-    SIZE_REASON_PROBE: _ClassVar[SizeReason]
-    SIZE_REASON_JOINER: _ClassVar[SizeReason]
 COMMAND_KIND_UNSPECIFIED: CommandKind
 COMMAND_KIND_ADMIT: CommandKind
 COMMAND_KIND_RELEASE: CommandKind
@@ -70,15 +58,6 @@ MEMBER_STATUS_ACTIVE: MemberStatus
 MEMBER_STATUS_WITHDRAWN: MemberStatus
 MEMBER_STATUS_DROPPED: MemberStatus
 MEMBER_STATUS_EJECTED: MemberStatus
-SIZE_REASON_UNSPECIFIED: SizeReason
-SIZE_REASON_CONFIGURED: SizeReason
-SIZE_REASON_SLOW_LINK: SizeReason
-SIZE_REASON_NO_GAIN: SizeReason
-SIZE_REASON_WAITS: SizeReason
-SIZE_REASON_DEADLINE: SizeReason
-SIZE_REASON_ROOM: SizeReason
-SIZE_REASON_PROBE: SizeReason
-SIZE_REASON_JOINER: SizeReason
 
 class Admit(_message.Message):
     __slots__ = ("peer", "join", "signature")
@@ -193,7 +172,7 @@ class Enter(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., ready: _Optional[_Iterable[_Union[PeerSignature, _Mapping]]] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("slot", "blob_hash", "size_bytes", "payload_hash", "tokens_per_s", "signature", "needs_previous")
+    __slots__ = ("slot", "blob_hash", "size_bytes", "payload_hash", "tokens_per_s", "signature", "needs_previous", "untrained")
     SLOT_FIELD_NUMBER: _ClassVar[int]
     BLOB_HASH_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -201,6 +180,7 @@ class Contribution(_message.Message):
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     NEEDS_PREVIOUS_FIELD_NUMBER: _ClassVar[int]
+    UNTRAINED_FIELD_NUMBER: _ClassVar[int]
     slot: int
     blob_hash: bytes
     size_bytes: int
@@ -208,33 +188,26 @@ class Contribution(_message.Message):
     tokens_per_s: int
     signature: bytes
     needs_previous: bool
-    def __init__(self, slot: _Optional[int] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., payload_hash: _Optional[bytes] = ..., tokens_per_s: _Optional[int] = ..., signature: _Optional[bytes] = ..., needs_previous: _Optional[bool] = ...) -> None: ...
+    untrained: int
+    def __init__(self, slot: _Optional[int] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., payload_hash: _Optional[bytes] = ..., tokens_per_s: _Optional[int] = ..., signature: _Optional[bytes] = ..., needs_previous: _Optional[bool] = ..., untrained: _Optional[int] = ...) -> None: ...
 
 class Witnessing(_message.Message):
-    __slots__ = ("witness", "held", "param_round", "param_roots", "pace_ms", "turnaround_ms", "signature", "transfer_ms", "is_deserted", "is_interrupted", "wanted_size")
+    __slots__ = ("witness", "held", "param_round", "param_roots", "signature", "is_deserted", "wanted_size")
     WITNESS_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROOTS_FIELD_NUMBER: _ClassVar[int]
-    PACE_MS_FIELD_NUMBER: _ClassVar[int]
-    TURNAROUND_MS_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
-    TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
     IS_DESERTED_FIELD_NUMBER: _ClassVar[int]
-    IS_INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
     WANTED_SIZE_FIELD_NUMBER: _ClassVar[int]
     witness: int
     held: bytes
     param_round: int
     param_roots: _containers.RepeatedScalarFieldContainer[bytes]
-    pace_ms: int
-    turnaround_ms: int
     signature: bytes
-    transfer_ms: int
     is_deserted: bool
-    is_interrupted: bool
     wanted_size: _round_pb2.RoundSize
-    def __init__(self, witness: _Optional[int] = ..., held: _Optional[bytes] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., signature: _Optional[bytes] = ..., transfer_ms: _Optional[int] = ..., is_deserted: _Optional[bool] = ..., is_interrupted: _Optional[bool] = ..., wanted_size: _Optional[_Union[_round_pb2.RoundSize, _Mapping]] = ...) -> None: ...
+    def __init__(self, witness: _Optional[int] = ..., held: _Optional[bytes] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., signature: _Optional[bytes] = ..., is_deserted: _Optional[bool] = ..., wanted_size: _Optional[_Union[_round_pb2.RoundSize, _Mapping]] = ...) -> None: ...
 
 class CloseRound(_message.Message):
     __slots__ = ("epoch", "round", "contributions", "witnessings")
@@ -343,7 +316,7 @@ class Applicant(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "was_skipped", "tokens_per_s", "has_voting_rights", "strikes", "allowance", "entered_round")
+    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "was_skipped", "tokens_per_s", "has_voting_rights", "strikes", "entered_round")
     PEER_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
@@ -353,7 +326,6 @@ class Member(_message.Message):
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     HAS_VOTING_RIGHTS_FIELD_NUMBER: _ClassVar[int]
     STRIKES_FIELD_NUMBER: _ClassVar[int]
-    ALLOWANCE_FIELD_NUMBER: _ClassVar[int]
     ENTERED_ROUND_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     join: _membership_pb2.Join
@@ -364,19 +336,8 @@ class Member(_message.Message):
     tokens_per_s: int
     has_voting_rights: bool
     strikes: int
-    allowance: Allowance
     entered_round: int
-    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., was_skipped: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., strikes: _Optional[int] = ..., allowance: _Optional[_Union[Allowance, _Mapping]] = ..., entered_round: _Optional[int] = ...) -> None: ...
-
-class Allowance(_message.Message):
-    __slots__ = ("round", "grace_ms", "renewal_ms")
-    ROUND_FIELD_NUMBER: _ClassVar[int]
-    GRACE_MS_FIELD_NUMBER: _ClassVar[int]
-    RENEWAL_MS_FIELD_NUMBER: _ClassVar[int]
-    round: int
-    grace_ms: int
-    renewal_ms: int
-    def __init__(self, round: _Optional[int] = ..., grace_ms: _Optional[int] = ..., renewal_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., was_skipped: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., strikes: _Optional[int] = ..., entered_round: _Optional[int] = ...) -> None: ...
 
 class PassedAudit(_message.Message):
     __slots__ = ("round", "auditor")
@@ -387,7 +348,7 @@ class PassedAudit(_message.Message):
     def __init__(self, round: _Optional[int] = ..., auditor: _Optional[bytes] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "pardon_height", "pardon_round", "has_passed_audits", "passes", "passed_rounds", "first_round", "lowest_tier", "samples_since", "suspect_round", "widest_percent", "vesting", "name", "helped_rounds")
+    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "pardon_height", "pardon_round", "has_passed_audits", "passes", "passed_rounds", "first_round", "lowest_tier", "samples_since", "suspect_round", "widest_percent", "vesting", "name")
     PEER_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     POINTS_FIELD_NUMBER: _ClassVar[int]
@@ -407,7 +368,6 @@ class Account(_message.Message):
     WIDEST_PERCENT_FIELD_NUMBER: _ClassVar[int]
     VESTING_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
-    HELPED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     nonce: int
     points: int
@@ -427,8 +387,7 @@ class Account(_message.Message):
     widest_percent: int
     vesting: _containers.RepeatedScalarFieldContainer[int]
     name: str
-    helped_rounds: int
-    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., has_passed_audits: _Optional[bool] = ..., passes: _Optional[_Iterable[_Union[PassedAudit, _Mapping]]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., samples_since: _Optional[_Iterable[int]] = ..., suspect_round: _Optional[int] = ..., widest_percent: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ..., helped_rounds: _Optional[int] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., has_passed_audits: _Optional[bool] = ..., passes: _Optional[_Iterable[_Union[PassedAudit, _Mapping]]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., samples_since: _Optional[_Iterable[int]] = ..., suspect_round: _Optional[int] = ..., widest_percent: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ...) -> None: ...
 
 class InvitationRecord(_message.Message):
     __slots__ = ("id", "expires_ms", "admitted", "is_revoked")
@@ -465,7 +424,7 @@ class Group(_message.Message):
     def __init__(self, seats: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class OpenRound(_message.Message):
-    __slots__ = ("round", "seed", "learning_rate_bits", "local_steps", "bits", "slots", "committee", "fault_bound", "planned_ms", "samples", "groups", "has_distillation_ended", "lookahead")
+    __slots__ = ("round", "seed", "learning_rate_bits", "local_steps", "bits", "slots", "committee", "fault_bound", "planned_ms", "samples", "groups", "has_distillation_ended", "lookahead", "surplus_steps")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     SEED_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
@@ -479,6 +438,7 @@ class OpenRound(_message.Message):
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     HAS_DISTILLATION_ENDED_FIELD_NUMBER: _ClassVar[int]
     LOOKAHEAD_FIELD_NUMBER: _ClassVar[int]
+    SURPLUS_STEPS_FIELD_NUMBER: _ClassVar[int]
     round: int
     seed: bytes
     learning_rate_bits: int
@@ -492,22 +452,21 @@ class OpenRound(_message.Message):
     groups: _containers.RepeatedCompositeFieldContainer[Group]
     has_distillation_ended: bool
     lookahead: Lookahead
-    def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ..., planned_ms: _Optional[int] = ..., samples: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., has_distillation_ended: _Optional[bool] = ..., lookahead: _Optional[_Union[Lookahead, _Mapping]] = ...) -> None: ...
+    surplus_steps: int
+    def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ..., planned_ms: _Optional[int] = ..., samples: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., has_distillation_ended: _Optional[bool] = ..., lookahead: _Optional[_Union[Lookahead, _Mapping]] = ..., surplus_steps: _Optional[int] = ...) -> None: ...
 
 class Lookahead(_message.Message):
-    __slots__ = ("early_steps", "momentum_permille", "trainers", "samples")
-    EARLY_STEPS_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("momentum_permille", "trainers", "samples")
     MOMENTUM_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     TRAINERS_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
-    early_steps: int
     momentum_permille: int
     trainers: int
     samples: int
-    def __init__(self, early_steps: _Optional[int] = ..., momentum_permille: _Optional[int] = ..., trainers: _Optional[int] = ..., samples: _Optional[int] = ...) -> None: ...
+    def __init__(self, momentum_permille: _Optional[int] = ..., trainers: _Optional[int] = ..., samples: _Optional[int] = ...) -> None: ...
 
 class ClosedRound(_message.Message):
-    __slots__ = ("round", "learning_rate_bits", "local_steps", "bits", "accepted", "copies", "groups", "sums", "momentum_permille", "step_permille", "lookahead")
+    __slots__ = ("round", "learning_rate_bits", "local_steps", "bits", "accepted", "copies", "groups", "sums", "momentum_permille", "step_permille", "lookahead", "surplus_steps")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -519,6 +478,7 @@ class ClosedRound(_message.Message):
     MOMENTUM_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     STEP_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     LOOKAHEAD_FIELD_NUMBER: _ClassVar[int]
+    SURPLUS_STEPS_FIELD_NUMBER: _ClassVar[int]
     round: int
     learning_rate_bits: int
     local_steps: int
@@ -530,67 +490,20 @@ class ClosedRound(_message.Message):
     momentum_permille: int
     step_permille: int
     lookahead: Lookahead
-    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ..., momentum_permille: _Optional[int] = ..., step_permille: _Optional[int] = ..., lookahead: _Optional[_Union[Lookahead, _Mapping]] = ...) -> None: ...
-
-class RoundTiming(_message.Message):
-    __slots__ = ("round_ms", "planned_ms", "transfer_ms", "alone_ms", "growth")
-    ROUND_MS_FIELD_NUMBER: _ClassVar[int]
-    PLANNED_MS_FIELD_NUMBER: _ClassVar[int]
-    TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
-    ALONE_MS_FIELD_NUMBER: _ClassVar[int]
-    GROWTH_FIELD_NUMBER: _ClassVar[int]
-    round_ms: int
-    planned_ms: int
-    transfer_ms: int
-    alone_ms: int
-    growth: int
-    def __init__(self, round_ms: _Optional[int] = ..., planned_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., alone_ms: _Optional[int] = ..., growth: _Optional[int] = ...) -> None: ...
-
-class Sizing(_message.Message):
-    __slots__ = ("bits", "growth", "since_round", "reason", "timings", "before", "before_bits", "futile_transfer_ms", "probe_round", "catch_up_rounds", "early_ms")
-    BITS_FIELD_NUMBER: _ClassVar[int]
-    GROWTH_FIELD_NUMBER: _ClassVar[int]
-    SINCE_ROUND_FIELD_NUMBER: _ClassVar[int]
-    REASON_FIELD_NUMBER: _ClassVar[int]
-    TIMINGS_FIELD_NUMBER: _ClassVar[int]
-    BEFORE_FIELD_NUMBER: _ClassVar[int]
-    BEFORE_BITS_FIELD_NUMBER: _ClassVar[int]
-    FUTILE_TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
-    PROBE_ROUND_FIELD_NUMBER: _ClassVar[int]
-    CATCH_UP_ROUNDS_FIELD_NUMBER: _ClassVar[int]
-    EARLY_MS_FIELD_NUMBER: _ClassVar[int]
-    bits: float
-    growth: int
-    since_round: int
-    reason: SizeReason
-    timings: _containers.RepeatedCompositeFieldContainer[RoundTiming]
-    before: RoundTiming
-    before_bits: float
-    futile_transfer_ms: int
-    probe_round: int
-    catch_up_rounds: int
-    early_ms: int
-    def __init__(self, bits: _Optional[float] = ..., growth: _Optional[int] = ..., since_round: _Optional[int] = ..., reason: _Optional[_Union[SizeReason, str]] = ..., timings: _Optional[_Iterable[_Union[RoundTiming, _Mapping]]] = ..., before: _Optional[_Union[RoundTiming, _Mapping]] = ..., before_bits: _Optional[float] = ..., futile_transfer_ms: _Optional[int] = ..., probe_round: _Optional[int] = ..., catch_up_rounds: _Optional[int] = ..., early_ms: _Optional[int] = ...) -> None: ...
+    surplus_steps: int
+    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[float] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ..., momentum_permille: _Optional[int] = ..., step_permille: _Optional[int] = ..., lookahead: _Optional[_Union[Lookahead, _Mapping]] = ..., surplus_steps: _Optional[int] = ...) -> None: ...
 
 class SealedRound(_message.Message):
-    __slots__ = ("closed", "pace_ms", "turnaround_ms", "patience_ms", "deadline_ms", "wanted_size", "transfer_ms", "is_disturbed")
+    __slots__ = ("closed", "patience_ms", "deadline_ms", "wanted_size")
     CLOSED_FIELD_NUMBER: _ClassVar[int]
-    PACE_MS_FIELD_NUMBER: _ClassVar[int]
-    TURNAROUND_MS_FIELD_NUMBER: _ClassVar[int]
     PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
     WANTED_SIZE_FIELD_NUMBER: _ClassVar[int]
-    TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
-    IS_DISTURBED_FIELD_NUMBER: _ClassVar[int]
     closed: ClosedRound
-    pace_ms: int
-    turnaround_ms: int
     patience_ms: int
     deadline_ms: int
     wanted_size: _round_pb2.RoundSize
-    transfer_ms: int
-    is_disturbed: bool
-    def __init__(self, closed: _Optional[_Union[ClosedRound, _Mapping]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., patience_ms: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., wanted_size: _Optional[_Union[_round_pb2.RoundSize, _Mapping]] = ..., transfer_ms: _Optional[int] = ..., is_disturbed: _Optional[bool] = ...) -> None: ...
+    def __init__(self, closed: _Optional[_Union[ClosedRound, _Mapping]] = ..., patience_ms: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., wanted_size: _Optional[_Union[_round_pb2.RoundSize, _Mapping]] = ...) -> None: ...
 
 class Accusation(_message.Message):
     __slots__ = ("verdict", "signers")
@@ -633,7 +546,7 @@ class UnconfirmedRoot(_message.Message):
     def __init__(self, place: _Optional[int] = ..., param_round: _Optional[int] = ..., signers: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class StateRecord(_message.Message):
-    __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "usual_round_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "accusations", "invitations", "trained_samples", "returned_batches", "amendments", "payouts", "sealed", "sizing", "rewind_points", "rewinds", "rewind_target", "slowdown", "full_holders", "full_tier", "has_distillation_ended", "invitees", "unconfirmed", "seating")
+    __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "planned_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "accusations", "invitations", "trained_samples", "returned_batches", "amendments", "payouts", "sealed", "sizing", "rewind_points", "rewinds", "rewind_target", "full_holders", "full_tier", "has_distillation_ended", "invitees", "unconfirmed", "seating")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_HASH_FIELD_NUMBER: _ClassVar[int]
     HEIGHT_FIELD_NUMBER: _ClassVar[int]
@@ -657,7 +570,7 @@ class StateRecord(_message.Message):
     OPEN_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     CLOSED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     HEAD_SINCE_MS_FIELD_NUMBER: _ClassVar[int]
-    USUAL_ROUND_MS_FIELD_NUMBER: _ClassVar[int]
+    PLANNED_MS_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROOTS_FIELD_NUMBER: _ClassVar[int]
     CLOSING_COMMITTEE_FIELD_NUMBER: _ClassVar[int]
@@ -675,7 +588,6 @@ class StateRecord(_message.Message):
     REWIND_POINTS_FIELD_NUMBER: _ClassVar[int]
     REWINDS_FIELD_NUMBER: _ClassVar[int]
     REWIND_TARGET_FIELD_NUMBER: _ClassVar[int]
-    SLOWDOWN_FIELD_NUMBER: _ClassVar[int]
     FULL_HOLDERS_FIELD_NUMBER: _ClassVar[int]
     FULL_TIER_FIELD_NUMBER: _ClassVar[int]
     HAS_DISTILLATION_ENDED_FIELD_NUMBER: _ClassVar[int]
@@ -705,7 +617,7 @@ class StateRecord(_message.Message):
     open_rounds: _containers.RepeatedCompositeFieldContainer[OpenRound]
     closed_rounds: _containers.RepeatedCompositeFieldContainer[ClosedRound]
     head_since_ms: int
-    usual_round_ms: int
+    planned_ms: int
     param_round: int
     param_roots: _containers.RepeatedScalarFieldContainer[bytes]
     closing_committee: _containers.RepeatedScalarFieldContainer[bytes]
@@ -719,15 +631,14 @@ class StateRecord(_message.Message):
     amendments: _containers.RepeatedCompositeFieldContainer[_membership_pb2.Amendment]
     payouts: _containers.RepeatedCompositeFieldContainer[_membership_pb2.Payout]
     sealed: SealedRound
-    sizing: Sizing
+    sizing: _round_pb2.RoundSize
     rewind_points: _containers.RepeatedCompositeFieldContainer[RewindPoint]
     rewinds: _containers.RepeatedCompositeFieldContainer[RewindRound]
     rewind_target: int
-    slowdown: RoundTiming
     full_holders: _containers.RepeatedScalarFieldContainer[bytes]
     full_tier: int
     has_distillation_ended: bool
     invitees: _containers.RepeatedScalarFieldContainer[bytes]
     unconfirmed: _containers.RepeatedCompositeFieldContainer[UnconfirmedRoot]
     seating: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., accusations: _Optional[_Iterable[_Union[Accusation, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., amendments: _Optional[_Iterable[_Union[_membership_pb2.Amendment, _Mapping]]] = ..., payouts: _Optional[_Iterable[_Union[_membership_pb2.Payout, _Mapping]]] = ..., sealed: _Optional[_Union[SealedRound, _Mapping]] = ..., sizing: _Optional[_Union[Sizing, _Mapping]] = ..., rewind_points: _Optional[_Iterable[_Union[RewindPoint, _Mapping]]] = ..., rewinds: _Optional[_Iterable[_Union[RewindRound, _Mapping]]] = ..., rewind_target: _Optional[int] = ..., slowdown: _Optional[_Union[RoundTiming, _Mapping]] = ..., full_holders: _Optional[_Iterable[bytes]] = ..., full_tier: _Optional[int] = ..., has_distillation_ended: _Optional[bool] = ..., invitees: _Optional[_Iterable[bytes]] = ..., unconfirmed: _Optional[_Iterable[_Union[UnconfirmedRoot, _Mapping]]] = ..., seating: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., planned_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., accusations: _Optional[_Iterable[_Union[Accusation, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., amendments: _Optional[_Iterable[_Union[_membership_pb2.Amendment, _Mapping]]] = ..., payouts: _Optional[_Iterable[_Union[_membership_pb2.Payout, _Mapping]]] = ..., sealed: _Optional[_Union[SealedRound, _Mapping]] = ..., sizing: _Optional[_Union[_round_pb2.RoundSize, _Mapping]] = ..., rewind_points: _Optional[_Iterable[_Union[RewindPoint, _Mapping]]] = ..., rewinds: _Optional[_Iterable[_Union[RewindRound, _Mapping]]] = ..., rewind_target: _Optional[int] = ..., full_holders: _Optional[_Iterable[bytes]] = ..., full_tier: _Optional[int] = ..., has_distillation_ended: _Optional[bool] = ..., invitees: _Optional[_Iterable[bytes]] = ..., unconfirmed: _Optional[_Iterable[_Union[UnconfirmedRoot, _Mapping]]] = ..., seating: _Optional[_Iterable[bytes]] = ...) -> None: ...

@@ -25,41 +25,41 @@ _sym_db = _symbol_database.Default()
 from psyche_p2p.wire.generated import common_pb2 as psyche_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15psyche/v1/round.proto\x12\tpsyche.v1\x1a\x16psyche/v1/common.proto\"\xbe\x01\n\nCommitment\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\'\n\x05\x62\x61tch\x18\x03 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x11\n\tblob_hash\x18\x04 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x05 \x01(\x04\x12\x14\n\x0cpayload_hash\x18\x06 \x01(\x0c\x12\x14\n\x0ctokens_per_s\x18\x07 \x01(\x04\x12\x16\n\x0eneeds_previous\x18\x08 \x01(\x08\"P\n\x10SignedCommitment\x12)\n\ncommitment\x18\x01 \x01(\x0b\x32\x15.psyche.v1.Commitment\x12\x11\n\tsignature\x18\x02 \x01(\x0c\"q\n\x0c\x41ttestedBlob\x12\'\n\x05\x62\x61tch\x18\x01 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x0f\n\x07trainer\x18\x02 \x01(\x0c\x12\x11\n\tblob_hash\x18\x03 \x01(\x0c\x12\x14\n\x0cpayload_hash\x18\x04 \x01(\x0c\"-\n\tRoundSize\x12\x0e\n\x06growth\x18\x01 \x01(\r\x12\x10\n\x08\x65\x61rly_ms\x18\x02 \x01(\r\"\x92\x02\n\x0b\x41ttestation\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12&\n\x05\x62lobs\x18\x03 \x03(\x0b\x32\x17.psyche.v1.AttestedBlob\x12\x13\n\x0bparam_round\x18\x04 \x01(\x04\x12\x13\n\x0bparam_roots\x18\x05 \x03(\x0c\x12\x0f\n\x07pace_ms\x18\x06 \x01(\r\x12\x15\n\rturnaround_ms\x18\x07 \x01(\r\x12\x13\n\x0btransfer_ms\x18\t \x01(\r\x12\x13\n\x0bis_deserted\x18\n \x01(\x08\x12\x16\n\x0eis_interrupted\x18\x0b \x01(\x08\x12)\n\x0bwanted_size\x18\x0c \x01(\x0b\x32\x14.psyche.v1.RoundSize\"@\n\x08ShardSum\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x11\n\tblob_hash\x18\x02 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\"V\n\x07Receipt\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\x0c\n\x04held\x18\x03 \x01(\x0c\x12\x0e\n\x06\x64igest\x18\x04 \x01(\x0c\x12\x0f\n\x07time_ms\x18\x05 \x01(\x04\"K\n\tReduction\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12 \n\x03sum\x18\x03 \x01(\x0b\x32\x13.psyche.v1.ShardSum\"F\n\x07\x44ispute\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0e\n\x06stripe\x18\x04 \x01(\r\"r\n\x0eSumAttestation\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12!\n\x04sums\x18\x03 \x03(\x0b\x32\x13.psyche.v1.ShardSum\x12\x0e\n\x06\x66\x61ulty\x18\x04 \x01(\x0c\x12\x0f\n\x07time_ms\x18\x05 \x01(\x04\"\x8c\x01\n\x07Verdict\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\r\n\x05round\x18\x02 \x01(\x04\x12\x0c\n\x04tier\x18\x03 \x01(\r\x12\x14\n\x07student\x18\x04 \x01(\x0cH\x00\x88\x01\x01\x12\x11\n\tis_failed\x18\x05 \x01(\x08\x12!\n\x06helper\x18\x06 \x01(\x0b\x32\x11.psyche.v1.HelperB\n\n\x08_student\"d\n\nDifference\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\r\n\x05round\x18\x02 \x01(\x04\x12\x10\n\x08\x64istance\x18\x03 \x01(\x01\x12\'\n\x04kind\x18\x04 \x01(\x0e\x32\x19.psyche.v1.DifferenceKind\"R\n\tLastAudit\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x12\n\nlast_round\x18\x02 \x01(\x04\x12\x12\n\nhas_passed\x18\x03 \x01(\x08\x12\x0f\n\x07time_ms\x18\x04 \x01(\x04\"\x8e\x01\n\x0bHeldoutLoss\x12\x13\n\x0bparam_round\x18\x01 \x01(\x04\x12\x0c\n\x04tier\x18\x02 \x01(\r\x12)\n\x07samples\x18\x03 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x0c\n\x04loss\x18\x04 \x01(\x01\x12\x0e\n\x06tokens\x18\x05 \x01(\x04\x12\x13\n\x0bis_extended\x18\x06 \x01(\x08*\x89\x01\n\x0e\x44ifferenceKind\x12\x1f\n\x1b\x44IFFERENCE_KIND_UNSPECIFIED\x10\x00\x12\x19\n\x15\x44IFFERENCE_KIND_SMALL\x10\x01\x12\x1f\n\x1b\x44IFFERENCE_KIND_UNEXPLAINED\x10\x02\x12\x1a\n\x16\x44IFFERENCE_KIND_SCORES\x10\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15psyche/v1/round.proto\x12\tpsyche.v1\x1a\x16psyche/v1/common.proto\"\xd1\x01\n\nCommitment\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\'\n\x05\x62\x61tch\x18\x03 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x11\n\tblob_hash\x18\x04 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x05 \x01(\x04\x12\x14\n\x0cpayload_hash\x18\x06 \x01(\x0c\x12\x14\n\x0ctokens_per_s\x18\x07 \x01(\x04\x12\x16\n\x0eneeds_previous\x18\x08 \x01(\x08\x12\x11\n\tuntrained\x18\t \x01(\x04\"P\n\x10SignedCommitment\x12)\n\ncommitment\x18\x01 \x01(\x0b\x32\x15.psyche.v1.Commitment\x12\x11\n\tsignature\x18\x02 \x01(\x0c\"\x84\x01\n\x0c\x41ttestedBlob\x12\'\n\x05\x62\x61tch\x18\x01 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x0f\n\x07trainer\x18\x02 \x01(\x0c\x12\x11\n\tblob_hash\x18\x03 \x01(\x0c\x12\x14\n\x0cpayload_hash\x18\x04 \x01(\x0c\x12\x11\n\tuntrained\x18\x05 \x01(\x04\"W\n\tRoundSize\x12\x0e\n\x06growth\x18\x01 \x01(\r\x12\x0c\n\x04\x62its\x18\x02 \x01(\x01\x12\x13\n\x0b\x65xchange_ms\x18\x03 \x01(\r\x12\x17\n\x0fhas_early_steps\x18\x04 \x01(\x08\"\xbd\x01\n\x0b\x41ttestation\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12&\n\x05\x62lobs\x18\x03 \x03(\x0b\x32\x17.psyche.v1.AttestedBlob\x12\x13\n\x0bparam_round\x18\x04 \x01(\x04\x12\x13\n\x0bparam_roots\x18\x05 \x03(\x0c\x12\x13\n\x0bis_deserted\x18\n \x01(\x08\x12)\n\x0bwanted_size\x18\x0c \x01(\x0b\x32\x14.psyche.v1.RoundSize\"@\n\x08ShardSum\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x11\n\tblob_hash\x18\x02 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\"V\n\x07Receipt\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\x0c\n\x04held\x18\x03 \x01(\x0c\x12\x0e\n\x06\x64igest\x18\x04 \x01(\x0c\x12\x0f\n\x07time_ms\x18\x05 \x01(\x04\"K\n\tReduction\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12 \n\x03sum\x18\x03 \x01(\x0b\x32\x13.psyche.v1.ShardSum\"F\n\x07\x44ispute\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\r\n\x05shard\x18\x03 \x01(\r\x12\x0e\n\x06stripe\x18\x04 \x01(\r\"r\n\x0eSumAttestation\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12!\n\x04sums\x18\x03 \x03(\x0b\x32\x13.psyche.v1.ShardSum\x12\x0e\n\x06\x66\x61ulty\x18\x04 \x01(\x0c\x12\x0f\n\x07time_ms\x18\x05 \x01(\x04\"\x8c\x01\n\x07Verdict\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\r\n\x05round\x18\x02 \x01(\x04\x12\x0c\n\x04tier\x18\x03 \x01(\r\x12\x14\n\x07student\x18\x04 \x01(\x0cH\x00\x88\x01\x01\x12\x11\n\tis_failed\x18\x05 \x01(\x08\x12!\n\x06helper\x18\x06 \x01(\x0b\x32\x11.psyche.v1.HelperB\n\n\x08_student\"d\n\nDifference\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\r\n\x05round\x18\x02 \x01(\x04\x12\x10\n\x08\x64istance\x18\x03 \x01(\x01\x12\'\n\x04kind\x18\x04 \x01(\x0e\x32\x19.psyche.v1.DifferenceKind\"R\n\tLastAudit\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x12\n\nlast_round\x18\x02 \x01(\x04\x12\x12\n\nhas_passed\x18\x03 \x01(\x08\x12\x0f\n\x07time_ms\x18\x04 \x01(\x04\"\x8e\x01\n\x0bHeldoutLoss\x12\x13\n\x0bparam_round\x18\x01 \x01(\x04\x12\x0c\n\x04tier\x18\x02 \x01(\r\x12)\n\x07samples\x18\x03 \x01(\x0b\x32\x18.psyche.v1.BatchInterval\x12\x0c\n\x04loss\x18\x04 \x01(\x01\x12\x0e\n\x06tokens\x18\x05 \x01(\x04\x12\x13\n\x0bis_extended\x18\x06 \x01(\x08*\x89\x01\n\x0e\x44ifferenceKind\x12\x1f\n\x1b\x44IFFERENCE_KIND_UNSPECIFIED\x10\x00\x12\x19\n\x15\x44IFFERENCE_KIND_SMALL\x10\x01\x12\x1f\n\x1b\x44IFFERENCE_KIND_UNEXPLAINED\x10\x02\x12\x1a\n\x16\x44IFFERENCE_KIND_SCORES\x10\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'psyche.v1.round_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_DIFFERENCEKIND']._serialized_start=1668
-  _globals['_DIFFERENCEKIND']._serialized_end=1805
+  _globals['_DIFFERENCEKIND']._serialized_start=1664
+  _globals['_DIFFERENCEKIND']._serialized_end=1801
   _globals['_COMMITMENT']._serialized_start=61
-  _globals['_COMMITMENT']._serialized_end=251
-  _globals['_SIGNEDCOMMITMENT']._serialized_start=253
-  _globals['_SIGNEDCOMMITMENT']._serialized_end=333
-  _globals['_ATTESTEDBLOB']._serialized_start=335
-  _globals['_ATTESTEDBLOB']._serialized_end=448
-  _globals['_ROUNDSIZE']._serialized_start=450
-  _globals['_ROUNDSIZE']._serialized_end=495
-  _globals['_ATTESTATION']._serialized_start=498
-  _globals['_ATTESTATION']._serialized_end=772
-  _globals['_SHARDSUM']._serialized_start=774
-  _globals['_SHARDSUM']._serialized_end=838
-  _globals['_RECEIPT']._serialized_start=840
-  _globals['_RECEIPT']._serialized_end=926
-  _globals['_REDUCTION']._serialized_start=928
-  _globals['_REDUCTION']._serialized_end=1003
-  _globals['_DISPUTE']._serialized_start=1005
-  _globals['_DISPUTE']._serialized_end=1075
-  _globals['_SUMATTESTATION']._serialized_start=1077
-  _globals['_SUMATTESTATION']._serialized_end=1191
-  _globals['_VERDICT']._serialized_start=1194
-  _globals['_VERDICT']._serialized_end=1334
-  _globals['_DIFFERENCE']._serialized_start=1336
-  _globals['_DIFFERENCE']._serialized_end=1436
-  _globals['_LASTAUDIT']._serialized_start=1438
-  _globals['_LASTAUDIT']._serialized_end=1520
-  _globals['_HELDOUTLOSS']._serialized_start=1523
-  _globals['_HELDOUTLOSS']._serialized_end=1665
+  _globals['_COMMITMENT']._serialized_end=270
+  _globals['_SIGNEDCOMMITMENT']._serialized_start=272
+  _globals['_SIGNEDCOMMITMENT']._serialized_end=352
+  _globals['_ATTESTEDBLOB']._serialized_start=355
+  _globals['_ATTESTEDBLOB']._serialized_end=487
+  _globals['_ROUNDSIZE']._serialized_start=489
+  _globals['_ROUNDSIZE']._serialized_end=576
+  _globals['_ATTESTATION']._serialized_start=579
+  _globals['_ATTESTATION']._serialized_end=768
+  _globals['_SHARDSUM']._serialized_start=770
+  _globals['_SHARDSUM']._serialized_end=834
+  _globals['_RECEIPT']._serialized_start=836
+  _globals['_RECEIPT']._serialized_end=922
+  _globals['_REDUCTION']._serialized_start=924
+  _globals['_REDUCTION']._serialized_end=999
+  _globals['_DISPUTE']._serialized_start=1001
+  _globals['_DISPUTE']._serialized_end=1071
+  _globals['_SUMATTESTATION']._serialized_start=1073
+  _globals['_SUMATTESTATION']._serialized_end=1187
+  _globals['_VERDICT']._serialized_start=1190
+  _globals['_VERDICT']._serialized_end=1330
+  _globals['_DIFFERENCE']._serialized_start=1332
+  _globals['_DIFFERENCE']._serialized_end=1432
+  _globals['_LASTAUDIT']._serialized_start=1434
+  _globals['_LASTAUDIT']._serialized_end=1516
+  _globals['_HELDOUTLOSS']._serialized_start=1519
+  _globals['_HELDOUTLOSS']._serialized_end=1661
 # @@protoc_insertion_point(module_scope)

@@ -20,7 +20,7 @@ DIFFERENCE_KIND_UNEXPLAINED: DifferenceKind
 DIFFERENCE_KIND_SCORES: DifferenceKind
 
 class Commitment(_message.Message):
-    __slots__ = ("epoch", "round", "batch", "blob_hash", "size_bytes", "payload_hash", "tokens_per_s", "needs_previous")
+    __slots__ = ("epoch", "round", "batch", "blob_hash", "size_bytes", "payload_hash", "tokens_per_s", "needs_previous", "untrained")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
@@ -29,6 +29,7 @@ class Commitment(_message.Message):
     PAYLOAD_HASH_FIELD_NUMBER: _ClassVar[int]
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     NEEDS_PREVIOUS_FIELD_NUMBER: _ClassVar[int]
+    UNTRAINED_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     round: int
     batch: _common_pb2.BatchInterval
@@ -37,7 +38,8 @@ class Commitment(_message.Message):
     payload_hash: bytes
     tokens_per_s: int
     needs_previous: bool
-    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., payload_hash: _Optional[bytes] = ..., tokens_per_s: _Optional[int] = ..., needs_previous: _Optional[bool] = ...) -> None: ...
+    untrained: int
+    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., payload_hash: _Optional[bytes] = ..., tokens_per_s: _Optional[int] = ..., needs_previous: _Optional[bool] = ..., untrained: _Optional[int] = ...) -> None: ...
 
 class SignedCommitment(_message.Message):
     __slots__ = ("commitment", "signature")
@@ -48,50 +50,48 @@ class SignedCommitment(_message.Message):
     def __init__(self, commitment: _Optional[_Union[Commitment, _Mapping]] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class AttestedBlob(_message.Message):
-    __slots__ = ("batch", "trainer", "blob_hash", "payload_hash")
+    __slots__ = ("batch", "trainer", "blob_hash", "payload_hash", "untrained")
     BATCH_FIELD_NUMBER: _ClassVar[int]
     TRAINER_FIELD_NUMBER: _ClassVar[int]
     BLOB_HASH_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_HASH_FIELD_NUMBER: _ClassVar[int]
+    UNTRAINED_FIELD_NUMBER: _ClassVar[int]
     batch: _common_pb2.BatchInterval
     trainer: bytes
     blob_hash: bytes
     payload_hash: bytes
-    def __init__(self, batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., trainer: _Optional[bytes] = ..., blob_hash: _Optional[bytes] = ..., payload_hash: _Optional[bytes] = ...) -> None: ...
+    untrained: int
+    def __init__(self, batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., trainer: _Optional[bytes] = ..., blob_hash: _Optional[bytes] = ..., payload_hash: _Optional[bytes] = ..., untrained: _Optional[int] = ...) -> None: ...
 
 class RoundSize(_message.Message):
-    __slots__ = ("growth", "early_ms")
+    __slots__ = ("growth", "bits", "exchange_ms", "has_early_steps")
     GROWTH_FIELD_NUMBER: _ClassVar[int]
-    EARLY_MS_FIELD_NUMBER: _ClassVar[int]
+    BITS_FIELD_NUMBER: _ClassVar[int]
+    EXCHANGE_MS_FIELD_NUMBER: _ClassVar[int]
+    HAS_EARLY_STEPS_FIELD_NUMBER: _ClassVar[int]
     growth: int
-    early_ms: int
-    def __init__(self, growth: _Optional[int] = ..., early_ms: _Optional[int] = ...) -> None: ...
+    bits: float
+    exchange_ms: int
+    has_early_steps: bool
+    def __init__(self, growth: _Optional[int] = ..., bits: _Optional[float] = ..., exchange_ms: _Optional[int] = ..., has_early_steps: _Optional[bool] = ...) -> None: ...
 
 class Attestation(_message.Message):
-    __slots__ = ("epoch", "round", "blobs", "param_round", "param_roots", "pace_ms", "turnaround_ms", "transfer_ms", "is_deserted", "is_interrupted", "wanted_size")
+    __slots__ = ("epoch", "round", "blobs", "param_round", "param_roots", "is_deserted", "wanted_size")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BLOBS_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROOTS_FIELD_NUMBER: _ClassVar[int]
-    PACE_MS_FIELD_NUMBER: _ClassVar[int]
-    TURNAROUND_MS_FIELD_NUMBER: _ClassVar[int]
-    TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
     IS_DESERTED_FIELD_NUMBER: _ClassVar[int]
-    IS_INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
     WANTED_SIZE_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     round: int
     blobs: _containers.RepeatedCompositeFieldContainer[AttestedBlob]
     param_round: int
     param_roots: _containers.RepeatedScalarFieldContainer[bytes]
-    pace_ms: int
-    turnaround_ms: int
-    transfer_ms: int
     is_deserted: bool
-    is_interrupted: bool
     wanted_size: RoundSize
-    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., blobs: _Optional[_Iterable[_Union[AttestedBlob, _Mapping]]] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., is_deserted: _Optional[bool] = ..., is_interrupted: _Optional[bool] = ..., wanted_size: _Optional[_Union[RoundSize, _Mapping]] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., blobs: _Optional[_Iterable[_Union[AttestedBlob, _Mapping]]] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., is_deserted: _Optional[bool] = ..., wanted_size: _Optional[_Union[RoundSize, _Mapping]] = ...) -> None: ...
 
 class ShardSum(_message.Message):
     __slots__ = ("shard", "blob_hash", "size_bytes")
