@@ -40,7 +40,7 @@ for parameter in peers["mallory"].state.model.parameters():
 snapshot = peers["alice"].snapshot()  # Alice keeps the weights before the round, for her audits.
 loss_before = peers["alice"].evaluate(samples=16)
 
-# 1. Open the round, and give each trainer its own samples (coordinator/assignment.py).
+# 1. Open the round, and offer each trainer its own samples (coordinator/assignment.py).
 slots = {}
 for index, (name, peer) in enumerate(peers.items()):
     batch = BatchInterval(8 * index, 8 * (index + 1))
@@ -56,7 +56,8 @@ opened = wire.OpenRound(
     fault_bound=1,  # the number of dishonest peers that four can tolerate
 )
 
-# 2. Train and store the update (training/step.py), and sign its hash (member/rounds.py).
+# 2. Train and store the update (training/step.py), and sign its hash (member/rounds.py). In a real
+#    run, a trainer stops when the round's time is up, and states how far it came (optim/pacer.py).
 commitments = {}
 for name, peer in peers.items():
     commitment = peer.train(ComputeUpdate.for_slot(epoch, opened, slots[name]))
@@ -75,14 +76,12 @@ for witness in peers.values():
         flaws = blobs.validate_blob(witness.state.store.read(commitment.blob_hash), expected)
         if signed.sender == slot.trainer and not flaws:
             valid.append(wire.AttestedBlob.of(commitment, slot.trainer))
-    attestation = wire.Attestation(
-        epoch, opened.round, tuple(valid), param_round=0, param_roots=(), pace_ms=0, turnaround_ms=0
-    )
+    attestation = wire.Attestation(epoch, opened.round, tuple(valid), param_round=0, param_roots=())
     attestations.append(wire.seal(attestation, run, witness.key))
 
 # 4. Keep training during the exchange (training/step.py). Bob predicts this round's step from his
-#    own update, and takes one of the next round's two steps from there. The log fixes that number.
-lookahead = Lookahead(early_steps=1, momentum_permille=600, trainers=4, samples=32)
+#    own update, and takes one of the next round's two steps from there. His header will say so.
+lookahead = Lookahead(momentum_permille=600, trainers=4, samples=32)
 own = wire.open_envelope(commitments["bob"], run).message.blob_hash
 following = ComputeUpdate.for_slot(epoch, replace(opened, round=1), slots["bob"])
 following = replace(

@@ -25,12 +25,16 @@ def accumulate_gradients(
     shard: tuple[int, int] = (0, 1),
     pause: Callable[[int], None] = lambda _: None,
     context: Callable[[], AbstractContextManager[object]] = nullcontext,
+    find_end: Callable[[int], int] | None = None,
 ) -> dict[str, float]:
     """Add the batch's gradient to every `parameter.grad`, and return the terms of its objective.
 
     `shard` is a rank and the number of ranks: only its share of each micro-batch is computed, so
     that the ranks' results add up. `pause` is called after each micro-batch with its size, when no
     activations are held. Each micro-batch runs within a `context`, and `pause` outside it.
+
+    `find_end` gets the number of samples that are done, and returns the number after which to stop.
+    The gradient and the terms of such a prefix are its part of the whole batch's.
     """
     whole = batch.weighed()  # before it is split, so that the parts' terms add up to its means
     size = micro_batch or len(batch)
@@ -40,8 +44,10 @@ def accumulate_gradients(
     predicted = max(1, predicted)
     policy = Policy(model, may_be_packed=begins > 0)
     parts: list[Terms] = []
-    for begin in range(0, len(batch), max(1, size)):
-        rows = range(begin, min(begin + size, len(batch)))
+    done = 0
+    while done < (end := min(find_end(done), len(batch)) if find_end else len(batch)):
+        rows = range(done, min(done + size, end))
+        done = rows.stop
         own = share_of(rows, *shard)
         with context():
             if own:

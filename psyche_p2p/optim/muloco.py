@@ -11,7 +11,7 @@ a round can be audited alone. With H local steps, and n trainers of equal speed:
 The mean of several trainers' steps is shorter than each of them, and less noisy. The cube root
 makes up for that, so that one machine's learning rate suits up to about eight. The momentum mu
 rises with n too, from 0.6 to 0.9. Each round records it (`compute_momentum_permille`). In a
-round that lost over half of its samples, lr is scaled by 2 * accepted / assigned samples.
+round that lost over half of its samples, lr is scaled by 2 * trained / planned samples.
 
 With overlap, a trainer takes its first steps while the previous round is exchanged. It predicts
 that round's step from its own d in it, or from zero, and *rebases* once it has the true weights w':
@@ -27,7 +27,7 @@ is noisy or stale. They were tuned on small models, with 2 to 32 trainers.
 
 import math
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 
@@ -44,6 +44,7 @@ from psyche_p2p.optim.optimizer import (
     in_chunks,
     split_samples,
 )
+from psyche_p2p.optim.pacer import LAST_GAINS
 from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE
 
 # The RMS of a Muon step, in units of the learning rate, for hidden matrices, token tables
@@ -52,10 +53,6 @@ from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE
 MATRIX_SIZE = 0.2
 TABLE_SIZE = 0.6
 VECTOR_SIZE = 0.8
-_LAST_GAINS = (2.0, 1.75, 1.5, 1.25)
-"""The factors on a round's last local steps, last step first. They exceed 1 because the momentum
-that these steps build up is discarded when the round ends.
-"""
 KEPT_EARLY = 0.5
 """The fraction of its early steps that a trainer carries over to the true weights."""
 _PREDICTED_OWN = 0.4
@@ -85,8 +82,8 @@ class MuLoCo:
         return sum_gains(local_steps) * self._step_norm
 
     def local(self, working: Descending, work: LocalWork) -> Tensors:
-        taken = count_early_steps(work.early_steps, work.local_steps, work.samples)
-        _take_steps(working, work, slice(taken, None))
+        parts = split_samples(work.samples, work.local_steps)
+        _take_steps(working, work, work.pacer.list_steps(parts))
         return working.sum_steps(work.learning_rate)
 
     def step(self, state: Sequence[Vector], mean_n: Vector, step: Step, count: int) -> None:  # noqa: ARG002
@@ -114,20 +111,13 @@ class MuLoCo:
 
 def take_early_steps(working: Descending, work: LocalWork) -> None:
     """Take the local steps that precede the rebase. `MuLoCo.local` takes the others."""
-    count = count_early_steps(work.early_steps, work.local_steps, work.samples)
-    _take_steps(working, work, slice(count))
-
-
-def count_early_steps(early_steps: int, local_steps: int, samples: int) -> int:
-    """Scale a round's early steps to a trainer, which takes fewer steps if it lacks the samples."""
-    return early_steps * min(samples, local_steps) // local_steps
-
-
-def _take_steps(working: Descending, work: LocalWork, chosen: slice) -> None:
     parts = split_samples(work.samples, work.local_steps)
-    gains = _list_gains(len(parts))
+    _take_steps(working, work, work.pacer.list_early_steps(parts))
+
+
+def _take_steps(working: Descending, work: LocalWork, steps: Iterable[tuple[slice, float]]) -> None:
     counts_v = work.count_tokens()
-    for part, gain in zip(parts[chosen], gains[chosen], strict=True):
+    for part, gain in steps:
         working.descend(work.backpropagate(part), counts_v, work.learning_rate, gain)
 
 
@@ -180,9 +170,5 @@ def compute_vector_damping(momentum_permille: int) -> float:
 
 def sum_gains(steps: int) -> float:
     """Return the length of so many local steps in a straight line, in units of a plain step."""
-    return sum(_list_gains(steps))
-
-
-def _list_gains(steps: int) -> list[float]:
-    last = list(reversed(_LAST_GAINS[:steps]))
-    return [1.0] * (steps - len(last)) + last
+    last = LAST_GAINS[:steps]
+    return steps - len(last) + sum(last)

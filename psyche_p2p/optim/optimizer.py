@@ -11,13 +11,14 @@ No optimizer imports torch, since the node needs their bounds and the names of t
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
+from psyche_p2p.optim.pacer import Pacer
 from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE, WHOLE_PERMILLE
 
 if TYPE_CHECKING:
@@ -57,8 +58,9 @@ class LocalWork:
     """Returns the frequency of each token in the run's data."""
     learning_rate: float
     local_steps: int
-    early_steps: int = 0
-    """How many of the local steps are taken before the rebase (`muloco.py`)."""
+    """The number of steps into which the samples are divided."""
+    pacer: Pacer = field(default_factory=Pacer)
+    """Decides how many of those steps are taken, before the rebase and after it."""
 
 
 @dataclass(frozen=True, slots=True)

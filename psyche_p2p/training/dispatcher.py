@@ -2,8 +2,8 @@
 
 A batch reads the master weights at its start. After that they can be updated, hashed, stored
 and saved while the device computes, each of which takes seconds for a large model. So can the last
-update be stored (`pipeline.py`), and an audit's weights be rebuilt. A `Cancel` takes effect at
-once. All other commands run in the order received.
+update be stored (`pipeline.py`), and an audit's weights be rebuilt. A `Cancel` or a `StopIn` takes
+effect at once. All other commands run in the order received.
 
 Local steps read the master weights again at their end. Only the step of their own round can have
 changed those by then, and the node commits to no update of a round that is closed.
@@ -38,6 +38,7 @@ from psyche_p2p.training.ipc.messages import (
     Reexecute,
     Save,
     Snapshot,
+    StopIn,
 )
 from psyche_p2p.training.pipeline import Unstored
 from psyche_p2p.training.trainer import Trainer
@@ -67,6 +68,8 @@ class CommandDispatcher:
         """Accept a command without blocking, so that the caller can read a `Cancel` behind it."""
         if isinstance(command, Cancel):
             self._trainer.cancel(command)
+        elif isinstance(command, StopIn):
+            self._trainer.clock.stop_in(command.round, command.seconds)
         else:
             self._ordering.submit(self._schedule, command).add_done_callback(_end_if_broken)
 

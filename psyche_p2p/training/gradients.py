@@ -29,6 +29,7 @@ from psyche_p2p.training.devices.select import describe_environment
 from psyche_p2p.training.ipc.messages import Warned
 from psyche_p2p.wire.messages import Arithmetic
 
+type FindEnd = Callable[[int], int] | None
 Emit = Callable[[object], None]
 _FIRST_BACKOFF_ROUNDS = 32
 """The number of rounds after the first out-of-memory error until the original micro-batch size is
@@ -105,8 +106,8 @@ class GradientAccumulator:
         named = self._parameters.items()
         return {name: parameter.grad for name, parameter in named if parameter.grad is not None}
 
-    def compute(self, round_index: int, batch: Batch) -> float:
-        """Compute a batch's gradient, and return its loss.
+    def compute(self, round_index: int, batch: Batch, find_end: FindEnd = None) -> float:
+        """Compute a batch's gradient, and return its loss. `accumulate_gradients` has `find_end`.
 
         Raises:
             LossDiverged: The loss is not finite.
@@ -115,7 +116,7 @@ class GradientAccumulator:
         wait_for_device(batch.tokens_bt.device)  # or the last optimizer step would be timed too
         began = time.perf_counter()
         self._model.suffix_gate = compute_gate(self._config, round_index)
-        terms = self.fit_memory(round_index, lambda: self._accumulate(batch))
+        terms = self.fit_memory(round_index, lambda: self._accumulate(batch, find_end))
         if not math.isfinite(value := terms[LOSS]):
             cause = f"the loss in round {round_index} is {value}"
             raise LossDiverged(cause, "lower the learning rate")
@@ -160,7 +161,9 @@ class GradientAccumulator:
         remedy = "training without it, which is slower; --no-compile skips the attempt"
         self._emit(Warned(f"torch.compile failed ({cause}): {remedy}"))
 
-    def _accumulate(self, batch: Batch, *, is_warm_up: bool = False) -> dict[str, float]:
+    def _accumulate(
+        self, batch: Batch, find_end: FindEnd = None, *, is_warm_up: bool = False
+    ) -> dict[str, float]:
         for parameter in self._parameters.values():
             parameter.grad = None
         try:
@@ -171,6 +174,7 @@ class GradientAccumulator:
                 precision=self.precision,
                 pause=self._pause,
                 context=partial(self._use_modes, is_warm_up=is_warm_up),
+                find_end=find_end,
             )
             if not self.compiles or math.isfinite(terms[LOSS]):
                 return terms
@@ -179,7 +183,7 @@ class GradientAccumulator:
             if not self.compiles or isinstance(error, PsycheError) or is_out_of_memory(error):
                 raise
             self.stop_compiling(describe_error(error))
-        return self._accumulate(batch)  # only once more: it is eager now
+        return self._accumulate(batch, find_end)  # only once more: it is eager now
 
     @contextmanager
     def _use_modes(self, *, is_warm_up: bool) -> Iterator[None]:

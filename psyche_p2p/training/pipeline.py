@@ -23,11 +23,12 @@ from psyche_p2p.common.errors import PsycheError, StorageError
 from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
+from psyche_p2p.training.batches import BatchReport
 from psyche_p2p.training.ipc.messages import Computed, ComputeUpdate, Failed, UpdateStored
 from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.state import ReplicaState
 from psyche_p2p.training.step import find_start, is_ahead
-from psyche_p2p.wire.messages import Arithmetic
+from psyche_p2p.wire.messages import Arithmetic, Prefix
 
 _HANDOVER_S = 0.01
 """The seconds in which the node answers `Computed` with the next round, if that is open."""
@@ -115,9 +116,9 @@ class UpdatePipeline:
         self,
         start: Start,
         parts: Sequence[Quantized],
+        prefix: Prefix,
         tokens: int,
-        loss: float,
-        rollouts: bytes,
+        report: BatchReport,
         arithmetic: Arithmetic,
     ) -> Callable[[], SealedBlob]:
         """Keep an update for the next look-ahead, and return the function that stores it."""
@@ -131,11 +132,12 @@ class UpdatePipeline:
                 _name_previous(start),
                 parts,
                 tokens,
-                loss,
+                report.loss,
                 start.param_round,
-                rollouts,
+                report.attachment,
                 threads,
                 arithmetic,
+                prefix,
             )
             blob.set_result(sealed.blob_hash)
             return sealed
@@ -149,7 +151,7 @@ class UpdatePipeline:
         others takes its step while it applies their round, which slows it for as long as it is
         ahead. If it stated that time, it would get fewer samples, and so stay ahead for good.
         """
-        if command.early_steps < command.local_steps:
+        if command.lookahead is None or command.local_steps > 1:
             return measured_s
         self._least_step_s = min(self._least_step_s, measured_s)
         return self._least_step_s

@@ -43,7 +43,7 @@ from psyche_p2p.training.state import (
 )
 from psyche_p2p.training.step import apply_round
 from psyche_p2p.wire import BlobKind
-from psyche_p2p.wire.messages import Arithmetic
+from psyche_p2p.wire.messages import Arithmetic, Prefix
 from psyche_p2p.wire.requests import ParameterOffer
 
 _MAX_OWN_BYTES = 32 << 20
@@ -99,8 +99,12 @@ class Replicator:
         rollouts: bytes = b"",
         threads: int = 1,
         arithmetic: Arithmetic | None = None,
+        prefix: Prefix | None = None,
     ) -> SealedBlob:
-        """Put the quantized stripes of an update into the store, and return its blob."""
+        """Put the quantized stripes of an update into the store, and return its blob.
+
+        Without a `prefix`, the update is of the whole offer.
+        """
         state = self._replicated
         model = state.config.model
         origin = make_origin(state, command, state.peer, state.tier)
@@ -113,6 +117,7 @@ class Replicator:
             targets_commitment=command.targets_commitment,
             previous=None if command.previous is None else command.previous.blob,
             max_tier=model.max_tier,
+            prefix=prefix or Prefix(command.batch.size, command.offered_steps),
         )
         shards = list_shards(model, command.shard_count)
         sealed, pieces = seal_update(draft, shards, parts, threads, rollouts)

@@ -1,4 +1,4 @@
-"""The training step on one page. An update is a pure function of what the log names.
+"""The training step on one page. An update is a pure function of the log and its header.
 
     trainer:   `compute_update`, then `clip_and_quantize`
     auditor:   both again; if the values differ, `clip`, and the distance from the published update
@@ -14,7 +14,7 @@ A stripe is a slice of the model that is quantized as a unit, in blocks (`codec/
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
@@ -26,6 +26,7 @@ from psyche_p2p.coordinator import learning_rate_from_bits
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.muloco import take_early_steps
 from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors, Vector
+from psyche_p2p.optim.pacer import Pacer
 from psyche_p2p.optim.replica import Means
 from psyche_p2p.optim.working import EarlySteps, compute_clip_scale
 from psyche_p2p.training.batches import RoundBatch
@@ -34,6 +35,7 @@ from psyche_p2p.training.ipc.messages import ComputeUpdate
 from psyche_p2p.training.ipc.rounds import OwnUpdate, find_step, open_means, read_update
 from psyche_p2p.training.quantizing import quantize_update, require_finite
 from psyche_p2p.training.state import ReplicaState, TrainingState
+from psyche_p2p.wire.messages import Prefix
 from psyche_p2p.wire.records import ClosedRound
 
 
@@ -51,26 +53,34 @@ def compute_update(
     gradients: GradientAccumulator,
     batch_from: Callable[[], RoundBatch] | Begun,
     find_weights: Callable[[], Tensors] | None = None,
+    pacer: Pacer | None = None,
 ) -> tuple[RoundBatch, Tensors]:
-    """Return a round's batch and its update. `find_weights` stands in for `find_start`."""
+    """Return the samples that a round has trained on, and its update.
+
+    `find_weights` stands in for `find_start`. Without a `pacer`, the whole offer is trained.
+    """
     # 1. The start weights. They may be a copy of the model, and only local steps need them again.
     find_weights = find_weights or partial(find_start, state, command)
     state.working.load(find_weights(), command.round)
-    if not state.config.optimizer.traits.has_local_steps:
+    has_local_steps = state.config.optimizer.traits.has_local_steps
+    if not has_local_steps:
         state.working.release()
 
     # 2. The batch (`batches.py`). It comes second because it may be sampled from those weights. A
     #    round that began early has its batch, and carries its early steps over to these weights.
+    batch = batch_from.batch if isinstance(batch_from, Begun) else batch_from()
+    work = _describe_work(state, command, gradients, batch, pacer or Pacer())
     if isinstance(batch_from, Begun):
-        batch = batch_from.batch
-        work = _describe_work(state, command, gradients, batch, command.early_steps)
         state.working.rebase(batch_from.early, work.learning_rate)
-    else:
-        batch = batch_from()
-        work = _describe_work(state, command, gradients, batch, early_steps=0)
 
     # 3. The optimizer's local work: one gradient, or the local steps that are left.
-    return batch, state.working.complete(state.replica.optimizer.local(state.working, work))
+    update = state.working.complete(state.replica.optimizer.local(state.working, work))
+    if work.pacer.samples == len(batch.samples):
+        return batch, update
+    trained = batch.samples[: work.pacer.samples]
+    if not has_local_steps:  # the passes have divided by the whole offer's count
+        torch._foreach_mul_(list(update.values()), batch.samples.count() / max(1, trained.count()))
+    return replace(batch, samples=trained), update
 
 
 def begin_update(
@@ -79,11 +89,12 @@ def begin_update(
     gradients: GradientAccumulator,
     make_batch: Callable[[], RoundBatch],
     predict_weights: Callable[[], Tensors],
+    pacer: Pacer,
 ) -> Begun:
-    """Take a round's early steps, as `compute_update` takes its steps."""
+    """Take a round's early steps, as `compute_update` takes its steps with the same `pacer`."""
     state.working.load(predict_weights(), command.round)
     batch = make_batch()
-    work = _describe_work(state, command, gradients, batch, command.early_steps)
+    work = _describe_work(state, command, gradients, batch, pacer)
     take_early_steps(state.working, work)
     return Begun(batch, state.working.pause(work.learning_rate))
 
@@ -93,13 +104,23 @@ def _describe_work(
     command: ComputeUpdate,
     gradients: GradientAccumulator,
     batch: RoundBatch,
-    early_steps: int,
+    pacer: Pacer,
 ) -> LocalWork:
     state.working.dtype = gradients.precision.dtype
 
+    def find_end(done: int) -> int:
+        if done:
+            pacer.advance(done)
+        else:  # also after an attempt that ran out of memory
+            pacer.samples = 0
+            pacer.begin()
+        return pacer.find_end()
+
     # 4. The forward and backward passes, over the part of the batch that the optimizer asks for.
+    #    The time can be up after any local step, or after any micro-batch of a gradient.
     def backpropagate(part: slice) -> Tensors:
-        gradients.compute(command.round, batch.samples[part])
+        is_local_step = state.config.optimizer.traits.has_local_steps
+        gradients.compute(command.round, batch.samples[part], None if is_local_step else find_end)
         return gradients.read()
 
     return LocalWork(
@@ -107,24 +128,30 @@ def _describe_work(
         backpropagate=backpropagate,
         count_tokens=lambda: state.token_counts_v,
         learning_rate=learning_rate_from_bits(command.learning_rate_bits),
-        local_steps=command.local_steps,
-        early_steps=early_steps,
+        local_steps=command.offered_steps,
+        pacer=pacer,
     )
 
 
-def clip(state: ReplicaState, command: ComputeUpdate, update: Tensors) -> Tensors:
+def describe_prefix(state: ReplicaState, command: ComputeUpdate, pacer: Pacer) -> Prefix:
+    """Return what a header states. Rollouts are packed, and always stand for all their prompts."""
+    if state.config.objective.traits.has_rollouts:
+        return replace(pacer.prefix, samples=command.batch.size)
+    return pacer.prefix
+
+
+def clip(state: ReplicaState, update: Tensors, steps: int) -> Tensors:
     """Scale an update in place as `clip_and_quantize` would. A distance needs it unquantized."""
-    bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
-    scale = compute_clip_scale(update, bound)
+    scale = compute_clip_scale(update, state.replica.optimizer.compute_norm_bound(steps))
     return {name: tensor.mul_(scale) for name, tensor in update.items()}
 
 
 def clip_and_quantize(
-    state: ReplicaState, command: ComputeUpdate, update: Tensors
+    state: ReplicaState, command: ComputeUpdate, update: Tensors, steps: int
 ) -> list[Quantized]:
-    """Return the stripes of an update as they are published. `update` is only read."""
+    """Return the stripes of an update of so many steps as they are published. It is only read."""
     # 5. Clipping. Witnesses refuse a longer update, which limits the sway of any one trainer.
-    bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
+    bound = state.replica.optimizer.compute_norm_bound(steps)
     scale = compute_clip_scale(update, bound)
 
     # 6. Quantizing, to the round's bits.
@@ -155,7 +182,7 @@ def is_ahead(command: ComputeUpdate, param_round: int) -> bool:
 
 def is_rebased(command: ComputeUpdate, param_round: int) -> bool:
     """Return True if it also has steps that must wait for the true weights."""
-    return is_ahead(command, param_round) and command.early_steps < command.local_steps
+    return is_ahead(command, param_round) and command.local_steps > 1
 
 
 def find_start(

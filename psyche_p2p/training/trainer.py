@@ -5,6 +5,7 @@ or leaves the weights unchanged.
 """
 
 import math
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -30,6 +31,7 @@ from psyche_p2p.model.nn.quantized import choose_nf4_backend
 from psyche_p2p.objectives.evaluation import average_metrics
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.optimizer import split_samples
+from psyche_p2p.optim.pacer import Pacer
 from psyche_p2p.training.audits.precision import PrecisionTest
 from psyche_p2p.training.audits.repetition import (
     MAX_OVERHEAD,
@@ -38,6 +40,7 @@ from psyche_p2p.training.audits.repetition import (
 )
 from psyche_p2p.training.batches import RoundBatch, open_batch_maker
 from psyche_p2p.training.cancellation import RoundCancelled
+from psyche_p2p.training.clock import TrainerClock
 from psyche_p2p.training.devices.health import require_sound_device
 from psyche_p2p.training.devices.memory import (
     available_bytes,
@@ -79,9 +82,11 @@ from psyche_p2p.training.step import (
     begin_update,
     clip_and_quantize,
     compute_update,
+    describe_prefix,
     is_rebased,
 )
 from psyche_p2p.training.targets_io import teach
+from psyche_p2p.wire.messages import Prefix
 
 
 @dataclass(slots=True)
@@ -91,6 +96,7 @@ class _Round:
     start: Start
     changes: int
     """As in `GradientAccumulator`, when the round began."""
+    pacer: Pacer
     begun: Begun | None = None
     """Set after its early steps."""
     milestones: Iterator[Progressed] = field(default_factory=lambda: iter(()))
@@ -128,6 +134,7 @@ class Trainer(Replicator):
         state.working.dtype = self.gradients.precision.dtype
         self._batches = open_batch_maker(state, self.gradients, emit)
         self.precision_test = PrecisionTest(state, self.gradients, self._batches, emit)
+        self.clock = TrainerClock()
         self._on_device: _Round | None = None
         self._paused: _Round | None = None
         """The round whose early steps wait for the true weights."""
@@ -236,34 +243,39 @@ class Trainer(Replicator):
         current = self._find_round(command)
         start = current.start
         command = start.command
+        pacer = current.pacer
         make_batch = partial(self._make_batch, current)
         find_weights = partial(self.pipeline.find_weights, start)
         with self._count_for(current):
             if current.begun is not None:
-                batch, update = compute_update(state, command, self.gradients, current.begun)
+                batch, update = compute_update(
+                    state, command, self.gradients, current.begun, pacer=pacer
+                )
             elif is_rebased(command, start.param_round):
-                begun = begin_update(state, command, self.gradients, make_batch, find_weights)
+                begun = begin_update(
+                    state, command, self.gradients, make_batch, find_weights, pacer
+                )
                 begun.early.move_to_host()
                 current.begun = begun
                 self._paused = current
                 return Paused()
             else:
                 batch, update = compute_update(
-                    state, command, self.gradients, make_batch, find_weights
+                    state, command, self.gradients, make_batch, find_weights, pacer
                 )
-            parts = clip_and_quantize(state, command, update)
+            prefix = describe_prefix(state, command, pacer)
+            parts = clip_and_quantize(state, command, update, prefix.steps)
             report = self._batches.report(command, batch)
             arithmetic = self.gradients.describe(
                 samples=current.most_samples, changes=current.changes
             )
-            store = self.pipeline.hold(
-                start, parts, batch.samples.count(), report.loss, report.attachment, arithmetic
-            )
+            count = batch.samples.count()
+            store = self.pipeline.hold(start, parts, prefix, count, report, arithmetic)
 
         # All of this is read now, since `finish` may run beside the next round.
         reading_s = batch.reading_s
-        steps = min(command.local_steps, len(batch.samples))
-        tokens = command.batch.size * state.config.data.sequence_length
+        steps = max(1, pacer.steps)
+        tokens = prefix.samples * state.config.data.sequence_length
         examples = self._batches.show(batch)
         metrics = self.measure_steps() | report.metrics
         distillation = state.config.distillation
@@ -392,7 +404,14 @@ class Trainer(Replicator):
         began_s = time.monotonic()
         start = self.pipeline.begin(command)  # now: a round may be applied while we train
         self.precision_test.run_if_due(command)
-        return _Round(start, self.gradients.changes, test_s=time.monotonic() - began_s)
+        if self._state.config.objective.traits.has_rollouts:
+            # They are sampled before any step. So the clock would save little, and waste those.
+            pacer = Pacer(Prefix(sys.maxsize, sys.maxsize, command.local_steps // 2))
+        else:
+            pacer = self.clock.open_pacer(
+                command.round, lambda: self._state.replica.rounds >= command.round
+            )
+        return _Round(start, self.gradients.changes, pacer, test_s=time.monotonic() - began_s)
 
     @contextmanager
     def _count_for(self, current: _Round) -> Iterator[None]:
@@ -422,15 +441,13 @@ class Trainer(Replicator):
         return batch
 
     def _on_micro_batch(self, samples: int) -> None:
+        if (current := self._on_device) is not None:
+            current.most_samples = max(current.most_samples, samples)
+            if (progress := next(current.milestones, None)) is not None:
+                self._emit(progress)
         # Several ranks must stop together, so they decide among themselves (`ranks/rank.py`).
         if not isinstance(self.gradients, ShardedAccumulator):
             self._state.cancellation.check()
-        current = self._on_device
-        if current is None:
-            return
-        current.most_samples = max(current.most_samples, samples)
-        if (progress := next(current.milestones, None)) is not None:
-            self._emit(progress)
 
     def _load_masters(self) -> None:
         self._state.model.load_weights(self._state.masters)
@@ -444,7 +461,7 @@ def _list_milestones(command: ComputeUpdate, count: int, micro_batch: int) -> It
     assigned: GRPO, for one, turns the assigned prompts into packed rollouts.
     """
     assigned = command.batch.size
-    for part in split_samples(count, command.local_steps):
+    for part in split_samples(count, command.offered_steps):
         for begin in range(part.start, part.stop, micro_batch):
             done = min(begin + micro_batch, part.stop)
             yield Progressed(command.round, done * assigned // count, assigned)

@@ -408,7 +408,7 @@ def _time_round(trainer: Trainer, state: TrainingState, index: int) -> _RoundTim
             command,
             round=RoundIndex(index + 1),
             previous=Previous(own.blob_hash, rate),
-            lookahead=Lookahead(1, MIN_MOMENTUM_PERMILLE, trainers=1, samples=size),
+            lookahead=Lookahead(MIN_MOMENTUM_PERMILLE, trainers=1, samples=size),
         )
         start = trainer.pipeline.begin(following)
         train_s += _time(lambda: trainer.pipeline.find_weights(start))[1]

@@ -89,7 +89,7 @@ class ArchivedRun:
     def count_tokens(self) -> int:
         """Return the tokens of those rounds' accepted updates. This reads the log again."""
         blobs = (blob for logged in self.list_rounds() for blob in logged.closed.accepted)
-        return sum(blob.batch.size for blob in blobs) * self.config.data.sequence_length
+        return sum(blob.samples for blob in blobs) * self.config.data.sequence_length
 
     def list_rounds(self) -> Iterator[LoggedRound]:
         """Yield the rounds that are in the weights. The log is read again, to hold only one."""

@@ -156,7 +156,7 @@ def _check_update(
         raise BlobError(f"update {blob.blob_hash.hex()} is invalid: {reasons[0]}")
     view = read_layout(data)
     header = view.header
-    check_update(config, opened, view)
+    check_update(config, opened, view, blob.samples)
     if fault := find_targets_fault(config, logged.before.genesis, header, opened, slot):
         raise BlobError(f"update {blob.blob_hash.hex()} is invalid: {fault}")
     if header.targets_commitment is not None:

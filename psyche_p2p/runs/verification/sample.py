@@ -65,12 +65,13 @@ def _list_alone(logged: LoggedRound) -> list[Update]:
     closed = logged.closed
     step = find_step(closed)
     rate = 0.0 if step is None else step.effective_rate
-    round_samples = sum(blob.batch.size for blob in closed.accepted)
+    round_samples = sum(blob.samples for blob in closed.accepted)
     updates = []
     for blob, slot in logged.list_updates():
         authors = frozenset({slot.trainer, slot.teacher or slot.trainer})
-        samples = blob.batch.size
-        steps = min(closed.local_steps, samples)
+        samples = blob.samples
+        offer = blob.batch.size
+        steps = math.ceil(min(closed.offered_steps, offer) * samples / offer)
         length = rate * steps * samples / round_samples
         updates.append(Update(blob.blob_hash, closed.round, authors, samples, steps, length))
     return updates

@@ -183,6 +183,7 @@ def recall_command(state: ReplicaState, work: Work, header: BlobHeader) -> Compu
         shard_count=closed.shard_count,
         is_untaught=signed is None,  # witnesses refuse a student's update that names no targets
         lookahead=closed.lookahead,
+        surplus_steps=closed.surplus_steps,
     )
 
 

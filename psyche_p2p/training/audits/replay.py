@@ -45,6 +45,7 @@ from psyche_p2p.objectives.distillation import get_targets
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
+from psyche_p2p.optim.pacer import Pacer
 from psyche_p2p.training.arithmetic import adopt, list_unlike, use_threads
 from psyche_p2p.training.audits.coroutine import Coroutine
 from psyche_p2p.training.audits.distance import FAR, measure_distance, measure_projection
@@ -84,6 +85,7 @@ from psyche_p2p.training.step import (
     clip,
     clip_and_quantize,
     compute_update,
+    describe_prefix,
     is_rebased,
 )
 from psyche_p2p.training.targets_io import seal_targets
@@ -309,7 +311,7 @@ class Replay:
         usual = replace(own, micro_batch=self._state.micro_batch, graphs="")
         if stated is None or stated.fingerprint != own.fingerprint:
             return usual
-        step_samples = math.ceil(work.update.batch.size / work.closed.local_steps)
+        step_samples = math.ceil(work.update.batch.size / work.closed.offered_steps)
         micro_batch = min(usual.micro_batch, step_samples)
         if is_thorough:
             return adopt(own, stated, micro_batch, _THOROUGH_SLACK)
@@ -388,18 +390,22 @@ class Replay:
         state = self._state
         work = self._work
         named = None if command.previous is None else command.previous.blob
+        prefix = header.prefix
+        assert prefix is not None, "witnesses have validated the update"
+        trained = batch if state.config.objective.traits.has_rollouts else batch[: prefix.samples]
         # `tokens` is the update's weight in the mean, so a false count would buy influence.
-        if header.previous != named or header.tokens != batch.count():
+        if header.previous != named or header.tokens != trained.count():
             return Reexecuted(work.round, FAR, MIN_LIMIT)
+        stated = replace(prefix, samples=len(trained))
         stripes = list_stripes(state.config.model, command.shard_count)
-        bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
+        bound = state.replica.optimizer.compute_norm_bound(prefix.steps)
         read_published = partial(read_update, state.config, state.store, work.update.blob_hash)
 
         def compute(precision: Precision) -> dict[str, Tensor]:
             is_bfloat16 = precision is Precision.BFLOAT16
             plain = replace(used, is_bfloat16=is_bfloat16, micro_batch=state.micro_batch, graphs="")
-            update = self._take_step(command, batch, self._open_gradients(plain))
-            return copy_to_host(state.store, clip(state, command, update))
+            update = self._take_step(command, batch, self._open_gradients(plain), Pacer(stated))
+            return copy_to_host(state.store, clip(state, update, prefix.steps))
 
         def measure(theirs: Tensors | None, ours: Tensors) -> float:
             if theirs is None:
@@ -412,12 +418,18 @@ class Replay:
             return measure_projection(read_published(), ours, state.tier)
 
         gradients = self._open_gradients(used)
-        update = self._take_step(command, batch, gradients)
-        pairs = zip(read_published(), clip_and_quantize(state, command, update), strict=True)
+        pacer = Pacer(stated)
+        update = self._take_step(command, batch, gradients, pacer)
+        if describe_prefix(state, command, pacer) != prefix:  # no trainer's steps end there
+            return Reexecuted(work.round, FAR, MIN_LIMIT)
+        parts = clip_and_quantize(state, command, update, prefix.steps)
+        pairs = zip(read_published(), parts, strict=True)
         if all(theirs.has_values_of(ours) for (_, theirs), ours in pairs):
             return Reexecuted(work.round, 0.0, MIN_LIMIT, is_exact=True)
-        results = {gradients.precision: copy_to_host(state.store, clip(state, command, update))}
-        del update, pairs  # a confirming replay needs their memory
+        results = {
+            gradients.precision: copy_to_host(state.store, clip(state, update, prefix.steps))
+        }
+        del update, parts, pairs  # a confirming replay needs their memory
         has_local_steps = command.local_steps > 1
         result = self._judge(results, compute, measure, project if has_local_steps else None)
         if gradients.changes:  # it has run out of memory
@@ -428,14 +440,15 @@ class Replay:
         return open_accumulator(self._state.config, self._state.model, used, self._on_micro_batch)
 
     def _take_step(
-        self, command: ComputeUpdate, batch: Batch, gradients: GradientAccumulator
+        self, command: ComputeUpdate, batch: Batch, gradients: GradientAccumulator, pacer: Pacer
     ) -> Tensors:
         state = self._state
         get_batch = partial(RoundBatch, batch)
-        if not is_rebased(command, self._past.header.param_round):
-            return compute_update(state, command, gradients, get_batch, self._read_weights)[1]
-        begun = begin_update(state, command, gradients, get_batch, self._read_weights)
-        return compute_update(state, command, gradients, begun, self._past.read_true)[1]
+        if is_rebased(command, self._past.header.param_round):
+            begun = begin_update(state, command, gradients, get_batch, self._read_weights, pacer)
+            return compute_update(state, command, gradients, begun, self._past.read_true, pacer)[1]
+        _, update = compute_update(state, command, gradients, get_batch, self._read_weights, pacer)
+        return update
 
     def _check_targets(self, header: BlobHeader, used: Arithmetic) -> Reexecuted:
         """Score the student's samples as its teacher, and compare with the published targets."""

@@ -112,6 +112,8 @@ class Rank:
         """Called after each micro-batch, with its size."""
         self.is_cancelled: Callable[[], bool] = lambda: False
         """On rank 0, whether all ranks are to stop after the current micro-batch."""
+        self.find_end: Callable[[int], int] = lambda done: done
+        """On rank 0, as in `accumulate_gradients`, for all ranks."""
 
     def load_weights(self) -> None:
         """Make `masters` the working weights, and begin a round."""
@@ -168,6 +170,7 @@ class Rank:
                     precision=self.precision,
                     shard=(self.group.rank, self.group.ranks),
                     pause=self._on_micro_batch,
+                    find_end=lambda done: self.group.broadcast(self.find_end(done)),
                 )
         except RoundCancelled:
             self._owned.release()

@@ -14,7 +14,7 @@ from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.optim.working import EarlySteps, WorkingCopy, compute_clip_scale
 from psyche_p2p.training.cancellation import RoundCancelled
-from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.gradients import FindEnd, GradientAccumulator
 from psyche_p2p.training.ranks.leader import Team
 from psyche_p2p.training.ranks.rank import Rank
 
@@ -68,7 +68,10 @@ class ShardedAccumulator(GradientAccumulator):
         """Make one attempt: the other ranks would wait in a collective for one that retries."""
         return attempt()
 
-    def _accumulate(self, batch: Batch, *, is_warm_up: bool = False) -> dict[str, float]:
+    def _accumulate(
+        self, batch: Batch, find_end: FindEnd = None, *, is_warm_up: bool = False
+    ) -> dict[str, float]:
+        self._team.rank.find_end = find_end or (lambda _: len(batch))
         gate = self._model.suffix_gate
         shares = self._team.call(Rank.compute_gradients, batch, gate, self.micro_batch, is_warm_up)
         finished = [share for share in shares if share is not None]
