@@ -5,7 +5,7 @@ that needs longer attests nothing, and its unfinished downloads pile up until th
 connection. So it downloads only when a round needs it, and now and then to measure again.
 """
 
-from collections import defaultdict, deque
+from collections import defaultdict
 from dataclasses import dataclass, field
 
 from psyche_p2p.common import events
@@ -44,10 +44,8 @@ class BandwidthWatch:
         self._actions = actions
         self._is_trainer = is_trainer
         self._rounds = defaultdict[RoundIndex, _Downloads](_Downloads)
-        self._closed_ms = deque[int](maxlen=_LATE_ROUNDS + 1)
-        """The log's times at which the last rounds closed."""
         self._heard_ms = 0
-        """The time at which this witness learned that the newest of them had closed."""
+        """The time at which this witness learned that the last round had closed."""
         self._late_rounds = 0
         self._told_mbit: float | None = None
 
@@ -89,22 +87,14 @@ class BandwidthWatch:
         if not state.closed_rounds:
             return
         closed = state.closed_rounds[-1]
-        self._closed_ms.append(state.time_ms)
         self._heard_ms = self._actions.now_ms
         for index in [index for index in self._rounds if index < state.closed_rounds[0].round]:
             del self._rounds[index]
         if (downloads := self._rounds.get(closed.round)) is not None:
-            slack_ms = max(1, compute_slack_ms(self._estimate_round_ms(state)))
+            slack_ms = max(1, compute_slack_ms(state.usual_round_ms))
             last_ms = max(downloads.pending_since_ms.values(), default=0)
             due_ms = max(self._actions.now_ms, last_ms + max(slack_ms, _MIN_DOWNLOAD_MS))
             self._actions.at(due_ms, self._judge, closed, downloads, slack_ms)
-
-    def _estimate_round_ms(self, state: State) -> int:
-        """Return a round's duration. The log's estimate starts too high, and falls only slowly."""
-        rounds = len(self._closed_ms) - 1
-        if not rounds:
-            return state.usual_round_ms
-        return min(state.usual_round_ms, (self._closed_ms[-1] - self._closed_ms[0]) // rounds)
 
     def _judge(self, closed: ClosedRound, downloads: _Downloads, slack_ms: int) -> None:
         # Only updates that a quorum holds count, or a trainer could mute this witness by

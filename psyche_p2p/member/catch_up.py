@@ -1,7 +1,7 @@
 """A trainer that is behind the log: how far, whether it gains, and when it stops trying.
 
 It needs every update, so it catches up only if it gets them faster than the run makes them. The
-planner helps with that for a while (`coordinator/planner.py`). A trainer that still does not gain
+witnesses help with that for a while (`round_size.py`). A trainer that still does not gain
 would fill the members' uplinks for ever, so it rests until the epoch ends.
 """
 

@@ -151,6 +151,14 @@ class CancelRound:
 
 
 @dataclass(frozen=True, slots=True)
+class StopTraining:
+    """Have this round's `Train` deliver what it has after some time. A later one replaces it."""
+
+    round: RoundIndex
+    left_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class AuditAtOnce:
     """Audit a trainer before the next routine audit, beside our own rounds: `AuditEnded`."""
 
@@ -252,6 +260,7 @@ Effect: TypeAlias = (
     | Train
     | MakeTargets
     | CancelRound
+    | StopTraining
     | AuditAtOnce
     | ApplyRounds
     | ReplaceParameters

@@ -20,20 +20,13 @@ STALL_MS = 600_000
 
 It outlasts a reboot, and the loading and compilation of a large model.
 """
-LEEWAY_MS = 15_000
+_LEEWAY_MS = 15_000
 """The silence that is allowed beyond a turn of calls, since a saturated link delays answers."""
 _ANSWER_MS = 3000
 """The time, in milliseconds, within which a machine that is there answers a call."""
 _CALL_INTERVAL_MS = 2000
 """The least time allowed for each call of a turn: twice anti-entropy's default period."""
 _CHECK_MS = 1000
-_SLOW_BYTES_PER_MS = 125
-"""The rate, 1 Mbit/s, that an upload is allowed on a link that may not have been measured yet."""
-
-
-def compute_hung_ms(allowed_ms: int, upload_bytes: int) -> int:
-    """Return the wait after which a trainer that answers and does not deliver counts as hung."""
-    return max(allowed_ms + upload_bytes // _SLOW_BYTES_PER_MS, STALL_MS)
 
 
 class FailureDetector:
@@ -89,7 +82,9 @@ class FailureDetector:
 
     def is_answering(self, peer: PeerId) -> bool:
         """Return True if a peer was heard within the last turn, and no call has failed since."""
-        return peer not in self._failed_ms and self.has_heard_any([peer], self.turn_ms)
+        # In a virtual machine, a sign of life from before a sleep would seem recent.
+        within_ms = min(self.turn_ms, self._actions.now_ms - self.woke_ms)
+        return peer not in self._failed_ms and self.has_heard_any([peer], within_ms)
 
     def list_gone_since(self, since_ms: int) -> list[PeerId]:
         """Return the gone peers to which every call has failed, since this time or earlier."""
@@ -138,7 +133,7 @@ class FailureDetector:
 
     def _update(self) -> None:
         """Compute `gone`, and do so again soon if an unreachable peer still has time."""
-        since_ms = self._actions.now_ms - self.turn_ms - LEEWAY_MS
+        since_ms = self._actions.now_ms - self.turn_ms - _LEEWAY_MS
         gone = frozenset(
             peer
             for peer, failed_ms in self._failed_ms.items()

@@ -187,6 +187,12 @@ class RoundHistory:
         """Return the slots of an open or recent round; empty for any other."""
         return self._slots.get(index, ())
 
+    def count_trained(self, index: RoundIndex, trainer: PeerId) -> int:
+        """Return the samples of a trainer's work in a closed round; 0 if there is none."""
+        closed = self.round(index)
+        work = () if closed is None else closed.work
+        return sum(blob.samples for blob in work if blob.trainer == trainer)
+
     def find_seed(self, first: RoundIndex) -> BlobHash | None:
         """Return the seed of the earliest recent round from `first` on; None until one opens."""
         return next((seed for index, seed in self._seeds.items() if index >= first), None)

@@ -223,15 +223,6 @@ class Speed:
 
 
 @dataclass(frozen=True, slots=True)
-class TrainingLate:
-    """Our update may be far too late: the trainer has slowed down, or began after an absence."""
-
-    round: RoundIndex
-    left_ms: int | None
-    """The time that it still needs; None if it is fast again."""
-
-
-@dataclass(frozen=True, slots=True)
 class PeersRelayed:
     """The peers that this peer now reaches only through a hub."""
 
@@ -282,7 +273,6 @@ Input: TypeAlias = (
     | ParametersRecounted
     | HeldoutMeasured
     | Speed
-    | TrainingLate
     | PeersRelayed
     | ClockStepped
     | TimerFired

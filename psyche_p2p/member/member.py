@@ -80,7 +80,6 @@ from psyche_p2p.member.inputs import (
     SumsChecked,
     TargetsMade,
     TimerFired,
-    TrainingLate,
     UpdateTrained,
 )
 from psyche_p2p.member.last_audits import LastAudits
@@ -104,7 +103,6 @@ _TrainerInput: TypeAlias = (
     | ParametersRecounted
     | ParametersMissing
     | Speed
-    | TrainingLate
     | HeldoutMeasured
     | AuditEnded
     | AuditHurried
@@ -291,6 +289,10 @@ class MemberCore:
         """Return True if this round still accepts work."""
         return self._rounds.is_open(index)
 
+    def is_worth_beginning(self, index: RoundIndex) -> bool:
+        """Return False if an open round's exchange is under way, which this peer would prolong."""
+        return self._rounds.is_worth_beginning(index)
+
     # Inputs
 
     def start(self, now_ms: int) -> list[Effect]:
@@ -371,7 +373,6 @@ class MemberCore:
             case CallFailed(peer):
                 self._detector.on_failed_call(peer)
                 self._rounds.on_failed_call()
-                self._rounds.attest_if_deserted()
 
     def _on_gone_changed(self) -> None:
         """Look again at the waits that the failure detector ends. Those of shards poll."""
@@ -379,7 +380,7 @@ class MemberCore:
         self._actions.do(Report(events.Suspected(tuple(sorted(self._detector.gone)))))
         self._absences.watch()
         # Not at once: the other parts may not have seen the newest state yet.
-        self._actions.after(0, self._rounds.attest_if_deserted)
+        self._actions.after(0, self._rounds.review)
         self._voting.poll_soon()
 
     def _on_connection_changed(self) -> None:
@@ -444,9 +445,6 @@ class MemberCore:
                 self._actions.publish(share)
             case Speed():
                 self._membership.on_speed(event, self.state)
-            case TrainingLate():
-                self._rounds.on_late(event)
-                self._membership.on_late(self.state)
             case ParametersRecounted():  # computed in a copy of the weights
                 self._membership.publish_recount(self.state, event)
             case ParametersMissing(rounds):

@@ -23,7 +23,7 @@ from psyche_p2p.coordinator.proposal import (
     list_skipped_entrants,
     make_enter,
 )
-from psyche_p2p.coordinator.rounds import compute_slack_ms, grace_ms, list_expected
+from psyche_p2p.coordinator.rounds import compute_slack_ms
 from psyche_p2p.coordinator.state.committee import find_decider, get_present, select_deciding
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import AppendBlock, AskForBlocks, Report, Send, Stop
@@ -212,9 +212,8 @@ class Voting:
             return False
         is_due = self._run.is_due(now_ms)
         self._not_due_until_ms = self._run.next_due_ms(now_ms)
-        # The state does not tell the timeout of the first round, nor of one after an interruption.
-        is_interrupted = self._mempool.interrupted_ms > self._run.state.head_since_ms
-        if is_interrupted or not self._run.state.usual_round_ms:
+        # The state does not tell the deadline of a round after an interruption.
+        if self._mempool.interrupted_ms > self._run.state.head_since_ms:
             wall_ms = self._run.wall_ms(now_ms)
             retry_at_ms = now_ms + compute_retry_ms(self._run.state, wall_ms, POLL_INTERVAL_MS)
             if self._not_due_until_ms is None or retry_at_ms < self._not_due_until_ms:
@@ -266,7 +265,7 @@ class Voting:
         """Return True if a quorum has attested everything, and the rest have had some more time.
 
         Closing at the bare quorum would always omit the slowest witnesses, which would appear
-        silent. A round that lacks a contribution is due only after its grace period, or deserted.
+        silent. A round that lacks a contribution is due only once a quorum waits no longer.
 
         This also records when the quorum was first seen, and schedules a poll for the end of the
         extra time.
@@ -279,9 +278,7 @@ class Voting:
         if count < quorum:
             return False
         is_deserted = self._mempool.count_deserting(opened.round) >= quorum
-        waited_ms = self._run.wall_ms(now_ms) - state.head_since_ms
-        is_early = waited_ms < grace_ms(state) and state.usual_round_ms > 0
-        if is_early and not is_deserted and not self._mempool.is_held(opened, quorum):
+        if not is_deserted and not self._mempool.is_held(opened, quorum):
             return False
         if self._run.witnessed_round != opened.round:
             self._run.witnessed_round = opened.round
@@ -292,28 +289,12 @@ class Voting:
             committed = {signed.sender for signed in self._mempool.commitments_of(opened.round)}
             gone |= expected.intersection(slot.trainer for slot in opened.slots) - committed
         lost = sum(not self._mempool.has_attested(peer, opened.round) for peer in gone)
-        have_all_attested = count + lost >= len(expected) and not self._is_witness_behind(
-            opened, quorum
-        )
-        if have_all_attested and not (is_early and self._is_returner_training(opened)):
+        if count + lost >= len(expected) and not self._is_witness_behind(opened, quorum):
             return True
         until_ms = self._run.witnessed_ms + compute_slack_ms(state.usual_round_ms)
         if until_ms > now_ms:
             self._poll_at(until_ms)
         return until_ms <= now_ms
-
-    def _is_returner_training(self, opened: OpenRound) -> bool:
-        """Return True if a trainer that was silent in the last round answers, and may yet commit.
-
-        The round does not expect it, and would close as the others finish, moments before it does.
-        """
-        _, expected = list_expected(self._run.state, opened)
-        unexpected = {slot.trainer for i, slot in enumerate(opened.slots) if i not in expected}
-        active = unexpected.intersection(member.peer for member in self._run.state.active_members)
-        if not active:
-            return False
-        committed = {signed.sender for signed in self._mempool.commitments_of(opened.round)}
-        return any(map(self._detector.is_answering, active - committed))
 
     def _is_witness_behind(self, opened: OpenRound, quorum: int) -> bool:
         """Return True if a witness that does not train has attested only the earlier updates.

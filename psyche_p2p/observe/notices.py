@@ -11,7 +11,6 @@ from psyche_p2p.common.events import (
     Finished,
     FullModelDropped,
     Idle,
-    JoinerHelped,
     JoinRefused,
     MemberChanged,
     PeerFaulted,
@@ -91,10 +90,6 @@ def make_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
             reason = describe_failed_audit(event)
             return Notice(
                 time_ms, "failed an audit", event.peer, reason, is_own=True, is_failed_audit=True
-            )
-        case JoinerHelped(what="has not caught up"):
-            return Notice(
-                time_ms, event.what, event.peer, f"it needs {CATCH_UP_REMEDY}", is_own=False
             )
         case JoinRefused():
             return Notice(time_ms, "was refused admission", event.peer, event.reason, is_own=False)

@@ -339,8 +339,8 @@ class StatementPool:
                 return view
             case Receipt(time_ms=time_ms) | SumAttestation(time_ms=time_ms):
                 return time_ms
-            case Attestation(blobs=blobs):
-                return len(blobs)
+            case Attestation(blobs=blobs, is_deserted=is_deserted):
+                return 2 * len(blobs) + is_deserted
             case Commitment(round=index, batch=batch):
                 # A trainer must not displace a commitment that some witnesses have attested.
                 return int((index, batch, opened.sender) in self._frontier.assigned)

@@ -1,14 +1,14 @@
 """When an audit may use the trainer's device, and for how long.
 
 After each of its updates, a peer gives its audit one *turn*, while that update is exchanged. The
-turn's length follows from the log, so all peers finish together and none waits for another's audit.
-A turn that is not used lapses. A *hurried* audit gets longer turns, and all the time in which no
-round is open.
+turn is a share of the time that the peer has trained, and lapses if it is not used. A *hurried*
+audit takes most of each round, and all the time in which no round is open. Nobody waits for it: the
+round's clock ends that peer's update after fewer samples.
 """
 
 import asyncio
+from collections import deque
 
-from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.shares import get_speed
 from psyche_p2p.member.member import MemberCore
@@ -16,6 +16,8 @@ from psyche_p2p.member.round_size import compute_turn_ms
 
 _LEAST_HURRIED_S = 0.1
 """The shortest hurried turn, for runs whose rounds are very short."""
+_HURRIED_SHARE = 7 / 8
+"""The share of a round that a hurried turn takes. In the rest, the peer shows that it is there."""
 _UNINTERRUPTED_TURNS = 16
 """While no round is open, a turn is this fraction of a round.
 
@@ -25,17 +27,14 @@ time on moving the suspended replay to the host.
 _UNINTERRUPTED_SHARES = 2
 """While no round is open, a micro-batch may have up to this multiple of the peer's own share."""
 _MAX_IDLE_S = 1.0
-"""The most idle time that is counted on. An evaluation or a straggler inflates the usual round."""
+"""The most idle time that is counted on. An evaluation or a straggler inflates a round."""
 _MAX_CHARGED_TURNS = 4
 """The most time that a turn can count for, as a multiple of the longest turn."""
 
 
 def find_longest_turn_s(state: State) -> float:
     """Return the longest turn after which this peer's next update is still in time."""
-    longest_ms = state.usual_round_ms // 2  # the grace period is two rounds
-    if state.head_round is not None:
-        spare_ms = state.rules.max_round_ms - state.head_round.planned_ms
-        longest_ms = min(longest_ms, spare_ms // 2)
+    longest_ms = min(_HURRIED_SHARE * _find_training_ms(state), state.rules.max_round_ms / 2)
     return max(_LEAST_HURRIED_S, longest_ms / 1000)
 
 
@@ -45,31 +44,17 @@ def _find_training_ms(state: State) -> int:
     return planned_ms or state.usual_round_ms
 
 
-def _find_turn_s(state: State) -> float:
-    turn_s = compute_turn_ms(state.rules, _find_training_ms(state)) / 1000
+def _find_turn_s(state: State, trained_s: float | None = None) -> float:
+    training_ms = _find_training_ms(state) if trained_s is None else 1000 * trained_s
+    turn_s = compute_turn_ms(state.rules, training_ms) / 1000
     return min(turn_s, find_longest_turn_s(state))
-
-
-def count_free_samples(state: State, me: PeerId, own_samples: int) -> int:
-    """Return how many samples a peer with this share can replay at once, and delay no round.
-
-    They may take a turn, or the time in which its device waits for the exchange.
-    """
-    member = state.find_member(me)
-    if state.head_round is None or member is None:
-        return _UNINTERRUPTED_SHARES * own_samples
-    sample_s = state.rules.sequence_length / max(1, get_speed(member))
-    idle_s = min(state.usual_round_ms / 1000 - own_samples * sample_s, _MAX_IDLE_S)
-    return round(max(_find_turn_s(state), idle_s) / sample_s)
 
 
 def _find_hurried_turn_s(state: State) -> float:
     if state.head_round is None:
         turn_s = state.usual_round_ms / 1000 / _UNINTERRUPTED_TURNS
     else:
-        # By the usual round alone, a slow machine's turns would keep that long, and so themselves.
-        half_s = min(_find_training_ms(state) / 1000 / 2, find_longest_turn_s(state))
-        turn_s = max(half_s, _find_turn_s(state))
+        turn_s = find_longest_turn_s(state)
     return max(_LEAST_HURRIED_S, turn_s)
 
 
@@ -87,13 +72,33 @@ class AuditTurns:
 
         A replay stops only between micro-batches, which may outlast the turns of short rounds.
         """
+        self._offered_s = deque([0.0], maxlen=2)
+        """The times of the last two offers, which are a round apart."""
         self._changed = asyncio.Event()
 
-    def offer(self) -> None:
-        """Offer a round's turn. If that round's work holds the device, the turn follows it."""
-        self._allowed_s = min(self._allowed_s, 0.0) + _find_turn_s(self._member.state)
+    def offer(self, trained_s: float | None = None) -> None:
+        """Offer a round's turn. If that round's work holds the device, the turn follows it.
+
+        `trained_s` is the time of this peer's last update. Without one, the planned time counts.
+        """
+        self._allowed_s = min(self._allowed_s, 0.0) + _find_turn_s(self._member.state, trained_s)
         self._is_offered = True
+        self._offered_s.append(asyncio.get_running_loop().time())
         self.wake()
+
+    def count_free_samples(self, own_samples: int) -> int:
+        """Return how many samples a peer with this share can replay at once, and delay no round.
+
+        They may take a turn, or the time in which its device waits for the exchange.
+        """
+        state = self._member.state
+        member = state.find_member(self._member.peer)
+        if state.head_round is None or member is None:
+            return _UNINTERRUPTED_SHARES * own_samples
+        sample_s = state.rules.sequence_length / max(1, get_speed(member))
+        round_s = max(self._offered_s[-1] - self._offered_s[0], state.usual_round_ms / 1000)
+        idle_s = min(round_s - own_samples * sample_s, _MAX_IDLE_S)
+        return round(max(_find_turn_s(state), idle_s) / sample_s)
 
     def wake(self) -> None:
         """End `wait`, since something has changed that may give an audit a turn."""

@@ -413,8 +413,9 @@ class Contributions:
         # that one was omitted. The log sees only the commitment, so the header must agree with it.
         if commitment is not None and commitment.needs_previous != (header.previous is not None):
             return [Reason(Flaw.UNEXPECTED, "previous: it contradicts the commitment")]
+        claim = request.blob if isinstance(request, FetchPiece) else request.signed.message
         try:
-            check_update(self.config, request.opened, view)
+            check_update(self.config, request.opened, view, claim.samples)
         except BlobError as error:
             return [Reason(Flaw.CONTENT, str(error))]
         fault = find_targets_fault(self.config, self.genesis, header, request.opened, request.slot)
@@ -462,9 +463,10 @@ class Contributions:
         return expected.most_header_bytes + payload_bytes
 
     def _describe_received(self, header: BlobHeader, slot: Slot) -> Received:
-        batch = slot.batch
-        tokens = batch.size * self.config.data.sequence_length
-        return Received(header.round, slot.trainer, batch.start, batch.end, header.loss, tokens)
+        assert header.prefix is not None, "validated"
+        samples = header.prefix.samples
+        tokens = samples * self.config.data.sequence_length
+        return Received(header.round, slot.trainer, slot.batch.start, samples, header.loss, tokens)
 
 
 def find_targets_fault(

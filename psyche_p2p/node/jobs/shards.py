@@ -158,7 +158,7 @@ class ShardWorker:
                 withhold theirs.
         """
         closed = request.closed
-        bound = compute_norm_bound(self._config, closed.local_steps)
+        bound = compute_norm_bound(self._config, closed.offered_steps)
         max_norm = SUM_ROUNDING * allow_for_rounding(bound, closed.bits)
         if request.witnessed is None:
             return max_norm

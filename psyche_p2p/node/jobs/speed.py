@@ -1,8 +1,8 @@
 """The trainer's speed: measured once, updated by every round, and kept across restarts.
 
 The machine that ran `run create` starts with the speed measured there. Any other times a sample
-before it joins. That is quicker than its first rounds would be with a cautious share, and a machine
-that is too slow for the run never holds one up.
+before it joins. So its first offer is of the right size, and a machine that is too slow for the run
+never holds one up.
 """
 
 import json
@@ -14,19 +14,14 @@ from statistics import median
 
 from psyche_p2p.common.errors import StorageError
 from psyche_p2p.common.files import write_atomically
-from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.member.inputs import Speed
 from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerFailed, TrainerLost
 from psyche_p2p.node.options import RUN_FILE, SPEED_FILE
-from psyche_p2p.training.ipc.messages import Measure, Measured, Progressed, Ready, Setup
+from psyche_p2p.training.ipc.messages import Measure, Measured, Ready, Setup
 
 _WINDOW = 3
 """The number of rounds whose median is the speed, so that one slow round costs no samples."""
-_SLOWED = 1.5
-"""A batch is slowed if its present speed would need this many times the round's planned time."""
-_STRETCH_S = 10.0
-"""The least time over which that speed is measured."""
 _LARGEST = (1 << 32) - 1
 """The largest speed or step time that a join can state, in its fields of 32 bits."""
 _log = get_logger(__name__)
@@ -88,7 +83,7 @@ class SpeedRecord:
         return self._adopt(measured)
 
     def on_slowdown(self, tokens_per_s: float) -> Speed:
-        """Lower the estimate at once to the speed of a slowed batch, and return it."""
+        """Lower the estimate at once to the speed in a cancelled round, and return it."""
         known = self.current or Speed(_LARGEST, 0)
         slowed = Measured(min(tokens_per_s, known.tokens_per_s), known.step_ms / 1000)
         return self.on_benchmark(slowed)
@@ -109,41 +104,6 @@ class SpeedRecord:
             _write_speeds(self._path, self._stored)
         except StorageError as error:
             _log.warning("the measured speed is not saved", cause=str(error))
-
-
-class SlowdownWatch:
-    """Notices from a batch's progress that the device has slowed down, as when a game starts.
-
-    That takes two slow stretches in a row, since one may hold a suspend, or the wait after the
-    early steps.
-    """
-
-    def __init__(self, index: RoundIndex, planned_ms: int) -> None:
-        self.round = index
-        self._planned_s = planned_ms / 1000
-        self._stretch: tuple[float, int] | None = None
-        """The time and the number of trained samples at which the current stretch began."""
-        self._recent_s = deque[float](maxlen=2)
-        """The time of a sample in the last stretches."""
-        self.is_slowed = False
-
-    @property
-    def sample_s(self) -> float:
-        return min(self._recent_s)
-
-    def on_progress(self, progress: Progressed, now_s: float) -> bool:
-        """Return True if this ends a stretch, and so updates `sample_s` and `is_slowed`."""
-        if self._stretch is None or progress.done < self._stretch[1]:  # the batch may begin again
-            self._stretch = now_s, progress.done
-        began_s, done_before = self._stretch
-        if now_s - began_s < _STRETCH_S or progress.done == done_before:
-            return False
-        self._recent_s.append((now_s - began_s) / (progress.done - done_before))
-        # A round is planned for 0 s if speeds are unknown or ignored.
-        is_slow = 0 < _SLOWED * self._planned_s < self.sample_s * progress.total
-        self.is_slowed = is_slow and len(self._recent_s) > 1
-        self._stretch = now_s, progress.done
-        return True
 
 
 def _round_speed(measured: Measured) -> Speed:

@@ -80,7 +80,7 @@ def measure_round(
         for stripe in list_stripes(config.model, closed.shard_count)
         if not closed.groups or me in closed.groups[stripe.index % closed.shard_count].seats
     ]
-    samples = {blob.trainer: blob.batch.size for blob in closed.accepted}
+    samples = {blob.trainer: blob.samples for blob in closed.accepted}
     return measure_deviations(held, samples, open_round(closed), open_round(previous), secret)
 
 

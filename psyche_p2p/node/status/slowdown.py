@@ -6,71 +6,70 @@ from psyche_p2p.common.events import Slowdown, SpeedsCapped
 from psyche_p2p.common.ids import short_id
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.assignment import count_early_steps
+from psyche_p2p.coordinator.assignment import plan_round
 from psyche_p2p.coordinator.shares import (
     NOTABLE_CAP_COST,
     SharePlan,
+    estimate_alone_ms,
+    find_fastest,
     find_speed_cap,
     get_speed,
     list_sharing,
 )
 from psyche_p2p.coordinator.state.budget import is_spent
-from psyche_p2p.coordinator.timing import find_fastest
 from psyche_p2p.node.status.stalls import name_peers
 from psyche_p2p.observe.notices import BATCH_COST
-from psyche_p2p.wire.records import RoundTiming
 
 _LITTLE_HELP = 0.9
 """The part of the fastest machine's own time from which the other machines hardly shorten it."""
+_LEAST_SLOWDOWN = 1.05
+"""A smaller factor is within the error of the estimate."""
+_SETTLING_ROUNDS = 12
+"""The rounds in which a run finds its sizes."""
 _SLOW_TEACHER_ROUNDS = 3
 _log = get_logger(__name__)
 
 
+def estimate_round_ms(state: State) -> int:
+    """Return the time from one round's close to the next, without audits; 0 if it is unknown."""
+    if state.usual_round_ms and state.rules.may_overlap and not state.rules.has_local_steps:
+        # Two rounds of gradients are in flight.
+        return max(state.planned_ms, (state.planned_ms + state.sizing.exchange_ms) // 2)
+    return state.usual_round_ms
+
+
 def explain_slowdown(state: State) -> Slowdown | None:
-    """Word the log's verdict; None unless the run is slower than its fastest machine alone."""
-    timing = state.slowdown
-    if timing is None or timing.alone_ms is None:
-        return None
+    """Say why the run is slower than its fastest machine alone; None if it is not."""
     fastest = find_fastest(state)
-    name = "one machine" if fastest is None else fastest.join.name or short_id(fastest.peer)
-    cause, remedy = _find_cause(state, timing, timing.alone_ms)
+    if fastest is None or state.closed_count < state.rules.first_round + _SETTLING_ROUNDS:
+        return None
+    alone_ms = estimate_alone_ms(state, plan_round(state, list_sharing(state)))
+    round_ms = estimate_round_ms(state)
+    if alone_ms is None or round_ms < _LEAST_SLOWDOWN * alone_ms:
+        return None
+    name = fastest.join.name or short_id(fastest.peer)
+    cause, remedy = _find_cause(state, alone_ms)
     times = (
-        f"a round takes {_show(timing.round_ms)}, but {name} would need only "
-        f"{_show(timing.alone_ms)} by itself"
+        f"a round takes {_show(round_ms)}, but {name} would need only {_show(alone_ms)} by itself"
     )
-    factor = round(timing.round_ms / timing.alone_ms, 2)
+    factor = round(round_ms / alone_ms, 2)
     return Slowdown(factor, f"{times}: {cause}", f"{remedy}; or train only on {name}")
 
 
-def _find_cause(state: State, timing: RoundTiming, alone_ms: int) -> tuple[str, str]:
+def _find_cause(state: State, alone_ms: int) -> tuple[str, str]:
     """Return the largest cause of the loss, and its remedy."""
-    rules = state.rules
     larger = f"create a run with a larger batch (--batch-size; {BATCH_COST})"
-    if _is_link_to_blame(state, timing):
-        cause = f"updates take {_show(timing.transfer_ms)} to arrive"
-        return cause, f"use a faster connection, train fewer parameters, or {larger}"
-    if rules.has_equal_batches:
+    if state.rules.has_equal_batches and state.planned_ms > alone_ms:
         cause = "slow machines get as many samples as fast ones"
         return cause, "create a run without rounds.equal_batches"
-    if timing.planned_ms >= _LITTLE_HELP * alone_ms:
-        cause = "the other machines are too slow to make up for the overhead of their updates"
+    cause = f"exchanging and applying its updates takes {_show(state.sizing.exchange_ms)}"
+    if state.planned_ms >= _LITTLE_HELP * alone_ms:
+        cause += ", and the other machines are too slow to make up for that"
         return cause, f"use faster machines, or {larger}"
-    cause = (
-        f"training takes only {_show(timing.planned_ms)} of each round, and the rest is the "
-        "overhead of encoding, agreeing on and applying updates"
+    return (
+        cause,
+        f"use a faster connection, free some CPU cores, train fewer parameters, or {larger}",
     )
-    return cause, f"free some CPU cores on every machine, reduce the network latency, or {larger}"
-
-
-def _is_link_to_blame(state: State, timing: RoundTiming) -> bool:
-    """Return True if updates in transit account for half of what a round adds to its training."""
-    rules = state.rules
-    if rules.may_overlap and not rules.has_local_steps:  # a gradient's way spans two rounds
-        return 2 * timing.transfer_ms >= 2 * timing.round_ms - timing.planned_ms
-    steps = rules.count_local_steps(rules.batch_size * timing.growth)
-    early_steps = count_early_steps(rules, steps, timing.planned_ms, state.sizing.early_ms)
-    hidden_ms = timing.planned_ms * early_steps // steps
-    return 2 * (timing.transfer_ms - hidden_ms) >= timing.round_ms - timing.planned_ms
 
 
 def explain_speed_cap(state: State) -> SpeedsCapped | None:
