@@ -58,7 +58,6 @@ _EVENT_FIELDS = {
     "addresses": "The peer's libp2p multiaddrs.",
     "auditor": "The id of the peer that replayed the work.",
     "auditor_environment": "The auditor's device and library versions.",
-    "batch_end": "The index after the batch's last sample.",
     "batch_start": "The index of the batch's first sample.",
     "bytes": "The size of the download.",
     "cause": "The cause, in words.",

@@ -45,12 +45,14 @@ from psyche_p2p.objectives.objective import Batch, make_objective
 from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.muloco import take_early_steps
 from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors
+from psyche_p2p.optim.pacer import Pacer
 from psyche_p2p.optim.replica import Means, Replica
 from psyche_p2p.optim.working import HelperCopy, WorkingCopy, compute_clip_scale
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.rounds import count_local_steps
 from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.state import count_frequencies
+from psyche_p2p.wire.messages import Prefix
 
 DEFAULT_BITS = {"adamw": 4, "muloco": 2}
 """The size of an update where `optimizer.bits` leaves it to the run."""
@@ -79,6 +81,8 @@ class Setting:
     """A constant outer momentum, in place of the protocol's."""
     early_steps: int = 0
     """The local steps of MuLoCo that precede the rebase. AdamW follows `optimizer.overlap`."""
+    surplus_steps: int = 0
+    """The further steps that a peer with enough samples takes."""
     device: str = "cpu"
     """Where the models compute. The replicated state stays on the host, as on a real peer."""
     micro_batch: int = sys.maxsize
@@ -97,6 +101,11 @@ class Setting:
         if self.later_batches and index >= self.rounds // 2:
             return self.later_batches
         return self.batches
+
+    def count_early_steps(self, samples: int) -> int:
+        """Scale the early steps to a peer, which takes fewer steps if it lacks the samples."""
+        local_steps = self.config.optimizer.steps_per_round
+        return self.early_steps * min(samples, local_steps) // local_steps
 
     def make_step(self, index: int) -> Step:
         """Return what the log would record for a round's replicated step."""
@@ -267,15 +276,17 @@ class Simulation:
             self._round_losses.append(loss)
             return gradients.read()
 
+        early_steps = self._setting.count_early_steps(len(tokens_bt))
+        steps = step.local_steps + self._setting.surplus_steps
         work = LocalWork(
             len(tokens_bt),
             backpropagate,
             self._count_tokens,
             step.learning_rate,
-            step.local_steps,
+            steps,
+            Pacer(Prefix(len(tokens_bt), steps, early_steps)),
         )
         if predicted is not None and self._setting.early_steps:
-            work = replace(work, early_steps=self._setting.early_steps)
             take_early_steps(working, work)
             early = working.pause(step.learning_rate)
             working.load(slice_state(true, width))
@@ -285,12 +296,13 @@ class Simulation:
     def _publish(
         self, update: Tensors, tier: Tier, step: Step, tokens_bt: Tensor, neurons: Neurons
     ) -> PeerUpdate:
-        bound = self._replica.optimizer.compute_norm_bound(step.local_steps)
+        taken = min(step.local_steps + self._setting.surplus_steps, len(tokens_bt))
+        bound = self._replica.optimizer.compute_norm_bound(taken)
         scale = compute_clip_scale(update, bound)
         clipped = {name: tensor * scale for name, tensor in update.items()}
         parts = quantize_update(clipped, self._stripes, tier, self._bits, bound)
         stripes = {index: part.encode() for index, part in enumerate(parts)}
-        steps = count_local_steps(self._setting.config, step.local_steps, len(tokens_bt))
+        steps = count_local_steps(self._setting.config, taken, len(tokens_bt))
         weight = self._objective.count(tokens_bt)
         return PeerUpdate(tier, stripes, weight, neurons=neurons, local_steps=steps)
 

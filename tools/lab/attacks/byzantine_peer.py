@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import pairwise
+from itertools import islice, pairwise
 from types import MappingProxyType
 from typing import Any
 
@@ -37,7 +37,6 @@ from psyche_p2p.common.ids import BatchInterval, BlobHash, ParamRoot, PeerId, Ro
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.coordinator.audits import is_closing
-from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.member.effects import Effect, Send, Train
@@ -57,12 +56,12 @@ from psyche_p2p.node.peer import Peer
 from psyche_p2p.optim.aggregation import allow_for_rounding, choose_sum_bits
 from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards, read_update
 from psyche_p2p.wire import Commitment, Join
-from psyche_p2p.wire.messages import LastAudit, ShardSum, WarmupDone
+from psyche_p2p.wire.messages import LastAudit, Prefix, ShardSum, WarmupDone
 from psyche_p2p.wire.records import OpenRound
 
 _WAIT_S = 0.02
 _HASTE = 0.2
-"""Fraction of the grace period that a straggler leaves for witnesses to fetch its update."""
+"""Fraction of the witnesses' patience that a straggler leaves for them to fetch its update."""
 _JOINS_EACH = 4
 _OVERSHOOT = 1.01
 _SLIGHT_PUSH = 0.1
@@ -190,9 +189,9 @@ class ByzantineDriver(Driver):
             case Attack.LAST_BATCH if last is not None:
                 return last
             case Attack.HALF_BATCH:
-                return BatchInterval(own.start, own.start + (own.size + 1) // 2)
+                return _shorten(own, (own.size + 1) // 2)
             case Attack.FALSE_SPEED if self._is_share_inflated(train.opened.round):
-                return BatchInterval(own.start, own.start + min(own.size, train.opened.local_steps))
+                return _shorten(own, train.opened.offered_steps)
             case _:
                 return own
 
@@ -203,8 +202,22 @@ class ByzantineDriver(Driver):
         own = next((slot.batch for slot in slots if slot.trainer == self._me), made.batch)
         if made.batch == own:
             return made
-        tokens = own.size * self._services.run.config.data.sequence_length
-        return self.with_header(replace(made, batch=own), batch=own, tokens=tokens)
+        # The clock may have cut the work short. The claim is then the same share of the offer.
+        samples = math.ceil(own.size * made.samples / made.batch.size)
+        return self.with_header(
+            replace(made, batch=own, untrained=own.size - samples),
+            batch=own,
+            tokens=samples * self._services.run.config.data.sequence_length,
+            prefix=replace(self._read_prefix(made), samples=samples),
+        )
+
+    def _read_prefix(self, made: Commitment) -> Prefix:
+        prefix = read_layout(self.store.read(made.blob_hash)).header.prefix
+        assert prefix is not None, "it is this peer's own update"
+        return prefix
+
+    def _find_norm_bound(self, made: Commitment) -> float:
+        return compute_norm_bound(self._services.run.config, self._read_prefix(made).steps)
 
     # Forged commitments
 
@@ -251,7 +264,7 @@ class ByzantineDriver(Driver):
         norm = math.sqrt(sum(part.compute_squared_norm() for _, part in parts))
         if opened is None or not norm:
             return honest
-        most = allow_for_rounding(compute_norm_bound(config, opened.local_steps), opened.bits)
+        most = allow_for_rounding(self._find_norm_bound(honest), opened.bits)
         return self.with_stripes(honest, forgery.lengthen(_OVERSHOOT * most / norm))
 
     def with_push(self, honest: Commitment, *, is_slight: bool) -> Commitment:
@@ -264,7 +277,7 @@ class ByzantineDriver(Driver):
             norm = math.sqrt(sum(part.compute_squared_norm() for part in parts))
             parts = forgery.push(parts, 1.0, _SLIGHT_PUSH * norm)
         else:
-            parts = forgery.push(parts, 0.0, compute_norm_bound(config, opened.local_steps))
+            parts = forgery.push(parts, 0.0, self._find_norm_bound(honest))
         return self._with_parts(honest, opened, parts)
 
     def with_zeros(self, honest: Commitment) -> Commitment:
@@ -307,7 +320,7 @@ class ByzantineDriver(Driver):
         view = read_layout(self.store.read(honest.blob_hash))
         shard = list_shards(config.model, closed.shard_count)[honest.shard]
         norm = math.sqrt(measure_stripes(view, shard, choose_sum_bits(closed.bits)))
-        factor = _LONG_SUM * compute_norm_bound(config, closed.local_steps) / norm
+        factor = _LONG_SUM * compute_norm_bound(config, closed.offered_steps) / norm
         sealed = forgery.forge_sum(config, view, forgery.lengthen(factor))
         return ShardSum(honest.shard, self._serve_blob(sealed, index), sealed.manifest.size_bytes)
 
@@ -361,10 +374,19 @@ class ByzantineDriver(Driver):
         return late
 
     def with_straggling(self, honest: Commitment) -> Commitment | None:
-        """Withhold the honest update (return None) until the grace period is nearly over."""
-        state, head = self.state, self.state.head_round
-        late_ms = state.head_since_ms + (1 - _HASTE) * grace_ms(state)
-        if head is None or head.round != honest.round or self._clock.time_ms() < late_ms:
+        """Withhold the honest update (return None) until the witnesses nearly give up."""
+        state = self.state
+        head = state.head_round
+        if head is None or head.round != honest.round:
+            return None
+        if len(head.slots) == 1:  # only the deadline would end that wait
+            return honest
+        rounds = self._member._rounds  # the others' clocks are like that of its own witness
+        tracked = rounds._rounds[head.round]
+        end_ms = rounds._clock.find_wait_end_ms(state, tracked)
+        if end_ms is None or tracked.majority_ms is None:
+            return None
+        if self._now_ms() < end_ms - _HASTE * (end_ms - tracked.majority_ms):
             return None
         return replace(honest, tokens_per_s=1 << 60)
 
@@ -447,6 +469,11 @@ _WORK: dict[Attack, Callable[[ByzantineDriver, Commitment], Commitment | None]] 
     Attack.STALE_UPDATE: ByzantineDriver.with_stale_update,
     **{name: partial(ByzantineDriver.with_stripes, forge=f) for name, f in _STRIPES.items()},
 }
+
+
+def _shorten(batch: BatchInterval, count: int) -> BatchInterval:
+    """Return a batch's first samples."""
+    return BatchInterval.join([range(index, index + 1) for index in islice(batch.indices, count)])
 
 
 def with_false_root(roots: Roots) -> Roots:

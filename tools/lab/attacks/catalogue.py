@@ -54,7 +54,7 @@ class Attack(Enum):
     LATE_FREE_RIDER = "late-free-rider"
     """Commits last, to the payload of a trainer with a later slot."""
     STRAGGLER = "straggler"
-    """Delivers just before the grace period ends, and claims the highest throughput."""
+    """Delivers just before the witnesses give up, and claims the highest throughput."""
     SILENT_ONCE_WARM = "silent-once-warm"
     """Joins epochs, then sends nothing."""
     FALSE_WORK = "false-work"
@@ -77,6 +77,14 @@ class Attack(Enum):
     """Disputes true sums, and calls all reducers faulty."""
     IDLE_REDUCER = "idle-reducer"
     """Gives no receipts, and abstains or signs nothing."""
+    ONE_SAMPLE = "one-sample"
+    """Delivers only the first sample of each offer."""
+    SPORADIC = "sporadic"
+    """Delivers only when one more missed round would get it dropped."""
+    ABSURD_SIZES = "absurd-sizes"
+    """Asks for the largest rounds and the fewest bits, or in every other run for the opposite."""
+    IMPATIENT_WITNESS = "impatient-witness"
+    """Attests that it holds nothing and waits no longer, as soon as a round opens."""
 
     # Uninvited keys, invalid blobs and work that was not done
     JOIN_FLOOD = "join-flood"
@@ -112,7 +120,7 @@ class Attack(Enum):
     LAST_BATCH = "last-batch"
     """Trains on its batch of the previous round."""
     HALF_BATCH = "half-batch"
-    """Trains on the first half of its batch."""
+    """Trains on the first half of its batch, and claims all of it."""
     OTHER_TEXT = "other-text"
     """Trains on samples that were assigned to no peer."""
     WRONG_TOKENS = "wrong-tokens"
@@ -150,7 +158,7 @@ def _span(first: Attack, last: Attack) -> tuple[Attack, ...]:
     return attacks[attacks.index(first) : attacks.index(last) + 1]
 
 
-SIMULATED = _span(Attack.SILENT, Attack.IDLE_REDUCER)
+SIMULATED = _span(Attack.SILENT, Attack.IMPATIENT_WITNESS)
 ON_REAL_PEERS = (
     Attack.NONE,
     Attack.LATE_FREE_RIDER,

@@ -96,7 +96,7 @@ def _configure(entry: Entry, conditions: Conditions) -> RunConfig:
 
 
 def _count_early_steps(entry: Entry, config: RunConfig, conditions: Conditions) -> int:
-    """Limit the early steps as `coordinator/assignment.py` does. AdamW's one step may be early."""
+    """Limit the early steps as `training/clock.py` does. AdamW's one step may be early."""
     optimizer = config.optimizer
     has_teachers = config.distillation.enabled and any(conditions.tiers)
     # The prediction and the rebase are made for the shipped local and outer steps.
@@ -105,7 +105,7 @@ def _count_early_steps(entry: Entry, config: RunConfig, conditions: Conditions) 
     wanted = conditions.early_steps if entry.rule.early_steps is None else entry.rule.early_steps
     if not optimizer.traits.has_local_steps:
         return min(wanted, 1)
-    return 0 if has_teachers else min(wanted, 3 * optimizer.local_steps // 4)
+    return 0 if has_teachers else min(wanted, 5 * optimizer.local_steps // 6)
 
 
 def train(entry: Entry, config: RunConfig, conditions: Conditions, seed: int) -> Run:

@@ -45,7 +45,7 @@ from psyche_p2p.training import lora_base, step
 from psyche_p2p.training import state as states
 from psyche_p2p.training.batches import BatchMaker
 from psyche_p2p.training.devices import memory
-from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.gradients import FindEnd, GradientAccumulator
 from psyche_p2p.training.quantizing import quantize_update
 
 _SIZES = ("hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads")
@@ -190,9 +190,9 @@ def trace_round(
     passes_s = 0.0
 
     class Timed(GradientAccumulator):
-        def compute(self, round_index: int, batch: Batch) -> float:
+        def compute(self, round_index: int, batch: Batch, find_end: FindEnd = None) -> float:
             nonlocal passes_s
-            began_s, loss = meter.busy_s, super().compute(round_index, batch)
+            began_s, loss = meter.busy_s, super().compute(round_index, batch, find_end)
             passes_s += meter.busy_s - began_s
             return loss
 
@@ -208,7 +208,7 @@ def trace_round(
     # A helper would widen its update in the host's real memory, and quantize it there.
     with count_nf4_kernels(meter), patch.object(HelperCopy, "complete", WorkingCopy.complete):
         _, update = step.compute_update(state, command, gradients, make_batch)
-    update = step.clip(state, command, update)
+    update = step.clip(state, update, steps)
     if state.helper is None:
         quantize_update(update, list_stripes(state.config.model), UNIVERSAL, _BITS, math.inf)
     return Traced(meter.host_s - began_s, passes_s, meter.peak_bytes)

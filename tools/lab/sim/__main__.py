@@ -47,7 +47,7 @@ _COLLUDING_DIGITS = (2, 5, 8)
 _DEPARTING_DIGIT = 7
 """Likewise, the last digit of the seeds whose founder leaves a collusion."""
 _ENTERING_DIGIT = 4
-"""Likewise, the last digit of the seeds whose peers leave and get late slots."""
+"""Likewise, the last digit of the seeds whose peers leave and return to open rounds."""
 _LARGE_ENDINGS = (31, 81)
 """Likewise, the last two digits of the seeds that have 16 or 32 peers."""
 _KINDS = {
@@ -295,7 +295,7 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
     )
     is_muloco = world.schedule.optimizer == "muloco"
     has_early_steps = any(each.lookahead for state in states for each in state.closed_rounds)
-    late_slots = [
+    joiner_slots = [
         (opened, slot)
         for before, after in pairwise(states)
         for old in before.open_rounds
@@ -309,7 +309,8 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         for closed in state.closed_rounds[-1:]
         for blob in closed.accepted
     }
-    counted = [opened for opened, slot in late_slots if (opened.round, slot.trainer) in accepted]
+    work = [blob for state in states for each in state.closed_rounds[-1:] for blob in each.work]
+    counted = [opened for opened, slot in joiner_slots if (opened.round, slot.trainer) in accepted]
     features = {
         "finished": result.is_finished,
         "with an owner that decides": world.schedule.owner_decides,
@@ -320,6 +321,8 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         ),
         "with MuLoCo": is_muloco,
         "with MuLoCo and early steps": is_muloco and has_early_steps,
+        "with a delivered prefix": any(blob.untrained for blob in work),
+        "with a batch that has gaps": any(blob.batch.gaps for blob in work),
         "with long rounds": world.schedule.has_long_rounds,
         "with a dispute of 64 rounds": unsettled_rounds >= 64,
         "with an attacker that left and returned": (entering & first_voters) - monitor.honest,
@@ -334,10 +337,10 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         "with an order of the owner": any(peer.state.owner_nonce for peer in world.peers),
         "with a restart": any(peer.incarnation > 1 for peer in world.peers),
         "with a returning voter seated in an open round": len(committees) > len(dict(committees)),
-        "with a late slot": late_slots,
-        "with a late slot that was accepted": counted,
+        "with a joiner's slot": joiner_slots,
+        "with a joiner's slot that was accepted": counted,
         "with such a slot in a sharded round": any(opened.groups for opened in counted),
-        "with a late slot of an attacker": {s.trainer for _, s in late_slots} - monitor.honest,
+        "with such a slot of an attacker": {s.trainer for _, s in joiner_slots} - monitor.honest,
         "with a wait for the full model": any(state.awaits_full_model for state in states),
         "with a payout": any(peer.state.payouts for peer in world.peers),
     }

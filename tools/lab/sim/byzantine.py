@@ -20,10 +20,9 @@ from psyche_p2p.coordinator import (
     decode_command,
     next_seed,
 )
-from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.coordinator.tally import encode_held
 from psyche_p2p.crypto.hashing import hash_bytes
-from psyche_p2p.member.effects import Effect, FetchUpdate, MakeTargets, Train
+from psyche_p2p.member.effects import AppendBlock, Effect, FetchUpdate, MakeTargets, Train
 from psyche_p2p.member.inputs import BlobHeld, LeaveRequested
 from psyche_p2p.member.member import Keys
 from psyche_p2p.wire import (
@@ -50,7 +49,11 @@ _FALSE_SIZES = (0, duties.BLOB_BYTES - 1, duties.BLOB_BYTES + 1, 1 << 40)
 _CONSENSUS_MESSAGES = (Vote, Proposal)
 _ENTRY_MESSAGES = (Join, WarmupDone)
 _HASTE_MS = 250
-"""A straggler's margin before the grace period ends, for witnesses to fetch its update."""
+"""A straggler's margin before the witnesses stop waiting, for them to fetch its update."""
+_LEAST_PATIENCE_MS = 2000
+_LEEWAY_MS = 1000
+_POLLS_A_ROUND = 32
+_MOST = (1 << 32) - 1
 
 
 class ByzantinePeer(SimPeer):
@@ -96,6 +99,18 @@ class ByzantinePeer(SimPeer):
             self.later(1, self.handle, BlobHeld(effect.signed))  # attests without fetching
         else:
             super().perform(effect)
+        if Attack.IMPATIENT_WITNESS in self._attacks and isinstance(effect, AppendBlock):
+            self._give_up()
+
+    def _give_up(self) -> None:
+        state = self.state
+        count = state.root_count_of(self.keys.peer)
+        for opened in state.open_rounds:
+            roots = state.param_roots[:count]
+            said = Attestation(
+                state.epoch, opened.round, (), state.param_round, roots, is_deserted=True
+            )
+            self.world.send_all(self.index, self.keys.seal(said))
 
     def make_commitment(self, train: Train) -> Commitment:
         """Return the commitment as the active attacks alter it."""
@@ -132,24 +147,38 @@ class ByzantinePeer(SimPeer):
             return replace(work, is_failed=True)
         return work if is_passing else super().judge(work)
 
-    def finish_round(self, train: Train, takes_ms: int) -> None:
-        super().finish_round(train, self._time_attack_ms(train, takes_ms))
+    def deliver(self, train: Train, untrained: int) -> None:
+        me = self.state.find_member(self.keys.peer)
+        may_miss = me is not None and me.missed_rounds + 1 < self.state.rules.max_missed_rounds
+        if Attack.SPORADIC in self._attacks and may_miss:
+            return
+        if Attack.ONE_SAMPLE in self._attacks:
+            untrained = train.slot.batch.size - 1
+        is_timed = self.state.usual_round_ms > 0
+        if Attack.STRAGGLER in self._attacks and is_timed:
+            self._straggle(train, untrained)
+        elif Attack.LATE_FREE_RIDER in self._attacks and is_timed:
+            self.later(max(0, LAST_MS - self.training_ms(train)), super().deliver, train, untrained)
+        else:
+            super().deliver(train, untrained)
 
-    def _time_attack_ms(self, train: Train, honest_ms: int) -> int:
-        """Return the training time that the attack needs, once the usual round time is known."""
+    def _straggle(self, train: Train, untrained: int) -> None:
+        """Deliver just before the witnesses stop waiting, as its own member's clock tells."""
         state = self.state
-        if not state.usual_round_ms:
-            return honest_ms
-        if Attack.STRAGGLER in self._attacks:
-            waited_ms = self.now_ms + self.world.clock_offset_ms(self.index) - state.head_since_ms
-            schedule = self.world.schedule
-            sent_bytes = schedule.peers * schedule.count_update_bytes(train.opened.bits)
-            haste_ms = _HASTE_MS + schedule.apply_ms + sent_bytes // schedule.uplink_of(self.index)
-            # Early steps may still be running, and take from the time that is left.
-            is_resumed = train.opened.needs_predecessor
-            busy_ms = max(0, self._busy_until_ms - self.now_ms) if is_resumed else 0
-            return max(honest_ms, grace_ms(state) - waited_ms - busy_ms - haste_ms)
-        return LAST_MS if Attack.LATE_FREE_RIDER in self._attacks else honest_ms
+        opened = train.opened
+        schedule = self.world.schedule
+        patience_ms = state.usual_round_ms // (8 if opened.surplus_steps else 1)
+        patience_ms = max(patience_ms, _LEAST_PATIENCE_MS)
+        sent_bytes = schedule.peers * schedule.count_update_bytes(opened.bits)
+        haste_ms = _HASTE_MS + sent_bytes // schedule.uplink_of(self.index)
+        if not opened.surplus_steps:
+            haste_ms += _LEEWAY_MS
+        stop_ms = self._trainer.find_stop_ms(opened.round)
+        is_due = stop_ms is not None and self.now_ms >= stop_ms + patience_ms - haste_ms
+        if is_due or train.slot.teacher is not None or not self.member.is_open(opened.round):
+            super().deliver(train, untrained)
+        else:
+            self.later(patience_ms // _POLLS_A_ROUND, self._straggle, train, untrained)
 
     def _find_later_payload(self, train: Train, honest: Commitment) -> BlobHash:
         """Return the payload of the honest later-slot trainer with the most missed rounds."""
@@ -222,11 +251,21 @@ class ByzantinePeer(SimPeer):
         message = self._data.tamper(envelope.message)
         if message is None:
             return
+        if isinstance(message, Attestation) and Attack.IMPATIENT_WITNESS in self._attacks:
+            return
+        if isinstance(message, Attestation) and Attack.ABSURD_SIZES in self._attacks:
+            message = replace(message, wanted_size=self._choose_absurd_size())
         sent = envelope if message is envelope.message else self.keys.seal(message)
         super().send(sent, is_repeat=is_repeat)
         if isinstance(message, Commitment) and Attack.EQUIVOCATING_TRAINER in self._attacks:
             other = replace(message, blob_hash=BlobHash(hash_bytes(message.blob_hash)))
             self._send_half(self.keys.seal(other), self._half())
+
+    def _choose_absurd_size(self) -> RoundSize:
+        rules = self.state.rules
+        if self.world.schedule.seed % 2:
+            return RoundSize(growth=0, bits=rules.max_bits)
+        return RoundSize(_MOST, rules.min_bits, exchange_ms=_MOST, has_early_steps=True)
 
     # Attacks on consensus
 
@@ -359,10 +398,7 @@ class ByzantinePeer(SimPeer):
 
 @dataclass(frozen=True, slots=True)
 class FalseKeys:
-    """Keys that sign false parameter roots, also toward the peer's own member.
-
-    Their attestations also report the slowest possible link, and ask for the largest rounds.
-    """
+    """Keys that sign false parameter roots, also toward the peer's own member."""
 
     true: Keys
     first_false: int
@@ -376,17 +412,7 @@ class FalseKeys:
         return self.true.sign(context, message)
 
     def seal(self, message: Any) -> Envelope:
-        if isinstance(message, Attestation):
-            false = duties.false_roots(message.param_roots, self.first_false)
-            most_ms = (1 << 32) - 1
-            message = replace(
-                message,
-                param_roots=false,
-                turnaround_ms=most_ms,
-                transfer_ms=most_ms,
-                wanted_size=RoundSize(most_ms, most_ms),
-            )
-        if isinstance(message, Recount):
+        if isinstance(message, (Attestation, Recount)):
             false = duties.false_roots(message.param_roots, self.first_false)
             message = replace(message, param_roots=false)
         return self.true.seal(message)

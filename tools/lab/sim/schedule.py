@@ -18,6 +18,8 @@ STATEMENT_ATTACKS = (Attack.FALSE_SIZE,)
 """Attacks on a statement's metadata."""
 PRESENCE_ATTACKS = (Attack.LATE_FREE_RIDER, Attack.STRAGGLER, Attack.SILENT_ONCE_WARM)
 """Attacks that feign participation at the expense of working peers."""
+CLOCK_ATTACKS = (Attack.ONE_SAMPLE, Attack.SPORADIC, Attack.ABSURD_SIZES, Attack.IMPATIENT_WITNESS)
+"""Attacks on the offers, waits and sizes of rounds."""
 
 _CHEATS = (Attack.FALSE_WORK, Attack.RUNAWAY)
 _COLLUSIONS = (Attack.FALSE_ACCUSER, Attack.FALSE_PASS)
@@ -278,8 +280,13 @@ def random_schedule(
         checks_determinism=True,
     )
     distilling = _with_distillation(drawn, random.Random(f"teaching {seed}"))
-    present = _with_presence(distilling, random.Random(f"presence {seed}"))
-    stating = _with_statements(present, random.Random(f"statements {seed}"))
+    present = _with_attack(
+        distilling, PRESENCE_ATTACKS, _FALSE_SHARE, random.Random(f"presence {seed}")
+    )
+    timed = _with_attack(present, CLOCK_ATTACKS, _FALSE_SHARE, random.Random(f"clocks {seed}"))
+    stating = _with_attack(
+        timed, STATEMENT_ATTACKS, _STATEMENT_SHARE, random.Random(f"statements {seed}")
+    )
     audited = _with_audits(stating, random.Random(f"audits {seed}"))
     owned = _with_orders(audited, random.Random(f"orders {seed}"))
     unequal = _with_speeds(owned, random.Random(f"speeds {seed}"))
@@ -524,7 +531,7 @@ def return_schedule(seed: int, rounds: int = 4) -> Schedule:
 
 
 def entry_schedule(seed: int, rounds: int = 4) -> Schedule:
-    """Draw a schedule whose attackers, and one honest peer, leave and get late slots on returning.
+    """Draw a schedule whose attackers, and one honest peer, leave and return to open rounds.
 
     Runs of seven and nine peers are sharded. In some, the attackers overstate their speed.
     """
@@ -576,6 +583,7 @@ def with_long_rounds(schedule: Schedule) -> Schedule:
         bits=2,
         uplinks=(2500,) * schedule.peers,
         speeds=_list_equal_speeds(schedule.optimizer, schedule.peers, speed=1),
+        claimed_speeds=(),
         faults=tuple(faults),
         orders=tuple((stretch * at_ms, kind) for at_ms, kind in schedule.orders),
     )
@@ -722,39 +730,16 @@ def _with_distillation(schedule: Schedule, rng: random.Random) -> Schedule:
     """Enable distillation in half of the mixed-tier runs, where half the attackers target it."""
     if not schedule.tiers or rng.random() >= _DISTILLING_SHARE:
         return schedule
+    attacked = _with_attack(schedule, DISTILLATION_ATTACKS, _FALSE_SHARE, rng)
+    return replace(attacked, is_distilling=True)
+
+
+def _with_attack(
+    schedule: Schedule, choices: tuple[Attack, ...], share: float, rng: random.Random
+) -> Schedule:
+    """Give a share of the attackers one of these attacks."""
     byzantine = tuple(
-        (
-            index,
-            (*attacks, rng.choice(DISTILLATION_ATTACKS))
-            if rng.random() < _FALSE_SHARE
-            else attacks,
-        )
-        for index, attacks in schedule.byzantine
-    )
-    return replace(schedule, byzantine=byzantine, is_distilling=True)
-
-
-def _with_statements(schedule: Schedule, rng: random.Random) -> Schedule:
-    """Give a quarter of the attackers a statement attack."""
-    byzantine = tuple(
-        (
-            index,
-            (*attacks, rng.choice(STATEMENT_ATTACKS))
-            if rng.random() < _STATEMENT_SHARE
-            else attacks,
-        )
-        for index, attacks in schedule.byzantine
-    )
-    return replace(schedule, byzantine=byzantine)
-
-
-def _with_presence(schedule: Schedule, rng: random.Random) -> Schedule:
-    """Give half of the attackers a presence attack."""
-    byzantine = tuple(
-        (
-            index,
-            (*attacks, rng.choice(PRESENCE_ATTACKS)) if rng.random() < _FALSE_SHARE else attacks,
-        )
+        (index, (*attacks, rng.choice(choices)) if rng.random() < share else attacks)
         for index, attacks in schedule.byzantine
     )
     return replace(schedule, byzantine=byzantine)
@@ -788,6 +773,7 @@ def _random_attacks(rng: random.Random, apart: random.Random) -> tuple[Attack, .
         Attack.FALSE_FULL_MODEL,
         *DISTILLATION_ATTACKS,
         *PRESENCE_ATTACKS,
+        *CLOCK_ATTACKS,
         *STATEMENT_ATTACKS,
         *AUDIT_ATTACKS,
         *SHARD_ATTACKS,

@@ -30,7 +30,9 @@ from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.optim.aggregation import WeightedMean
 from psyche_p2p.optim.optimizer import Tensors
+from psyche_p2p.optim.pacer import Pacer
 from psyche_p2p.training.audits.replay import AuditExecutor
+from psyche_p2p.training.clock import TrainerClock
 from psyche_p2p.training.ipc.messages import (
     Apply,
     ComputeUpdate,
@@ -117,6 +119,25 @@ class Participant:
     helper: Helper | None = None
     noise: float = 0.0
     """Relative noise on its weights, so that it rounds otherwise than its auditor does."""
+    most_samples: float = math.inf
+    """The samples for which it has time in a round."""
+
+
+class SampleClock(TrainerClock):
+    """A clock on which a sample takes a second, and the true weights come after `early_steps`."""
+
+    def __init__(self, early_steps: int, most_samples: float = math.inf) -> None:
+        super().__init__(lambda: self._pacer.samples)
+        self._early_steps = early_steps
+        self._most_samples = most_samples
+        self._pacer = Pacer()
+
+    def open_pacer(self, round_index: int, has_true_weights: Callable[[], bool]) -> Pacer:  # noqa: ARG002
+        self._pacer = super().open_pacer(
+            round_index, lambda: self._pacer.steps >= self._early_steps
+        )
+        self.stop_in(round_index, self._most_samples + 0.5)
+        return self._pacer
 
 
 class AuditedRun:
@@ -124,7 +145,8 @@ class AuditedRun:
 
     With overlap, each round takes its early steps before the one before is applied: AdamW's only
     one, or `early_steps` of MuLoCo's. The first trainer holds tier 0, and teaches the smaller tiers
-    if the run distills. `options` are those of every `Setup`.
+    if the run distills. Each batch leaves out `gap` samples in its middle. `options` are those of
+    every `Setup`.
     """
 
     def __init__(
@@ -137,18 +159,21 @@ class AuditedRun:
         shard_count: int = 1,
         samples: int = SAMPLES,
         early_steps: int = 0,
+        surplus_steps: int = 0,
+        gap: int = 0,
         **options: Any,
     ) -> None:
         self._make_setup: Callable[..., Setup] = partial(make_setup, folder, config, **options)
         self._config, self._bits, self._shard_count = config, bits, shard_count
         self._samples = samples
+        self._early_steps = early_steps
+        self._surplus_steps = surplus_steps
+        self._gap = gap
         optimizer = config.optimizer
-        if optimizer.overlap and not optimizer.traits.has_local_steps:
-            early_steps = 1
         self._lookahead = None
-        if early_steps:
+        if early_steps or (optimizer.overlap and not optimizer.traits.has_local_steps):
             count = len(participants)
-            self._lookahead = Lookahead(early_steps, MIN_MOMENTUM_PERMILLE, count, count * samples)
+            self._lookahead = Lookahead(MIN_MOMENTUM_PERMILLE, count, count * samples)
         self._rate_bits = learning_rate_to_bits(config.schedule.learning_rate)
         self.states = [self.open_state(each, number) for number, each in enumerate(participants)]
         self.events: list[object] = []
@@ -157,6 +182,7 @@ class AuditedRun:
         self.commands: list[ComputeUpdate] = []
         """The commands of the last round."""
         self.closed: list[ClosedRound] = []
+        self._untrained: dict[BlobHash, int] = {}
         self.audits = AuditExecutor(self.open_state(Participant(), len(participants)))
         self._snapshot = self.trainers[0].snapshot(Snapshot(0, 0)).offer
 
@@ -175,7 +201,7 @@ class AuditedRun:
             accepted = tuple(self._attest(n, self.train_again(n)) for n in numbers)
             steps = self._config.optimizer.steps_per_round
             closed = ClosedRound(RoundIndex(index), self._rate_bits, steps, self._bits, accepted)
-            closed = replace(closed, lookahead=lookahead)
+            closed = replace(closed, lookahead=lookahead, surplus_steps=self._surplus_steps)
             self.closed.append(self._reduce(closed) if self._shard_count > 1 else closed)
 
     def describe(self, number: int, update: BlobHash | None = None) -> Work:
@@ -207,17 +233,19 @@ class AuditedRun:
         command = command or self.commands[number]
         update = trainer.compute(command)
         if isinstance(update, Unstored):
-            return update.store().commitment.blob_hash
-        before = trainer.snapshot(Snapshot(command.round - 1, self.states[number].tier)).offer
-        trainer.apply(Apply(self.closed[command.round - 1]))
-        blob = trainer.train(command).commitment.blob_hash
-        trainer.load(Load(before.blob_hash))
-        return blob
+            made = update.store().commitment
+        else:
+            before = trainer.snapshot(Snapshot(command.round - 1, self.states[number].tier)).offer
+            trainer.apply(Apply(self.closed[command.round - 1]))
+            made = trainer.train(command).commitment
+            trainer.load(Load(before.blob_hash))
+        self._untrained[made.blob_hash] = made.untrained
+        return made.blob_hash
 
     def train_on_other_samples(self, number: int, count: int, first: int | None = None) -> BlobHash:
         """Train the last round again, with `count` samples replaced; by default the last ones."""
         source, batch = self.states[number].samples, self.commands[number].batch
-        samples = source.train_samples(BatchInterval(batch.start, batch.end + count))
+        samples = source.train_samples(replace(batch, end=batch.end + count))
         first = batch.size - count if first is None else first
         places = list(range(batch.size))
         places[first : first + count] = range(batch.size, batch.size + count)
@@ -246,7 +274,9 @@ class AuditedRun:
             generator = torch.Generator().manual_seed(self._config.run.seed)
             wrap(state.working, "load", partial(_load_noisily, machine.noise, generator))
         with patch.object(TrainingState, "precision", machine.precision):
-            return Trainer(state, self.events.append)
+            trainer = Trainer(state, self.events.append)
+        trainer.clock = SampleClock(self._early_steps, machine.most_samples)
+        return trainer
 
     def _apply(self, closed: ClosedRound) -> None:
         assert len({trainer.apply(Apply(closed)).roots[0] for trainer in self.trainers}) == 1
@@ -254,17 +284,23 @@ class AuditedRun:
             self._snapshot = self.trainers[0].snapshot(Snapshot(rounds, 0)).offer
 
     def _make_command(self, index: int, number: int, looks_ahead: bool) -> ComputeUpdate:
-        start = (index * len(self.trainers) + number) * self._samples
+        span = self._samples + self._gap
+        start = (index * len(self.trainers) + number) * span
         command = make_train(
             index,
             start,
-            start + self._samples,
+            start + span,
             self._rate_bits,
             local_steps=self._config.optimizer.steps_per_round,
             bits=self._bits,
             shard_count=self._shard_count,
             lookahead=self._lookahead if index else None,
+            surplus_steps=self._surplus_steps,
         )
+        if self._gap:
+            middle = start + self._samples // 2
+            batch = BatchInterval(start, start + span, gaps=(middle, middle + self._gap))
+            command = replace(command, batch=batch)
         if looks_ahead and self.states[number].replica.rounds < index:
             own = self.closed[-1].accepted[number].blob_hash
             command = replace(command, previous=Previous(own, self._rate_bits))
@@ -274,7 +310,9 @@ class AuditedRun:
         return command
 
     def _attest(self, number: int, blob: BlobHash) -> AttestedBlob:
-        return AttestedBlob(self.commands[number].batch, self.states[number].peer, blob, blob)
+        batch = self.commands[number].batch
+        untrained = self._untrained.get(blob, 0)
+        return AttestedBlob(batch, self.states[number].peer, blob, blob, untrained)
 
     def _reduce(self, closed: ClosedRound) -> ClosedRound:
         state, model, sums = self.states[0], self._config.model, []

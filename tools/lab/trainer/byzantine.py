@@ -60,7 +60,8 @@ class TamperedSamples:
     def train_samples(self, batch: BatchInterval) -> Samples:
         attack = read_attack(self._home)
         if attack is Attack.OTHER_TEXT:
-            batch = BatchInterval(batch.start + _ELSEWHERE, batch.end + _ELSEWHERE)
+            gaps = tuple(bound + _ELSEWHERE for bound in batch.gaps)
+            batch = BatchInterval(batch.start + _ELSEWHERE, batch.end + _ELSEWHERE, gaps)
         tokens = self.original.train_samples(batch)
         rng = np.random.default_rng(batch.start)
         if attack is Attack.MASKED_BATCH:
@@ -97,7 +98,7 @@ def forging(replica: Replica, attack: Attack, share: float) -> AbstractContextMa
         forged = {name: torch.zeros_like(start[name]) for name in honest}
         for _ in range(_ASCENT_STEPS):
             working.load({name: start[name] - reach * forged[name] for name in honest})
-            gradients = _resize(work.backpropagate(slice(0, work.samples)), norms)
+            gradients = _resize(work.backpropagate(slice(0, work.pacer.samples)), norms)
             forged = _resize({name: forged[name] - gradients[name] for name in honest}, norms)
         return forged
 

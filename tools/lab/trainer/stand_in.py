@@ -2,8 +2,8 @@
 
 It implements the trainer's IPC protocol without torch. Each update gets its own header and first
 block, because equal payloads count as copies. The parameter roots are a hash chain over the applied
-blobs, so peers agree exactly if they applied the same blobs in the same order. An audit takes as
-long as the training did, and passes.
+blobs, so peers agree exactly if they applied the same blobs in the same order. The shipped
+trainer's clock ends a round. An audit takes as long as the training did, and passes.
 """
 
 import math
@@ -13,7 +13,8 @@ import sys
 import threading
 import time
 import traceback
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -43,7 +44,9 @@ from psyche_p2p.model.spec.schema import (
     schema_hash,
 )
 from psyche_p2p.optim.aggregation import list_stripes
-from psyche_p2p.optim.muloco import count_early_steps
+from psyche_p2p.optim.optimizer import split_samples
+from psyche_p2p.optim.pacer import Pacer
+from psyche_p2p.training.clock import TrainerClock
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.training.ipc.pipe import MessagePipe
 from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards, make_commitment
@@ -73,8 +76,12 @@ class StandIn:
         tiers = range(config.model.max_tier, self._tier - 1, -1)
         self._roots = tuple(ParamRoot(hash_bytes(bytes([tier]))) for tier in tiers)
         self._rounds = 0
-        self._paused_round: int | None = None
-        """The round whose early steps have been slept through."""
+        self.clock = TrainerClock()
+        self.has_begun = threading.Event()
+        """Set once the last command no longer reads the weights, so that a round may be applied."""
+        self.has_begun.set()
+        self._paused: dict[RoundIndex, Pacer] = {}
+        """The round whose early steps have been slept through, if any."""
         self._cancelled_through = -1
         self._cancelling = threading.Condition()
         self._replay_s = 0.0
@@ -122,33 +129,60 @@ class StandIn:
             self._cancelled_through = max(self._cancelled_through, command.round)
             self._cancelling.notify()
 
-    def _sleep_through(self, index: int, seconds: float) -> bool:
-        """Sleep for a round's work; return False if it is cancelled."""
-        with self._cancelling:
-            return not self._cancelling.wait_for(lambda: index <= self._cancelled_through, seconds)
-
     def _train(self, command: messages.ComputeUpdate) -> messages.TrainerEvent:
-        """Sleep and seal an update. Only the sleep counts as training; sealing is overhead."""
-        batch, model = command.batch, self._config.model
-        seconds = self._compute_training_s(batch.size, command.local_steps)
-        early = count_early_steps(command.early_steps, command.local_steps, batch.size)
-        early_s = seconds * early / min(command.local_steps, batch.size)
-        is_early = self._rounds < command.round and 0 < command.early_steps < command.local_steps
-        rest_s = seconds - early_s if self._paused_round == command.round else seconds
-        if not self._sleep_through(command.round, early_s if is_early else rest_s):
+        """Sleep through the steps that the clock allows, and then seal an update."""
+        index = command.round
+        param_round = self._rounds
+        self.has_begun.set()
+        pacer = self._paused.pop(index, None)
+        pacer = pacer or self.clock.open_pacer(index, lambda: self._rounds >= index)
+        parts = split_samples(command.batch.size, command.offered_steps)
+        is_early = param_round < index and command.local_steps > 1
+        if not self._config.optimizer.traits.has_local_steps:
+            delays_s = self._list_gradient_delays(pacer, command.batch.size)
+        else:
+            steps = pacer.list_early_steps(parts) if is_early else pacer.list_steps(parts)
+            delays_s = (self._compute_training_s(part.stop - part.start, 1) for part, _ in steps)
+        if not self._sleep_through(index, delays_s):
             return messages.Cancelled("ComputeUpdate")
         if is_early:
-            self._paused_round = command.round
+            self._paused = {index: pacer}
             return messages.Paused()
-        tokens = batch.size * self._config.data.sequence_length
+        return self._seal(command, pacer, param_round)
+
+    def _list_gradient_delays(self, pacer: Pacer, offered: int) -> Iterator[float]:
+        pacer.begin()
+        while pacer.samples < min(offered, pacer.find_end()):
+            yield self._sample_s
+            pacer.advance(pacer.samples + 1)
+        yield self._step_s
+
+    def _sleep_through(self, index: int, delays_s: Iterable[float]) -> bool:
+        """Sleep for a round's work; return False if it is cancelled."""
+        due_s = time.monotonic()
+        for delay_s in delays_s:
+            due_s += delay_s  # so each sleep makes up for what the last one overran
+            with self._cancelling:
+                left_s = due_s - time.monotonic()
+                if self._cancelling.wait_for(lambda: index <= self._cancelled_through, left_s):
+                    return False
+        return True
+
+    def _seal(
+        self, command: messages.ComputeUpdate, pacer: Pacer, param_round: int
+    ) -> messages.UpdateStored:
+        """Store an update. Only the sleep counts as training; sealing is overhead."""
+        model = self._config.model
+        tokens = pacer.samples * self._config.data.sequence_length
         origin = self._origin(command.epoch, command.round)
         draft = draft_header(
             BlobKind.UPDATE,
-            replace(origin, batch=batch, param_round=self._rounds),
+            replace(origin, batch=command.batch, param_round=param_round),
             list_tensors(parameter_shapes(model, self._tier)),
             tokens=tokens,
             loss=_LOSS,
             max_tier=model.max_tier,
+            prefix=pacer.prefix,
         )
         shards = list_shards(model, command.shard_count)
         sealed, pieces = seal_update(draft, shards, self._draw_update(command))
@@ -158,14 +192,16 @@ class StandIn:
             commitment=make_commitment(sealed),
             loss=_LOSS,
             tokens=tokens,
-            seconds=seconds,
+            seconds=self._compute_training_s(pacer.samples, max(1, pacer.steps)),
             speed=self._speed,
         )
 
     def _replay(self, command: messages.Reexecute) -> messages.Reexecuted | messages.Suspended:
         work = command.work
+        self.has_begun.set()
         if not command.is_resumed:
-            samples, steps = work.update.batch.size, work.closed.local_steps
+            samples = work.update.samples
+            steps = math.ceil(work.closed.offered_steps * samples / work.update.batch.size)
             self._replay_s = self._compute_training_s(samples, steps)
         time.sleep(seconds := min(self._replay_s, command.seconds))
         self._replay_s -= seconds
@@ -196,7 +232,7 @@ class StandIn:
         )
 
     def _load(self, command: messages.Load) -> messages.Loaded:
-        self._paused_round = None
+        self._paused.clear()
         view = read_layout(self._store.read(command.blob))
         rows = read_dense(view)["roots"][: len(self._roots)]
         self._roots = tuple(ParamRoot(row.tobytes()) for row in rows)
@@ -244,13 +280,29 @@ def serve(sample_s: float, step_s: float) -> None:
             return
         stand_in = StandIn(setup, sample_s, step_s)
         pipe.send(stand_in.ready)
-        lane = ThreadPoolExecutor(1)  # this thread stays free to read a cancellation
+        ordering = ThreadPoolExecutor(1)  # this thread stays free to read a cancellation or a stop
+        device = ThreadPoolExecutor(1)
         while (command := pipe.receive()) is not None:
             if isinstance(command, messages.Cancel):
                 stand_in.cancel(command)
+            elif isinstance(command, messages.StopIn):
+                stand_in.clock.stop_in(command.round, command.seconds)
             else:
-                lane.submit(_respond, stand_in, pipe, command)
-    os._exit(0)  # without waiting for the lane
+                ordering.submit(_schedule, stand_in, pipe, command, device)
+    os._exit(0)  # without waiting for the other threads
+
+
+def _schedule(
+    stand_in: StandIn, pipe: MessagePipe, command: messages.TrainerCommand, device: Executor
+) -> None:
+    """Run commands in order. As in the shipped trainer, a round is applied beside early steps."""
+    stand_in.has_begun.wait()
+    if isinstance(command, messages.Apply | messages.Rebuild | messages.Save | messages.Snapshot):
+        _respond(stand_in, pipe, command)
+        return
+    device.submit(stand_in.has_begun.clear).result()  # once the earlier command has ended
+    work = device.submit(_respond, stand_in, pipe, command)
+    work.add_done_callback(lambda _: stand_in.has_begun.set())
 
 
 def _respond(stand_in: StandIn, pipe: MessagePipe, command: messages.TrainerCommand) -> None:

@@ -11,8 +11,8 @@ a blob has about as many as the large model's would, and each takes the time of 
 import asyncio
 import functools
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
@@ -35,6 +35,8 @@ from psyche_p2p.net.download import swarm, swarm_plan
 from psyche_p2p.net.tasks import Watchdog
 from psyche_p2p.node.endpoints import bulk_endpoint
 from psyche_p2p.node.jobs import parameter_source
+from psyche_p2p.optim import muloco
+from psyche_p2p.optim.optimizer import Descending, LocalWork
 from psyche_p2p.wire import BlobKind, decode
 from psyche_p2p.wire.requests import ChunkRequest
 
@@ -197,6 +199,17 @@ def scale_up(
         make_swarm = functools.partial(_ScaledSwarm, scaled)
         patches.enter_context(patch.object(bulk_endpoint, "Swarm", make_swarm))
         yield scaled
+
+
+def merge_steps() -> AbstractContextManager[object]:
+    """Compute a round's early steps as one, and its others too. Their time is that of all steps."""
+
+    def take(working: Descending, work: LocalWork, steps: Iterable[tuple[slice, float]]) -> None:
+        if parts := [part for part, _ in steps]:
+            gradients = work.backpropagate(slice(parts[0].start, parts[-1].stop))
+            working.descend(gradients, work.count_tokens(), work.learning_rate, 1.0)
+
+    return patch.object(muloco, "_take_steps", take)
 
 
 class _DirectSwarm(_ScaledSwarm):

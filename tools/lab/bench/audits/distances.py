@@ -118,7 +118,7 @@ def _measure_pretrained(folder: Path, seed: int, *, has_lora: bool) -> Result:
         _, update = compute_update(
             state, command, gradients, lambda: RoundBatch(as_text(tokens_bt))
         )
-        return clip(state, command, update)
+        return clip(state, update, steps=1)
 
     exact, stripes = compute(Precision.FLOAT32, samples_bt[:-1]), list_stripes(state.config.model)
     bound, result = state.replica.optimizer.compute_norm_bound(1), {}

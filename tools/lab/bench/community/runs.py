@@ -20,7 +20,7 @@ from psyche_p2p.common import events
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.planner import find_max_growth
+from psyche_p2p.coordinator.sizes import find_max_growth
 from psyche_p2p.data.load import load_samples
 
 _HELDOUT_SAMPLES = 2048

@@ -87,7 +87,7 @@ RECIPES = {
 }
 """The tuning runs. The first had the highest speedup, and is the one that other seeds use."""
 _MIN_SPEEDUP = 2.05
-_MAX_PAUSE_S = RegressionBaseline(4.4).most
+_MAX_PAUSE_S = 4.0
 """The bounds on our peers in the first case."""
 _MIN_SPEEDUP_RATIOS = {TORCHFT: RegressionBaseline(0.884).least, HIVEMIND: 1.0}
 """Our speedup as a fraction of each competitor's."""

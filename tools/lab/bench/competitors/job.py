@@ -106,7 +106,7 @@ class Job:
             "schedule.learning_rate": recipe.learning_rate,
             "schedule.warmup_tokens": round(recipe.warmup * self.samples * LENGTH),
             "optimizer.local_steps": recipe.local_steps,
-            # The planner would spend a quarter of so short a run on finding this.
+            # The witnesses would spend a quarter of so short a run on finding this.
             "optimizer.bits": 2,
             "rounds.global_batch_size": PEERS * recipe.batch * recipe.local_steps,
         }

@@ -24,7 +24,7 @@ def install(recorder: Recorder) -> None:
 
     def apply(original: Wrapper, state: ReplicaState, closed: ClosedRound, *args: Any) -> None:
         original(state, closed, *args)
-        samples_by_round[closed.round] = sum(update.batch.size for update in closed.accepted)
+        samples_by_round[closed.round] = sum(update.samples for update in closed.accepted)
         recorder.on_progress(sum(samples_by_round.values()), state.masters)
 
     def audit(original: Wrapper, *args: Any) -> Any:

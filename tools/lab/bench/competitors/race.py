@@ -151,9 +151,20 @@ def _install_torchft(job: Job) -> None:
         unfinished = job.folder / target.name
         options = ("--quiet", "--no-deps", "--only-binary=:all:", f"--target={unfinished}")
         pinned = f"torchft=={TORCHFT_VERSION}"
-        command = (sys.executable, "-m", "pip", "install", *options, pinned)
+        command = (
+            sys.executable,
+            "-m",
+            "pip",
+            "install",
+            "--python-version=3.13",
+            *options,
+            pinned,
+        )
         if subprocess.run(command, stdout=sys.stderr, check=False).returncode:
             raise LocalError(f"cannot install {pinned}", "see pip's output above")
+        # Its newest wheel is for Python 3.13; see `open_torchft` for what that requires.
+        (extension,) = unfinished.glob("torchft/_torchft.*.so")
+        extension.rename(extension.with_name("_torchft.so"))
         unfinished.rename(target)
 
 

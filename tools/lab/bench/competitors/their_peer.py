@@ -46,6 +46,28 @@ def find_torchft(cache: Path) -> Path:
     return cache / f"torchft-{TORCHFT_VERSION}"
 
 
+class _ManagerClient:
+    """torchft's client, called without tuples, which its build for Python 3.13 would misread.
+
+    A constructor gets its positional arguments in a tuple, and a method its keywords.
+    """
+
+    def __init__(self, addr: str, connect_timeout: timedelta) -> None:
+        from torchft.coordination import ManagerClient
+
+        self._client = ManagerClient(addr=addr, connect_timeout=connect_timeout)
+
+    def _quorum(self, **named: Any) -> Any:
+        order = "group_rank step checkpoint_metadata shrink_only init_sync commit_failures timeout"
+        return self._client._quorum(*(named[name] for name in order.split()))
+
+    def _checkpoint_metadata(self, rank: int, timeout: timedelta) -> Any:
+        return self._client._checkpoint_metadata(rank, timeout)
+
+    def should_commit(self, rank: int, step: int, commit: bool, timeout: timedelta) -> Any:
+        return self._client.should_commit(rank, step, commit, timeout)
+
+
 @contextmanager
 def open_torchft(
     job: Job, peer: int, model: Transformer, inner: Any
@@ -58,6 +80,7 @@ def open_torchft(
     from torchft.coordination import LighthouseServer
     from torchft.local_sgd import DiLoCo
 
+    setattr(sys.modules["torchft.manager"], "ManagerClient", _ManagerClient)  # noqa: B010
     streaming = job.recipe.streaming
     assert streaming is not None, "each of torchft's recipes has these settings"
     _scale_steps(model, inner, streaming)

@@ -14,7 +14,6 @@ from psyche_p2p.common import events
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import State, committee_at, compute_quorum
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.records import OpenRound
 
 _SAMPLING_S = 0.25
 """The shortest time between two looks at the machines."""
@@ -65,12 +64,12 @@ class Account:
     lost_updates: int = 0
     """Those of machines that were online from the assignment of their samples to the close."""
     dropped_peers: int = 0
-    """The times that an online machine was dropped."""
+    """The times that an online machine was dropped, other than for the rounds of an absence."""
     audits: int = 0
     """The number of completed audits before the end."""
     rounds: int = 0
     early_share: float = 0.0
-    """The fraction of the local steps that were planned as early steps."""
+    """The fraction of the local steps that were early steps."""
     step_samples: float = 0.0
     """The samples of a local step, over all trainers. Like `early_share`, a mean over samples."""
     night_s: float = 0.0
@@ -120,7 +119,6 @@ class Accountant:
         self._counted_s = 0.0
         self._acted_s = defaultdict[PeerId, float](float)
         self._assigned_s: dict[tuple[int, PeerId], float] = {}
-        self._opened: dict[int, OpenRound] = {}
         self._returners: dict[PeerId, _Returner] = {}
 
     def count(self, state: State | None) -> None:
@@ -136,7 +134,6 @@ class Accountant:
         self._note_phase(shared)
         trainers = set()
         for opened in () if state is None else state.open_rounds:
-            self._opened[opened.round] = opened
             for slot in opened.slots:
                 trainers.add(slot.trainer)
                 self._assigned_s.setdefault((opened.round, slot.trainer), now_s)
@@ -172,7 +169,8 @@ class Accountant:
             case events.RoundClosed() if is_organizers:
                 self._on_closed(event)
             case events.MemberChanged(what="dropped") if is_organizers and not self.is_closed:
-                if stayer := self._find_stayer(event.peer, self._world.now_s - _REPORTING_S):
+                stayer = self._find_stayer(event.peer, self._world.now_s - _REPORTING_S)
+                if stayer and event.peer not in self._returners:
                     self.account.dropped_peers += 1
                     self._note_mishap(f"{stayer} was dropped")
             case events.Audited() if event.verdict != "abstain":
@@ -185,6 +183,9 @@ class Accountant:
                 self._settle_return(peer, is_accepted=True)
         for peer in () if self.is_closed else closed.missed:
             assigned_s = self._assigned_s.get((closed.round, peer), self._counted_s)
+            returner = self._returners.get(peer)
+            if returner and closed.round not in returner.trained_rounds:
+                continue  # it gets an offer before it has the weights, and has no work to lose
             if stayer := self._find_stayer(peer, assigned_s):
                 self.account.lost_updates += 1
                 self._note_mishap(f"round {closed.round} lacks the update of {stayer}")
@@ -217,12 +218,19 @@ class Accountant:
         account.gpu_s[Use.GOODPUT] = good_s
         account.gpu_s[Use.LOST] -= good_s  # so far, all training has counted as lost
         account.rounds = len(kept)
-        # A rollback is a round that was never open.
-        trained = [opened for index, opened in self._opened.items() if kept.get(index, 0) > 0]
-        tokens = [kept[opened.round] for opened in trained]
-        steps = [kept[opened.round] / sequence_length / opened.local_steps for opened in trained]
-        account.step_samples = _weigh(steps, tokens)
-        account.early_share = _weigh(map(_find_early_share, trained), tokens)
+        trained = [closed for closed in self._world.rounds.values() if kept[closed.round] > 0]
+        tokens = [kept[closed.round] for closed in trained]
+        counts = [self._count_steps(closed) for closed in trained]
+        by_step = (count / steps for count, (_, steps) in zip(tokens, counts, strict=True))
+        account.step_samples = _weigh(by_step, tokens) / sequence_length
+        account.early_share = _weigh((early / steps for early, steps in counts), tokens)
+
+    def _count_steps(self, closed: events.RoundClosed) -> tuple[float, float]:
+        """Return the early steps and all steps of a round's trainers, in the mean by speed."""
+        devices = [each.device for each in self._world.machines if each.id in closed.trainers]
+        speeds = [device.tokens_per_s for device in devices]
+        early, steps = zip(*(device.steps[closed.round] for device in devices), strict=True)
+        return _weigh(early, speeds), _weigh(steps, speeds)
 
 
 def count_kept_tokens(rounds: Iterable[events.RoundClosed]) -> dict[int, float]:
@@ -241,10 +249,6 @@ def _weigh(values: Iterable[float], weights: Sequence[float]) -> float:
     return fmean(value * weight for value, weight in zip(values, weights, strict=True)) / fmean(
         weights
     )
-
-
-def _find_early_share(opened: OpenRound) -> float:
-    return 0.0 if opened.lookahead is None else opened.lookahead.early_steps / opened.local_steps
 
 
 def _is_online(machine: Machine) -> bool:

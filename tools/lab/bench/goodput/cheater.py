@@ -12,6 +12,7 @@ CHEATER = 2
 LAST_ROUNDS = "last-rounds"
 CHEATS = {"negated": Attack.NEGATED, "other-text": Attack.OTHER_TEXT, LAST_ROUNDS: Attack.NEGATED}
 _MOST_NEGATED_ROUNDS = 10
+_MOST_JUDGING_ROUNDS = 10
 _ROLLBACK_ROUNDS = 4
 """A rollback takes effect within so many rounds of its ejection."""
 
@@ -31,6 +32,11 @@ def catch_cheater(night: Night, cheat: str, first_round: int) -> Iterator[Figure
     def is_ejected() -> bool:
         return bool(organizer.seen(events.MemberChanged, what="ejected", peer=cheater.id))
 
+    def has_failed_audit() -> bool:
+        return any(m.seen(events.Audited, peer=cheater.id, verdict="fail") for m in world.machines)
+
+    night.play(has_failed_audit)
+    failed_in = world.last_round
     night.play(is_ejected)
     last_round = world.last_round
     night.play(lambda: world.last_round >= last_round + _ROLLBACK_ROUNDS)
@@ -41,6 +47,8 @@ def catch_cheater(night: Night, cheat: str, first_round: int) -> Iterator[Figure
         yield Figure("rounds of cheating", rounds, most=_MOST_NEGATED_ROUNDS)
     else:
         yield Figure("rounds of cheating", rounds)
+    judging = last_round - failed_in
+    yield Figure("rounds since its first failed audit", judging, most=_MOST_JUDGING_ROUNDS)
     yield Figure("ejected", is_ejected(), least=cheat != "other-text")
     yield Figure("ejected or named in the result", is_ejected() or is_named, least=1)
     yield Figure("rolled back in full", is_undone)

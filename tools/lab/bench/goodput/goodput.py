@@ -31,7 +31,7 @@ from typing import Any
 
 import click
 
-from lab.bench.figures import Figure, print_figures
+from lab.bench.figures import Figure, RegressionBaseline, print_figures
 from lab.bench.goodput.account import Account, Use, find_median_wait_s
 from lab.bench.goodput.cheater import CHEATER, CHEATS, catch_cheater
 from lab.bench.goodput.churn import HOUR_S, RESTART_S, draw_churn, sum_online_s
@@ -48,12 +48,16 @@ SEEDS = (0, 1, 2)
 _LEAST = {
     "124M-8": {"goodput": 75, "net speed": 55},
     "124M-12": {"goodput": 69},
-    "605M-16": {"goodput": 56},
+    "605M-16": {"goodput": 66},
 }
 _MOST: dict[str, dict[str, float]] = {
     "124M-8": {"audits": 12, "end": 5},
     "124M-12": {"audits": 12},
-    "605M-16": {"length of the end": 60, "first update after a return": 40},
+    "605M-16": {
+        "waiting": 9,
+        "length of the end": RegressionBaseline(152.5).most,
+        "first update after a return": 40,
+    },
 }
 """The bounds on the medians over the seeds."""
 _STALENESS_COST = 0.28

@@ -18,21 +18,25 @@ from lab.bench.goodput.churn import HOUR_S, TRACE_S, Act
 from lab.bench.scaling.utilization import JOBS, make_planner
 from lab.bench.scaling.whole_nodes import fit_device
 from lab.virtual.machine import Machine
-from lab.virtual.scaled import ENTROPY_RATIO, EVEN_MODEL, Scaled, scale_up, simplify_transfers
+from lab.virtual.scaled import (
+    ENTROPY_RATIO,
+    EVEN_MODEL,
+    Scaled,
+    merge_steps,
+    scale_up,
+    simplify_transfers,
+)
 from lab.virtual.scenes import tiny_run
 from lab.virtual.world import World, open_world
 from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.coordinator import State, planner
+from psyche_p2p.coordinator import State, sizes
 from psyche_p2p.data import samples
 from psyche_p2p.member import voting
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.driver import Driver
-from psyche_p2p.optim.muloco import count_early_steps
-from psyche_p2p.optim.optimizer import LocalWork
 from psyche_p2p.runs.creation.plan import Planner
-from psyche_p2p.training import step
 
 SAMPLE_SCALE = 64
 _MICRO_BATCH = 256
@@ -86,19 +90,12 @@ def _shrink(case: Case, planned: RunConfig, tokens: float) -> RunConfig:
     tiny = tiny_run(*EVEN_MODEL, f"data.sequence_length={length}")
     sections = ("members", "rounds", "optimizer", "committee", "checkpoint")
     alike = tiny.model_copy(update={name: getattr(planned, name) for name in sections})
-    sizes = {
+    changes = {
         "run.total_tokens": round(tokens / real_length) * length,
         "rounds.global_batch_size": planned.rounds.global_batch_size // SAMPLE_SCALE,
         "schedule.learning_rate": planned.schedule.learning_rate,
     }
-    return with_changes(alike, sizes)
-
-
-def _merge_steps(**values: Any) -> LocalWork:
-    """Compute a round in two steps, of which one may be early. Its time is that of all steps."""
-    work = LocalWork(**values)
-    early_steps = count_early_steps(work.early_steps, work.local_steps, work.samples)
-    return replace(work, local_steps=2, early_steps=min(1, early_steps))
+    return with_changes(alike, changes)
 
 
 class Night:
@@ -242,8 +239,8 @@ def open_night(
     with (
         open_world(seed) as world,
         scale_up(world, config, parameters, chunk_mib) as scaled,
-        patch.object(planner, "MIN_ROUNDS", 1),  # a part of the budget has the rounds of the whole
-        patch.object(step, "LocalWork", _merge_steps),
+        patch.object(sizes, "MIN_ROUNDS", 1),  # a part of the budget has the rounds of the whole
+        merge_steps(),
         patch.object(voting, "POLL_INTERVAL_MS", round(1000 * case.poll_s)),
         # Shuffling would take a tenth of the CPU time, and no figure depends on the loss.
         patch.object(samples, "Permutation", lambda size, *_: range(size)),

@@ -19,6 +19,7 @@ from lab.sim.schedule import Schedule
 from lab.sim.world import SEQUENCE_LENGTH, World
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.coordinator import State
+from psyche_p2p.node.status.slowdown import explain_slowdown
 
 MOST_RATIO = 1.05
 GIGABIT = 1000
@@ -64,7 +65,7 @@ class Outcome:
     ratio: float
     """The run's time, divided by that of its fastest machine alone."""
     says_so: bool
-    """True if the run's state ends with the verdict that it is slower."""
+    """True if the run ends with the warning that it is slower."""
     bits: float
     growth: int
 
@@ -122,7 +123,7 @@ def play(cell: Cell, seed: int = 0) -> Outcome:
     alone_ms = (last.trained_samples - first.trained_samples) / _BATCH * batch_ms
     return Outcome(
         ratio=(last.head_since_ms - first.head_since_ms) / alone_ms,
-        says_so=last.slowdown is not None,
+        says_so=explain_slowdown(last) is not None,
         bits=last.sizing.bits,
         growth=last.sizing.growth,
     )

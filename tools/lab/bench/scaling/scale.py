@@ -23,7 +23,7 @@ from psyche_p2p.common.errors import LocalError
 
 MAX_BITS, MAX_GROWTH, MIN_BUSY, MAX_RATIO = 11.8, 1.15, 0.75, 1.5
 BITS = 2
-"""MuLoCo's updates on such links, as the planner chooses them."""
+"""MuLoCo's updates on such links, as the witnesses choose them."""
 GPU_FLOPS = 50e12
 """Converts training time to tokens, at 6 operations a parameter and token."""
 APPLY_S = 10e-9

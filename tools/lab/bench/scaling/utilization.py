@@ -169,9 +169,8 @@ class _Peer(SimPeer):
         host_ns = (predict_ns + _CLIP_NS + _STORE_NS) * self.world.schedule.parameters
         return super().training_ms(train) + round(host_ns / 1e6)
 
-    def finish_round(self, train: Train, takes_ms: int) -> None:
-        super().finish_round(train, takes_ms)
-        self._busy_until_ms += round(compute_turn_ms(self.state.rules, self.training_ms(train)))
+    def resting_ms(self, trained_ms: int) -> int:
+        return round(compute_turn_ms(self.state.rules, trained_ms))
 
     def download(
         self, blob: Hashable, size: int, origins: Iterable[int], on_done: Callable[[bool], None]
@@ -249,6 +248,16 @@ def _measure_settling_s(states: Sequence[State]) -> float:
     return (settled.time_ms - states[0].time_ms) / 1000
 
 
+def _estimate_early_steps(state: State) -> int:
+    """Return the steps that fill the rest of an exchange after an audit's turn."""
+    closed = state.closed_rounds[-1]
+    if closed.lookahead is None:
+        return 0
+    early_ms = state.sizing.exchange_ms - compute_turn_ms(state.rules, state.planned_ms)
+    steps = math.ceil(closed.local_steps * early_ms / state.planned_ms)
+    return max(0, min(steps, closed.local_steps - 1))
+
+
 def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     """Plan and simulate one cell. The first figure is its utilization."""
     job = JOBS[cell.model]
@@ -269,7 +278,7 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     settling = 100 * _measure_settling_s(states) / run_s
     closed = last.closed_rounds[-1]
     steps = rounds * closed.local_steps
-    early_steps = 0 if closed.lookahead is None else closed.lookahead.early_steps
+    early_steps = _estimate_early_steps(last)
     speeds = (1.0,) * peers
     efficiency = estimate_efficiency(config.model, speeds, rounds, closed.local_steps, early_steps)
     assert efficiency is not None, "both models are large enough"
