@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
@@ -63,7 +64,7 @@ def test_host_takes_over_an_indivisible_step_until_the_joiner_wakes(world: World
 
 
 @pytest.mark.quick
-def test_joiner_that_dies_as_it_enters_gets_no_allowance(world: World) -> None:
+def test_joiner_that_dies_as_it_enters_is_soon_dropped(world: World) -> None:
     run = add_machines(world, "owner decides", 30)
     host, joiner = world.machines
     host.device.tokens_per_s /= 4
@@ -76,7 +77,7 @@ def test_joiner_that_dies_as_it_enters_gets_no_allowance(world: World) -> None:
     world.join(joiner)
     world.until(lambda: host.seen(events.MemberChanged, peer=joiner.id, what="admitted"))
     joiner.kill()
-    world.until(lambda: list_dropped(world), within_s=2 * alone_s)
+    world.until(lambda: list_dropped(world), within_s=2.5 * alone_s)  # two rounds are open
 
 
 def test_first_round_needs_no_measured_pace(world: World) -> None:
@@ -167,7 +168,8 @@ def test_partner_that_is_awake_holds_a_round_up_for_seconds_only(world: World) -
         machine.device.tokens_per_s = run.round_tokens
     owner, _ = gather(world, run)
     with withholding(owner):
-        world.until(lambda: world.rounds[world.last_round].missed, within_s=15)
+        last_round = world.last_round
+        world.until(lambda: world.last_round >= last_round + 2, within_s=2 * 15)
 
 
 @pytest.mark.ci_cases("1.0")
@@ -211,15 +213,13 @@ def test_joiner_that_is_only_slow_is_awaited(world: World, trouble: str) -> None
 
 
 @pytest.mark.parametrize("is_owner", [True, False])
-def test_slow_machine_gives_up_its_round_only_for_the_returning_owner(
-    world: World, is_owner: bool
-) -> None:
-    """Anyone else could state a false speed, and stop the training whenever it joins."""
+def test_fast_returner_waits_for_no_slow_machine(world: World, is_owner: bool) -> None:
     run = add_machines(world, "built-in", 1, 1)
-    owner, slow, friend = world.machines
+    owner, _, friend = world.machines
     fast = owner if is_owner else friend
     for machine in {*world.machines} - {fast}:
         machine.device.tokens_per_s /= 40
+        machine.options = replace(machine.options, micro_batch=1)  # as a CPU chooses it
     world.start_run(run)
     world.until(lambda: world.last_round >= 3, 2000)
     fast.interrupt()
@@ -229,8 +229,7 @@ def test_slow_machine_gives_up_its_round_only_for_the_returning_owner(
     fast.start()
     world.wait(MOST_LOST_S)
     later = [closed for index, closed in world.rounds.items() if index > left_in]
-    assert any(fast.id in closed.trainers for closed in later) == is_owner
-    assert any(slow.id in closed.missed for closed in later) == is_owner
+    assert sum(fast.id in closed.trainers for closed in later) >= 2, "a sample is all they finish"
 
 
 def test_slow_machine_keeps_its_small_share_of_the_owners_long_rounds(world: World) -> None:
@@ -242,8 +241,7 @@ def test_slow_machine_keeps_its_small_share_of_the_owners_long_rounds(world: Wor
     assert {len(closed.trainers) for closed in world.rounds.values()} == {2}
 
 
-def test_no_machine_gives_up_the_short_last_round_of_a_run(world: World) -> None:
-    """The owner would redo it quickly, and its planned time is still that of a whole round."""
+def test_no_machine_misses_the_short_last_round_of_a_run(world: World) -> None:
     run = add_machines(world, "built-in", 1, 1)
     for machine in world.machines:
         machine.device.tokens_per_s /= 4

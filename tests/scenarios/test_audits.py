@@ -27,7 +27,7 @@ from lab.virtual.world import World
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import AuditFailed, Rejected
 from psyche_p2p.config import load_run_config
-from psyche_p2p.coordinator.planner import MIN_ROUNDS
+from psyche_p2p.coordinator.sizes import MIN_ROUNDS
 from psyche_p2p.node.jobs.auditor import Auditor
 from psyche_p2p.wire.commands import RecordVerdict
 
@@ -313,7 +313,7 @@ def start_as_in_the_readme(world: World, *changes: str) -> None:
 @pytest.mark.ci_cases("friend")
 @pytest.mark.parametrize(
     ("faulty", "changes"),
-    # AdamW's planner may go down to 1 bit, where this fault shows only half and passes
+    # AdamW's bits may go down to 1 bit, where this fault shows only half and passes
     [(0, ()), (1, ()), (1, (*ADAMW, "optimizer.bits=2"))],
     ids=["founder", "friend", "adamw"],
 )

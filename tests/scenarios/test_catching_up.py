@@ -108,12 +108,11 @@ def test_friend_that_cannot_catch_up_says_so_and_frees_the_uplink(world: World) 
     world.until(lambda: friend.seen(events.CatchingUp, trend="resting"))
     assert friend.has_logged("cannot catch up")
     assert friend.has_logged("--batch-size (fewer steps can give a worse model)")
-    world.until(lambda: founder.has_logged("has not caught up"), within_s=35)
+    world.until(lambda: founder.seen(events.RoundResized)[-1].bits == 4, within_s=35)
     sent_bytes = founder.link.sent_bytes
     world.wait(20)
     sent_mbit = 8e-6 * (founder.link.sent_bytes - sent_bytes) / 20
     assert sent_mbit < founder.link.mbit / 5, "it still follows the log"
-    assert founder.seen(events.RoundResized)[-1].bits == 4
     founder.link.mbit = 100
     friend.link.mbit = 100
     amendment = Amendment(learning_rate=0.001)

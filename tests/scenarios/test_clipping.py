@@ -16,7 +16,8 @@ from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.training.quantizing import quantize_update
 
 NO_AUDITS = "committee.audit_fraction=0.0"
-USUAL_STEPS = "optimizer.local_steps=8"
+MANY_STEPS = "optimizer.local_steps=16", "rounds.global_batch_size=64"
+"""A trainer's norm bound follows its own steps, each of which needs a sample."""
 FORGED_ROUNDS = 4
 
 
@@ -31,7 +32,7 @@ def play_push(world: World, monkeypatch: pytest.MonkeyPatch, shards: int) -> flo
 
     monkeypatch.setattr("lab.attacks.forgery.push", push)
     groups = f"committee.group_size={4 // shards}"
-    founder, *_, cheater = start_with_attacker(world, (0, 0, 1, 0), NO_AUDITS, USUAL_STEPS, groups)
+    founder, *_, cheater = start_with_attacker(world, (0, 0, 1, 0), NO_AUDITS, *MANY_STEPS, groups)
     world.until_round(3)
     cheater.attack(Attack.CONSTANT_PUSH)
     world.pass_rounds(FORGED_ROUNDS)

@@ -50,8 +50,8 @@ def require_every_update(world: World, trainer: Machine) -> None:
 
 
 @pytest.mark.parametrize("left_s", [4.5, 2.0])
-def test_crash_does_not_cost_the_grace_period(world: World, left_s: float) -> None:
-    """Each survivor calls the victim every 3 s, and needs two failures. The grace ends at 12 s."""
+def test_crash_does_not_cost_the_witnesses_patience(world: World, left_s: float) -> None:
+    """Each survivor calls the victim every 3 s, and needs two failures. Patience ends at 12 s."""
     *_, victim = start(world, 4)
     until_training_has_left(world, victim, left_s)
     victim.kill()
@@ -102,7 +102,7 @@ def test_colluders_cannot_have_a_late_trainer_given_up(
     world: World, monkeypatch: pytest.MonkeyPatch, faults: int
 ) -> None:
     """They call each round deserted and omit its update, while its connection drops at times."""
-    # In a shorter round, the delay and the outage together would outlast the grace period.
+    # In a shorter round, the delay and the outage together would outlast the patience.
     _, *others, trainer = start(world, 3 * faults + 1, 2 * _TRAINING_S)
     colluders = {machine.id for machine in others[:faults]}
     seal = IdentitySigner.seal

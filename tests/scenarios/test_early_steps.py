@@ -113,7 +113,7 @@ def test_run_is_verified_after_faults_between_the_parts_of_rounds(
     world.until_training(joiner, *machines)
 
     headers = finish_and_verify(world)
-    assert (killed, victim.id) in headers, "a restart costs no round"
+    assert (killed + 1, victim.id) in headers, "a restart costs at most its own round"
     assert (missed, victim.id) not in headers
     assert missed + 1 in victim.device.paused_rounds
     assert headers[missed + 1, victim.id].param_round == missed + 1, "it began again, and counts"

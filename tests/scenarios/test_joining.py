@@ -53,7 +53,7 @@ def test_joiner_trains_its_full_share_within_two_rounds_of_being_ready(
     (first,) = world.until(lambda: joiner.seen(events.Trained))
     assert ready_round - loaded_round <= (3 if tier else 0), "a snapshot is taken, and agreed on"
     assert world.last_round - ready_round <= 2
-    assert first.batch_end - first.batch_start >= 5
+    assert first.samples >= 5
     world.until_round(first.round)
     assert set(world.rounds[first.round].trainers) == {founder.id, joiner.id}
 

@@ -20,7 +20,6 @@ from lab.virtual.world import World
 from psyche_p2p.common import events
 from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.coordinator import planner
 from psyche_p2p.coordinator.state import rules
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.jobs import weights
@@ -71,7 +70,7 @@ def start(world: World, growth: int, rounds: int) -> Iterator[Scaled]:
         # With larger chunks than the real ones, sources of this many bytes would seem stalled.
         scale_up(world, config, parameters) as scaled,
         # A few rounds grow like those of the whole budget.
-        patch.object(planner, "MIN_ROUNDS", 1),
+        patch("psyche_p2p.coordinator.sizes.MIN_ROUNDS", 1),
         patch.object(rules, "MAX_AUDITED_STEPS", LOCAL_STEPS),
     ):
         for _ in range(TRAINERS):
@@ -115,7 +114,7 @@ def require_no_timeout(world: World, minutes: int) -> None:
 
 
 def test_rounds_of_25_minutes_admit_a_joiner_that_applies_the_missed_ones(world: World) -> None:
-    late = play(world, growth=88, missed_rounds=4, rounds=7)
+    late = play(world, growth=96, missed_rounds=4, rounds=7)
     require_no_timeout(world, minutes=25)
     assert all(late.id in world.rounds[index].trainers for index in (5, 6))
 

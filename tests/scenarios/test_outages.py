@@ -22,7 +22,10 @@ from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import ShardSum
 
 MOST_LOST_S = 60.0
+MISSED_ROUNDS = 4
+"""The rounds after which a trainer that delivers nothing is dropped, by default."""
 TRAINING_S = 560.0
+EXCHANGE_S = 20.0
 SHARE_TOKENS = 4 * 32
 EXACT_S = SHARE_TOKENS
 """A training time that the run plans exactly, since the log holds whole tokens per second."""
@@ -178,7 +181,7 @@ def test_saturated_links_with_a_queue_of_3_s_get_no_one_dropped(
 def test_peer_that_reconnects_within_seconds_keeps_its_update(run: LongRun, peers: int) -> None:
     """Its streams end like those of a killed peer, so a closed stream must not end the wait."""
     *others, friend = run.start(peers)
-    friend.device.tokens_per_s *= 0.8  # the round waits only for it, and it does not give up
+    friend.device.tokens_per_s *= 0.8  # the round waits only for it
     run.until_trained(others[0])
     run.world.wait(2 * MOST_LOST_S)
     run.world.reset_connections(friend, down_s=12)
@@ -206,7 +209,6 @@ def test_four_lids_7_5_minutes_apart_leave_four_of_eight_training(
 def test_peer_that_returns_within_a_round_has_its_vote_back_at_once(
     run: LongRun, reboots: bool
 ) -> None:
-    """It keeps its update if it has gone on training, and so is on time."""
     founder, *_, friend = run.start(3)
     world = run.world
     if reboots:
@@ -220,7 +222,7 @@ def test_peer_that_returns_within_a_round_has_its_vote_back_at_once(
         world.partition()
     world.until(lambda: founder.seen(events.MemberChanged, what="back"), 2 * MOST_LOST_S)
     world.until_round(0)
-    assert (friend.id in world.rounds[0].trainers) == (not reboots)
+    assert friend.id in world.rounds[0].trainers
 
 
 @pytest.mark.nightly
@@ -261,22 +263,17 @@ def restart(world: World, machine: Machine, after_s: float) -> None:
 
 @pytest.mark.ci_cases("4")
 @pytest.mark.parametrize("peers", [4, 8])
-def test_restart_costs_one_update_and_no_wait(run: LongRun, peers: int) -> None:
-    *_, friend = run.start(peers, training_s=EXACT_S)
+def test_restart_loses_no_update_and_delays_by_a_step_at_most(run: LongRun, peers: int) -> None:
+    *_, friend = run.start(
+        peers, "optimizer.local_steps=4", "optimizer.overlap=false", training_s=EXACT_S
+    )
     world = run.world
     usual_s = run.time_round()
-    assert run.time_round(lambda: restart(world, friend, after_s=40)) <= usual_s + 10
-    assert world.rounds[1].missed == (friend.id,)
+    assert run.time_round(lambda: restart(world, friend, after_s=40)) <= usual_s + EXACT_S / 4
+    (trained,) = friend.seen(events.Trained, round=1)
+    assert trained.samples < 4
     assert run.time_round() <= usual_s + 10
-    assert not world.rounds[2].missed
-
-
-def test_trainer_that_declines_ends_no_wait_for_another(run: LongRun) -> None:
-    *_, slow, friend = run.start(4, training_s=EXACT_S)
-    slow.device.tokens_per_s *= 0.7
-    run.time_round()
-    run.time_round(lambda: restart(run.world, friend, after_s=40))
-    assert run.world.rounds[1].missed == (friend.id,)
+    assert not any(closed.missed for closed in world.rounds.values())
 
 
 def test_one_of_two_trainers_is_worth_the_wait_after_its_restart(run: LongRun) -> None:
@@ -487,7 +484,7 @@ def test_peer_that_answers_and_does_not_deliver_costs_two_rounds_at_most(
         culprit.device.hangs = True
     else:  # each peer gets a chunk in 20 s, which is just enough not to count as stalled
         culprit.link.mbit = 0.42 * (peers - 1)
-    lost_s = run.time_round() + run.time_round() - 2 * usual_s
+    lost_s = sum(run.time_round() - usual_s for _ in range(MISSED_ROUNDS))
     assert list_dropped(run.world) == [culprit]
     assert lost_s <= 2 * usual_s
 
@@ -497,18 +494,23 @@ def test_peer_that_answers_and_does_not_deliver_costs_two_rounds_at_most(
 def test_trainer_that_hangs_before_any_round_is_measured(run: LongRun, peers: int) -> None:
     *_, culprit = run.start(peers)
     culprit.device.hangs = True
-    lost_s = run.time_round() + run.time_round() - 2 * TRAINING_S
+    usual_s = TRAINING_S + EXCHANGE_S
+    lost_s = sum(run.time_round() - usual_s for _ in range(MISSED_ROUNDS))
     assert lost_s <= 2 * TRAINING_S
     assert list_dropped(run.world) == [culprit]
 
 
 @pytest.mark.nightly
 def test_hang_beside_a_crash_costs_two_rounds_at_most(run: LongRun) -> None:
-    _, culprit, victim = run.start(3)
-    usual_s = run.time_round()
+    founder, culprit, victim = run.start(3)
+    run.time_round()
     culprit.device.hangs = True
-    lost_s = run.time_round(victim.kill) + run.time_round() - 2 * usual_s
-    assert lost_s <= 2 * usual_s
+    victim.kill()
+    # The two that remain get larger shares, so each round is compared with its own training.
+    rounds = sum(
+        run.time_round() / founder.seen(events.Trained)[-1].seconds for _ in range(MISSED_ROUNDS)
+    )
+    assert rounds - MISSED_ROUNDS <= 2
     assert set(list_dropped(run.world)) == {culprit, victim}
 
 
@@ -576,9 +578,9 @@ def test_ctrl_c_in_mid_round_saves_the_newest_weights(run: LongRun) -> None:
 def test_peers_stay_for_a_slow_peers_last_download(run: LongRun) -> None:
     one_round = f"run.total_tokens={4 * SHARE_TOKENS}"
     *others, slow = run.start(
-        4, one_round, "schedule.warmup_tokens=0", "committee.audit_fraction=0"
+        4, one_round, "schedule.warmup_tokens=0", "committee.audit_fraction=0", training_s=EXACT_S
     )
-    slow.link.down_mbit = 1.5  # seven minutes for the updates of the others
+    slow.link.down_mbit = 3  # almost two rounds for the updates of the others
     for machine in others:
         run.world.until_exit(machine)
     run.world.until(lambda: slow.seen(events.Finished), MOST_LOST_S)

@@ -38,7 +38,7 @@ def test_machine_that_is_left_out_is_found(world: World) -> None:
 def test_owner_that_waits_for_a_sleeper_is_found(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Rounds, "attest_if_deserted", lambda _: None)
+    monkeypatch.setattr(Rounds, "review", lambda _: None)
     monkeypatch.setattr(Rounds, "_attest_late", lambda *_: None)
     _, joiner = gather(world, add_machines(world, "owner decides", 30))
     joiner.close_lid()

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 from lab.virtual.machine import Machine
-from lab.virtual.scaled import EVEN_MODEL, scale_up
+from lab.virtual.scaled import EVEN_MODEL, merge_steps, scale_up
 from lab.virtual.scenes import list_dropped, tiny_run
 from lab.virtual.world import World
 
@@ -16,7 +16,6 @@ PARAMETERS = 120e6
 SAMPLES = 64
 TOKENS_PER_S = 11
 """A trainer's samples then take 186 s, about as long as in `fineweb-124m` on RTX 4090s."""
-GAME_S = 900
 NIGHT_S = 1500
 
 
@@ -35,12 +34,18 @@ class Community:
             self.closed_s.setdefault(event.round, self.world.now_s)
 
     def start(
-        self, peers: int, *, relayed: int = 0, parameters: float = PARAMETERS, chunk_mib: float = 3
+        self,
+        peers: int,
+        *,
+        relayed: int = 0,
+        parameters: float = PARAMETERS,
+        chunk_mib: float = 3,
+        steps: int = 4,
     ) -> list[Machine]:
         config = tiny_run(
             *EVEN_MODEL,
             "optimizer.bits=2",
-            "optimizer.local_steps=4",
+            f"optimizer.local_steps={steps}",
             f"rounds.global_batch_size={SAMPLES * peers}",
             "rounds.max_batch_growth=1",
             "rounds.max_round_train_s=600",
@@ -70,30 +75,34 @@ class Community:
 
 @pytest.fixture
 def run(world: World) -> Iterator[Community]:
-    with ExitStack() as stack:
+    with ExitStack() as stack, merge_steps():
         yield Community(world, stack)
 
 
 @pytest.mark.ci_cases("50")
 @pytest.mark.parametrize("after_s", [10, 50, 110, 150, 175])
-def test_game_on_one_gpu_lengthens_no_round_by_more_than_a_quarter(
-    run: Community, after_s: int
-) -> None:
-    *_, gamer = run.start(8, parameters=PARAMETERS / 2)
+def test_game_on_one_gpu_loses_no_update_and_delays_no_round(run: Community, after_s: int) -> None:
+    """The exchange varies by more than 5%, so this compares the times of the updates."""
+    first, *_, gamer = run.start(8, parameters=PARAMETERS / 2, chunk_mib=8, steps=32)
     world = run.world
+    trained_s: dict[tuple[Machine, int], float] = {}
+
+    def listen(machine: Machine, event: events.Event) -> None:
+        if isinstance(event, events.Trained):
+            trained_s[machine, event.round] = world.now_s
+
+    world.listeners.append(listen)
     world.until_round(3)
     usual_s = run.list_durations_s()[-1]
     world.wait(after_s)
     gamer.device.slowdown = 3
-    world.wait(GAME_S)
-    gamer.device.slowdown = 1
-    world.pass_rounds(1)
-    assert max(run.list_durations_s()[3:]) <= 1.25 * usual_s
-    assert run.list_missed() in ([gamer], [gamer, gamer])
-    assert not list_dropped(world)
+    world.pass_rounds(5)
+    assert not run.list_missed()
+    for index in range(4, world.last_round + 1):
+        assert trained_s[gamer, index] - trained_s[first, index] <= 0.05 * usual_s
 
 
-def test_slowdown_of_all_gpus_makes_none_give_up(run: Community) -> None:
+def test_slowdown_of_all_gpus_loses_no_update(run: Community) -> None:
     machines = run.start(3, parameters=PARAMETERS / 10)
     run.world.until_round(0)
     for machine in machines:
@@ -141,7 +150,7 @@ def test_nobody_waits_for_a_trainer_whose_early_steps_were_lost_with_its_update(
     world.partition()
     world.until_round(6)
     assert max(run.list_durations_s()[4:]) <= 1.25 * usual_s
-    assert run.list_missed() == [unlucky, unlucky]
+    assert run.list_missed() == [unlucky]
     assert not list_dropped(world)
 
 
@@ -158,7 +167,7 @@ def test_one_trainers_miss_does_not_cut_off_the_next_upload_of_another(run: Comm
     world.until_round(2)
     straggler.link.tamper = None
     late.link.tamper = drop_chunks
-    world.wait(1.6 * usual_s)  # the shorter grace period is 1.5 rounds, and the whole one 2
+    world.wait(1.6 * usual_s)  # witnesses wait for two rounds
     late.link.tamper = None
     world.until_round(3)
     assert run.list_missed() == [straggler]
@@ -240,6 +249,6 @@ def test_reboot_of_the_hub_loses_only_its_own_unfinished_update(
     world.wait(180)
     hub.start()
     world.until_round(3)
-    assert run.list_missed() == ([hub] if was_training else [])
+    assert set(run.list_missed()) <= ({hub} if was_training else set())
     assert not list_dropped(world)
     assert not any(closed.void_shards for closed in world.rounds.values())

@@ -22,7 +22,7 @@ def test_busy_cpu_costs_no_bits_and_the_run_says_once_that_it_is_slower(world: W
     for machine in machines:
         (slowdown,) = machine.seen(events.Slowdown)
         assert 1.6 < slowdown.factor < 2, "one machine trains a batch in 3 s"
-        assert "applying updates" in slowdown.cause
+        assert "applying its updates" in slowdown.cause
         assert (
             sum("slower than training on its fastest machine" in line for line in machine.log) == 1
         )

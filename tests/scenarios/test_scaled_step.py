@@ -69,6 +69,7 @@ def test_updates_of_scaled_rounds_pass_their_replay(world: World) -> None:
     founder, heavy = start_run(world, (), lasting(5), *decay)
     world.until_round(1)
     heavy.kill()
+    world.until_round(2)
     heavy.start()
     result = world.until_exit(founder)
     states = replay_whole(find_log(founder))

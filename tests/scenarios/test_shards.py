@@ -12,7 +12,6 @@ from lab.virtual.scenes import (
     start_run,
     start_with_attacker,
     tiny_run,
-    until_accused,
 )
 from lab.virtual.world import World
 from numpy.typing import NDArray
@@ -125,7 +124,9 @@ def test_piece_that_is_longer_than_its_index_says_never_counts(world: World) -> 
     until_sharded(world)
     attacker.attack(Attack.FALSE_NORM)
     first = attacker.seen(events.Trained)[-1].round + 1
-    until_accused(world, attacker, "the piece's norm is not what its index says")
+    reason = "the piece's norm is not what its index says"
+    world.until(lambda: any(machine.has_logged(reason) for machine in world.machines))
+    world.pass_rounds(2)
     world.expect_one_root()
     assert not any(attacker.id in c.trainers for c in world.rounds.values() if c.round >= first)
 

@@ -88,7 +88,7 @@ def test_liar_among_seven_equal_trainers_is_ejected_and_undone(
     (rewound,) = founder.seen(events.Rewound)
     assert rewound.to_round <= first_round < rewound.round
     (trained,) = founder.seen(events.Trained, round=first_round + 2)
-    assert trained.batch_end - trained.batch_start in (2, 3), "the liar counts as five of eleven"
+    assert trained.samples in (2, 3), "the liar counts as five of eleven"
 
 
 @pytest.mark.ci_cases("three")
@@ -156,7 +156,7 @@ def test_owner_and_capped_peer_are_told_the_cost_and_the_advised_command_lifts_t
     world.until(lambda: fast.seen(events.SpeedsCapped, peers=()))
     world.pass_rounds(2)
     trained = fast.seen(events.Trained)[-1]
-    assert trained.batch_end - trained.batch_start >= 11
+    assert trained.samples >= 11
     assert sum("the speed cap" in line for line in owner.machine.log) == 1
     owner.stop()
     successor = continue_on(world, owner.machine)

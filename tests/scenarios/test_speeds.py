@@ -1,4 +1,4 @@
-"""Machines and links of unequal speed, with the shipped shares and grace periods."""
+"""Machines and links of unequal speed, with the shipped shares and waits."""
 
 from itertools import pairwise
 
@@ -18,7 +18,7 @@ from psyche_p2p.training.trainer import Trainer
 
 
 def count_samples(machine: Machine, index: int) -> int:
-    return sum(e.batch_end - e.batch_start for e in machine.seen(events.Trained, round=index))
+    return sum(e.samples for e in machine.seen(events.Trained, round=index))
 
 
 def test_shares_follow_speed_and_a_machine_that_is_too_slow_is_told_why(world: World) -> None:
@@ -50,7 +50,7 @@ def test_trainer_is_told_a_round_ahead_which_samples_to_download(
     world.until_round(5)
     assert len(commands) == 3
     for own in commands.values():
-        # A round that the planner makes larger cannot be foreseen.
+        # A round that the witnesses make larger cannot be foreseen.
         steady = [(a, b) for a, b in pairwise(own) if a.local_steps == b.local_steps]
         assert len(steady) >= 3
         for earlier, later in steady:

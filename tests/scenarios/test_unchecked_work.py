@@ -42,7 +42,7 @@ def name_with_share(world: World, machine: Machine) -> str:
     for trainer in world.machines:
         for trained in trainer.seen(events.Trained):
             if trainer.id in world.rounds[trained.round].trainers:
-                samples[trainer.id] += trained.batch_end - trained.batch_start
+                samples[trainer.id] += trained.samples
     # A last round may add spare samples, which are no part of the budget.
     budget_samples = world.rounds[world.last_round].tokens // 32
     return f"{machine} ({samples[machine.id] / budget_samples:.1%} of the samples)"

@@ -23,7 +23,7 @@ _MALFORMED = {
     Attack.ANOTHERS_BLOB: "unexpected: ",  # its header names its trainer
     Attack.WRONG_LENGTH: "the integers take",
     Attack.BOMB: "zstd: ",
-    Attack.FALSE_TOKENS: "predicted tokens, the batch has",
+    Attack.FALSE_TOKENS: "predicted tokens, its samples have",
 }
 _OF_MULOCO = {
     Attack.BEYOND_BOUND: "the update's norm is",

@@ -79,10 +79,11 @@ def test_peers_outside_the_run_each_name_their_own_step(world: World) -> None:
 
 def test_joiner_blames_no_other_machine_for_its_own_start_but_for_a_halt(world: World) -> None:
     (founder,) = start_run(world, [0])
+    founder.device.tokens_per_s *= 4
     world.until_round(1)
-    founder.device.tokens_per_s = ROUND_TOKENS / 10
     joiner = world.add()
     joiner.device.start_s = 17
+    joiner.device.tokens_per_s /= 20  # too slow for a sample, or it would go on without the founder
     world.join(joiner)
     world.wait(15)
     founder.device.tokens_per_s = 0.1

@@ -67,7 +67,9 @@ def test_each_sample_is_trained_once_by_a_teacher_or_its_student(
     assert witness.seen(events.Attested)
     assert trainers[1].has_logged("distillation stats")
     batches = [event for machine in trainers for event in machine.seen(events.Trained)]
-    samples = sorted(index for b in batches for index in range(b.batch_start, b.batch_end))
+    samples = sorted(
+        index for b in batches for index in range(b.batch_start, b.batch_start + b.samples)
+    )
     assert samples == list(range(12 * _ROUNDS))
 
 

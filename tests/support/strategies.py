@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from psyche_p2p import wire
 from psyche_p2p.common import ids
-from psyche_p2p.common.ids import BatchInterval, PeerId
+from psyche_p2p.common.ids import MAX_GAPS, BatchInterval, PeerId
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire.codec import SPECS
 from psyche_p2p.wire.messages import KINDS
@@ -22,10 +22,22 @@ large = st.integers(0, 2**63 - 1)
 texts = st.text(st.characters(min_codepoint=32, max_codepoint=126), max_size=40)
 identities = st.integers(0, 15).map(lambda number: Identity.from_seed(bytes([number]) * 32))
 peers: st.SearchStrategy[PeerId] = identities.map(lambda identity: identity.peer_id)
+
+
+def _make_batch(start: int, lengths: list[tuple[int, int]]) -> BatchInterval:
+    """Return a batch of parts of these sizes, each followed by a gap."""
+    parts = []
+    for size, gap in lengths:
+        parts.append(range(start, start + size))
+        start += size + gap
+    return BatchInterval.join(parts)
+
+
+_sizes = st.integers(1, 2**20)
 batches = st.builds(
-    lambda start, size: BatchInterval(start, start + size),
+    _make_batch,
     st.integers(0, 2**62),
-    st.integers(1, 2**20),
+    st.lists(st.tuples(_sizes, _sizes), min_size=1, max_size=MAX_GAPS + 1),
 )
 
 

@@ -6,10 +6,9 @@ from typing import Any
 import pytest
 
 from psyche_p2p.common.errors import Rejected
-from psyche_p2p.common.ids import PeerId, View
+from psyche_p2p.common.ids import View
 from psyche_p2p.coordinator import (
     committee_at,
-    due_commands,
     due_times_ms,
     proposer_at,
     proposer_order,
@@ -27,6 +26,7 @@ from tests.support.coordinator.closing import (
     points_of,
 )
 from tests.support.coordinator.world import (
+    PATIENCE_MS,
     World,
     identity,
     make_config,
@@ -58,13 +58,12 @@ def test_points_are_conserved_and_settled_at_the_epochs_end() -> None:
     assert totals["pending"] == 0
 
 
-def test_early_close_needs_every_responsive_trainer() -> None:
+def test_early_close_needs_every_trainer_until_the_witnesses_wait_no_longer() -> None:
     world = in_training(rounds=1)
     world.dead.add(head(world).slots[0].trainer)
-    with pytest.raises(Rejected, match="expected batches"):
+    with pytest.raises(Rejected, match="still wait"):
         world.decide(close(world))
-    world.wait(30)
-    world.decide(close(world))
+    world.wait(PATIENCE_MS / 1000)
     world.decide(close(world))
 
 
@@ -72,7 +71,7 @@ def test_a_round_closes_at_its_deadline_with_nothing() -> None:
     world = in_training()
     world.dead.update(member.peer for member in world.state.members)
     world.wait(59.999)
-    with pytest.raises(Rejected, match="deadline"):
+    with pytest.raises(Rejected, match="still wait"):
         world.decide(close(world))
     world.wait(0.001)
     world.decide(close(world))
@@ -92,135 +91,34 @@ def test_a_block_closes_one_round_at_most() -> None:
     assert world.settled_rounds() == [0, 1]
 
 
-@pytest.mark.parametrize("depth", [0, 1])
-def test_one_dead_trainer_costs_one_grace_and_is_dropped(depth: int) -> None:
-    """It costs neither the full deadline, nor a wait in every round."""
-    config = make_config(optimizer={"overlap": bool(depth)}, rounds={"max_round_train_s": 600.0})
-    world = World.start(config, 5)
-    world.run_until(Phase.TRAIN)
-    for _ in range(4):
-        world.wait(10)
-        assert world.step()
-    dead = world.state.members[2].peer
-    world.dead.add(dead)
-    took = []
-    for _ in range(4):
-        before = world.clock_ms
-        world.wait(10)
-        while not world.step():
-            world.wait(0.1)
-        took.append((world.clock_ms - before) / 1000)
-    assert took[0] == pytest.approx(20, abs=0.5)
-    assert max(took[1:]) < 13
-    member = world.state.find_member(dead)
-    assert member is not None
-    assert member.status is MemberStatus.DROPPED
-    assert dead not in {slot.trainer for slot in world.state.open_rounds[-1].slots}
+def train(world: World, rounds: int = 1) -> None:
+    world.run_until(Phase.TRAIN, rounds=world.state.closed_count + rounds)
 
 
-def train(world: World, needs_s: dict[PeerId, float]) -> float:
-    """Play one round with these training times, and return its duration in seconds."""
-    since, statements = world.clock_ms, None
-    while True:
-        elapsed_s = (world.clock_ms - since) / 1000
-        busy = {peer for peer, needed in needs_s.items() if needed > elapsed_s}
-        if statements is None or busy != world.busy:  # only then has a peer anything new to say
-            world.busy = busy
-            statements = world.statements()
-        if commands := due_commands(world.state, statements, world.clock_ms):
-            world.decide(*commands)
-            return elapsed_s
-        world.wait(0.1)
-
-
-def steady(peers: int, epoch_s: float = 1000.0) -> tuple[World, dict[PeerId, float]]:
-    """Return a run after three rounds of about 10 s, and each trainer's training time."""
-    rounds = {"max_round_train_s": 0.6 * epoch_s, "epoch_s": epoch_s}
-    config = make_config(run={"total_rounds": 60}, rounds=rounds)
-    world = World.start(config, peers)
-    world.run_until(Phase.TRAIN)
-    members = world.state.members
-    needs_s = {member.peer: 10 * (1 + 0.04 * index) for index, member in enumerate(members)}
-    for _ in range(3):
-        train(world, needs_s)
-    return world, needs_s
+def steady(peers: int) -> World:
+    return in_training(peers, rounds=3, run={"total_rounds": 60})
 
 
 def statuses(world: World) -> set[MemberStatus]:
     return {member.status for member in world.state.members}
 
 
-@pytest.mark.ci_cases("2.1", "3.0")
-@pytest.mark.parametrize("factor", [1.5, 2.1, 2.3, 3.0, 8.0])
-def test_no_member_is_dropped_when_all_slow_down(factor: float) -> None:
-    """Training times differ by 28%, and all grow from one round to the next."""
-    world, needs_s = steady(8)
-    slower = {peer: factor * needed for peer, needed in needs_s.items()}
-    took = [train(world, slower) for _ in range(8)]
-    assert statuses(world) == {MemberStatus.ACTIVE}
-    assert took[-1] == pytest.approx(max(slower.values()), abs=0.2)
-    assert all(member.missed_rounds == 0 for member in world.state.members)
-
-
-def test_round_after_a_general_slowdown_waits_for_all_updates() -> None:
-    world, needs_s = steady(4)
-    train(world, dict.fromkeys(needs_s, 80.0))
-    slower = {peer: 8 * needed for peer, needed in needs_s.items()}
-    assert train(world, slower) == pytest.approx(max(slower.values()), abs=0.2)
-    assert all(member.missed_rounds == 0 for member in world.state.members)
-
-
 def test_no_member_is_dropped_after_a_one_round_outage_of_all() -> None:
-    world, needs_s = steady(6)
-    world.dead.update(needs_s)
+    world = steady(6)
+    world.dead.update(member.peer for member in world.state.members)
     world.wait(600)
     world.decide(close(world))
     assert all(member.silent_rounds == 1 for member in world.state.members)
     world.dead.clear()
-    for _ in range(3):
-        train(world, needs_s)
-    assert statuses(world) == {MemberStatus.ACTIVE}
-
-
-def test_a_jump_of_the_clock_does_not_enter_the_usual_round_time() -> None:
-    world, needs_s = steady(3)
-    world.busy = set(needs_s)
-    world.wait(86_400)
-    world.decide(*due_commands(world.state, world.statements(), world.clock_ms))
-    assert world.state.usual_round_ms <= world.state.rules.max_round_ms
-
-
-def test_members_that_return_together_are_not_dropped_for_being_slower() -> None:
-    """Their first round back does not wait for them, but is no miss: they attested."""
-    world, needs_s = steady(7)
-    lost = [member.peer for member in world.state.members][5:]
-    world.dead.update(lost)
-    train(world, needs_s)
-    world.dead.clear()
-    for _ in range(3):
-        train(world, needs_s)
-    assert statuses(world) == {MemberStatus.ACTIVE}
-
-
-def test_work_between_epochs_does_not_inflate_the_usual_round_time() -> None:
-    """Otherwise a deliberate straggler could lengthen every round of short epochs."""
-    world, needs_s = steady(5, epoch_s=150)
-    while world.state.phase is Phase.TRAIN:
-        train(world, needs_s)
-    usual_ms = world.state.usual_round_ms
-    world.run_until(Phase.TRAIN)
-    took_s = train(world, {peer: 6 * needed for peer, needed in needs_s.items()})
-    assert 1000 * took_s > 5 * usual_ms
-    assert world.state.usual_round_ms <= 1.25 * usual_ms
+    train(world, 3)
     assert statuses(world) == {MemberStatus.ACTIVE}
 
 
 def test_a_trainer_that_is_there_but_never_delivers_is_dropped() -> None:
-    world, needs_s = steady(5)
+    world = steady(5)
     idle = world.state.members[1].peer
-    needs_s[idle] = 1e9
-    for _ in range(3):
-        train(world, needs_s)
+    world.busy.add(idle)
+    train(world, 4)
     member = world.state.find_member(idle)
     assert member is not None
     assert member.status is MemberStatus.DROPPED
@@ -228,16 +126,14 @@ def test_a_trainer_that_is_there_but_never_delivers_is_dropped() -> None:
 
 def test_dropped_member_votes_until_it_is_long_silent() -> None:
     """Otherwise an attacker that makes others miss rounds would end up as the only voter."""
-    world, needs_s = steady(5)
+    world = steady(5)
     idle, dead = (world.state.members[index].peer for index in (1, 3))
-    needs_s[idle] = 1e9
-    for _ in range(3):
-        train(world, needs_s)
+    world.busy.add(idle)
+    train(world, 4)
     world.dead.add(dead)
-    for _ in range(3):
-        train(world, needs_s)
+    train(world, 3)
     assert {idle, dead} <= set(committee_at(world.state))
-    train(world, needs_s)
+    train(world)
     member = world.state.find_member(dead)
     assert member is not None
     assert (member.status, member.silent_rounds) == (MemberStatus.DROPPED, 4)
@@ -246,22 +142,12 @@ def test_dropped_member_votes_until_it_is_long_silent() -> None:
 
 
 def test_a_silent_member_proposes_last() -> None:
-    world, needs_s = steady(6)
+    world = steady(6)
     silent = world.state.members[3].peer
     world.dead.add(silent)
-    train(world, needs_s)
+    train(world)
     assert proposer_order(world.state)[-1] == silent
     assert proposer_at(world.state, View(5)) == silent
-
-
-def test_a_trainer_that_comes_and_goes_cannot_stretch_rounds_without_end() -> None:
-    world, needs_s = steady(6)
-    flapping = world.state.members[0].peer
-    for turn in range(24):
-        world.dead = {flapping} if turn % 2 else set()
-        took = train(world, needs_s)
-    assert took < 2 * 4 * 12.5
-    assert statuses(world) == {MemberStatus.ACTIVE}
 
 
 def test_a_trainer_that_returns_in_time_is_not_dropped() -> None:
@@ -343,7 +229,3 @@ def test_close_with_wrong_round_epoch_or_rate_is_rejected(
 def test_the_next_due_times_are_known() -> None:
     world = in_training()
     assert due_times_ms(world.state) == (world.state.head_since_ms + 60_000,)
-    world.wait(10)
-    world.step()
-    since = world.state.head_since_ms
-    assert due_times_ms(world.state) == (since + 20_000, since + 60_000)

@@ -32,9 +32,9 @@ def test_sharding_halves_the_traffic_of_16_peers() -> None:
 
 @pytest.mark.nightly
 def test_trainers_wait_only_for_the_transfer_and_cause_little_gossip() -> None:
-    """Without overlap or shards, a round is a batch and its update's upload to the five others."""
+    """Without shards, an update goes to the five others. Early steps hide that in round 2."""
     figures = scale.measure(scenario := scale.Scenario(peers=6, group_size=256))
-    round_s = scenario.batch_s + 5 * UPDATE_BITS * 1e9 / 20e6
+    round_s = scenario.batch_s + 5 * UPDATE_BITS * 1e9 / 20e6 / 2
     assert figures.busy == pytest.approx(scenario.batch_s / round_s, rel=0.02)
     assert figures.gossip_bits * 1e9 / 8 < 250_000
     assert figures.cpu_ms > 0

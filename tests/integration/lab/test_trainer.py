@@ -17,11 +17,13 @@ from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.training.ipc.messages import (
     Load,
     Loaded,
+    Paused,
     Reexecute,
     Reexecuted,
     RoundApplied,
     Snapshot,
     Snapshotted,
+    StopIn,
     Suspended,
     UpdateStored,
 )
@@ -67,6 +69,28 @@ def test_stand_in_publishes_valid_and_distinct_updates(tmp_path: Path, bits: int
         check_update_values(view, list_shards(config.model, 1)[0], bits, bound)
         payloads.add(view.header.payload_hash)
     assert len(payloads) == 2
+
+
+def test_stand_in_delivers_a_prefix_when_its_time_is_up(tmp_path: Path) -> None:
+    """Its early steps would take a minute, if the previous round were not applied beside them."""
+    options = TrainerOptions(sample_s=0.02, stand_in=True)
+    setup = setup_in(tmp_path, tier=2)
+    command = make_train(1, 0, 3000, BITS, local_steps=2000, surplus_steps=1000)
+
+    async def train() -> object:
+        async with start_trainer(setup, options.command()) as trainer:
+            await trainer.ready()
+            await trainer.send(command)
+            await trainer.send(make_apply(0, (), BITS))
+            responses = {type(await result_of(trainer)) for _ in range(2)}
+            assert responses == {RoundApplied, Paused}
+            await trainer.send(StopIn(1, 0.2))
+            await trainer.send(command)
+            return await result_of(trainer)
+
+    trained = asyncio.run(train())
+    assert isinstance(trained, UpdateStored)
+    assert 0 < trained.commitment.samples < 1000
 
 
 def test_stand_in_replays_in_turns_and_rewinds(tmp_path: Path) -> None:

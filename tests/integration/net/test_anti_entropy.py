@@ -175,7 +175,7 @@ def test_statement_bytes_are_limited_per_sender_and_spare_its_other_kinds() -> N
     pool.accept(receipt)
     blob = AttestedBlob(BatchInterval(0, 8), ALICE.peer_id, mark, mark)
     large = [
-        Attestation(EpochIndex(1), RoundIndex(7), (blob,) * count, RoundIndex(7), (), 1, 1)
+        Attestation(EpochIndex(1), RoundIndex(7), (blob,) * count, RoundIndex(7), ())
         for count in range(493, 501)
     ]
     for attestation in large:

@@ -129,8 +129,6 @@ async def test_maximum_size_envelope_arrives() -> None:
             blobs=(blob,) * 590,
             param_round=1,  # type: ignore[arg-type]
             param_roots=(),
-            pace_ms=1,
-            turnaround_ms=1,
         )
         sent = await alice.publish(attestation)
         assert len(sent.raw) > 63_000

@@ -8,9 +8,9 @@ import time
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from urllib.error import URLError
+from urllib.error import HTTPError, URLError
 
 import pytest
 
@@ -57,11 +57,13 @@ def test_every_query_returns_data_in_prometheus(tmp_path: Path, page: Dashboard)
         while unanswered and time.monotonic() < end_s:
             for query in sorted(unanswered):
                 asked = urllib.parse.urlencode({"query": query})
-                with (
-                    suppress(URLError),
-                    urllib.request.urlopen(f"{server}/api/v1/query?{asked}") as answer,
-                ):
-                    if json.load(answer)["data"]["result"]:
-                        unanswered.remove(query)
+                try:
+                    with urllib.request.urlopen(f"{server}/api/v1/query?{asked}") as answer:
+                        if json.load(answer)["data"]["result"]:
+                            unanswered.remove(query)
+                except HTTPError as starting:
+                    starting.close()  # it holds the response
+                except URLError:
+                    pass  # the server does not listen yet
             time.sleep(0.2)
     assert not unanswered

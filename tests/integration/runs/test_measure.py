@@ -18,7 +18,7 @@ from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.runs.creation import measure
 from psyche_p2p.runs.progress import SILENT
 from psyche_p2p.training.audits import precision
-from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.gradients import FindEnd, GradientAccumulator
 from psyche_p2p.training.state import TrainingState
 from psyche_p2p.training.trainer import Trainer
 
@@ -51,9 +51,11 @@ def test_samples_of_each_timed_pass(
     passes: list[int] = []
     compute = GradientAccumulator.compute
 
-    def count_samples(gradients: GradientAccumulator, round_index: int, batch: Batch) -> float:
+    def count_samples(
+        gradients: GradientAccumulator, round_index: int, batch: Batch, find_end: FindEnd = None
+    ) -> float:
         passes.append(len(batch))
-        return compute(gradients, round_index, batch)
+        return compute(gradients, round_index, batch, find_end)
 
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     monkeypatch.setattr(GradientAccumulator, "compute", count_samples)

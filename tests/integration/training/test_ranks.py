@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from lab.trainer.audited_run import SMALLEST_BF16, make_config
+from lab.trainer.audited_run import SMALLEST_BF16, SampleClock, make_config
 from lab.trainer.commands import make_train
 
 from psyche_p2p.common.errors import ModelError
@@ -84,7 +84,7 @@ def test_two_ranks_step_behind_a_gate_as_one_process_does(tmp_path: Path) -> Non
 def test_two_ranks_rebase_as_one_process_does(tmp_path: Path) -> None:
     """In the last round there is only one sample, and so no step before the rebase."""
     config = make_config("muloco")
-    lookahead = Lookahead(early_steps=2, momentum_permille=600, trainers=1, samples=8)
+    lookahead = Lookahead(momentum_permille=600, trainers=1, samples=8)
     with (
         trainer_on("cpu,cpu", tmp_path, config, tier=0) as team,
         trainer_on("cpu", tmp_path, config, tier=0) as single,
@@ -105,6 +105,23 @@ def test_two_ranks_rebase_as_one_process_does(tmp_path: Path) -> None:
             ours = team.train(command)
             assert ours.commitment.needs_previous
             assert measure_difference(single, ours, single.train(command)) < SAME_UPDATE, index
+
+
+def test_two_ranks_cut_a_gradient_together(tmp_path: Path) -> None:
+    """Without clipping, which would hide a wrong scale."""
+    config = make_config("adamw", 1, optimizer={"max_grad_norm": 0.0})
+    with (
+        trainer_on("cpu,cpu", tmp_path, config, tier=0, micro_batch=1, is_masked=True) as team,
+        trainer_on("cpu", tmp_path, config, tier=0, is_masked=True) as single,
+    ):
+        team.clock = SampleClock(early_steps=0, most_samples=4)
+        command = make_train(0, 0, 12, BITS, bits=8)
+        cut = team.train(command)
+        exact = single.train(make_train(0, 0, 4, BITS, bits=8))
+        assert cut.commitment.untrained == 8
+        assert cut.loss == pytest.approx(exact.loss, rel=1e-4)
+        assert measure_difference(single, cut, exact) < SAME_UPDATE
+        assert audit_round(single, command, cut).outcome == "pass"
 
 
 def test_two_ranks_stop_a_cancelled_round_together(tmp_path: Path) -> None:

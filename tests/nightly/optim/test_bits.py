@@ -1,4 +1,4 @@
-"""A model keeps its accuracy at the bits that the planner takes on a slow link.
+"""A model keeps its accuracy at the bits that witnesses choose on a slow link.
 
 A CNN of 8k parameters learns noisy patterns from scratch, at a high rate and without clipping,
 which makes it sensitive to rounding. Two machines are played in one process, with the shipped
@@ -15,6 +15,7 @@ from torch.nn.functional import avg_pool2d, cross_entropy
 
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.coordinator import rules_of
+from psyche_p2p.member.round_size import choose_lasting_bits
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import Step, Vector
@@ -143,7 +144,7 @@ def measure_lost_points(bits: float) -> float:
 
 
 def test_bits_of_a_slow_link_keep_the_accuracy() -> None:
-    assert measure_lost_points(rules_of(RUN).slow_link_bits) <= MAX_LOST_POINTS
+    assert measure_lost_points(choose_lasting_bits(rules_of(RUN))) <= MAX_LOST_POINTS
 
 
 def test_one_bit_would_not() -> None:

@@ -1,4 +1,4 @@
-"""Audits in bf16 at the presets' largest growth: 32 local steps, with 16 times the batch size."""
+"""Audits in bf16 of the presets' largest offer: 48 local steps, with 16 times the batch size."""
 
 import math
 from pathlib import Path
@@ -9,7 +9,8 @@ from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.rules import MACHINE_TOLERANCE, MAX_AUDITED_STEPS
 from psyche_p2p.model.nn.precision import Precision
 
-SAMPLES = 16 * MAX_AUDITED_STEPS
+SURPLUS_STEPS = MAX_AUDITED_STEPS // 2
+SAMPLES = 16 * (MAX_AUDITED_STEPS + SURPLUS_STEPS)
 # nano's width, which its learning rate is chosen for.
 MODEL = {"hidden_size": 128, "intermediate_size": 512, "num_layers": 2}
 
@@ -17,7 +18,9 @@ MODEL = {"hidden_size": 128, "intermediate_size": 512, "num_layers": 2}
 def test_honest_bf16_work_passes_and_work_on_other_samples_fails(tmp_path: Path) -> None:
     config = make_config("muloco", MAX_AUDITED_STEPS, model=MODEL)
     trainer = Participant(Precision.BFLOAT16, noise=2e-4)
-    run = AuditedRun(tmp_path, config, (trainer,), bits=2, samples=SAMPLES)
+    run = AuditedRun(
+        tmp_path, config, (trainer,), bits=2, samples=SAMPLES, surplus_steps=SURPLUS_STEPS
+    )
     run.play(2)
     honest = [run.audit(precision=precision) for precision in Precision]
     cheat = run.audit(0, run.train_on_other_samples(0, SAMPLES), tolerance=MACHINE_TOLERANCE)
@@ -49,7 +52,9 @@ def test_audits_tell_honest_from_false_work_at_the_fineweb_rates(tmp_path: Path)
     configs = map(scale_down, ("fineweb-124m", "fineweb-600m"))
     config = max(configs, key=lambda each: each.schedule.learning_rate)
     trainer = Participant(Precision.BFLOAT16, noise=2e-4)
-    run = AuditedRun(tmp_path, config, (trainer,), bits=2, samples=SAMPLES)
+    run = AuditedRun(
+        tmp_path, config, (trainer,), bits=2, samples=SAMPLES, surplus_steps=SURPLUS_STEPS
+    )
     run.play(2)
     honest = [run.audit(precision=precision) for precision in Precision]
     assert [audit.outcome for audit in honest] == ["pass", "pass"], honest

@@ -26,6 +26,7 @@ from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.training.ipc.rounds import list_shards
 from psyche_p2p.wire import BlobKind
+from psyche_p2p.wire.messages import Prefix
 from tests.support.model.configs import tiny_config
 
 TRAINER = Identity.from_seed(hash_bytes(b"trainer")).peer_id
@@ -76,8 +77,9 @@ def seal_stripes(
 ) -> tuple[SealedBlob, list[SealedBlob]]:
     """Seal an update and its pieces; `fields` are those of `draft_header`."""
     tensors = list_tensors(parameter_shapes(model, origin.tier))
-    given: dict[str, Any] = {"tokens": 4, "loss": 2.5, "max_tier": model.max_tier, **fields}
-    draft = draft_header(BlobKind.UPDATE, origin, tensors, **given)
+    whole = None if origin.batch is None else Prefix(origin.batch.size)
+    given: dict[str, Any] = {"tokens": 4, "loss": 2.5, "max_tier": model.max_tier, "prefix": whole}
+    draft = draft_header(BlobKind.UPDATE, origin, tensors, **given | fields)
     return seal_update(draft, list_shards(model, shards), stripes)
 
 
@@ -94,7 +96,9 @@ def make_tiny_update() -> SealedBlob:
     integers_bk = np.zeros((2, BLOCK), np.int8)
     integers_bk[[0, 0, 1], [0, 5, 11]] = 3, -4, -1
     part = Quantized(BITS, np.array([176, 180], np.uint8), integers_bk)  # steps of 1 and 2
-    draft = draft_header(BlobKind.UPDATE, ORIGIN, list_tensors(layout.shapes), tokens=1)
+    draft = draft_header(
+        BlobKind.UPDATE, ORIGIN, list_tensors(layout.shapes), tokens=1, prefix=Prefix(4)
+    )
     return seal_update(draft, [Shard(0, 1, list(cut_stripes({0: layout})))], [part])[0]
 
 

@@ -1,6 +1,6 @@
 """A run directory, and the home of a stopped peer with that run's block log."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +36,8 @@ class StoppedRun:
         cls, root: Path, phase: Phase, rounds: int, config: RunConfig = CONFIG
     ) -> StoppedRun:
         world, run = World.start(config, JOINS), cls(root / "my-run", root / "home")
+        timed = replace(world.state.sizing, exchange_ms=500)
+        world.wanted_sizes = {identity(number).peer_id: timed for number in JOINS}
         decided: list[DecidedBlock] = []
         while world.state.phase is not phase or world.state.closed_count < rounds:
             before = world.state

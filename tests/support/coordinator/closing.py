@@ -33,6 +33,14 @@ def close(world: World, **changes: Any) -> CloseRound:
     return replace(make_close_round(world.state, head(world), world.statements()), **changes)
 
 
+def with_usual_round(state: State, usual_ms: int) -> State:
+    """Return a state whose usual round takes this long, nearly all of it for training."""
+    exchange_ms = min(1, usual_ms)
+    sizing = replace(state.sizing, exchange_ms=exchange_ms)
+    timed = replace(state, planned_ms=usual_ms, sizing=sizing)
+    return replace(timed, planned_ms=2 * usual_ms - timed.usual_round_ms)
+
+
 def holding(world: World, witness: PeerId, commitments: Sequence[Signed]) -> Signed:
     held = [(signed.sender, signed.message) for signed in commitments]
     return world.sign(witness, world.attestation(head(world), held, witness))

@@ -7,8 +7,8 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.coordinator.state.groups import list_seats
 from psyche_p2p.coordinator.tally import encode_held
-from psyche_p2p.crypto.hashing import hash_bytes
-from psyche_p2p.wire import Join, Phase
+from psyche_p2p.crypto.hashing import hash_bytes, hash_parts
+from psyche_p2p.wire import Commitment, Join, Phase
 from psyche_p2p.wire.messages import ShardSum, SumAttestation
 from tests.support.coordinator.world import World, make_config
 
@@ -41,3 +41,9 @@ def attest_sums(
     bits = encode_held(map(seats.index, faulty), len(seats))
     attestation = SumAttestation(world.state.epoch, opened.round, sums, bits, 1)
     return [world.sign(witness, attestation) for witness in witnesses]
+
+
+def hash_received(commitments: Iterable[Commitment]) -> BlobHash:
+    """Return the digest of a receipt for these updates."""
+    named = (each.blob_hash + each.untrained.to_bytes(8, "little") for each in commitments)
+    return BlobHash(hash_parts("receipt", b"".join(named)))

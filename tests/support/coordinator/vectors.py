@@ -20,7 +20,7 @@ from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.wire import Phase, Role, encode
 from psyche_p2p.wire.records import Slot
 from tests.support.coordinator.audits import make_verdict, record
-from tests.support.coordinator.late_slots import enter, start_timed
+from tests.support.coordinator.offers import enter, start_timed
 from tests.support.coordinator.world import World, identity, make_config, make_genesis, make_join
 
 PATH = Path(__file__).with_name("vectors.json")
@@ -54,14 +54,14 @@ def compute_vectors() -> dict[str, Any]:
         "schedules": [_schedule(**schedule) for schedule in _SCHEDULES],
         "run": _run(World.start(CONFIG, JOINS)),
         "run_with_a_rewind": _run(World.start(CONFIG, JOINS), cheat=identity(2).peer_id),
-        "late_slots": [_late_slots(after_s) for after_s in (0.0, 3.2, 12.8)],
+        "joiners": [_joiner(tokens_per_s) for tokens_per_s in (1000, 4000)],
     }
 
 
 _SIZES = (
-    (10, [Cost(), Cost(), Cost()], [10, 10, 10]),
-    (61, [Cost(100), Cost(100), Cost(3000)], [61, 61, 61]),
-    (40, [Cost(10, 50, 4), Cost(30, 5, 4), Cost(1, 0, 4), Cost(900, 0, 4)], [40, 40, 7, 40]),
+    (10, [Cost(), Cost(), Cost()], 10),
+    (61, [Cost(100), Cost(100), Cost(3000)], 10_000),
+    (40, [Cost(10, 50, 4), Cost(30, 5, 4), Cost(1, 0, 4), Cost(900, 0, 4)], 30),
 )
 _SCHEDULES: tuple[dict[str, Any], ...] = (
     {"kind": "constant", "warmup_rounds": 3},
@@ -91,9 +91,9 @@ def _rendezvous(number: int) -> dict[str, Any]:
     }
 
 
-def _batch_sizes(total: int, costs: list[Cost], limits: list[int]) -> dict[str, Any]:
-    sizes = divide(total, costs, limits)
-    return {"total": total, "costs": list(map(asdict, costs)), "limits": limits, "sizes": sizes}
+def _batch_sizes(total: int, costs: list[Cost], most_us: int) -> dict[str, Any]:
+    sizes = divide(total, costs, most_us)
+    return {"total": total, "costs": list(map(asdict, costs)), "most_us": most_us, "sizes": sizes}
 
 
 def _round(number: int) -> dict[str, Any]:
@@ -108,14 +108,18 @@ def _round(number: int) -> dict[str, Any]:
     }
 
 
-def _late_slots(after_s: float) -> dict[str, Any]:
-    """The block with which a trainer enters this long after a close, and the slots that it gets."""
+def _joiner(tokens_per_s: int) -> dict[str, Any]:
+    """The block with which a trainer enters after a round of prefixes, and its offers."""
     world = start_timed()
-    enter(world, after_s)
+    world.untrained = {member.peer: 10 for member in world.state.members}
+    assert world.step()
+    enter(world, tokens_per_s=tokens_per_s)
     return {
         "state": encode_state(world.past[-1]).hex(),
         "block": encode(world.blocks[-1]).hex(),
         "slots": [_slot(opened.slots[-1]) for opened in world.state.open_rounds],
+        "gaps": [slot.batch.gaps for slot in world.state.open_rounds[-1].slots],
+        "planned_ms": [opened.planned_ms for opened in world.state.open_rounds],
     }
 
 

@@ -50,7 +50,7 @@ def make_statement(author: Identity, index: int) -> bytes:
             return seal(commitment, RUN, author)
         case 1:
             roots = (ParamRoot(mark),)
-            attestation = Attestation(epoch, round_index, (), round_index, roots, 1, 1)
+            attestation = Attestation(epoch, round_index, (), round_index, roots)
             return seal(attestation, RUN, author)
         case _:
             vote = Vote(Height(10), View(index), VoteStep.PREVOTE, BlockHash(mark))

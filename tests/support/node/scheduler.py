@@ -180,7 +180,7 @@ class Harness:
     async def _train(
         self, command: messages.ComputeUpdate, on_computed: Callable[[messages.Computed], None]
     ) -> messages.TrainerEvent:
-        if self._applied < command.round and 0 < command.early_steps < command.local_steps:
+        if self._applied < command.round and command.local_steps > 1:
             return messages.Paused()
         self.trains.set()
         if self.is_slow:
@@ -203,6 +203,9 @@ class Harness:
 
     def is_open(self, index: RoundIndex) -> bool:
         return index in {opened.round for opened in self.world.state.open_rounds}
+
+    def is_worth_beginning(self, _index: RoundIndex) -> bool:
+        return True
 
     async def fetch_work(self, _closed: object, _update: object) -> None:
         """Do nothing: there are no students."""

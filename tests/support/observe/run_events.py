@@ -55,9 +55,9 @@ def round_events(number: int, loss: float | None = None) -> list[Event]:
     start = number * 3 * BATCH
     loss = 5 - number / 100 if loss is None else loss
     tokens = BATCH * LENGTH
-    trained = Trained(number, start, start + BATCH, loss, tokens, 0.5)
+    trained = Trained(number, start, BATCH, loss, tokens, 0.5)
     others = [
-        Received(number, peer, start + place * BATCH, start + (place + 1) * BATCH, loss, tokens)
+        Received(number, peer, start + place * BATCH, BATCH, loss, tokens)
         for place, peer in enumerate((OTHER, THIRD), 1)
     ]
     closed = RoundClosed(

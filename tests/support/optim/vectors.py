@@ -85,7 +85,7 @@ def _compute_update(name: str) -> Mapping[str, Tensor]:
         _, update = compute_update(
             state, command, gradients, lambda: RoundBatch(as_text(tokens_bt))
         )
-        return clip(state, command, update)
+        return clip(state, update, command.local_steps)
 
 
 class _Samples(NoSamples):

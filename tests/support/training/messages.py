@@ -17,7 +17,7 @@ from psyche_p2p.training.ipc.messages import Apply, ComputeUpdate, Ready, Update
 from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
 from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE, ClosedRound, Lookahead
 
-ONE_EARLY_STEP = Lookahead(1, MIN_MOMENTUM_PERMILLE, trainers=1, samples=4)
+ONE_EARLY_STEP = Lookahead(MIN_MOMENTUM_PERMILLE, trainers=1, samples=4)
 """The lookahead of a round that follows a lone trainer's."""
 
 
@@ -40,9 +40,6 @@ def commit_targets(blob: BlobHash) -> SignedCommitment:
 
 def close_round(command: ComputeUpdate, *updates: UpdateStored, trainer: str = "") -> Apply:
     """Build the command to apply these updates of the round that `command` trained in."""
-    accepted = tuple(
-        AttestedBlob(named.batch, PeerId(trainer), named.blob_hash, named.payload_hash)
-        for named in (trained.commitment for trained in updates)
-    )
+    accepted = tuple(AttestedBlob.of(trained.commitment, PeerId(trainer)) for trained in updates)
     sizes = command.learning_rate_bits, command.local_steps, command.bits
     return Apply(ClosedRound(command.round, *sizes, accepted))

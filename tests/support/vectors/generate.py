@@ -35,7 +35,7 @@ from psyche_p2p.crypto.identity import Identity, encode_key
 from psyche_p2p.node.joining.invite_code import open_voucher
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.wire import requests as bulk
-from psyche_p2p.wire.messages import Voucher
+from psyche_p2p.wire.messages import RoundSize, Voucher
 from tests.support.coordinator.world import make_config
 from tests.support.node.codes import write_code
 from tests.support.paths import ROOT
@@ -87,11 +87,12 @@ def _messages() -> list[Any]:
         wire.Commitment(
             epoch=EpochIndex(1),
             round=RoundIndex(300),
-            batch=BatchInterval(4096, 4100),
+            batch=BatchInterval(4096, 4200, gaps=(4100, 4190)),
             blob_hash=BlobHash(b"\x33" * 32),
             size_bytes=65_051,
             payload_hash=BlobHash(b"\x44" * 32),
             tokens_per_s=1_700,
+            untrained=3,
         ),
         wire.Attestation(
             epoch=EpochIndex(1),
@@ -99,11 +100,8 @@ def _messages() -> list[Any]:
             blobs=(),
             param_round=RoundIndex(299),
             param_roots=(ParamRoot(b"\x55" * 32), ParamRoot(b"\x66" * 32)),
-            pace_ms=41_000,
-            turnaround_ms=130,
-            transfer_ms=70,
             is_deserted=True,
-            is_interrupted=True,
+            wanted_size=RoundSize(growth=3, bits=1.2, exchange_ms=41_000, has_early_steps=True),
         ),
         wire.Vote(Height(9), View(0), wire.VoteStep.PRECOMMIT, block_hash),
         wire.Vote(Height(9), View(1), wire.VoteStep.PREVOTE, None),

@@ -1,6 +1,7 @@
 """`run amend` and other orders without a network, and the start of an edited run file."""
 
 import json
+import math
 import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -18,6 +19,7 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import State
 from psyche_p2p.node.blocks.orders import sign_order
 from psyche_p2p.node.blocks.stopped_run import read_local_state
+from psyche_p2p.node.status.slowdown import estimate_round_ms
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.observe.units import Units
 from psyche_p2p.wire import Phase
@@ -135,7 +137,7 @@ def test_passes_and_minutes_become_tokens(
     assert json.loads(capsys.readouterr().out)["total_tokens"] == 24_750
     assert stopped.call("amend", "--minutes", 1) == ExitCode.OK
     state = read_local_state(Home(stopped.home).locate_run(run_id(CONFIG)))
-    rounds = 2 + 60_000 // state.usual_round_ms
+    rounds = 2 + math.ceil(60_000 / estimate_round_ms(state))
     assert [entry.total_tokens for entry in logged] == [24_750, rounds * ROUND]
 
 

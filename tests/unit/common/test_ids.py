@@ -1,10 +1,13 @@
 """PeerIds are libp2p's, and lead back to their keys."""
 
+from itertools import islice
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p.common.ids import (
+    MAX_GAPS,
     BatchInterval,
     PeerId,
     PublicKey,
@@ -12,6 +15,7 @@ from psyche_p2p.common.ids import (
     public_key_from_peer_id,
     short_id,
 )
+from tests.support.strategies import batches
 
 
 @given(st.binary(min_size=32, max_size=32))
@@ -49,6 +53,23 @@ def test_a_key_of_another_length_has_no_peer_id(length: int) -> None:
 def test_a_batch_is_not_empty(start: int, end: int) -> None:
     with pytest.raises(ValueError, match="start < end"):
         BatchInterval(start, end)
+
+
+@pytest.mark.parametrize(
+    "gaps", [(5,), (0, 5), (5, 100), (5, 5), (5, 7, 7, 9), tuple(range(1, 2 * MAX_GAPS + 3))]
+)
+def test_a_batch_has_few_separate_gaps_within_its_bounds(gaps: tuple[int, ...]) -> None:
+    with pytest.raises(ValueError, match="separate gaps"):
+        BatchInterval(0, 100, gaps)
+
+
+@given(batches, st.integers(0, 20))
+def test_a_batch_is_its_prefix_and_the_rest(batch: BatchInterval, count: int) -> None:
+    assert BatchInterval.join(batch.parts) == batch
+    assert batch.size == sum(map(len, batch.parts))
+    rest = batch.list_after(count)
+    assert sum(map(len, rest)) == max(0, batch.size - count)
+    assert [part[0] for part in rest[:1]] == list(islice(batch.indices, count, count + 1))
 
 
 def test_short_ids_are_what_people_compare() -> None:

@@ -9,7 +9,7 @@ import pytest
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import Signed, Statements, committee_at, due_commands
-from psyche_p2p.coordinator.absences import ABSENCE_LIFE_MS, ABSENT_AFTER_MS
+from psyche_p2p.coordinator.absences import ABSENCE_LIFE_MS
 from psyche_p2p.coordinator.audits import is_convicting
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.shards.settlement import make_settle_round
@@ -77,7 +77,7 @@ def test_absent_voter_keeps_its_slot_and_its_join_restores_the_vote_within_the_r
 
 
 @pytest.mark.parametrize("is_heard", [True, False], ids=["attesting", "catching up"])
-def test_returner_may_decline_the_rounds_that_were_open_and_no_later_one(is_heard: bool) -> None:
+def test_going_absent_and_returning_clears_no_missed_round(is_heard: bool) -> None:
     world = start()
     close_rounds(world, 3)
     close_without(world, SLEEPER)
@@ -86,18 +86,6 @@ def test_returner_may_decline_the_rounds_that_were_open_and_no_later_one(is_hear
     for _ in range(3):
         assert SLEEPER in {member.peer for member in world.state.active_members}
         close_without(world, SLEEPER, is_heard=is_heard)
-    assert SLEEPER not in {member.peer for member in world.state.active_members}
-
-
-def test_returner_that_is_absent_again_is_not_excused() -> None:
-    world = start()
-    close_rounds(world, 3)
-    close_without(world, SLEEPER)
-    fall_asleep(world, SLEEPER)
-    come_back(world, SLEEPER)
-    world.wait(ABSENT_AFTER_MS / 1000)
-    fall_asleep(world, SLEEPER)
-    close_without(world, SLEEPER, is_heard=False)
     assert SLEEPER not in {member.peer for member in world.state.active_members}
 
 
@@ -156,7 +144,7 @@ def test_dropped_sleeper_votes_only_once_it_has_the_weights() -> None:
     """Several that come back together would otherwise raise the quorum, and attest nothing."""
     world = start()
     fall_asleep(world, SLEEPER)
-    close_rounds(world, 2)
+    close_rounds(world, 4)
     come_back(world, SLEEPER)
     assert not world.state.is_voter(SLEEPER)
     close_rounds(world, 1)
@@ -209,7 +197,7 @@ def silence_all_but_one(world: World, colluders: Sequence[PeerId]) -> None:
 
 def test_colluders_that_have_silenced_the_others_confirm_no_root_and_convict_nobody() -> None:
     colluders = (SECOND, THIRD)
-    world = start(7)
+    world = start(7, members={"max_missed_rounds": 2})
     silence_all_but_one(world, colluders)
     world.dead.add(PEERS[6])
     world.wait(3600)

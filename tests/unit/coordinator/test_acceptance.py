@@ -40,7 +40,7 @@ def test_a_contribution_counts_only_with_a_quorum_of_the_committee() -> None:
     attestations += [holding(world, witness, commitments[1:]) for witness in witnesses[2:]]
     pool = Statements(commitments=tuple(commitments), attestations=tuple(attestations))
     command = make_close_round(world.state, opened, pool)
-    with pytest.raises(Rejected, match="expected batches have not been delivered"):
+    with pytest.raises(Rejected, match="slots are not delivered"):
         world.decide(command)
     world.wait(60)
     world.decide(command)

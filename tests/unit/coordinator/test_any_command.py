@@ -223,7 +223,7 @@ class AnyCommandInAnyPhase(RuleBasedStateMachine):
         assert bool(rounds) == (state.phase is Phase.TRAIN)
         slots = (slot for opened in state.open_rounds for slot in opened.slots)
         pending = [*state.returned_batches, *(slot.batch for slot in slots if not slot.is_spare)]
-        samples = [sample for batch in pending for sample in range(batch.start, batch.end)]
+        samples = [sample for batch in pending for sample in batch.indices]
         assert len(set(samples)) == len(samples)
         assert all(sample < state.data_index for sample in samples)
         assert state.trained_samples + len(samples) <= state.rules.total_samples

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from psyche_p2p.common.errors import Rejected
-from psyche_p2p.common.ids import BatchInterval, PeerId, RoundIndex, Tier
+from psyche_p2p.common.ids import BatchInterval, BlobHash, PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator.audits import list_kept_work
 from psyche_p2p.coordinator.membership import with_accounts
 from psyche_p2p.coordinator.rewinds import MAX_REWIND_POINTS, note_rewind_points, note_samples
 from psyche_p2p.coordinator.state.budget import is_spent
-from psyche_p2p.wire.messages import OwnerAction
+from psyche_p2p.wire.messages import AttestedBlob, OwnerAction
 from psyche_p2p.wire.records import Slot
 from tests.support.coordinator.audits import (
     account_of,
@@ -41,10 +41,13 @@ def train(
 ) -> None:
     """Count rounds until `end` have closed, with these samples of some peers in each."""
     slots = [Slot(BatchInterval(0, size), peer, Tier(0), teacher) for peer, size in shares.items()]
+    opened = replace(world.state.open_rounds[0], slots=tuple(slots))
+    digest = BlobHash(bytes(32))
+    accepted = [AttestedBlob(slot.batch, slot.trainer, digest, digest) for slot in slots]
     for count in range(world.state.closed_count + 1, end + 1):
         skip_rounds(world, 1)
         closed = replace(
-            note_samples(world.state, slots),
+            note_samples(world.state, opened, accepted),
             trained_samples=world.state.trained_samples + SAMPLES,
             param_round=RoundIndex(count),
             param_roots=param_roots(count),

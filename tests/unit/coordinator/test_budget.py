@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.common.ids import BatchInterval, Tier
+from psyche_p2p.common.ids import MAX_GAPS, BatchInterval, BlobHash, Tier
 from psyche_p2p.coordinator import State, learning_rate_from_bits
 from psyche_p2p.coordinator.state.budget import (
     count_unassigned,
@@ -19,7 +19,7 @@ from psyche_p2p.coordinator.state.budget import (
     is_spent,
     settle_samples,
 )
-from psyche_p2p.wire import Phase
+from psyche_p2p.wire import AttestedBlob, Phase
 from psyche_p2p.wire.records import ClosedRound, Slot
 from tests.support.coordinator.world import World, identity, make_config
 
@@ -44,36 +44,45 @@ def close_round(world: World, missing: Iterable[int] = ()) -> ClosedRound:
 
 
 def list_samples(batches: Iterable[BatchInterval]) -> list[int]:
-    return sorted(sample for batch in batches for sample in range(batch.start, batch.end))
+    return sorted(sample for batch in batches for sample in batch.indices)
 
 
 class Dealer:
-    """The budget of a run without its members: rounds of any slots, of which any are accepted."""
+    """The budget of a run without its members: rounds of any slots, of which any prefixes count."""
 
     _STATE = start(1).state
 
     def __init__(self, total: int) -> None:
         rules = replace(self._STATE.rules, total_samples=total)
         self.state: State = replace(self._STATE, rules=rules, open_rounds=(), data_index=0)
-        self.accepted: list[BatchInterval] = []
+        self.trained: list[int] = []
 
     def open(self, sizes: Sequence[int]) -> tuple[Slot, ...]:
         planned = [
-            Slot(BatchInterval(0, size), identity(1).peer_id, Tier(0), None) for size in sizes
+            Slot(BatchInterval(0, size), identity(number).peer_id, Tier(0), None)
+            for number, size in enumerate(sizes)
         ]
         state, slots = deal_samples(self.state, planned)
         opened = replace(self._STATE.open_rounds[0], slots=slots)
         self.state = replace(state, open_rounds=(*state.open_rounds, opened))
         return slots
 
-    def close(self, accepted: Sequence[int]) -> None:
+    def close(self, counts: Sequence[int]) -> None:
+        """Close the oldest round, of whose slots so many samples each were trained."""
         head, *rest = self.state.open_rounds
-        self.accepted += [head.slots[i].batch for i in accepted if not head.slots[i].is_spare]
+        digest = BlobHash(bytes(32))
+        accepted = []
+        for slot, count in zip(head.slots, counts, strict=True):
+            if count:
+                untrained = slot.batch.size - count
+                accepted.append(AttestedBlob(slot.batch, slot.trainer, digest, digest, untrained))
+            if not slot.is_spare:
+                self.trained += list(slot.batch.indices)[:count]
         self.state = replace(settle_samples(self.state, head, accepted), open_rounds=tuple(rest))
 
 
 def play_randomly(total: int, depth: int, seed: int) -> Dealer:
-    """Spend a budget with slots of changing number and size, of which a third go missing."""
+    """Spend a budget with slots of changing number and size, of which any prefixes are trained."""
     rng, dealer = random.Random(seed), Dealer(total)
     while not is_spent(dealer.state):
         while len(dealer.state.open_rounds) <= depth and count_unassigned(dealer.state):
@@ -82,7 +91,7 @@ def play_randomly(total: int, depth: int, seed: int) -> Dealer:
             assert all(s.batch.size <= size for size, s in zip(plan, slots, strict=True))
             assert max(Counter(list_samples(slot.batch for slot in slots)).values()) == 1
         slots = dealer.state.open_rounds[0].slots
-        dealer.close([index for index in range(len(slots)) if rng.random() > 1 / 3])
+        dealer.close([rng.choice((0, rng.randint(1, s.batch.size), s.batch.size)) for s in slots])
         assert len(dealer.state.returned_batches) <= 20
     assert not dealer.state.open_rounds
     return dealer
@@ -93,30 +102,24 @@ def test_every_sample_of_the_budget_is_accepted_exactly_once(
     total: int, depth: int, seed: int
 ) -> None:
     dealer = play_randomly(total, depth, seed)
-    assert list_samples(dealer.accepted) == list(range(total))
+    assert sorted(dealer.trained) == list(range(total))
 
 
 def test_missing_batch_is_dealt_before_fresh_samples() -> None:
     dealer = Dealer(1000)
     dealer.open([8, 8, 8])
-    dealer.close([0, 2])
+    dealer.close([8, 0, 8])
     assert [slot.batch.start for slot in dealer.open([8, 8, 8])] == [8, 24, 32]
 
 
-def test_short_interval_goes_to_a_small_slot() -> None:
+def test_slot_takes_several_returned_intervals_and_then_fresh_samples() -> None:
     dealer = Dealer(1000)
-    dealer.open([30, 1, 30])
-    dealer.close([0, 2])
-    batches = [slot.batch for slot in dealer.open([30, 30, 1])]
-    assert batches == [BatchInterval(61, 91), BatchInterval(91, 121), BatchInterval(30, 31)]
-
-
-def test_long_queue_is_drained_even_by_large_slots() -> None:
-    dealer = Dealer(1000)
-    dealer.open([*[1] * 9])
-    dealer.close([1, 3, 5, 7])
-    assert [slot.batch.size for slot in dealer.open([30, 30, 30])] == [1, 1, 30]
-    assert len(dealer.state.returned_batches) == 3
+    dealer.open([10] * (MAX_GAPS + 1))
+    dealer.close([8] * (MAX_GAPS + 1))
+    first, second = (slot.batch for slot in dealer.open([10, 10]))
+    assert first.parts == [range(8, 10), range(18, 20), range(28, 30), range(38, 40), range(50, 52)]
+    assert second.parts == [range(48, 50), range(52, 60)]
+    assert not dealer.state.returned_batches
 
 
 def test_last_round_is_scaled_down_and_keeps_every_trainer() -> None:

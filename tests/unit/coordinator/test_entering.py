@@ -121,7 +121,7 @@ def test_peer_enters_at_once_but_only_once_a_round() -> None:
 
 def test_seat_that_a_voter_gets_just_before_the_close_does_not_count_as_silence() -> None:
     world = start(2)
-    (joiner,) = join(world, 1)
+    (joiner,) = join(world, 1, roles=(Role.WITNESS,))
     assert joiner in world.decide(make_enter(world, joiner)).open_rounds[0].committee
     world.dead.add(joiner)
     close_rounds(world, 1)

@@ -28,7 +28,6 @@ from psyche_p2p.wire.commands import (
     Release,
 )
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
-from psyche_p2p.wire.records import MemberStatus
 from tests.support.coordinator.world import (
     LISTED,
     START_MS,
@@ -166,40 +165,6 @@ def test_censoring_one_warm_voter_gives_byzantine_voters_no_veto(peers: int) -> 
     world.run_until(Phase.TRAIN, rounds=12)
     assert set(committee_at(world.state)).isdisjoint(byzantine)
     assert victim in committee_at(world.state)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("trainers", "has_second_chance"), [(3, True), (4, False)])
-def test_returning_trainer_is_awaited_until_it_has_failed(
-    trainers: int, has_second_chance: bool
-) -> None:
-    """Otherwise its updates would always be late in short rounds. Rejoining alone is no work."""
-    world = World.start(make_config(rounds={"epoch_s": 1000.0}), trainers)
-    world.run_until(Phase.TRAIN, rounds=3)
-    gone = next(member for member in world.state.members if member.tokens_per_s > 1).peer
-
-    def is_waited_for_when_back() -> bool:
-        world.dead.add(gone)
-        while any(member.peer == gone for member in world.state.active_members) or any(
-            slot.trainer == gone for opened in world.state.open_rounds for slot in opened.slots
-        ):
-            if not world.step():
-                world.wait(0.5)
-        world.dead.clear()
-        world.wait(0.5)
-        join = make_join(nonce=world.clock_ms)
-        world.decide(admit(world.people[gone], join, world.run_id))
-        signed = world.sign(gone, ready_statement(world.state, join))
-        enter = Enter(world.state.epoch, (PeerSignature(gone, signed.signature),))
-        member = apply_command(world.state, enter, verify).find_member(gone)
-        assert member is not None
-        assert member.status is MemberStatus.ACTIVE
-        assert world.step(), "it enters"
-        return member.silent_rounds == 0
-
-    assert is_waited_for_when_back()
-    assert is_waited_for_when_back() == has_second_chance
-    assert not is_waited_for_when_back(), "it did nothing since"
 
 
 def test_first_join_gets_a_block_at_once_and_its_renewal_waits_for_the_rounds_end() -> None:

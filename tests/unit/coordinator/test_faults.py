@@ -235,10 +235,8 @@ CALLERS = {
     "anchors": ("anchors.count_needed",),
     "reserved seats": ("committee.select_committee",),
     "round timing": (
-        "assignment.bound_faulty_trainers",
-        "epochs._grant_allowance",
-        "tally._find_transfer_ms",
-        "tally._agree_size",
+        "assignment._bound_faulty_trainers",
+        "tally.check_close_round",
     ),
     "snapshot offers": ("parameters.fetch", "parameters.poll"),
     "passes": (
@@ -253,7 +251,7 @@ CALLERS = {
     "group size": ("groups._split", "groups.list_excused"),
     "convictions": ("audits._count_needed_judges", "audits._count_honest_judges"),
     "closing time": ("audits.compute_closing_ms", "audits.compute_working_ms"),
-    "speed cap": ("shares.find_speed_cap",),
+    "speed cap": ("shares.find_speed_cap", "shares.__init__"),
     "believed sums": ("sums._may_hide_false_sum",),
     "slow downlinks": ("connection.judge",),
     "roots": ("roots._outnumber_faulty",),

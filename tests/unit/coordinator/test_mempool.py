@@ -433,7 +433,7 @@ def list_flood(world: World, peer: PeerId) -> Iterator[Any]:
             for at in range(count)
         ]
         after, roots = state.next_round, param_roots(index)
-        yield Attestation(state.epoch, RoundIndex(index), tuple(blobs), after, roots, 1, 1)
+        yield Attestation(state.epoch, RoundIndex(index), tuple(blobs), after, roots)
     yield Withdraw(state.epoch, "x" * 1000, at + 1)
     yield warm_statement(state)
 

@@ -4,7 +4,16 @@ from dataclasses import replace
 
 import pytest
 
-from psyche_p2p.common.ids import MAX_TIER, BlobHash, EpochIndex, ParamRoot, RoundIndex, Signature
+from psyche_p2p.common.ids import (
+    MAX_GAPS,
+    MAX_TIER,
+    BatchInterval,
+    BlobHash,
+    EpochIndex,
+    ParamRoot,
+    RoundIndex,
+    Signature,
+)
 from psyche_p2p.config.fields import MAX_BLOB_BYTES
 from psyche_p2p.coordinator import Statements, due_commands, due_times_ms, encode_command
 from psyche_p2p.coordinator.state.rules import (
@@ -26,7 +35,8 @@ from psyche_p2p.wire.commands import (
     Release,
     Witnessing,
 )
-from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
+from psyche_p2p.wire.envelope import MAX_ENVELOPE_BYTES
+from psyche_p2p.wire.messages import Attestation, AttestedBlob, OwnerAction, OwnerOrder, RoundSize
 from tests.support.coordinator.world import (
     START_MS,
     World,
@@ -39,35 +49,39 @@ from tests.support.coordinator.world import (
 HUGE = 2**63 - 1
 MOST_SIDE_BYTES = 2 * 4096
 HEADER_BYTES = 400
+DIGEST = BlobHash(bytes(32))
+SIGNATURE = Signature(bytes(64))
+ROOTS = (ParamRoot(bytes(32)),) * (MAX_TIER + 1)
+LARGEST_OFFER = (1 << 21) - 1
+"""With one for every trainer, a round would have half a billion samples."""
+LARGEST_WISH = RoundSize((1 << 32) - 1, 1.2, (1 << 32) - 1, has_early_steps=True)
 
 
 def test_the_largest_close_fits_into_a_block_beside_everything_else() -> None:
-    roots = (ParamRoot(bytes(32)),) * (MAX_TIER + 1)
-    digest, signature = BlobHash(bytes(32)), Signature(bytes(64))
     contributions = tuple(
-        Contribution(index, digest, MAX_BLOB_BYTES, digest, HUGE, signature, needs_previous=True)
+        Contribution(index, DIGEST, MAX_BLOB_BYTES, DIGEST, HUGE, SIGNATURE, True, LARGEST_OFFER)
         for index in range(MAX_CONTRIBUTIONS)
     )
     held = encode_held(range(MAX_CONTRIBUTIONS), MAX_CONTRIBUTIONS)
-    most = (1 << 32) - 1
     witnessings = tuple(
-        Witnessing(
-            index,
-            held,
-            RoundIndex(HUGE),
-            roots,
-            most,
-            most,
-            signature,
-            transfer_ms=most,
-            is_deserted=True,
-            is_interrupted=True,
-        )
+        Witnessing(index, held, RoundIndex(HUGE), ROOTS, SIGNATURE, True, LARGEST_WISH)
         for index in range(MAX_COMMITTEE)
     )
     command = CloseRound(EpochIndex(HUGE), RoundIndex(HUGE), contributions, witnessings)
     size_bytes = len(encode_command(command))
     assert size_bytes + MOST_SIDE_BYTES + HEADER_BYTES <= max_encoded_bytes(Block)
+
+
+def test_attestation_of_the_most_batches_with_the_most_gaps_fits_into_gossip() -> None:
+    start, *gaps, end = range(HUGE - 2 * MAX_GAPS - 2, HUGE)
+    batch = BatchInterval(start, end, tuple(gaps))
+    blob = AttestedBlob(batch, identity(1).peer_id, DIGEST, DIGEST, LARGEST_OFFER)
+    blobs = (blob,) * MAX_CONTRIBUTIONS
+    last = RoundIndex(HUGE)
+    said = Attestation(EpochIndex(HUGE), last, blobs, last, ROOTS, True, LARGEST_WISH)
+    envelope = World.start(make_config(), 1).envelope(identity(1).peer_id, said)
+    assert envelope.message == said
+    assert len(envelope.raw) <= MAX_ENVELOPE_BYTES
 
 
 def test_the_largest_admissible_join_finds_room() -> None:

@@ -1,11 +1,10 @@
-"""What the run waits for when a dropped trainer enters again."""
+"""A dropped trainer that enters again."""
 
 from typing import Any
 
 import pytest
 
 from psyche_p2p.coordinator import Statements
-from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.wire import Phase, Withdraw
 from psyche_p2p.wire.commands import Release
 from tests.support.coordinator.invited import close_rounds, make_admit
@@ -22,25 +21,13 @@ def start_alone() -> World:
     return world
 
 
-def enter_in_vain(world: World) -> float:
-    """Let the laptop enter, die and be dropped. Return its first round's grace, in seconds."""
+def enter_in_vain(world: World) -> None:
+    """Let the laptop enter, die and be dropped."""
     world.dead.clear()
     world.decide(make_admit(world, LAPTOP, None))
     world.pool = Statements(warm=world.statements().warm)  # it stays in every mempool
     world.dead.add(LAPTOP.peer_id)
-    close_rounds(world, 2)
-    grace_s = grace_ms(world.state) / 1000
-    close_rounds(world, 3)
-    return grace_s
-
-
-def test_allowance_doubles_but_is_granted_ever_more_rarely() -> None:
-    world = start_alone()
-    assert [enter_in_vain(world) for _ in range(2)] == [10, 20]
-    assert enter_in_vain(world) <= 2, "twice the usual round"
-    world.wait(8 * 20)
-    close_rounds(world, 8)  # the usual round is short again
-    assert enter_in_vain(world) == 40
+    close_rounds(world, 6)
 
 
 def test_ready_statement_of_an_earlier_stay_lets_no_peer_in() -> None:

@@ -45,7 +45,7 @@ def _train() -> tuple[World, dict[int, State]]:
 
 @pytest.fixture
 def world() -> World:
-    return replace(_train()[0], blocks=[], past=[], dead=set(), most_held_ms={})
+    return replace(_train()[0], blocks=[], past=[], dead=set(), majority_ms={})
 
 
 def rewind(world: World) -> State:

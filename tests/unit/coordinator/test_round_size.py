@@ -1,25 +1,23 @@
-"""The planner: a round's bits and growth follow its exchange, and f members cannot bias them."""
+"""A round's bits and growth follow its exchange, and f members cannot bias them."""
 
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.assignment import open_rounds
-from psyche_p2p.coordinator.mempool import Statements
-from psyche_p2p.coordinator.planner import PROBE_INTERVAL_ROUNDS
-from psyche_p2p.coordinator.proposal import make_close_round
-from psyche_p2p.coordinator.rounds import grace_ms
-from psyche_p2p.coordinator.timing import JUDGED_ROUNDS, judge_slowdown
-from psyche_p2p.member.round_size import RoundSizer
+from psyche_p2p.coordinator.sizes import agree_size
+from psyche_p2p.member.round_size import RoundSizer, choose_lasting_bits
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import RoundSize
-from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE, RoundTiming
-from tests.support.coordinator.closing import close, commitments_of, head, holding
+from psyche_p2p.wire.records import MIN_MOMENTUM_PERMILLE
+from tests.support.coordinator.closing import close, head
 from tests.support.coordinator.world import World, make_config
 
 TRAIN_MS = 768
@@ -34,8 +32,6 @@ class Run:
     world: World
     bit_ms: int
     fixed_ms: int
-    false_ms: int | None = None
-    """The times and the size that the first f members report, if they are Byzantine."""
     latency_ms: int = 0
     """The part of the fixed time that witnesses measure as transfer."""
     sizer: RoundSizer = field(default_factory=RoundSizer)
@@ -43,39 +39,23 @@ class Run:
 
     def play(self, rounds: int) -> list[tuple[float, int]]:
         """Close rounds, and return the bits and the growth of each round that opens."""
-        world, sizes = self.world, []
+        world = self.world
+        sizes = []
         for _ in range(rounds):
-            opened, members = head(world), [member.peer for member in world.state.members]
-            transfer_ms = round(opened.bits * self.bit_ms)
-            exchange_ms = self.fixed_ms + transfer_ms
-            spanned = 1 if opened.needs_predecessor else 2
-            early_steps = opened.lookahead.early_steps if opened.lookahead else 0
-            early_ms = opened.planned_ms * early_steps // opened.local_steps
-            if opened.needs_predecessor:
-                turnaround_ms = opened.planned_ms + max(0, exchange_ms - early_ms)
-            else:
-                turnaround_ms = opened.planned_ms + max(exchange_ms, opened.planned_ms)
-            world.turnarounds_ms = dict.fromkeys(members, turnaround_ms)
-            world.transfers_ms = dict.fromkeys(members, self.latency_ms + transfer_ms)
-            world.wanted_sizes = dict.fromkeys(members, self._ask(self.latency_ms + transfer_ms))
-            if self.false_ms is not None:
-                liars = members[: opened.fault_bound]
-                world.turnarounds_ms.update(dict.fromkeys(liars, self.false_ms))
-                world.transfers_ms.update(dict.fromkeys(liars, self.false_ms))
-                false_size = RoundSize(self.false_ms, self.false_ms)
-                world.wanted_sizes.update(dict.fromkeys(liars, false_size))
-            world.wait(turnaround_ms / spanned / 1000)
+            opened = head(world)
+            members = [member.peer for member in world.state.members]
+            bits_ms = round(opened.bits * self.bit_ms)
+            transfer_ms = self.latency_ms + bits_ms
+            self.sizer.on_closed(world.state, 0)
+            self.sizer.on_applied(self.fixed_ms - self.latency_ms)
+            wanted = self.sizer.choose(world.state, transfer_ms)
+            world.wanted_sizes = dict.fromkeys(members, wanted)
+            world.wait((opened.planned_ms + self.fixed_ms + bits_ms) / 1000)
             assert world.step()
+            self.sizer.record(opened.bits, transfer_ms, closing_ms=0)
             newest = world.state.open_rounds[-1]
             sizes.append((newest.bits, newest.samples // (6 * len(members))))
         return sizes
-
-    def _ask(self, transfer_ms: int) -> RoundSize | None:
-        self.sizer.on_closed(0)
-        self.sizer.on_applied(self.fixed_ms - self.latency_ms)
-        wanted = self.sizer.choose(self.world.state, transfer_ms, closing_ms=0)
-        self.sizer.record(transfer_ms, closing_ms=0)
-        return wanted
 
     def list_changes(self, rounds: int) -> list[tuple[float, int]]:
         return [size for size, _ in groupby(self.play(rounds))]
@@ -112,50 +92,36 @@ def test_adamw_lowers_its_bits_and_grows_as_far_as_it_must_and_may(
     assert set(sizes[-6:]) == {expected}
 
 
-def test_rounds_keep_their_size_while_shares_follow_a_much_slower_trainer() -> None:
-    world = start("muloco").world
-    peers = [member.peer for member in world.state.members]
-    world.speeds = {peers[0]: 250}
-    for _ in range(4):
-        (samples,) = (slot.batch.size for slot in head(world).slots if slot.trainer == peers[0])
-        round_ms = 4 * TRAIN_MS * samples // 6 + TRAIN_MS // 4
-        world.turnarounds_ms = dict.fromkeys(peers, round_ms)
-        world.wait(round_ms / 1000)
-        assert world.step()
-        assert world.state.sizing.growth == 1
-
-
 @pytest.mark.slow
 def test_muloco_keeps_two_bits_and_trains_for_two_exchanges() -> None:
     """An exchange takes six rounds of the configured size, and an audit fills a part of it."""
     run = start("muloco", bit_ms=3 * TRAIN_MS, optimizer={"bits": 2})
     assert run.play(6) == [(2, 1)] + [(2, 12)] * 5
-    assert list_early_steps(run) == [18, 18]
+    assert list_surplus_steps(run) == [16, 16]
     assert head(run.world).local_steps == 32
 
 
-def list_early_steps(run: Run) -> list[int]:
-    opened = run.world.state.open_rounds
-    return [each.lookahead.early_steps if each.lookahead else 0 for each in opened]
+def list_surplus_steps(run: Run) -> list[int]:
+    return [opened.surplus_steps for opened in run.world.state.open_rounds]
 
 
 @pytest.mark.parametrize(
-    ("settings", "early_steps"),
+    ("settings", "surplus_steps"),
     [
-        ({"bit_ms": 10_000}, [6, 6]),
-        ({"bit_ms": 75}, [2, 2]),
+        ({"bit_ms": 10_000}, [4, 4]),
+        ({"bit_ms": 75}, [4, 4]),
         ({"bit_ms": 10}, [0]),
         ({"fixed_ms": 500}, [0]),
         ({"bit_ms": 10_000, "peers": 1}, [0]),
         ({"bit_ms": 10_000, "optimizer": {"bits": 2, "overlap": False}}, [0]),
         ({"bit_ms": 10_000, "optimizer": {"bits": 2, "local_steps": 1}}, [0]),
-        ({"name": "adamw"}, [1, 1]),
+        ({"name": "adamw"}, [0, 0]),
         ({"name": "adamw", "optimizer": {"overlap": False}}, [0]),
     ],
     ids=str,
 )
-def test_second_round_opens_only_with_early_steps_of_which_muloco_takes_at_most_three_quarters(
-    settings: dict[str, Any], early_steps: list[int]
+def test_second_round_opens_only_with_early_steps(
+    settings: dict[str, Any], surplus_steps: list[int]
 ) -> None:
     fixed: dict[str, Any] = {
         "name": "muloco",
@@ -164,11 +130,13 @@ def test_second_round_opens_only_with_early_steps_of_which_muloco_takes_at_most_
     }
     run = start(**fixed | settings)
     run.play(4)
-    assert list_early_steps(run) == early_steps
+    assert list_surplus_steps(run) == surplus_steps
 
 
 def test_lookahead_describes_the_step_that_the_previous_round_takes() -> None:
     run = start("muloco", bit_ms=1000, peers=3, rounds={"max_batch_growth": 1})
+    run.play(10)
+    run.world.untrained = {member.peer: 3 for member in run.world.state.members}  # the surplus
     run.play(10)
     lookahead = run.world.state.open_rounds[1].lookahead
     assert lookahead is not None
@@ -183,7 +151,7 @@ def test_muloco_round_with_teacher_targets_takes_no_early_steps() -> None:
     state = start("muloco").world.state
     full, other = state.members
     student = replace(other, join=replace(other.join, tier=Tier(1)))
-    sizing = replace(state.sizing, early_ms=TRAIN_MS)
+    sizing = replace(state.sizing, has_early_steps=True)
     slow = replace(state, members=(full, student), sizing=sizing, open_rounds=())
     taught = replace(slow, rules=replace(slow.rules, has_teachers=True))
     assert [len(open_rounds(each).open_rounds) for each in (slow, taught)] == [2, 1]
@@ -193,36 +161,52 @@ def test_log_bounds_the_size_that_all_witnesses_want() -> None:
     run = start("muloco", rounds={"max_batch_growth": 3})
     world = run.world
     peers = [member.peer for member in world.state.members]
-    world.wanted_sizes = dict.fromkeys(peers, RoundSize(FOREVER_MS, FOREVER_MS))
+    world.wanted_sizes = dict.fromkeys(peers, RoundSize(FOREVER_MS, 2, FOREVER_MS, True))
     assert world.step()
+    assert world.state.sizing == RoundSize(3, 2, world.state.rules.max_round_ms, True)
     assert [(each.samples, each.local_steps) for each in world.state.open_rounds] == [(36, 24)] * 2
-    assert list_early_steps(run) == [0, 18]
+    assert list_surplus_steps(run) == [0, 12]
 
 
-@pytest.mark.parametrize("false", [0, FOREVER_MS])
-@pytest.mark.parametrize("unsure", [0, 2])
-def test_f_colluders_that_choose_the_quorum_get_an_honest_size_or_the_present_one(
-    false: int, unsure: int
+_STATE = start("muloco").world.state
+_honest_wishes = st.none() | st.builds(
+    RoundSize,
+    st.integers(1, 31),
+    st.sampled_from([1.2, 2, 4]),
+    st.integers(1, 60_000),
+    st.booleans(),
+)
+_any_number = st.integers(0, FOREVER_MS)
+_false_wishes = st.builds(
+    RoundSize, _any_number, st.floats() | st.sampled_from([1.2, 2, 4]), _any_number, st.booleans()
+)
+
+
+@given(st.lists(_honest_wishes, max_size=5), st.lists(_false_wishes, max_size=2))
+def test_f_liars_that_choose_the_wishes_get_sizes_within_the_honest_ones_and_the_present(
+    honest: list[RoundSize | None], false: list[RoundSize]
 ) -> None:
-    """Their proposer leaves out two honest witnesses, and others may have measured nothing."""
-    world = start("muloco", peers=7).world
-    committee = head(world).committee
-    honest = [None] * unsure + [RoundSize(3, 300), RoundSize(4, 400), RoundSize(5, 500)][unsure:]
-    sizes = [RoundSize(false, false)] * 2 + honest
-    world.wanted_sizes = dict(zip(committee, sizes, strict=False))
-    command = close(world)
-    world.decide(replace(command, witnessings=command.witnessings[:5]))
-    allowed = {(size.growth, size.early_ms) if size else (1, 0) for size in honest}
-    assert (world.state.sizing.growth, world.state.sizing.early_ms) in allowed
+    agreed = agree_size(_STATE, [*honest, *false], faulty=2)
+    bounds = [_STATE.sizing, *filter(None, honest)]
+    for name in ("growth", "bits", "exchange_ms", "has_early_steps"):
+        values = [getattr(size, name) for size in bounds]
+        assert min(values) <= getattr(agreed, name) <= max(values)
+    assert agreed.bits in _STATE.rules.bit_widths
+
+
+def test_sizes_are_those_of_the_slowest_witness_that_a_quorum_needs() -> None:
+    wishes = [RoundSize(1, 4, 10), RoundSize(2, 4, 20), RoundSize(8, 2, 80, True)]
+    slowest = RoundSize(30, 1.2, 300, has_early_steps=True)
+    assert agree_size(_STATE, [*wishes, slowest], faulty=1) == wishes[-1]
 
 
 def test_f_witnesses_that_close_a_round_at_its_deadline_cannot_change_the_size() -> None:
     world = start("muloco", peers=7, rounds={"equal_batches": True}).world
-    world.wanted_sizes = dict.fromkeys(head(world).committee, RoundSize(5, 500))
+    world.wanted_sizes = dict.fromkeys(head(world).committee, RoundSize(5, 2, 500, True))
     command = close(world)
     world.wait(world.state.rules.max_round_ms / 1000)
     world.decide(replace(command, witnessings=command.witnessings[:2]))
-    assert (world.state.sizing.growth, world.state.sizing.early_ms) == (1, 0)
+    assert world.state.sizing == RoundSize(1, 4)
 
 
 @pytest.mark.parametrize(
@@ -246,11 +230,6 @@ def test_round_that_the_deadline_cuts_loses_its_grown_batch_before_its_steps(
     assert open_rounds(grown).open_rounds[0].local_steps == steps
 
 
-def test_fewer_bits_are_kept_even_if_trainers_are_busy_for_under_a_permille() -> None:
-    long = {"max_round_train_s": 20_000.0, "epoch_s": 100_000.0}
-    assert start("muloco", bit_ms=1000 * TRAIN_MS, rounds=long).play(6)[-1] == (2, 31)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("sections", "expected"),
@@ -261,7 +240,6 @@ def test_fewer_bits_are_kept_even_if_trainers_are_busy_for_under_a_permille() ->
         ({"run": {"total_rounds": 5 * 64}}, (2, 5)),
         ({"rounds": {"max_round_train_s": 15.0}}, (2, 5)),
         ({"distillation": {"enabled": True}}, (2, 1)),
-        ({"rounds": {"equal_batches": True}}, (4, 1)),
     ],
 )
 def test_size_stays_within_the_configuration_the_budget_and_the_deadline(
@@ -290,7 +268,7 @@ def test_machines_that_slow_down_for_some_rounds_cost_no_bits() -> None:
 def test_bits_return_if_the_transfer_is_latency_even_though_rounds_got_shorter() -> None:
     run = start(fixed_ms=1500)
     run.latency_ms = 1000
-    assert run.play(3)[-1] == (2, 1)
+    assert run.play(4)[-1] == (2, 1)
     run.fixed_ms = 1200
     assert run.list_changes(12) == [(2, 1), (4, 1)]
 
@@ -310,17 +288,7 @@ def test_growth_and_early_steps_end_when_the_link_recovers() -> None:
     assert run.play(8)[-1] == (2, 8), "a quarter of the limit of 31"
     run.bit_ms = 0
     assert run.play(10)[-1] == (4, 1)
-    assert list_early_steps(run) == [0]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("later_bit_ms", "probed", "last"), [(350, 4, 2), (150, 12, 4)])
-def test_with_overlap_more_bits_are_tried_rarely(later_bit_ms: int, probed: int, last: int) -> None:
-    run = start(bit_ms=350)
-    assert run.play(3)[-1] == (2, 1)
-    run.bit_ms = later_bit_ms
-    bits = [bits for bits, _ in run.play(PROBE_INTERVAL_ROUNDS + 11)]
-    assert (bits.count(4), bits[-1]) == (probed, last)
+    assert list_surplus_steps(run) == [0]
 
 
 @pytest.mark.slow
@@ -342,107 +310,23 @@ def test_one_slow_round_changes_nothing_though_it_delays_the_next() -> None:
 
 
 @pytest.mark.slow
-def test_rounds_of_a_lone_trainer_raise_no_alarm_when_another_joins() -> None:
-    lone = start("muloco", fixed_ms=1000, peers=1)
-    lone.play(JUDGED_ROUNDS)
-    assert judge_slowdown(start("muloco").world.state, lone.world.state.sizing.timings) is None
-
-
-def test_slowdown_ends_when_no_machine_is_left_to_compare_with() -> None:
-    state = replace(start().world.state, slowdown=RoundTiming(2000, 500, 0, 1000))
-    assert judge_slowdown(state, ()) == state.slowdown
-    unmeasured = tuple(replace(member, tokens_per_s=0) for member in state.members)
-    assert judge_slowdown(replace(state, members=unmeasured), ()) is None
-
-
-@pytest.mark.slow
 def test_lone_trainer_keeps_the_configured_size() -> None:
     assert start("muloco", bit_ms=1000, peers=1).list_changes(8) == [(4, 1)]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("bit_ms", "expected"), [(0, (4, 1)), (300, (2, 1))])
-@pytest.mark.parametrize("false_ms", [0, 1, FOREVER_MS])
-def test_f_byzantine_witnesses_cannot_change_the_round_size(
-    bit_ms: int, expected: tuple[float, int], false_ms: int
-) -> None:
-    run = start(bit_ms=bit_ms, peers=4)
-    run.false_ms = false_ms
-    assert run.play(8)[-1] == expected
-
-
-@pytest.mark.slow
-def test_f_byzantine_witnesses_cannot_blame_the_link_or_raise_an_alarm() -> None:
-    run = start(fixed_ms=2000, peers=4)
-    run.false_ms = FOREVER_MS
-    assert set(run.play(JUDGED_ROUNDS)) == {(4, 1)}
-    assert run.world.state.slowdown is None
-
-
-@pytest.mark.parametrize(
-    "changed",
-    [{"turnaround_ms": 900}, {"transfer_ms": 900}, {"wanted_size": RoundSize(2)}],
-    ids=str,
-)
-def test_measurements_are_covered_by_the_witness_signature(changed: dict[str, Any]) -> None:
+def test_wish_is_covered_by_the_witness_signature() -> None:
     world = start().world
     command = close(world)
     first, *others = command.witnessings
-    false = replace(command, witnessings=(replace(first, **changed), *others))
+    false = replace(command, witnessings=(replace(first, wanted_size=RoundSize(2, 4)), *others))
     with pytest.raises(Rejected, match="did not sign this Attestation"):
         world.decide(false)
-
-
-@pytest.mark.slow
-def test_round_in_which_no_trainer_finishes_halves_the_growth_at_once() -> None:
-    run = start(fixed_ms=3000, rounds={"max_batch_growth": 8})
-    assert run.play(16)[-1] == (4, 3)
-    run.world.busy = {member.peer for member in run.world.state.members}
-    run.world.wait(60)
-    assert run.world.step()
-    sizing = run.world.state.sizing
-    assert (sizing.bits, sizing.growth) == (4, 2)
-
-
-def miss_deadline(world: World) -> None:
-    """Close a round whose updates were made, but have reached no other member."""
-    commitments = commitments_of(world)
-    own = [holding(world, signed.sender, [signed]) for signed in commitments]
-    world.wait(world.state.rules.max_round_ms / 1000)
-    statements = Statements(commitments=tuple(commitments), attestations=tuple(own))
-    world.decide(make_close_round(world.state, head(world), statements))
-    assert not world.state.closed_rounds[-1].accepted
-
-
-def test_round_whose_updates_do_not_arrive_in_time_takes_the_fewest_bits_at_once() -> None:
-    world = start().world
-    miss_deadline(world)
-    assert world.state.sizing.bits == 1
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("bit_ms", "expected"), [(3000, [1, 2]), (8000, [1])])
-def test_one_bit_lasts_only_while_two_would_miss_the_deadline(
-    bit_ms: int, expected: list[int]
-) -> None:
-    run = start(bit_ms=bit_ms, rounds={"max_round_train_s": 15.0})
-    miss_deadline(run.world)
-    assert [bits for bits, _ in run.list_changes(12)] == expected
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bit_ms", [0, 3000])
 def test_configured_sign_updates_stay_on_any_link(bit_ms: int) -> None:
     assert start(bit_ms=bit_ms, optimizer={"bits": 1}).list_changes(8) == [(1, 1)]
-
-
-def test_grace_period_grows_before_the_first_larger_round() -> None:
-    """Training becomes about as long as the exchange, so twice either would leave no slack."""
-    run = start(
-        "muloco", fixed_ms=4 * TRAIN_MS, optimizer={"bits": 2}, rounds={"max_batch_growth": 5}
-    )
-    assert run.play(3)[-1] == (2, 5)
-    assert grace_ms(run.world.state) > 1.5 * (4 + 5) * TRAIN_MS
 
 
 @pytest.mark.slow
@@ -452,7 +336,7 @@ def test_first_round_of_an_epoch_takes_no_early_steps() -> None:
     run.world.wait(100)
     run.world.run_until(Phase.COOLDOWN)
     run.world.run_until(Phase.TRAIN)
-    assert list_early_steps(run) == [0, 6]
+    assert list_surplus_steps(run) == [0, 4]
 
 
 @pytest.mark.slow
@@ -488,7 +372,7 @@ def test_updates_get_coarse_only_if_many_trainers_with_local_steps_wait_for_thei
     ("batches", "bits"), [([146] * 10 + [147] * 4, 1.2), ([100] * 8 + [5] * 24, 2), ([], 2)]
 )
 def test_trainers_count_for_coarse_updates_by_their_weight(batches: list[int], bits: float) -> None:
-    assert rules_of(make_config(optimizer={"name": "muloco"})).choose_lasting_bits(batches) == bits
+    assert choose_lasting_bits(_STATE.rules, batches) == bits
 
 
 @pytest.mark.slow
@@ -505,15 +389,9 @@ def test_coarse_updates_end_on_a_faster_link_or_with_fewer_effective_trainers(
 
 
 @pytest.mark.slow
-def test_f_byzantine_witnesses_cannot_make_updates_coarse() -> None:
-    run = start("muloco", peers=16, optimizer={"max_bits": 2})
-    run.false_ms = FOREVER_MS
-    assert run.list_changes(4) == [(2, 1)]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("peers", "bits"), [(8, 2), (14, 1.2)])
-def test_missed_deadline_makes_only_many_trainers_updates_coarse(peers: int, bits: float) -> None:
-    world = start("muloco", peers=peers).world
-    miss_deadline(world)
-    assert world.state.sizing.bits == bits
+@pytest.mark.parametrize(("bit_ms", "expected"), [(3000, 2), (8000, 1)])
+def test_one_bit_lasts_only_while_two_would_miss_the_deadline(bit_ms: int, expected: int) -> None:
+    run = start(bit_ms=20_000, rounds={"max_round_train_s": 15.0})
+    assert run.play(3)[-1] == (1, 1)
+    run.bit_ms = bit_ms
+    assert {bits for bits, _ in run.play(12)[-4:]} == {expected}

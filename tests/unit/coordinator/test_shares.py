@@ -1,4 +1,4 @@
-"""Shares of a round: by speed, within the limits that trainers were granted or have earned."""
+"""Shares of a round: by speed, within the speed cap and the deadline."""
 
 from dataclasses import replace
 from typing import Any
@@ -8,10 +8,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.rounds import grace_ms
-from psyche_p2p.coordinator.shares import Cost, compute_speed_cap, divide
+from psyche_p2p.coordinator.assignment import plan_round
+from psyche_p2p.coordinator.shares import (
+    Cost,
+    compute_speed_cap,
+    divide,
+    estimate_alone_ms,
+    list_sharing,
+)
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Phase
+from psyche_p2p.wire.messages import RoundSize
 from psyche_p2p.wire.records import Member, MemberStatus
 from tests.support.coordinator.invited import (
     close_rounds,
@@ -56,19 +63,18 @@ def member_of(world: World, key: Identity) -> Member:
     return member
 
 
-@given(st.integers(1, 60), st.lists(st.tuples(costs, st.integers(0, 60)), min_size=1, max_size=6))
+@given(st.integers(1, 60), st.lists(costs, min_size=1, max_size=6), st.integers(0, 20_000))
 def test_division_equals_dealing_each_sample_to_the_first_to_finish(
-    total: int, trainers: list[tuple[Cost, int]]
+    total: int, trainers: list[Cost], most_us: int
 ) -> None:
     dealt = [0] * len(trainers)
-    for _ in range(min(total, sum(limit for _, limit in trainers))):
-        _, first = min(
-            (cost.compute_time_us(dealt[index] + 1), index)
-            for index, (cost, limit) in enumerate(trainers)
-            if dealt[index] < limit
+    for _ in range(total):
+        time_us, first = min(
+            (cost.compute_time_us(dealt[index] + 1), index) for index, cost in enumerate(trainers)
         )
-        dealt[first] += 1
-    assert divide(total, *zip(*trainers, strict=True)) == dealt
+        if time_us <= most_us:
+            dealt[first] += 1
+    assert divide(total, trainers, most_us) == dealt
 
 
 @pytest.mark.slow
@@ -79,7 +85,7 @@ def test_division_equals_dealing_each_sample_to_the_first_to_finish(
         ([3000, 3000, 95], 60, [30, 30, 1]),  # 5% too slow is worth the wait
         ([3000, 3000, 100], 12, [6, 6, 0]),
         ([1600, 400, 100], 42, [32, 8, 2]),
-        ([3000, 3000, 0], 13, [6, 6, 1]),
+        ([3000, 3000, 0], 12, [4, 4, 4]),
         ([0, 0, 0], 12, [4, 4, 4]),
         ([2**63 - 1, 1], 12, [12, 0]),
     ],
@@ -129,9 +135,8 @@ def test_cap_spares_the_owners_speed_and_a_run_without_audits(
 
 def test_false_speed_does_not_make_the_run_seem_slower_than_one_machine() -> None:
     def time_alone_ms(speed: int) -> int | None:
-        world = start([1000, 1000, 1000, speed], 40)
-        close_rounds(world, 1)
-        return world.state.sizing.timings[-1].alone_ms
+        state = start([1000, 1000, 1000, speed], 40).state
+        return estimate_alone_ms(state, plan_round(state, list_sharing(state)))
 
     assert time_alone_ms(1_000_000) == time_alone_ms(5000) != time_alone_ms(4000)
 
@@ -147,6 +152,7 @@ def test_slow_trainer_gets_a_sample_where_latency_hides_it() -> None:
     """Training is planned for 26 ms, a round takes a second, and the slow sample 427 ms."""
     world = start([30_000, 30_000, 300], 12)
     assert shares(world) == [6, 6, 0]
+    world.wanted_sizes = dict.fromkeys(world.speeds, RoundSize(1, 4, exchange_ms=1000))
     close_rounds(world, 2)
     assert shares(world) == [6, 6, 1]
 
@@ -188,16 +194,6 @@ def test_local_steps_shrink_with_the_samples_when_only_a_laptop_is_left() -> Non
     assert world.state.open_rounds[-1].local_steps == 2
 
 
-def test_one_absurd_report_moves_a_share_little_and_a_lasting_change_moves_it_fully() -> None:
-    world = start([1000, 1000], 60)
-    world.speeds[identity(1).peer_id] = 2**63 - 1
-    close_rounds(world, 1)
-    assert shares(world) == [40, 20]
-    world.speeds[identity(1).peer_id] = 200
-    close_rounds(world, 10)
-    assert shares(world) == [10, 50]
-
-
 def test_idle_trainer_gets_work_by_restating_its_speed() -> None:
     world = start([1000, 1], 12)
     world.wait(1)
@@ -215,8 +211,7 @@ def test_slow_trainer_has_time_when_the_fast_one_leaves() -> None:
     withdraw(world, identity(1))
     close_rounds(world, 4)  # the first two take over the missing batches
     assert shares(world) == [0, 62]
-    assert world.state.usual_round_ms < 2000
-    assert grace_ms(world.state) == 2 * 62 * 128
+    assert world.state.planned_ms == 62 * 128
 
 
 def test_share_follows_the_reported_speed() -> None:

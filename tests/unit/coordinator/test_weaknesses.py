@@ -159,7 +159,7 @@ def test_weakness_8_a_quorum_is_enough_and_is_one_of_the_committee() -> None:
     world.wait(1)
     world.decide(close(world, replace(received, attestations=received.attestations[:5])))
     few = replace(world.statements(), attestations=world.statements().attestations[:2])
-    with pytest.raises(Rejected, match="0 of 7 batches"):
+    with pytest.raises(Rejected, match="slots are not delivered"):
         world.decide(close(world, few))
 
 

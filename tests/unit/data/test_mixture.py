@@ -74,6 +74,8 @@ def test_samples_come_in_the_stated_shares(folder: Path) -> None:
     assert [bool(row[0] < 128) for row in rows].count(True) == 60
     assert len({int(row[0]) for row in rows}) == 80
     assert samples.train_samples(BatchInterval(13, 14)).tolist() == rows[13:14].tolist()
+    gapped = samples.train_samples(BatchInterval(3, 71, gaps=(5, 70)))
+    assert gapped.tolist() == rows[[3, 4, 70]].tolist()
     with_builtin = load_samples(run_config(LOW, part("text", 1, provider="builtin")), folder)
     assert with_builtin.train_samples(BatchInterval(0, 5)).shape == (5, 9)
 

@@ -38,6 +38,13 @@ def test_sample_is_a_window_and_the_token_after_it() -> None:
         assert list(row) == list(range(row[0], row[0] + LENGTH + 1))
 
 
+def test_batch_leaves_out_its_gaps() -> None:
+    source = counting_samples()
+    whole = source.train_samples(BatchInterval(0, 9))
+    gapped = source.train_samples(BatchInterval(1, 9, gaps=(2, 4, 6, 8)))
+    assert np.array_equal(gapped, whole[[1, 4, 5, 8]])
+
+
 def test_bos_token_replaces_the_first_token_of_a_sample() -> None:
     plain, begun = (
         TokenSamples(

@@ -3,17 +3,16 @@
 import pytest
 
 from psyche_p2p.common import events
-from psyche_p2p.common.ids import BlobHash, PeerId
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator.shards.settlement import make_settle_round
 from psyche_p2p.coordinator.state.groups import list_seats
 from psyche_p2p.coordinator.tally import encode_held
-from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.member.effects import Effect, FetchPiece, Report
 from psyche_p2p.member.inputs import PeersRelayed, PieceFetched, SumFetched
 from psyche_p2p.wire import Join
 from psyche_p2p.wire.commands import Admit
 from psyche_p2p.wire.messages import Receipt, Reduction
-from tests.support.coordinator.shards import SUMS, attest_sums, start_sharded
+from tests.support.coordinator.shards import SUMS, attest_sums, hash_received, start_sharded
 from tests.support.coordinator.world import make_commitment, make_config
 from tests.support.member.follower import Follower, of_kind, published
 
@@ -60,7 +59,7 @@ class Reducer(Follower):
         fetches = of_kind(FetchPiece, self.effects[known:])
         self._deliver(fetches[late:])
         count = len(commitments)
-        digest = BlobHash(hash_parts("receipt", b"".join(c.blob_hash for c in commitments)))
+        digest = hash_received(commitments)
         receipt = Receipt(state.epoch, opened.round, encode_held(range(count), count), digest, 1)
         for seat in set(list_seats(opened.groups)) - {self.me}:
             self.effects += self.receive(world.sign(seat, receipt))

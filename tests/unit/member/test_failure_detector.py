@@ -11,7 +11,6 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import Statements, build_block, due_commands, proposer_at
 from psyche_p2p.coordinator.audits import compute_closing_ms
 from psyche_p2p.coordinator.final_roots import skip_closing_wait
-from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.member.effects import AuditAtOnce, Report
 from psyche_p2p.member.failure_detector import STALL_MS
 from psyche_p2p.member.inputs import (
@@ -20,15 +19,14 @@ from psyche_p2p.member.inputs import (
     ChunkReceived,
     DataReceived,
     ParametersMissing,
-    UpdateTrained,
 )
 from psyche_p2p.member.voting import FollowedRun
-from psyche_p2p.wire import Attestation, Phase
+from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import LastAudit, OwnerAction
 from tests.support.coordinator.audits import sign_order, sign_verdict
-from tests.support.coordinator.closing import head
+from tests.support.coordinator.closing import with_usual_round
 from tests.support.coordinator.invited import OWNER
-from tests.support.coordinator.world import World, make_commitment, make_config
+from tests.support.coordinator.world import World, make_config
 from tests.support.member.follower import Follower, of_kind, published
 from tests.unit.coordinator.test_audits import CHEAT, FOUNDER, JUDGE, failure
 from tests.unit.member.test_audits import list_finals
@@ -134,7 +132,7 @@ def test_accusation_holds_up_the_end_while_a_judge_is_at_work() -> None:
 
 @pytest.mark.parametrize(("round_s", "closing_s"), [(1, 1200), (600, 3600), (3600, 14400)])
 def test_heartbeats_hold_up_the_end_for_a_few_rounds_at_most(round_s: int, closing_s: int) -> None:
-    state = replace(start(Phase.COOLDOWN).state, usual_round_ms=1000 * round_s)
+    state = with_usual_round(start(Phase.COOLDOWN).state, 1000 * round_s)
     assert compute_closing_ms(state) == 1000 * closing_s
 
 
@@ -150,63 +148,11 @@ def test_peer_that_is_rarely_called_gets_a_whole_turn() -> None:
     assert peer.member.mempool.gone == {CHEAT}
 
 
-@pytest.mark.parametrize(
-    ("trainers", "usual_ms", "planned_ms", "is_announced", "minutes"),
-    [
-        pytest.param(2, 0, 360_000, False, 12, id="a hang"),
-        pytest.param(2, 0, 360_000, True, 16, id="a withheld update"),
-        pytest.param(3, 420_000, 360_000, False, 14, id="a hang and a crash"),
-        pytest.param(2, 0, 0, False, None, id="equal batches"),
-    ],
-)
-def test_witness_gives_up_on_a_trainer_that_only_answers(
-    trainers: int, usual_ms: int, planned_ms: int, is_announced: bool, minutes: int | None
-) -> None:
-    world = World.start(CONFIG, trainers)
-    world.run_until(Phase.TRAIN)
-    opened = replace(head(world), planned_ms=planned_ms)
-    rounds = (opened, *world.state.open_rounds[1:])
-    state = world.state = replace(world.state, open_rounds=rounds, usual_round_ms=usual_ms)
-    # Any other trainer would decline so long a round in favor of the owner's peer.
-    ours, hung, *crashed = sorted(opened.slots, key=lambda slot: slot.trainer != FOUNDER)
-    peer = Follower(world, CONFIG, ours.trainer)
-    peer.start()
-    peer.handle(UpdateTrained(replace(make_commitment(state, opened, ours), size_bytes=30_000_000)))
-    if is_announced:
-        peer.receive(world.sign(hung.trainer, make_commitment(state, opened, hung)))
-    for slot in crashed:
-        peer.handle(CallFailed(slot.trainer))
-
-    def gives_up_within(wait_ms: int) -> bool:
-        effects = []
-        for _ in range(wait_ms // 4000):
-            effects += [*peer.handle(ChunkReceived(hung.trainer)), *peer.wait(4000)]
-        return any(said.is_deserted for said in published(Attestation, effects))
-
-    assert not gives_up_within(60_000 * (minutes or 20) - 4000)
-    assert gives_up_within(4000) == (minutes is not None)
-
-
-def test_decider_allows_a_committed_trainer_that_it_has_never_heard_the_whole_silence() -> None:
-    """After a slow DHT lookup, it would otherwise close round 0 without the others' updates."""
-    world = World.start(CONFIG, 2)
-    world.run_until(Phase.TRAIN)
-    opened = replace(head(world), planned_ms=1000)
-    state = world.state = replace(world.state, open_rounds=(opened, *world.state.open_rounds[1:]))
-    ours, other = sorted(opened.slots, key=lambda slot: slot.trainer != find_decider(state))
-    peer = Follower(world, CONFIG, ours.trainer)
-    peer.start()
-    peer.handle(UpdateTrained(make_commitment(state, opened, ours)))
-    peer.receive(world.sign(other.trainer, make_commitment(state, opened, other)))
-    assert not any(said.is_deserted for said in published(Attestation, peer.wait(19_000)))
-    assert any(said.is_deserted for said in published(Attestation, peer.wait(6000)))
-
-
 def test_dropped_voter_is_still_awaited() -> None:
     """A quorum may need its vote, so anti-entropy must not leave it out after failed calls."""
-    world = start(Phase.TRAIN)
-    world.dead.add(CHEAT)
-    world.run_until(Phase.TRAIN, rounds=6)
+    world = start(Phase.TRAIN, rounds=1)
+    world.busy.add(CHEAT)
+    world.run_until(Phase.TRAIN, rounds=5)
     assert CHEAT not in {member.peer for member in world.state.active_members}
     assert CHEAT in {voter.peer for voter in world.state.voters}
     assert Follower(world, CONFIG, JUDGE).member.is_awaited(CHEAT)

@@ -199,6 +199,7 @@ def test_idle_trainer_that_has_recovered_gets_samples_again() -> None:
     member.start()
     while ME in {slot.trainer for slot in world.state.open_rounds[-1].slots}:
         member.follow()
+    member.follow()  # the last round in which it had a slot
     world.wait(1)
     (restated,) = published(Join, member.handle(Speed(1000, 0)))
     member.follow(admit(identity(1), restated, world.run_id))

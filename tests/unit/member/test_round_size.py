@@ -5,8 +5,13 @@ from dataclasses import replace
 import pytest
 
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.member.round_size import Exchange, RoundSizer, choose_size, predict_size
-from psyche_p2p.wire.messages import RoundSize
+from psyche_p2p.member.round_size import (
+    Exchange,
+    RoundSizer,
+    choose_growth,
+    measure_transfer_ms,
+    predict_size,
+)
 from tests.support.coordinator.world import make_config
 from tests.unit.coordinator.test_round_size import TRAIN_MS, start
 
@@ -46,45 +51,54 @@ def test_round_of_one_local_step_grows_to_take_an_early_one() -> None:
 @pytest.mark.parametrize(("permille", "early_ms"), [(0, 12_000), (200, 7000), (500, 0)])
 def test_early_steps_cover_what_the_audit_turn_leaves(permille: int, early_ms: int) -> None:
     rules = replace(RULES, audit_permille=permille)
-    assert choose_size(rules, 20, 20 * SECOND_MS, Exchange(10_000, 8000)) == RoundSize(20, early_ms)
+    assert choose_growth(rules, 20, 20 * SECOND_MS, Exchange(10_000, 8000)) == (20, early_ms)
 
 
 def test_run_without_overlap_trains_for_six_exchanges() -> None:
     waiting = replace(RULES, may_overlap=False)
-    assert choose_size(waiting, 1, SECOND_MS, Exchange(2000, 1500)) == RoundSize(12)
+    assert choose_growth(waiting, 1, SECOND_MS, Exchange(2000, 1500)) == (12, 0)
 
 
 @pytest.mark.parametrize(
     ("total_ms", "growth"), [(8000, 16), (9000, 20), (10_500, 20), (11_000, 22)]
 )
 def test_size_that_is_about_right_stays(total_ms: int, growth: int) -> None:
-    assert choose_size(RULES, 20, 20 * SECOND_MS, Exchange(total_ms, 5000)).growth == growth
+    assert choose_growth(RULES, 20, 20 * SECOND_MS, Exchange(total_ms, 5000))[0] == growth
 
 
-def list_early_ms(transfers_ms: list[int], closing_ms: int = 0) -> list[int | None]:
-    """Return the `early_ms` that a witness asks for in each round, which is 1.2 exchanges."""
+@pytest.mark.parametrize(("last_ms", "counted_ms"), [(200, 200), (300, 300), (1900, 300)])
+def test_f_slow_downloads_count_for_no_more_than_the_others(last_ms: int, counted_ms: int) -> None:
+    """The last update arrives with the second, queues behind it, or is served slowly on purpose."""
+    opened = start(peers=4).world.state.open_rounds[0]
+    assert measure_transfer_ms(opened, [100, 200, last_ms]) == counted_ms
+
+
+def list_exchanges_ms(transfers_ms: list[int], closing_ms: int = 0) -> list[int | None]:
+    """Return the exchange that a witness states in each round."""
     state = start("muloco").world.state
-    state = replace(state, rules=replace(state.rules, audit_permille=0))
     sizer = RoundSizer()
     wanted = []
     for transfer_ms in transfers_ms:
-        size = sizer.choose(state, transfer_ms, closing_ms)
-        wanted.append(None if size is None else size.early_ms)
-        sizer.record(transfer_ms, closing_ms)
+        size = sizer.choose(state, transfer_ms)
+        wanted.append(None if size is None else size.exchange_ms)
+        sizer.record(state.sizing.bits, transfer_ms, closing_ms)
     return wanted
 
 
 def test_estimate_ignores_a_slow_start_rises_by_a_quarter_and_falls_halfway() -> None:
-    assert list_early_ms([9000, 1000, 50_000, 250]) == [None, 1200, 1500, 900]
+    assert list_exchanges_ms([9000, 1000, 50_000, 250]) == [None, 1000, 1250, 750]
+
+
+def test_estimate_follows_a_lasting_jump_from_its_second_round() -> None:
+    assert list_exchanges_ms([100, 100, 9000, 9000]) == [None, 100, 125, 4562]
 
 
 def test_a_long_first_transfer_sizes_the_next_round() -> None:
-    (early_ms,) = list_early_ms([40_000])
-    assert early_ms is not None
+    assert list_exchanges_ms([40_000]) == [40_000]
 
 
 def test_reducers_that_delay_every_close_add_at_most_two_transfers_and_a_second() -> None:
-    assert list_early_ms([1000] * 8, closing_ms=10**6)[-1] == 1.2 * 4000
+    assert list_exchanges_ms([1000] * 8, closing_ms=10**6)[-1] == 4000
 
 
 def test_rounds_grow_further_if_the_wait_would_cost_what_a_slow_machine_adds() -> None:
@@ -93,8 +107,7 @@ def test_rounds_grow_further_if_the_wait_would_cost_what_a_slow_machine_adds() -
         run = start("muloco", fixed_ms=TRAIN_MS, rounds={"global_batch_size": 12})
         run.world.speeds = {run.world.state.members[0].peer: slow_speed}
         run.play(14)
-        (timing, *_) = reversed(run.world.state.sizing.timings)
-        growths.append(round(timing.planned_ms / TRAIN_MS))
+        growths.append(round(run.world.state.planned_ms / TRAIN_MS))
     equal, unequal = growths
     assert equal == 6
     assert unequal >= 9

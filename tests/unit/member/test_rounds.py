@@ -25,18 +25,16 @@ from psyche_p2p.member.inputs import (
     BlobMissing,
     BlobRefused,
     BlocksReceived,
-    CallFailed,
     HeightReported,
-    TrainingLate,
     UpdateTrained,
 )
 from psyche_p2p.member.member import REPEAT_MS, PersistedState
 from psyche_p2p.member.rounds import ATTEST_TIMEOUT_MS, KEPT_COMMITMENT_ROUNDS, compute_retry_ms
 from psyche_p2p.wire import Attestation, Commitment
 from psyche_p2p.wire.records import OpenRound, Slot
-from tests.support.coordinator.closing import head
+from tests.support.coordinator.closing import head, with_usual_round
 from tests.support.coordinator.recorded import certify_last
-from tests.support.coordinator.world import identity, make_commitment, make_config
+from tests.support.coordinator.world import make_commitment, make_config
 from tests.support.member.follower import Follower, in_training, of_kind, published
 
 CONFIG = make_config(run={"total_rounds": 40})
@@ -105,24 +103,6 @@ def test_round_that_closes_cancels_our_unfinished_work(has_committed: bool) -> N
         bench.member.handle(UpdateTrained(bench.ours))
     cancelled = [effect.round for effect in of_kind(CancelRound, bench.member.follow())]
     assert cancelled == ([] if has_committed else [0])
-
-
-@pytest.mark.parametrize(("left_ms", "declines"), [(60_000, True), (20_000, False), (None, False)])
-def test_slowed_trainer_declines_once_others_wait_for_it(
-    left_ms: int | None, declines: bool
-) -> None:
-    bench = Bench()
-    bench.member.start()
-    effects = bench.member.handle(TrainingLate(bench.opened.round, 600_000))
-    assert published(Commitment, effects) == [], "all machines may be as slow"
-    effects = bench.member.handle(TrainingLate(bench.opened.round, left_ms))
-    for signed in bench.theirs:
-        effects += bench.member.receive(signed)
-    assert len(of_kind(CancelRound, effects)) == declines
-    assert len(published(Commitment, effects)) == declines
-    # An update that was finished meanwhile must not become a second commitment.
-    (sent,) = published(Commitment, bench.member.handle(UpdateTrained(bench.ours)))
-    assert sent.is_empty == declines
 
 
 def test_own_update_is_never_fetched() -> None:
@@ -262,10 +242,9 @@ def test_commitment_is_sent_once() -> None:
 
 def test_long_rounds_retry_eight_times() -> None:
     state = Bench().world.state
-    long = replace(state, usual_round_ms=160_000, rules=replace(state.rules, max_round_ms=600_000))
-    assert compute_retry_ms(long, 0, REPEAT_MS) == 20_000
-    assert compute_retry_ms(replace(long, usual_round_ms=1000), 0, REPEAT_MS) == REPEAT_MS
-    first = replace(long, usual_round_ms=0)
+    first = replace(state, rules=replace(state.rules, max_round_ms=600_000))
+    assert compute_retry_ms(with_usual_round(first, 160_000), 0, REPEAT_MS) == 20_000
+    assert compute_retry_ms(with_usual_round(first, 1000), 0, REPEAT_MS) == REPEAT_MS
     assert compute_retry_ms(first, first.head_since_ms + 80_000, REPEAT_MS) == 10_000
 
 
@@ -366,24 +345,16 @@ def test_a_witness_attests_once_it_holds_everything() -> None:
     assert published(Attestation, bench.member.wait(3 * ATTEST_TIMEOUT_MS)) == []
 
 
-def test_witness_attests_no_incomplete_set_in_the_first_half_of_a_usual_round() -> None:
-    bench = Bench()
-    bench.world.state = replace(bench.world.state, usual_round_ms=16_000)
-    member = bench.restart()
-    member.start()
-    member.handle(UpdateTrained(bench.ours))
-    assert published(Attestation, member.wait(7000)) == []
-    assert len(published(Attestation, member.wait(2000))) == 1
-
-
-def test_witness_attests_an_incomplete_round_after_a_timeout() -> None:
+def test_witness_attests_an_incomplete_round_once_half_of_its_trainers_have_committed() -> None:
     bench = Bench()
     bench.member.start()
-    assert published(Attestation, hold(bench, bench.theirs[:1])) == []
+    bench.member.handle(UpdateTrained(bench.ours))
+    assert published(Attestation, bench.member.wait(ATTEST_TIMEOUT_MS)) == []
+    bench.member.receive(bench.theirs[0])
     (early,) = published(Attestation, bench.member.wait(ATTEST_TIMEOUT_MS))
-    assert [blob.trainer for blob in early.blobs] == [bench.theirs[0].sender]
+    assert [blob.trainer for blob in early.blobs] == [bench.me]
     assert published(Attestation, bench.member.wait(ATTEST_TIMEOUT_MS)) == [], "nothing is new"
-    hold(bench, bench.theirs[1:2])
+    hold(bench, bench.theirs[:1])
     (later,) = published(Attestation, bench.member.wait(ATTEST_TIMEOUT_MS))
     assert len(later.blobs) == 2
 
@@ -408,32 +379,6 @@ def test_equivocators_updates_are_retracted_in_every_open_round() -> None:
     assert [{blob.trainer for blob in attestation.blobs} for attestation in again] == [honest] * 2
     late = [*hold(bench, work), *bench.member.wait(3 * ATTEST_TIMEOUT_MS)]
     assert published(Attestation, late) == [], "nor is it held again"
-
-
-def test_turnaround_runs_from_the_opening_until_all_but_f_updates_are_held() -> None:
-    bench = Bench()
-    bench.member.start()
-    bench.member.handle(UpdateTrained(bench.ours))
-    effects = []
-    for signed in bench.theirs:
-        effects += [*bench.member.wait(300), *hold(bench, [signed])]
-    assert [attestation.turnaround_ms for attestation in published(Attestation, effects)] == [600]
-
-
-@pytest.mark.parametrize(("last_ms", "counted_ms"), [(200, 200), (300, 300), (1900, 300)])
-def test_f_slow_downloads_count_for_no_more_than_the_others(last_ms: int, counted_ms: int) -> None:
-    """The last update arrives with the second, queues behind it, or is served slowly on purpose."""
-    bench = Bench()
-    bench.member.start()
-    bench.member.handle(UpdateTrained(bench.ours))
-    effects = []
-    now_ms = 0
-    for signed, fetch_ms in zip(bench.theirs, (100, 200, last_ms), strict=True):
-        effects += bench.member.wait(fetch_ms - now_ms)
-        effects += bench.member.handle(BlobHeld(signed, fetch_ms / 1000))
-        now_ms = fetch_ms
-    (attestation,) = published(Attestation, effects)
-    assert (attestation.transfer_ms, attestation.turnaround_ms) == (counted_ms, counted_ms)
 
 
 def test_nothing_is_attested_before_the_parameters_are_known() -> None:
@@ -470,19 +415,3 @@ def test_witness_without_any_update_attests_an_empty_set() -> None:
     }
     assert {attestation.blobs for attestation in attestations} == {()}
     assert published(Attestation, bench.member.wait(2 * ATTEST_TIMEOUT_MS)) == [], "once"
-
-
-def test_machine_that_was_never_called_has_not_deserted() -> None:
-    config = make_config(
-        members={"allowlist": [identity(index).peer_id for index in TIERS]},
-        rounds={"max_round_train_s": 3600.0, "epoch_s": 14400.0},
-    )
-    world = in_training(config, {1: 0, 2: 0, 3: 0})
-    mine, *others = head(world).slots
-    member = Follower(world, config, mine.trainer)
-    member.start()
-    member.handle(UpdateTrained(make_commitment(world.state, head(world), mine)))
-    for other in others:
-        assert not any(said.is_deserted for said in published(Attestation, member.wait(60_000)))
-        member.handle(CallFailed(other.trainer))
-    assert published(Attestation, member.wait(60_000))[-1].is_deserted

@@ -5,18 +5,25 @@ from dataclasses import replace
 
 import pytest
 
-from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex
+from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import due_commands
 from psyche_p2p.coordinator.state.groups import list_seats
-from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.member.effects import CheckSums, Effect, FetchPiece, FetchSum, ReduceShard
 from psyche_p2p.member.inputs import CallFailed, PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.wire import Attestation, Join
 from psyche_p2p.wire.commands import Release
 from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, ShardSum, SumAttestation, Withdraw
-from tests.support.coordinator.shards import CONFIG, SUMS, attest_sums, make_sum, start_sharded
+from tests.support.coordinator.closing import with_usual_round
+from tests.support.coordinator.shards import (
+    CONFIG,
+    SUMS,
+    attest_sums,
+    hash_received,
+    make_sum,
+    start_sharded,
+)
 from tests.support.coordinator.world import identity, make_commitment, make_join
 from tests.support.member.follower import Follower, of_kind, published
 
@@ -36,7 +43,7 @@ class Witness(Follower):
         usual_round_ms: int = 0,
     ) -> None:
         world = start_sharded(voters, config)
-        world.state = replace(world.state, usual_round_ms=usual_round_ms)
+        world.state = with_usual_round(world.state, usual_round_ms)
         self.opened = world.state.open_rounds[0]
         self.seats = list_seats(self.opened.groups)
         (spare,) = set(self.opened.committee).difference(self.seats)
@@ -96,7 +103,7 @@ def test_piece_needs_two_receipts_of_others_or_the_witness_fetches_it(
     witness.hear(seats[0], make_commitment(state, opened, opened.slots[place]))
     for seat in (*givers, 4, 5):
         seen = make_commitment(state, opened, opened.slots[place], salt if seat < 4 else b"")
-        digest = BlobHash(hash_parts("receipt", seen.blob_hash))
+        digest = hash_received([seen])
         held = (1 << place).to_bytes(2, "little")
         witness.hear(seats[seat], Receipt(state.epoch, ROUND, held, digest, 1))
     for _ in range(2):
@@ -161,7 +168,7 @@ def test_reducer_that_has_withdrawn_is_not_waited_for() -> None:
     witness = Witness()
     world = witness.world
     leaver = witness.seats[3]
-    digest = BlobHash(hash_parts("receipt"))
+    digest = hash_received([])
     witness.hear(leaver, Receipt(world.state.epoch, ROUND, bytes(2), digest, 1))
     witness.wait(1)
     signed = world.sign(leaver, Withdraw(world.state.epoch, "", world.clock_ms))

@@ -11,6 +11,7 @@ from psyche_p2p.member.member import PersistedState
 from psyche_p2p.member.voting import FOLLOWER_POLL_MS, PROPOSER_POLL_MS
 from psyche_p2p.wire import Phase, Proposal, Role, Vote, VoteStep
 from psyche_p2p.wire.commands import Admit, CloseEpoch, CloseRound, EjectForVotes
+from psyche_p2p.wire.messages import RoundSize
 from tests.support.coordinator.world import (
     World,
     identity,
@@ -21,6 +22,7 @@ from tests.support.member.follower import Follower, in_training, of_kind, publis
 
 CONFIG = make_listed_config()
 TIERS = {1: 0, 2: 0, 3: 0, 4: 0}
+TIMED = RoundSize(growth=1, bits=4, exchange_ms=10_000)
 A, B = BlockHash(b"a" * 32), BlockHash(b"b" * 32)
 
 
@@ -94,6 +96,7 @@ def test_proposer_closes_the_epoch_as_soon_as_the_cooldown_is_over(world: World)
 def test_slowest_witness_gets_extra_time(world: World) -> None:
     """A round is not proposed at the bare quorum, or one witness would appear silent."""
     me = world.state.members[0].peer
+    world.wanted_sizes = {member.peer: TIMED for member in world.state.members}
     member = Follower(world, CONFIG, me)
     member.start()
     while not world.state.usual_round_ms or proposer_of(world) != me:
@@ -114,6 +117,7 @@ def test_silent_witness_gets_extra_time_again_before_it_is_dropped() -> None:
     joins = {1: make_join(), 2: make_join(), 3: make_join(), 4: make_join([Role.WITNESS])}
     world, witness = World.start(CONFIG, joins), identity(4).peer_id
     world.run_until(Phase.TRAIN)
+    world.wanted_sizes = {member.peer: TIMED for member in world.state.members}
     world.dead.add(witness)
     while world.state.closed_count < CONFIG.members.max_missed_rounds:
         world.wait(10)

@@ -148,7 +148,7 @@ class Harness:
         state = self.changed or self.world.state
         round_ms = round(1000 * ROUND_S)
         rounds = tuple(replace(opened, planned_ms=round_ms) for opened in state.open_rounds)
-        return replace(state, open_rounds=rounds, usual_round_ms=round_ms)
+        return replace(state, open_rounds=rounds, planned_ms=round_ms)
 
     async def _find(self, index: RoundIndex) -> ParameterOffer | None:
         offer = ParameterOffer(Tier(0), RoundIndex(max(0, index - 2)), BlobHash(b"b" * 32), 1)

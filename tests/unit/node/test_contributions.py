@@ -34,6 +34,7 @@ from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.node.jobs.contributions import Contributions
 from psyche_p2p.training.ipc.rounds import compute_norm_bound
 from psyche_p2p.wire import Commitment, SignedCommitment
+from psyche_p2p.wire.messages import Prefix
 from psyche_p2p.wire.records import OpenRound, Slot
 from tests.support.blobs.builders import make_stripes, seal_stripes
 from tests.support.blobs.store import count_pinned_bytes, list_pinning_rounds
@@ -177,6 +178,7 @@ class Harness:
         whole = replace(self.origin(tier=self.slot.tier, producer=self.student), **origin)
         fields = {
             "tokens": self.slot.batch.size * 128,
+            "prefix": Prefix(self.slot.batch.size),
             "targets_commitment": self.targets_commitment(),
             **(header or {}),
         }
@@ -353,7 +355,7 @@ def test_a_good_update_is_kept_until_its_round_is_forgotten(tmp_path: Path) -> N
     assert isinstance(held, BlobHeld)
     batch = harness.slot.batch
     tokens = batch.size * 128
-    said = (harness.opened.round, harness.student, batch.start, batch.end, 2.5, tokens)
+    said = (harness.opened.round, harness.student, batch.start, batch.size, 2.5, tokens)
     assert received == Received(*said)
     blob = request.signed.message.blob_hash
     assert list_pinning_rounds(harness.store, blob) == [harness.opened.round]
@@ -436,8 +438,9 @@ BAD_UPDATES: dict[str, tuple[Callable[[Harness], SealedBlob], str]] = {
     "zeros without salt": (with_frame(compress), "the salt is not"),
     "too many tokens": (
         with_header(tokens=1 << 40),
-        "1099511627776 predicted tokens, the batch has",
+        "1099511627776 predicted tokens, its samples have",
     ),
+    "no prefix": (with_header(prefix=None), "its header does not state the"),
     "other tiers": (with_header(max_tier=1), "max_tier 1, the run has 2"),
     "previous against the commitment": (
         with_header(previous=BlobHash(bytes(32))),
@@ -469,6 +472,31 @@ def test_invalid_update_is_refused_with_the_reason(tmp_path: Path, name: str) ->
     make, expected = BAD_UPDATES[name]
     harness = Harness(tmp_path)
     assert expected in reason(harness.check(harness.update_request(make(harness))))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("prefix", "committed", "tokens", "fault"),
+    [
+        (Prefix(1), 1, 128, ""),
+        (Prefix(1), 1, 129, "129 predicted tokens, its samples have 128"),
+        (Prefix(2), 1, 128, "does not state the 1 samples of its commitment"),
+        (Prefix(1), 2, 128, "does not state the 2 samples of its commitment"),
+        (Prefix(1000), 2, 128, "does not state the 2 samples of its commitment"),
+        (Prefix(0), 0, 0, "0 samples, its slot allows 1 to"),
+        (Prefix(1, steps=2), 1, 128, "its slot has 1"),
+        (Prefix(1, steps=0), 1, 128, "0 of 0 steps are early"),
+        (Prefix(1, steps=1, early_steps=1), 1, 128, "one must be late"),
+    ],
+)
+def test_prefix_must_fit_the_offer_and_the_commitment(
+    tmp_path: Path, prefix: Prefix, committed: int, tokens: int, fault: str
+) -> None:
+    harness = Harness(tmp_path)
+    sealed = harness.update(header={"prefix": prefix, "tokens": tokens})
+    untrained = harness.slot.batch.size - committed
+    result = harness.check(harness.update_request(sealed, untrained=untrained))
+    assert fault in reason(result) if fault else isinstance(result, BlobHeld)
 
 
 @pytest.mark.parametrize("norm", [0.0, 1.08])

@@ -349,7 +349,7 @@ def test_trained_batch_is_committed_with_its_throughput(tmp_path: Path) -> None:
     )
     commitment = Commitment(asked.epoch, RoundIndex(0), batch, BLOB, 1000, PAYLOAD, 400)
     assert harness.dispatched[-3:] == [
-        events.Trained(0, batch.start, batch.end, 2.5, 600, 2.0),
+        events.Trained(0, batch.start, batch.size, 2.5, 600, 2.0),
         Speed(400, 500),
         UpdateTrained(commitment),
     ]

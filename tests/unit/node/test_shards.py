@@ -37,9 +37,9 @@ from psyche_p2p.node.jobs.contributions import Contributions
 from psyche_p2p.node.jobs.shards import ShardWork, ShardWorker
 from psyche_p2p.optim.aggregation import WeightedMean
 from psyche_p2p.training.ipc.rounds import list_shards, open_contributions, open_means, read_update
-from psyche_p2p.wire.messages import AttestedBlob, ShardSum
+from psyche_p2p.wire.messages import AttestedBlob, Prefix, ShardSum
 from psyche_p2p.wire.records import ClosedRound, Group, OpenRound, Slot
-from tests.support.blobs.builders import BITS, make_stripes, seal_stripes
+from tests.support.blobs.builders import BITS, TRAINER, make_stripes, seal_stripes
 from tests.support.blobs.store import list_blobs, list_pinning_rounds
 from tests.support.coordinator.world import identity, make_config
 
@@ -209,12 +209,18 @@ def test_sum_is_the_rounded_mean_and_a_void_shard_has_none(published: Round, tie
 
 
 @pytest.mark.slow
-def test_log_names_what_clipping_needs(published: Round) -> None:
-    first = published.closed.accepted[0]
-    closed = replace(published.closed, local_steps=1000)
+def test_header_names_what_clipping_needs(published: Round) -> None:
+    """An update is clipped by its stated steps, but by no more than its trained samples."""
+    origin = replace(ORIGIN, batch=BatchInterval(0, 8))
+    stripes = make_stripes(CONFIG.model)
+    accepted = []
+    for prefix in (Prefix(8, steps=3), Prefix(2, steps=5)):
+        blob = published.store.add(seal_stripes(stripes, origin, CONFIG.model, prefix=prefix)[0])
+        accepted.append(AttestedBlob(BatchInterval(0, 8), TRAINER, blob, blob, 8 - prefix.samples))
+    closed = ClosedRound(ROUND, 1, 8, BITS, tuple(accepted))
     muloco = CONFIG.model_copy(update={"optimizer": OptimizerConfig(name="muloco")})
     updates = open_contributions(muloco, published.store, closed)
-    assert updates[0].local_steps == first.batch.size
+    assert [update.local_steps for update in updates] == [3, 2]
     assert open_contributions(CONFIG, published.store, closed)[0].local_steps is None
 
 

@@ -7,11 +7,10 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.member.inputs import Speed
-from psyche_p2p.node.jobs.speed import SlowdownWatch, SpeedRecord, record_created_speed
+from psyche_p2p.node.jobs.speed import SpeedRecord, record_created_speed
 from psyche_p2p.node.jobs.trainer_client import TrainerLost
-from psyche_p2p.training.ipc.messages import Measure, Measured, Progressed, Ready, Setup
+from psyche_p2p.training.ipc.messages import Measure, Measured, Ready, Setup
 from tests.support.training.messages import make_ready
 
 SETUP = Setup("", "", 0, "", 0)
@@ -92,23 +91,3 @@ def test_one_disturbed_round_does_not_change_the_speed(tmp_path: Path) -> None:
 
 def test_failed_benchmark_leaves_the_speed_unknown(tmp_path: Path) -> None:
     assert start(tmp_path / "speed", TrainerLost("killed")).current is None
-
-
-@pytest.mark.parametrize(
-    ("samples_s", "slowed_sample_s"),
-    [
-        ((10, 10, 30, 30), 30),
-        ((10, 10, 14, 14), None),
-        ((10, 10, 3600, 10), None),
-        ((10, 30, 30, 10), None),
-        ((10, 30, 30, 3600), 30),
-    ],
-    ids=["a game", "a little slower", "a suspend", "fast again", "a suspend in a game"],
-)
-def test_slowdown_must_be_large_and_lasting(
-    samples_s: tuple[int, ...], slowed_sample_s: int | None
-) -> None:
-    watch = SlowdownWatch(RoundIndex(0), planned_ms=100_000)
-    for done in range(1, len(samples_s) + 1):
-        watch.on_progress(Progressed(0, done, 10), now_s=sum(samples_s[:done]))
-    assert (watch.sample_s if watch.is_slowed else None) == slowed_sample_s

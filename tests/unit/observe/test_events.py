@@ -79,7 +79,7 @@ def test_event_names_are_stable() -> None:
         "catching_up", "checkpoint_uploaded", "checkpoint_written",
         "continued", "data_awaited", "difference_reported", "diverged", "evaluated",
         "finished", "former_points", "full_model_dropped",
-        "idle", "invited", "join_refused", "joiner_helped", "log_summary",
+        "idle", "invited", "join_refused", "log_summary",
         "member", "members", "metrics", "paths",
         "peer_fault", "phase", "received", "reduced", "reducing_resumed", "reducing_stopped",
         "replied", "restarted", "resynced", "rewound", "root_agreed",
@@ -94,7 +94,7 @@ def test_event_names_are_stable() -> None:
 def test_a_line_is_json_for_every_reader_even_when_the_loss_is_not_a_number() -> None:
     line = encode_event(7, Trained(1, 0, 4, math.nan, 512, 0.5))
     assert json.loads(line) == {
-        "time_ms": 7, "event": "trained", "round": 1, "batch_start": 0, "batch_end": 4,
+        "time_ms": 7, "event": "trained", "round": 1, "batch_start": 0, "samples": 4,
         "loss": None, "tokens": 512, "seconds": 0.5,
     }  # fmt: skip
     event = decode_event(line).event

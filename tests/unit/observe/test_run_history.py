@@ -287,7 +287,7 @@ def test_a_report_stays_on_the_panel_once() -> None:
 @pytest.mark.parametrize("lie", [math.nan, math.inf, 1e300, -1e300])
 def test_false_loss_report_does_not_distort_the_curve(lie: float) -> None:
     trained, received, _, closed, _ = round_events(0)
-    lying = Received(0, THIRD, 8, 12, lie, 512)
+    lying = Received(0, THIRD, 8, 4, lie, 512)
     history = history_of(*resume(), trained, received, lying, closed)
     assert [point.loss for point in history.run_history.loss.measurements()] == [5.0]
 
@@ -313,7 +313,7 @@ def test_reward_is_the_mean_over_all_prompts_and_a_lie_moves_it_by_its_share(
     start = [recorded.event for recorded in grpo_events(0)]
     _, _, _, closed, _ = round_events(0)
     own = Trained(0, 0, 8, 0.25, 8 * LENGTH, 0.5)
-    others = [Received(0, OTHER, 8, 9, 1.0, LENGTH), Received(0, THIRD, 9, 10, claim, LENGTH)]
+    others = [Received(0, OTHER, 8, 1, 1.0, LENGTH), Received(0, THIRD, 9, 1, claim, LENGTH)]
     _, (point,) = summarize_at(history_of(*start, own, *others, closed)).training
     assert point.value == pytest.approx(reward)
 

@@ -9,7 +9,7 @@ from lab.sim.world import SEQUENCE_LENGTH, World
 
 from psyche_p2p.config import LoRAConfig, RunConfig
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.planner import find_max_growth
+from psyche_p2p.coordinator.sizes import find_max_growth
 from psyche_p2p.runs.creation.defaults import choose_rate
 from psyche_p2p.runs.creation.plan import count_steps
 from psyche_p2p.runs.creation.recipe import plan_recipe

@@ -11,7 +11,7 @@ from lab.bench.scaling.utilization import JOBS, Cell, Variant, list_figures, mak
 from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import shipped_names, with_changes
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.planner import find_max_growth
+from psyche_p2p.coordinator.sizes import find_max_growth
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.runs.creation.efficiency import estimate_efficiency
 from psyche_p2p.runs.creation.measure import Measurement
@@ -229,7 +229,7 @@ def test_large_pretraining_gets_an_upper_estimate_at_equal_loss() -> None:
     text = describe(make_planner(JOBS["124M"], 8))
     assert re.search(r"rounds: about 199, each of \d+ \w+ and 32 local steps of 1,536", text)
     assert "a step grows to at most 1.57M tokens" in text
-    assert "they take 24 of the steps while the previous round is exchanged" in text
+    assert "they take about 24 of the steps while the previous round is exchanged" in text
     (percent,) = re.findall(r"compute (\d+)% of the time", text)
     (speedup,) = re.findall(r"up to (\S+) times as fast .* at equal loss \(an upper estimate", text)
     # The formula gives 4.3 for eight machines that never wait, with these rounds and early steps.

@@ -90,7 +90,13 @@ def restate(
     header = read_layout(state.store.read(blob)).header
     parts = parts or [part for _, part in read_update(state.config, state.store, blob)]
     sealed = run.trainers[0].store_update(
-        run.commands[0], parts, header.tokens, 0.0, header.param_round, arithmetic=stated
+        run.commands[0],
+        parts,
+        header.tokens,
+        0.0,
+        header.param_round,
+        arithmetic=stated,
+        prefix=header.prefix,
     )
     return sealed.blob_hash
 

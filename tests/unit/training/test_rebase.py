@@ -10,7 +10,13 @@ from unittest.mock import patch
 
 import pytest
 import torch
-from lab.trainer.audited_run import AuditedRun, Participant, make_config, replay_in_turns
+from lab.trainer.audited_run import (
+    AuditedRun,
+    Participant,
+    SampleClock,
+    make_config,
+    replay_in_turns,
+)
 
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.codec import VectorLayout
@@ -21,7 +27,8 @@ from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.spec import memory
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.optim import muloco, working
+from psyche_p2p.optim import working
+from psyche_p2p.optim.optimizer import LocalWork, split_samples
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.training.audits.replay import MIN_LIMIT
 from psyche_p2p.training.ipc.messages import (
@@ -39,6 +46,7 @@ from psyche_p2p.training.ipc.rounds import read_update
 from psyche_p2p.training.step import find_start
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import BlobHeader
+from psyche_p2p.wire.messages import Prefix
 from psyche_p2p.wire.records import Lookahead
 
 pytestmark = pytest.mark.slow
@@ -87,7 +95,7 @@ def test_prediction_is_the_damped_outer_step(tmp_path: Path) -> None:
     velocity_n = state.replica.to_arrays(UNIVERSAL)["optimizer.momentum_buffer"]
     velocities = layout.split(torch.from_numpy(velocity_n))
 
-    lookahead = Lookahead(early_steps=2, momentum_permille=800, trainers=1, samples=8)
+    lookahead = Lookahead(momentum_permille=800, trainers=1, samples=8)
     command = replace(run.commands[0], round=RoundIndex(3), lookahead=lookahead)
     for previous, share in ((Previous(own, rate_bits), 1), (None, 0)):
         predicted = find_start(state, replace(command, previous=previous))
@@ -208,7 +216,11 @@ def test_honest_bf16_passes_and_false_early_steps_do_not(tmp_path: Path, early_s
     assert honest.outcome == "pass"
     assert honest.distance < MIN_LIMIT / 2
 
-    with patch.object(muloco, "count_early_steps", side_effect=[0, early_steps]):
+    def skip(_working: object, work: LocalWork) -> None:
+        for _ in work.pacer.list_early_steps(split_samples(work.samples, work.local_steps)):
+            pass
+
+    with patch("psyche_p2p.training.step.take_early_steps", skip):
         skipped = run.train_again(0)
     forgeries = {
         "other samples": run.train_on_other_samples(0, 32),
@@ -227,7 +239,10 @@ def test_honest_bf16_passes_and_false_early_steps_do_not(tmp_path: Path, early_s
     assert run.audit(0, late.commitment.blob_hash).outcome == "pass"
     published = read_update(config, run.states[0].store, late.commitment.blob_hash)
     parts = [part for _, part in published]
-    claim = trainer.store_update(run.commands[0], parts, late.tokens, late.loss, param_round=1)
+    prefix = Prefix(32, 32, early_steps)
+    claim = trainer.store_update(
+        run.commands[0], parts, late.tokens, late.loss, param_round=1, prefix=prefix
+    )
     assert run.audit(0, claim.blob_hash, tolerance=MACHINE_TOLERANCE).outcome in ("differ", "fail")
 
 
@@ -259,15 +274,17 @@ def test_expert_that_gets_its_first_token_after_the_rebase_passes(tmp_path: Path
     assert run.audit().distance < 0.01
 
 
-def test_trainer_cannot_choose_its_early_steps_or_its_prediction(tmp_path: Path) -> None:
+def test_trainer_cannot_misstate_its_early_steps_or_choose_its_prediction(tmp_path: Path) -> None:
     run = play(tmp_path, FP32, FP32, rounds=3)
     command = run.commands[0]
-    assert command.lookahead is not None
     assert command.previous is not None
     assert run.audit().distance < 0.01
     for early_steps in (1, 3):
-        chosen = replace(command, lookahead=replace(command.lookahead, early_steps=early_steps))
-        assert run.audit(0, run.train_again(0, chosen)).outcome == "fail", early_steps
+        with patch.object(run.trainers[0], "clock", SampleClock(early_steps)):
+            assert run.audit(0, run.train_again(0)).distance < 0.01
+            with patch("psyche_p2p.training.trainer.describe_prefix", lambda *_: Prefix(8, 4, 2)):
+                misstated = run.train_again(0)
+        assert run.audit(0, misstated).outcome == "fail", early_steps
 
     # An update that the log does not have under this trainer's name.
     unpublished = run.train_on_other_samples(0, 1)

@@ -136,9 +136,8 @@ def test_tiers_and_a_helper_learn_with_valid_updates_and_agree(
         views = [read_layout(store.read(each.commitment.blob_hash)) for each in updates]
         seed, steps = updates[0].commitment.blob_hash, commands[0].local_steps
         for view in views:
-            check_update(
-                config, OpenRound(RoundIndex(index), seed, BITS, steps, bits, (), (), 0), view
-            )
+            opened = OpenRound(RoundIndex(index), seed, BITS, steps, bits, (), (), 0)
+            check_update(config, opened, view, samples=4)
         moved_f = np.asarray(read_values(trainers[0], updates[-1])[GATE].any(1))
         drawn = {neuron for part in find_neurons(config, views[-1].header) for neuron in part}
         assert 0.8 * len(drawn) < moved_f[list(drawn)].sum() == moved_f.sum()

@@ -102,7 +102,7 @@ def test_padded_varints_and_repeated_fields_are_not_canonical() -> None:
 def test_no_more_param_roots_than_there_can_be_tiers() -> None:
     def attest(count: int) -> wire.Attestation:
         roots = (ParamRoot(HASH),) * count
-        return wire.Attestation(EpochIndex(1), RoundIndex(2), (), RoundIndex(2), roots, 0, 0)
+        return wire.Attestation(EpochIndex(1), RoundIndex(2), (), RoundIndex(2), roots)
 
     most = wire.encode(attest(MAX_TIER + 1))
     assert wire.decode(wire.Attestation, most) == attest(MAX_TIER + 1)
@@ -209,7 +209,7 @@ def header(**changes: Any) -> wire.BlobHeader:
     }
     empty: dict[str, Any] = {"tensors": (), "sections": ()}
     empty |= dict.fromkeys(("batch", "codec", "targets_commitment", "helper", "previous"))
-    empty["arithmetic"] = None
+    empty |= dict.fromkeys(("arithmetic", "prefix"))
     for field in fields(wire.BlobHeader):
         values.setdefault(field.name, empty.get(field.name, 0))
     return wire.BlobHeader(**values)

@@ -154,7 +154,7 @@ def test_round_size_settles_at_once_and_follows_when_half_of_the_peers_leave() -
 @pytest.mark.parametrize(("optimizer", "step_s"), [("adamw", 10.6), ("muloco", 200.0)])
 def test_stragglers_and_false_reports_do_not_change_the_size(optimizer: str, step_s: float) -> None:
     """The straggler also exposes an exchange that overlap would hide."""
-    byzantine = ((3, (Attack.FALSE_PARAMETERS, Attack.STRAGGLER)),)
+    byzantine = ((3, (Attack.ABSURD_SIZES, Attack.STRAGGLER)),)
     run = replace(make_run(4, 42_000_000, 16, step_s, 20), optimizer=optimizer)
     calm, attacked = (play(s, 1000) for s in (run, replace(run, byzantine=byzantine)))
     assert attacked.speedup < 0.75 * calm.speedup

@@ -1,6 +1,7 @@
 """The token budget on a simulated network: more machines save time, and faults cost no tokens."""
 
 from dataclasses import replace
+from itertools import islice
 
 from lab.sim.network import LinkModel
 from lab.sim.schedule import Fault, FaultKind, Schedule
@@ -42,6 +43,6 @@ def test_restarts_cost_no_tokens() -> None:
     crashes = tuple(Fault(FaultKind.CRASH, 2000 * peer, 4000, (peer,)) for peer in (1, 3))
     _, closed = play(replace(PAIR, peers=4, speeds=(SPEED,) * 4, faults=crashes))
     assert len(closed) > ROUNDS
-    batches = sorted(update.batch for each in closed for update in each.accepted)
-    samples = [sample for batch in batches for sample in range(batch.start, batch.end)]
+    updates = (update for each in closed for update in each.accepted)
+    samples = sorted(i for update in updates for i in islice(update.batch.indices, update.samples))
     assert [sample for sample in samples if sample < ROUNDS * BATCH] == list(range(ROUNDS * BATCH))

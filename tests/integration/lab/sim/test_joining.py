@@ -10,9 +10,9 @@ from lab.sim.schedule import Schedule
 from lab.sim.world import World
 
 from psyche_p2p.coordinator import committee_at
-from tests.support.lab.fairness import list_durations_ms
+from tests.support.lab.fairness import list_durations_ms, with_training_time
 
-LIMIT_MS = 300_000
+LIMIT_MS = 600_000
 LINKS = LinkModel(latency_ms=20, jitter_ms=5)
 
 
@@ -23,6 +23,7 @@ def play(
     *attacks: Attack,
     tiers: tuple[int, ...] = (),
     epochs: int = 4,
+    train_s: float | None = None,
 ) -> World:
     """Simulate several short epochs, or a single one, with peers that join whenever they can."""
     peers = founders + newcomers
@@ -37,7 +38,7 @@ def play(
         audit_fraction=0.25,
         epoch_s=10.0 if epochs > 1 else 1000.0,
     )
-    world = World(schedule)
+    world = World(schedule if train_s is None else with_training_time(schedule, train_s))
     result = world.run(LIMIT_MS)
     assert result.violations == ()
     assert result.is_finished
@@ -57,7 +58,9 @@ def test_joiner_keeps_the_full_model_that_no_founder_holds() -> None:
 
 def test_straggling_joiner_at_most_doubles_the_round_time() -> None:
     """With it the run has four trainers, so one straggler must not set the pace."""
-    calm, slowed = (play(3, joiners, 40, Attack.STRAGGLER, epochs=1) for joiners in (0, 1))
+    calm, slowed = (
+        play(3, joiners, 40, Attack.STRAGGLER, epochs=1, train_s=4) for joiners in (0, 1)
+    )
     calm_ms, slowed_ms = (median(list_durations_ms(world)[-10:]) for world in (calm, slowed))
     assert calm_ms < slowed_ms <= 2 * calm_ms
 

@@ -11,15 +11,17 @@ from lab.sim.schedule import Schedule
 from lab.sim.world import SEQUENCE_LENGTH, World
 
 from psyche_p2p.coordinator import State
+from tests.support.lab.fairness import with_training_time
 
 ROUNDS = 24
 
 
-def measure_round_ms(tiers: tuple[int | None, ...], stragglers: int) -> float:
+def measure_round_ms(tiers: tuple[int | None, ...], stragglers: int, train_s: float = 4) -> float:
     """Return the median duration of a run's last rounds, in which the last peers straggle."""
     byzantine = tuple((len(tiers) - 1 - index, (Attack.STRAGGLER,)) for index in range(stragglers))
     links = LinkModel(latency_ms=20, jitter_ms=5)
-    world = World(Schedule(4711, len(tiers), ROUNDS, links, byzantine, tiers=tiers))
+    schedule = Schedule(4711, len(tiers), ROUNDS, links, byzantine, tiers=tiers)
+    world = World(with_training_time(schedule, train_s))
     result = world.run(600_000)
     assert result.violations == ()
     assert result.is_finished
@@ -42,11 +44,16 @@ def test_stragglers_at_most_double_the_round_time(
     assert calm_ms < slowed_ms <= 2 * calm_ms
 
 
+def test_straggler_adds_at_most_two_seconds_to_a_very_short_round() -> None:
+    calm_ms, slowed_ms = (measure_round_ms((0,) * 4, count, train_s=0.25) for count in (0, 1))
+    assert calm_ms < slowed_ms <= calm_ms + 2000
+
+
 def play_slow_links(peers: int, stragglers: int) -> World:
     """Play MuLoCo rounds that train for 16 s at first, beside an exchange of a few seconds."""
-    attacks = (Attack.STRAGGLER, Attack.FALSE_PARAMETERS)  # which also asks for the largest rounds
+    attacks = (Attack.STRAGGLER, Attack.ABSURD_SIZES)
     schedule = Schedule(
-        seed=4711,
+        seed=4712,  # with an even seed, attackers ask for the largest rounds
         peers=peers,
         rounds=256,
         links=LinkModel(latency_ms=20, jitter_ms=5, bandwidth_bytes_per_ms=2500),

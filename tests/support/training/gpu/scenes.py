@@ -174,7 +174,7 @@ def _play_round(peers: Sequence[Peer], index: int) -> ClosedRound:
 def _play_overlapping(peers: Sequence[Peer]) -> tuple[ClosedRound, ClosedRound]:
     """Let all train and apply two rounds, with an evaluation before the second one's rebase."""
     config = peers[0].state.config
-    lookahead = Lookahead(early_steps=1, momentum_permille=600, trainers=len(peers), samples=12)
+    lookahead = Lookahead(momentum_permille=600, trainers=len(peers), samples=12)
     updates = [peer.train(order_training(config, 0, place)) for place, peer in enumerate(peers)]
     first = close(order_training(config, 0), updates)
     rebased = []

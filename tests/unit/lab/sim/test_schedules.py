@@ -162,7 +162,7 @@ def test_same_seed_gives_the_same_result() -> None:
 @pytest.mark.parametrize(
     ("schedule", "is_lost"),
     [
-        (random_schedule(2592), True),
+        (replace(random_schedule(2592), rounds=12), True),
         (replace(random_schedule(1939), seed=1), True),
         (HOLDER_LEAVES, False),
     ],

@@ -16,7 +16,7 @@ SHARE = 100
 
 
 def start_timed(*, overlaps: bool = True, rounds: int = 4000, **sections: dict[str, Any]) -> World:
-    """Return a run in which a round has just closed. With overlap, half of its steps are early."""
+    """Return a run in which a round has just closed. With overlap, the open ones have a surplus."""
     config = make_listed_config(
         run={"total_rounds": rounds},
         rounds={"equal_batches": False, "global_batch_size": 4 * SHARE, "max_batch_growth": 1},
@@ -24,7 +24,7 @@ def start_timed(*, overlaps: bool = True, rounds: int = 4000, **sections: dict[s
         **sections,
     )
     world = World.start(config, 4)
-    size = RoundSize(growth=1, early_ms=6400 if overlaps else 0)
+    size = RoundSize(growth=1, bits=4, exchange_ms=6400, has_early_steps=overlaps)
     world.wanted_sizes = {member.peer: size for member in world.state.members}
     world.run_until(Phase.TRAIN)
     for _ in range(3):
@@ -33,11 +33,10 @@ def start_timed(*, overlaps: bool = True, rounds: int = 4000, **sections: dict[s
     return world
 
 
-def enter(world: World, after_s: float = 0.0, **join: Any) -> list[int]:
+def enter(world: World, **join: Any) -> list[int]:
     """Let the joiner enter, and return its samples in each open round."""
     world.busy = {member.peer for member in world.state.members} | {JOINER.peer_id}
     world.dead.discard(JOINER.peer_id)
-    world.wait(after_s)
     world.decide(make_admit(world, JOINER, None, **join))
     assert world.step()
     assert world.state.is_voter(JOINER.peer_id)
