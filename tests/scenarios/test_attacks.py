@@ -30,7 +30,10 @@ def test_peer_that_serves_corrupted_blobs_is_dropped(world: World) -> None:
     attacker.is_honest = False
     attacker.link.tamper = lambda method, data: data[::-1] if method == "Fetch" else data
     until_accused(world, attacker, "not chunk 0 of blob")
-    world.until(lambda: list_dropped(world))
+    assert world.config is not None
+    # Three voters tolerate no attacker, so each of its rounds may last until the deadline.
+    most_s = world.config.members.max_missed_rounds * world.config.rounds.max_round_train_s
+    world.until(lambda: list_dropped(world), most_s)
     world.expect_one_root()
     assert list_dropped(world) == [attacker]
 

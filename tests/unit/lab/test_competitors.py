@@ -25,10 +25,10 @@ def make_run(name: str, speedup: float, **changes: Any) -> list[Figure]:
 @pytest.mark.parametrize(
     ("speedup", "changes", "missed"),
     [
-        (2.05, {"pause_s": 4.6}, set()),
+        (2.05, {"pause_s": 4.0}, set()),
         (2.04, {}, {"psyche-p2p.speedup"}),
         (1.39, {}, {"psyche-p2p.speedup", "speedup_over_torchft", "speedup_over_hivemind"}),
-        (2.1, {"pause_s": 4.7}, {"pause"}),
+        (2.1, {"pause_s": 4.1}, {"pause"}),
         (2.1, {"sent_bytes": 41_000}, {"bytes_over_torchft"}),
         (2.1, {"passed_audits": 0}, {"passed_audits"}),
     ],
