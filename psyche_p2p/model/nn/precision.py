@@ -20,7 +20,8 @@ from psyche_p2p.wire.messages import Arithmetic
 # The sides of the matrices whose product is timed.
 _CPU_SIZE = 256
 _METAL_SIZE = 1024
-_TRIES = 3
+_TRIES = 10
+"""On a busy CPU, the first few bf16 products take several times as long as later ones."""
 _METAL_GAIN = 1.1
 """The speedup over fp32 that bf16 must reach on a Mac's GPU to be chosen."""
 

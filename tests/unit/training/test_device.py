@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Iterator
+from itertools import accumulate, chain, repeat
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -13,6 +14,7 @@ import torch
 
 from psyche_p2p.common import awake
 from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.model.nn import precision
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.training.devices import health, select
@@ -108,6 +110,13 @@ def test_cuda_build_without_a_driver_says_so(
     (tmp_path / "slot").mkdir()
     (tmp_path / "slot" / "vendor").write_text("0x10de\n")
     assert "has no driver: install it" in str(find_device_problem("auto", torch.device("cpu")))
+
+
+def test_product_is_timed_after_a_slow_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Or processes on one machine would disagree on bf16, and not reproduce each other's work."""
+    moments = accumulate(chain(repeat(5, 6), repeat(1)), initial=0)
+    monkeypatch.setattr(precision, "time", SimpleNamespace(perf_counter=lambda: next(moments)))
+    assert precision._time_product(torch.ones(2, 2)) == 1
 
 
 def test_gpu_that_torch_has_no_kernels_for_fails_in_one_line(
