@@ -83,7 +83,7 @@ def run(world: World) -> Iterator[Community]:
 @pytest.mark.parametrize("after_s", [10, 50, 110, 150, 175])
 def test_game_on_one_gpu_loses_no_update_and_delays_no_round(run: Community, after_s: int) -> None:
     """The exchange varies by more than 5%, so this compares the times of the updates."""
-    first, *_, gamer = run.start(8, parameters=PARAMETERS / 2, chunk_mib=8, steps=32)
+    first, *_, gamer = run.start(8, parameters=PARAMETERS / 2, steps=32)
     world = run.world
     trained_s: dict[tuple[Machine, int], float] = {}
 
