@@ -42,8 +42,8 @@ class TrackedRound:
     """When a far faster joiner has shortened its training time."""
     majority_ms: int | None = None
     """When most of its trainers had committed, and so began to wait for the others."""
-    is_interrupted: bool = False
-    """True if this machine was asleep, off or without a quorum, so that its times tell nothing."""
+    interrupted_ms: int | None = None
+    """When this machine was last asleep, off or without a quorum."""
     slots: dict[PeerId, Slot] = field(default_factory=dict)
     first: dict[tuple[PeerId, BatchInterval], BlobHash] = field(default_factory=dict)
     """The first blob that each trainer or teacher committed to; a second is equivocation."""
@@ -73,6 +73,11 @@ class TrackedRound:
     """The time at which our trainer was last told to stop."""
     review_ms: int | None = None
     """The time for which a look at the round's clock was last scheduled."""
+
+    @property
+    def is_interrupted(self) -> bool:
+        """True if the round's times tell nothing about the run."""
+        return self.interrupted_ms is not None
 
 
 class RoundClock:
@@ -113,7 +118,8 @@ class RoundClock:
     def find_wait_end_ms(self, state: State, head: TrackedRound) -> int | None:
         """Return the time at which this witness waits no longer; None if it lacks nothing."""
         detector = self._detector
-        deadline_ms = head.head_ms + state.rules.max_round_ms
+        since_ms = max(head.head_ms, head.interrupted_ms or 0)
+        deadline_ms = since_ms + state.rules.max_round_ms
         outage_ms = _estimate_round_ms(state, head) // _OUTAGE_DIVISOR
         awaited = self._find_awaited(state, head)
         sending = {peer for peer, is_sending in awaited.items() if is_sending}
@@ -128,7 +134,7 @@ class RoundClock:
                 return 0 if head.held else head.head_ms + detector.turn_ms
             if head.majority_ms is None or is_link_slow:
                 return deadline_ms
-            late_ms = max(head.majority_ms, _find_due_ms(state, head))
+            late_ms = max(head.majority_ms, _find_due_ms(state, head), since_ms)
             if detector.has_outage(peer, outage_ms) and peer not in sending:
                 return late_ms
             return late_ms + _compute_patience_ms(state, head, peer, is_sending=peer in sending)

@@ -164,6 +164,22 @@ def test_time_in_which_the_witness_was_suspended_does_not_count() -> None:
     assert peer.find_giving_up_s() >= 2000 + PATIENCE_S
 
 
+@pytest.mark.parametrize("outage_s", [PLANNED_S + PATIENCE_S, DEADLINE_S])
+def test_time_without_a_quorum_does_not_count(outage_s: int) -> None:
+    peer = Witness()
+    late, *punctual = peer.others
+    peer.commit(peer.ours, *punctual)
+    peer.commit(late, is_held=False)
+    for _ in range(outage_s // 10):
+        for slot in peer.others:
+            peer.handle(CallFailed(slot.trainer))
+        for slot in peer.others:
+            peer.handle(ChunkReceived(slot.trainer))
+        peer.wait(10_000)
+    peer.began_ms = peer.now_ms - 10_000
+    assert peer.find_giving_up_s(*peer.others) == PATIENCE_S
+
+
 def test_decider_waits_for_a_hung_partner_for_its_patience() -> None:
     peer = Witness(trainers=2)
     peer.commit(peer.ours)
