@@ -79,6 +79,11 @@ class TrackedRound:
         """True if the round's times tell nothing about the run."""
         return self.interrupted_ms is not None
 
+    @property
+    def half_held_ms(self) -> int:
+        """When half of the updates were here, or the last one so far."""
+        return max(self.held_ms[: (len(self.slots) + 1) // 2], default=0)
+
 
 class RoundClock:
     """Reads the oldest open round's times, and what this peer has heard of the others."""
@@ -176,8 +181,7 @@ def _find_due_ms(state: State, head: TrackedRound) -> int:
 
 def _estimate_round_ms(state: State, head: TrackedRound) -> int:
     # This round may be slower than planned: by a teacher's work, long rollouts or a congested link.
-    half_ms = max(head.held_ms[: (len(head.slots) + 1) // 2], default=0)
-    took_ms = half_ms - max(head.head_ms, head.hurried_ms or 0)
+    took_ms = head.half_held_ms - max(head.head_ms, head.hurried_ms or 0)
     return max(head.opened.planned_ms + state.sizing.exchange_ms, took_ms)
 
 
@@ -191,10 +195,12 @@ def _compute_patience_ms(
     if not state.sizing.exchange_ms:  # the first rounds also evaluate, and warm up caches
         untimed_ms = min(_UNTIMED_FACTOR * patience_ms, STALL_MS)
         patience_ms = max(patience_ms, untimed_ms, _UNTIMED_PATIENCE_MS)
-    if not is_sending:
-        if (member := state.find_member(peer)) is not None:
-            patience_ms >>= member.missed_rounds  # so a trainer that hangs costs two rounds in all
-    elif not head.opened.fault_bound:
+    if (member := state.find_member(peer)) is not None:
+        # A trainer that hangs costs two rounds in all. A returner's upload needs its usual time.
+        upload_ms = max(0, head.half_held_ms - (head.majority_ms or 0)) if is_sending else 0
+        upload_ms = min(upload_ms, patience_ms)
+        patience_ms = upload_ms + ((patience_ms - upload_ms) >> member.missed_rounds)
+    if is_sending and not head.opened.fault_bound:
         # No trainer is taken for a liar here, and the exchange may not include this one's link.
         return max(patience_ms, _UNTIMED_PATIENCE_MS + head.largest_bytes // _SLOW_BYTES_PER_MS)
     return max(patience_ms, _LEAST_PATIENCE_MS)

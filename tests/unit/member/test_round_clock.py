@@ -115,16 +115,19 @@ def test_witness_waits_for_a_late_trainer_for_its_patience(
     assert peer.find_giving_up_s(late) == PLANNED_S + patience_s
 
 
-@pytest.mark.parametrize(("has_committed", "divisor"), [(False, 4), (True, 1)])
+@pytest.mark.parametrize(("has_committed", "upload_s"), [(False, 0), (True, EXCHANGE_S)])
 def test_each_missed_round_halves_the_patience_but_leaves_time_for_an_upload(
-    has_committed: bool, divisor: int
+    has_committed: bool, upload_s: int
 ) -> None:
     peer = Witness(missed_rounds=2)
     late, *punctual = peer.others
-    peer.commit(peer.ours, *punctual)
+    peer.commit(peer.ours)
+    peer.commit(*punctual, is_held=False)
+    peer.wait(1000 * EXCHANGE_S)
+    peer.commit(*punctual)
     if has_committed:
         peer.commit(late, is_held=False)
-    assert peer.find_giving_up_s(late) == PLANNED_S + PATIENCE_S / divisor
+    assert peer.find_giving_up_s(late) == PLANNED_S + upload_s + (PATIENCE_S - upload_s) / 4
 
 
 def test_patience_grows_if_all_machines_have_slowed_down() -> None:
