@@ -55,7 +55,7 @@ _MOST: dict[str, dict[str, float]] = {
     "124M-12": {"audits": 12},
     "605M-16": {
         "waiting": 9,
-        "length of the end": RegressionBaseline(152.5).most,
+        "length of the end": RegressionBaseline(135.3).most,
         "first update after a return": 40,
     },
 }
