@@ -57,7 +57,7 @@ def test_zeros_of_the_narrowest_helper_survive_coarse_grids(tmp_path: Path, bits
 
 def test_helper_that_skips_the_frozen_neurons_it_is_paid_for_fails(tmp_path: Path) -> None:
     run = AuditedRun(tmp_path, make_config("muloco"), (Participant(helper=Helper(50)),))
-    run.play(20)  # an untrained FFN adds almost nothing to the output
+    run.play(60)  # an untrained FFN adds almost nothing to the output
     outcomes = []
     # In this tiny model the error is near the limit, and the run's id decides which rounds pass.
     for _ in range(5):
