@@ -2,6 +2,7 @@
 
 import gc
 import sys
+from itertools import pairwise
 from pathlib import Path
 from random import Random
 
@@ -60,8 +61,11 @@ def test_flood_of_requests_costs_no_memory_and_no_disk(tmp_path: Path) -> None:
         gc.collect()
         return sys.getallocatedblocks()
 
-    warm_blocks = flood(5000)  # fills the caches of 4,096 keys
-    assert flood(2000) - warm_blocks < 200, "a request leaves an object behind"
+    # The first fills the caches of 4,096 keys. The count includes other threads' objects, but a
+    # leak would show in every later flood.
+    blocks = [flood(count) for count in (5000, 2000, 2000, 2000)]
+    growth = [after - before for before, after in pairwise(blocks)]
+    assert min(growth) < 200, "a request leaves an object behind"
     assert {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")} == files
 
 
