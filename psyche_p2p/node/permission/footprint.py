@@ -93,6 +93,8 @@ class Footprint:
     memory_bytes: int = 0
     """The peak memory of all of the peer's processes, if it trains on a CPU."""
     serves_data: bool = False
+    is_founder: bool = False
+    """The founder keeps more than its duties need, on behalf of the other peers."""
 
     @property
     def models_bytes(self) -> int:
@@ -110,7 +112,11 @@ class Footprint:
 
 
 def compute_footprint(
-    config: RunConfig, options: PeerOptions, cached: Mapping[Role, CachedModel] | None = None
+    config: RunConfig,
+    options: PeerOptions,
+    cached: Mapping[Role, CachedModel] | None = None,
+    *,
+    is_founder: bool = False,
 ) -> Footprint:
     """Compute the footprint of a run on a peer with these options, and these cached models.
 
@@ -120,7 +126,7 @@ def compute_footprint(
     """
     if options.tier is not None:
         _require_pinned(config)
-    footprint = estimate_footprint(config, options, cached)
+    footprint = estimate_footprint(config, options, cached, is_founder=is_founder)
     for model in footprint.models:
         role = model.pinned.role
         if not (options.find_own_model(role) or model.cached or model.url or model.from_peers):
@@ -133,14 +139,18 @@ def compute_footprint(
 
 
 def estimate_footprint(
-    config: RunConfig, options: PeerOptions, cached: Mapping[Role, CachedModel] | None = None
+    config: RunConfig,
+    options: PeerOptions,
+    cached: Mapping[Role, CachedModel] | None = None,
+    *,
+    is_founder: bool = False,
 ) -> Footprint:
     """Compute the footprint without checking that the peer can join, as for a run's plan."""
     model = config.model
     data = config.data
     store_bytes = options.store_bytes or choose_store_bytes(config)
     if options.tier is None:
-        return Footprint(store_bytes, HostPolicy((), ()))
+        return Footprint(store_bytes, HostPolicy((), ()), is_founder=is_founder)
     places = list_places(data)
     data_from_peers = data.serve_to_peers and options.data_dir is None
     downloaded = [place for place in places if place.provider == "http" or data_from_peers]
@@ -180,6 +190,7 @@ def estimate_footprint(
         memory_bytes=_estimate_memory(config, options, options.tier),
         # No run can have the operator's own files served: that takes a --share option.
         serves_data=data.serve_to_peers and (data_from_peers or options.share_data),
+        is_founder=is_founder,
     )
 
 
