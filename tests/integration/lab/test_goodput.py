@@ -10,6 +10,7 @@ from lab.bench.goodput.churn import Act, draw_churn
 from lab.bench.goodput.night import CASES, open_night
 
 from psyche_p2p.common import events
+from psyche_p2p.wire import BlobKind
 
 
 def test_every_online_second_has_one_use() -> None:
@@ -32,6 +33,12 @@ def test_every_online_second_has_one_use() -> None:
     assert gpu_s[Use.LOST] > 20, "what the crashed machine had trained of one round"
     assert [each.is_accepted for each in account.returns] == [True, True]
     assert not [line for line in account.mishaps if "machine-3" in line], "it was not online"
+    assert account.online_s == pytest.approx(sum(gpu_s.values())), "all GPUs have the same speed"
+    # Without shards, every update is written by its trainer and by each machine that it reaches.
+    usage = account.usage
+    updates_bytes = usage.blob_bytes[BlobKind.UPDATE]
+    assert updates_bytes * 2 / 3 <= usage.sent_bytes < updates_bytes
+    assert 0 < usage.most_pinned_bytes[0] < usage.written_bytes / 2
 
 
 def test_a_returner_that_never_trains_raises_the_median_wait() -> None:

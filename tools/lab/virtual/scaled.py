@@ -131,7 +131,7 @@ class Scaled:
         for store in self._world.folder.glob("*/runs/*/store"):
             if (path := StoreFolders(store).blob(blob)).exists():
                 view = read_layout(path.read_bytes())
-                return max(1.0, self.factor * _count_tensor_bytes(view) / len(view.data))
+                return max(1.0, self.factor * count_tensor_bytes(view) / len(view.data))
         return self.factor  # only parts of it are left
 
 
@@ -166,7 +166,8 @@ def _stretch(machine: Machine, task: str, delay_s: float) -> float:
     return delay_s
 
 
-def _count_tensor_bytes(view: BlobView) -> int:
+def count_tensor_bytes(view: BlobView) -> int:
+    """Return the bytes of a blob that grow with the model."""
     header = view.header
     if header.kind is BlobKind.UPDATE and header.shard_count:  # an index of pieces
         return 0

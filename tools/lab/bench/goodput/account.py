@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 from statistics import fmean, median
 
-from lab.bench.goodput.churn import Act
+from lab.bench.goodput.churn import HOUR_S, Act
+from lab.bench.goodput.usage import Usage
 from lab.virtual.machine import Machine
 from lab.virtual.world import World
 from psyche_p2p.common import events
@@ -56,6 +57,9 @@ class Account:
 
     gpu_s: dict[Use, float] = field(default_factory=lambda: dict.fromkeys(Use, 0.0))
     """The seconds of all online GPUs by their use, each weighted by its relative speed."""
+    online_s: float = 0.0
+    """The seconds that all machines were online."""
+    usage: Usage = field(default_factory=Usage)
     halts_s: list[float] = field(default_factory=list)
     """The duration of each period in which too few machines were online for the run to continue."""
     returns: list[Return] = field(default_factory=list)
@@ -67,6 +71,8 @@ class Account:
     """The times that an online machine was dropped, other than for the rounds of an absence."""
     audits: int = 0
     """The number of completed audits before the end."""
+    failed_replays: int = 0
+    """The number of audits before the end that abstained for lack of inputs."""
     rounds: int = 0
     early_share: float = 0.0
     """The fraction of the local steps that were early steps."""
@@ -79,6 +85,10 @@ class Account:
 
     def compute_percent(self, use: Use) -> float:
         return 100 * self.gpu_s[use] / sum(self.gpu_s.values())
+
+    def compute_daily_gb(self, size_bytes: int) -> float:
+        """Convert the bytes of all machines into GB per machine and day online."""
+        return size_bytes / 1e9 * 24 * HOUR_S / self.online_s
 
 
 def find_median_wait_s(returns: Sequence[Return]) -> float:
@@ -128,6 +138,7 @@ class Accountant:
             return
         for use, weight in self._uses:
             self.account.gpu_s[use] += weight * (now_s - self._counted_s)
+            self.account.online_s += now_s - self._counted_s
         self._counted_s = now_s
         online = list(filter(_is_online, self._world.machines))
         shared = _find_shared_use(state, online)
@@ -173,8 +184,10 @@ class Accountant:
                 if stayer and event.peer not in self._returners:
                     self.account.dropped_peers += 1
                     self._note_mishap(f"{stayer} was dropped")
-            case events.Audited() if event.verdict != "abstain":
-                if self.ending_at_s is None and not self.is_closed:
+            case events.Audited() if self.ending_at_s is None and not self.is_closed:
+                if event.distance is None:
+                    self.account.failed_replays += 1
+                elif event.verdict != "abstain":
                     self.account.audits += 1
 
     def _on_closed(self, closed: events.RoundClosed) -> None:

@@ -9,13 +9,14 @@ latter's budget is cut so that it ends soon after, which gives the length of its
 Virtual peers run the complete node code on a tiny model. Compute is a delay with the estimated
 speed of a compiled RTX 4090, a replay takes 1.6 times as long, and connections have 20 Mbit/s up
 and 100 down. Transfers are simplified: a round's blobs come in one call from their least busy
-holder. The initial download of the data is left out.
+holder. The downloads of the data are left out.
 
 A volunteer stays for four hours on average, and then leaves for about an hour, silently in half of
 the cases. A machine restarts about every eight hours, and every second volunteer sleeps for nine
 hours from the run's first hour on. The organizer's machine stays on, and nobody intervenes.
 
-Each run prints where the rest of the time went. --check bounds the medians over the seeds.
+Each run prints where the rest of the time went, and the bytes that a machine sends and writes in a
+day online. It receives as many as it sends. --check bounds the medians over the seeds.
 """
 
 import gc
@@ -43,6 +44,7 @@ from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.runs.creation.efficiency import estimate_efficiency
+from psyche_p2p.wire import BlobKind
 
 SEEDS = (0, 1, 2)
 _LEAST = {
@@ -141,6 +143,8 @@ def _list_figures(account: Account, planned: RunConfig) -> Iterator[Figure]:
     yield Figure("early steps", 100 * account.early_share, "%")
     yield Figure("rounds", account.rounds)
     yield Figure("completed audits", account.audits)
+    yield Figure("audits without inputs", account.failed_replays)
+    yield from _list_usage(account)
     yield Figure("length of the night", account.night_s / HOUR_S, "h")
     yield Figure("length of the end", account.end_s / 60, "min")
     yield Figure("longest halt", max(account.halts_s, default=0) / 60, "min")
@@ -150,6 +154,23 @@ def _list_figures(account: Account, planned: RunConfig) -> Iterator[Figure]:
     yield Figure("the same without restarts", find_median_wait_s(absences) / 60, "min")
     yield Figure("lost updates of online peers", account.lost_updates, most=0)
     yield Figure("dropped online peers", account.dropped_peers, most=0)
+
+
+def _list_usage(account: Account) -> Iterator[Figure]:
+    usage = account.usage
+    daily = {
+        "sent": usage.sent_bytes,
+        "written": usage.written_bytes,
+        "written as snapshots": usage.blob_bytes[BlobKind.PARAMETERS],
+        "written as checkpoints": usage.checkpoint_bytes,
+        "audit files if RAM is short": usage.spilled_bytes,
+    }
+    for name, size_bytes in daily.items():
+        yield Figure(name, account.compute_daily_gb(size_bytes), "GB a day")
+    pinned = usage.most_pinned_bytes
+    yield Figure("most pinned by the organizer", pinned[0] / 1e9, "GB")
+    volunteers = (size_bytes for machine, size_bytes in pinned.items() if machine > 0)
+    yield Figure("most pinned by a volunteer", max(volunteers) / 1e9, "GB")
 
 
 def _play_all(trials: Sequence[Trial], jobs: int) -> Iterator[list[Figure]]:

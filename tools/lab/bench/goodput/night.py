@@ -15,6 +15,7 @@ from unittest.mock import patch
 
 from lab.bench.goodput.account import Account, Accountant
 from lab.bench.goodput.churn import HOUR_S, TRACE_S, Act
+from lab.bench.goodput.usage import Meter
 from lab.bench.scaling.utilization import JOBS, make_planner
 from lab.bench.scaling.whole_nodes import fit_device
 from lab.virtual.machine import Machine
@@ -101,10 +102,11 @@ def _shrink(case: Case, planned: RunConfig, tokens: float) -> RunConfig:
 class Night:
     """Plays a trace of churn on a run, in which nobody intervenes."""
 
-    def __init__(self, world: World, case: Case, acts: Iterable[Act]) -> None:
+    def __init__(self, world: World, case: Case, acts: Iterable[Act], meter: Meter) -> None:
         self.world = world
         self._case = case
         self._accountant = Accountant(world, case.tokens_per_s)
+        self._meter = meter
         self._acts = deque(acts)
         self._acted_s = -math.inf
         self._organizer: Driver | None = None
@@ -132,7 +134,7 @@ class Night:
             machine.device.step_s /= speed
             machine.device.pauses_anywhere = True
         self.world.machines[0].driver_type = Organizer
-        self.world.listeners.append(self._accountant.on_event)
+        self.world.listeners += [self._accountant.on_event, self._meter.on_event]
 
     def play(self, is_done: Callable[[], bool] = lambda: False) -> None:
         """Pass time until a condition holds, or the organizer's peer has exited."""
@@ -159,6 +161,8 @@ class Night:
         last_round = world.last_round
         self.play(lambda: world.last_round > last_round)
         accountant.close(world.config.data.sequence_length)
+        self._meter.close()
+        accountant.account.usage = self._meter.usage
         self.play()
         assert world.until_exit(world.machines[0]).is_finished, "the organizer has the final model"
         assert accountant.ending_at_s is not None, "the budget is spent"
@@ -246,7 +250,9 @@ def open_night(
         patch.object(samples, "Permutation", lambda size, *_: range(size)),
         ExitStack() as stack,
     ):
-        night = Night(world, case, acts)
+        meter = Meter(world, scaled.factor)
+        stack.enter_context(meter.watch_disks())
+        night = Night(world, case, acts, meter)
         night.add_machines(scaled)
         if is_simplified:
             stack.enter_context(simplify_transfers(world, scaled, chunk_mib))
