@@ -272,4 +272,4 @@ def _is_reproducible(config: RunConfig) -> bool:
     if not config.resume.param_root or (model.pretrained.name and not model.max_tier):
         return True
     # A seeded run with a tokenizer pins its initial weights too.
-    return initial_roots(model, config.run.seed)[-1].hex() == config.resume.param_root
+    return initial_roots(config)[-1].hex() == config.resume.param_root

@@ -150,6 +150,7 @@ class Replicator:
         place = state.tokenizer_dir
         files = {} if place is None else read_pinned_tokenizer(place, model)
         options = WriteOptions(
+            state.config.optimizer.state_dtype,
             replace=True,
             tokenizer_files=files,
             suffix_gate=compute_gate(state.config, state.replica.rounds),

@@ -174,7 +174,7 @@ class Simulation:
             config.optimizer, config.model, UNIVERSAL, sequence_length=config.data.sequence_length
         )
         for name, parameter in self._models[UNIVERSAL, None].named_parameters():
-            self._replica.weights[name][...] = parameter.detach().cpu().numpy()
+            self._replica.set_weight(name, parameter.detach().cpu().numpy())
         self._stripes = list_stripes(config.model, setting.groups)
         self._bits = config.optimizer.bits or DEFAULT_BITS[config.optimizer.name]
         self._count_tokens = cache(

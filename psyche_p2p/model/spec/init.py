@@ -14,7 +14,8 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from psyche_p2p.common.ids import ParamRoot
-from psyche_p2p.config import ModelConfig
+from psyche_p2p.config import ModelConfig, RunConfig
+from psyche_p2p.model.spec.float16 import round_to
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import GATE_SCALAR
@@ -31,11 +32,12 @@ _VARIANCE = ((1 << 32) - 1) / 12
 _WEIGHTS_AT_ONCE = 1 << 16  # fits the CPU cache
 
 
-def initial_roots(config: ModelConfig, seed: int) -> tuple[ParamRoot, ...]:
+def initial_roots(config: RunConfig) -> tuple[ParamRoot, ...]:
     """Return the initial parameter root of each tier, from the smallest model to the full one."""
-    tree = ParamTree(config)
-    for name, shape in parameter_shapes(config).items():
-        tree.update({name: initial_values(config, seed, name, shape)})
+    tree = ParamTree(config.model)
+    for name, shape in parameter_shapes(config.model).items():
+        values = initial_values(config.model, config.run.seed, name, shape)
+        tree.update({name: round_to(values, config.optimizer.state_dtype)})
     return tree.list_roots()
 
 

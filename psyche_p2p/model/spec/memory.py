@@ -43,6 +43,7 @@ fewer, the CPU would read the weights too often.
 """
 FLOAT_BYTES = 4
 BF16_BYTES = 2
+_STATE_BYTES = {"float32": 4, "float16": 2}
 _SMALL_TENSOR = 1 << 17
 """The most parameters of a matrix that is not worth the savings of `is_large_matrix`."""
 _SECTIONS = 8
@@ -100,8 +101,12 @@ CPU = Device("cpu")
 
 def count_state_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
     """Count the replicated state, which a snapshot holds: weights and optimizer moments."""
-    moments = config.optimizer.traits.moments
-    return count_parameters(config.model, tier) * (1 + moments) * FLOAT_BYTES
+    return (1 + config.optimizer.traits.moments) * count_weight_bytes(config, tier)
+
+
+def count_weight_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
+    """Count one copy of the replicated weights, such as a checkpoint."""
+    return count_parameters(config.model, tier) * _STATE_BYTES[config.optimizer.state_dtype]
 
 
 def is_large_matrix(name: str, shape: Sequence[int]) -> bool:
@@ -278,8 +283,8 @@ def count_spilled_bytes(config: RunConfig) -> int:
     early steps stay in RAM.
     """
     is_rebased = config.optimizer.overlap and config.optimizer.traits.has_local_steps
-    copies = 3 if is_rebased else 2
-    return count_working_bytes(config) + copies * count_parameters(config.model) * FLOAT_BYTES
+    starts_bytes = (2 if is_rebased else 1) * count_weight_bytes(config)
+    return count_working_bytes(config) + starts_bytes + count_parameters(config.model) * FLOAT_BYTES
 
 
 def estimate_sample_bytes(

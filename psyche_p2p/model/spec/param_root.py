@@ -7,12 +7,13 @@ core outwards:
 
     root(max_tier) = H(core)        root(t) = H(root(t + 1), leaves that tier t adds)
 
-So `root(t)` is exactly what a model sliced to tier t can compute.
+So `root(t)` is exactly what a model sliced to tier t can compute. Values are hashed as float32,
+so a root does not depend on the dtype that holds them.
 
 From a run's first step on, the roots in its log also cover the optimizer's state (`bind_roots`).
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -25,6 +26,7 @@ from psyche_p2p.common.ids import ParamRoot, Tier
 from psyche_p2p.common.threads import map_in_threads
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.crypto.hashing import hash_bytes, hash_parts, hash_pieces
+from psyche_p2p.model.spec.float16 import widen
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, matformer_prefix_dim, tier_width
 
@@ -78,10 +80,7 @@ class ParamTree:
         """Hash a checkpoint's tensor of any dtype as float32, without a whole float32 copy."""
         for leaf in self._get_leaves(name):
             part = tensor[leaf.index]
-            flat = part.reshape(-1)
-            starts = range(0, len(flat), _UPCAST_VALUES)
-            pieces = (flat[start : start + _UPCAST_VALUES] for start in starts)
-            digest = hash_pieces(piece.float().numpy().data.cast("B") for piece in pieces)
+            digest = hash_pieces(piece.float().numpy().data.cast("B") for piece in _split(part))
             self._groups[leaf.group][name] = _digest_leaf(name, leaf.span, part.shape, digest)
 
     def _hash(self, name: str, tensor: Values) -> None:
@@ -89,7 +88,10 @@ class ParamTree:
         values = _as_array(name, tensor)
         for leaf in leaves:
             part = values[leaf.index]
-            digest = hash_bytes(np.ascontiguousarray(part).data.cast("B"), self._threads)
+            if part.dtype == np.float32:
+                digest = hash_bytes(np.ascontiguousarray(part).data.cast("B"), self._threads)
+            else:
+                digest = hash_pieces(widen(piece).data.cast("B") for piece in _split(part))
             self._groups[leaf.group][name] = _digest_leaf(name, leaf.span, part.shape, digest)
 
     def _get_leaves(self, name: str) -> Sequence[_Leaf]:
@@ -192,9 +194,16 @@ def merkle_root(leaves: Sequence[bytes]) -> bytes:
     return hash_parts("merkle root", len(leaves).to_bytes(8, "little"), level[0])
 
 
-def _as_array(name: str, values: Values) -> NDArray[np.float32]:
-    """Return float32 values in host memory; tensors are duck-typed to avoid importing torch."""
-    if isinstance(values, np.ndarray) and values.dtype == np.float32:
+def _split(values: Any) -> Iterator[Any]:
+    """Yield a tensor or an array in flat pieces, which are upcast one at a time."""
+    flat = values.reshape(-1)
+    for start in range(0, len(flat), _UPCAST_VALUES):
+        yield flat[start : start + _UPCAST_VALUES]
+
+
+def _as_array(name: str, values: Values) -> NDArray[Any]:
+    """Return master weights in host memory; tensors are duck-typed to avoid importing torch."""
+    if isinstance(values, np.ndarray) and values.dtype in (np.float32, np.float16):
         return values  # naming numpy's dtype takes as long as hashing a small tensor
     dtype = str(values.dtype).removeprefix("torch.")
     if dtype != "float32":

@@ -105,7 +105,7 @@ async def _first_roots(config: RunConfig, ready: Ready) -> tuple[ParamRoot, ...]
         if len(roots) > config.model.max_tier:
             return roots
         # the trainer holds only a sub-model
-        return await asyncio.to_thread(initial_roots, config.model, config.run.seed)
+        return await asyncio.to_thread(initial_roots, config)
     if len(ready.first_roots) > config.model.max_tier:
         return ready.first_roots
     raise ModelError(

@@ -41,9 +41,10 @@ from psyche_p2p.model.checkpoint.pretrained import (
     sort_ffn_by_importance,
 )
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
-from psyche_p2p.model.checkpoint.writer import WriteOptions, stream_checkpoint, write_checkpoint
+from psyche_p2p.model.checkpoint.writer import WriteOptions, stream_checkpoint
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE
 from psyche_p2p.model.nn.transformer import initial_state, model_from_state
+from psyche_p2p.model.spec.float16 import round_to
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.memory import FLOAT_BYTES
@@ -197,7 +198,7 @@ def make_run(request: Request, progress: Progress = SILENT) -> CreatedRun:
 def pin_initial_weights(config: RunConfig, checkpoint: Checkpoint) -> RunConfig:
     """Pin the checkpoint's param root in `[resume]`, so the run starts from these weights."""
     # Roots run from the smallest model to the full one, so the last is the full model's.
-    root = {"param_root": checkpoint.compute_roots(config.model)[-1].hex()}
+    root = {"param_root": checkpoint.compute_roots(config)[-1].hex()}
     return config.model_copy(update={"resume": config.resume.model_copy(update=root)})
 
 
@@ -282,6 +283,8 @@ def _settle(
         values["model"]["lora"] |= describe_lora(base, request.lora_rank)
         values["model"]["max_tier"] = 0
         values.setdefault("optimizer", {})["name"] = LORA_OPTIMIZER
+    if base is not None:  # a preset's float16 suits only pre-training
+        values.get("optimizer", {}).pop("state_dtype", None)
     members = values.setdefault("members", {})
     if request.trainers is not None:
         members["init_min_members"] = request.trainers
@@ -384,15 +387,20 @@ def _write_weights(
     if checkpoint is None:
         if base is not None:
             link_beside(request.out, BASE_FOLDER, base.folder)
-        return config, initial_roots(config.model, config.run.seed)[-1]
+        return config, initial_roots(config)[-1]
     # A seed gives neither pretrained weights nor a tokenizer. With either, the run is pinned to its
     # checkpoint, which the founder must bring. Joiners still compute random weights themselves.
     is_pinned = base is not None or bool(checkpoint.tokenizer_files)
     if is_pinned:
         config = _pin_tokenizer_files(config, checkpoint.tokenizer_files)
     folder = request.out / CHECKPOINT_FOLDER
-    options = WriteOptions(tokenizer_files=checkpoint.tokenizer_files)
-    root = write_checkpoint(folder, config.model, checkpoint.state, options=options).param_root
+    dtype = config.optimizer.state_dtype
+
+    def read(name: str) -> Tensor:
+        return torch.from_numpy(round_to(checkpoint.state[name].detach().numpy(), dtype))
+
+    options = WriteOptions(dtype, tokenizer_files=checkpoint.tokenizer_files)
+    root = stream_checkpoint(folder, config.model, read, UNIVERSAL, options).param_root
     if is_pinned:
         config = pin_initial_weights(config, open_checkpoint(folder))
     return config, root

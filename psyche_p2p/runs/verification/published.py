@@ -157,11 +157,12 @@ def _write_full(folder: Path, state: ReplicaState, scratch: Path) -> tuple[Path,
     tier = theirs.held_tier
     gate = compute_gate(state.config, state.replica.rounds)
     files = _read_tokenizer(folder, model)
-    options = WriteOptions(tokenizer_files=files, suffix_gate=gate)
+    dtype = state.config.optimizer.state_dtype
+    options = WriteOptions(dtype, tokenizer_files=files, suffix_gate=gate)
     write_checkpoint(scratch / "full", model, state.masters, options=options)
     values = read_values(folder)
     is_export = values == without_own_keys(values)
-    if (tier, theirs.dtype, is_export) == (UNIVERSAL, "float32", False):
+    if (tier, theirs.dtype, is_export) == (UNIVERSAL, dtype, False):
         return scratch / "full", "the weights"
     full = open_checkpoint(scratch / "full", verify_hashes=False)
     write_tier(scratch / "model", full, tier, WriteOptions(theirs.dtype, plain=is_export))

@@ -44,15 +44,15 @@ def open_start(
         _inherit(run, state, earlier)
         return state, "the previous run"
     shapes = parameter_shapes(config.model)
-    for name, weight in state.replica.weights.items():
-        weight[...] = initial_values(config.model, config.run.seed, name, weight.shape)
+    for name, shape in shapes.items():
+        state.replica.set_weight(name, initial_values(config.model, config.run.seed, name, shape))
     if _has_logged_roots(run, state):
         return state, SEED
     if base is not None and {name: each.shape for name, each in base.tensors.items()} != shapes:
         base = None
     if base is not None:
-        for name, master in state.masters.items():
-            master.copy_(base.read_tensor(name))
+        for name in shapes:
+            state.replica.set_weight(name, base.read_tensor(name).float().numpy())
         if _has_logged_roots(run, state):
             return state, f"the model in {base.folder}"
     if (snapshot := run.archive.find_initial()) is None:

@@ -100,7 +100,8 @@ def _rebuild(own: ReplicaState, work: Work, header: BlobHeader) -> Iterator[_Wei
     if snapshot.header.round > header.param_round:
         raise StorageError(f"the state after {header.param_round} rounds cannot be rebuilt here")
     shapes = parameter_shapes(own.config.model, header.tier).items()
-    like = {name: torch.empty(shape, device="meta") for name, shape in shapes}
+    dtype = getattr(torch, own.config.optimizer.state_dtype)
+    like = {name: torch.empty(shape, dtype=dtype, device="meta") for name, shape in shapes}
     true = None
     if not work.is_targets and is_rebased(recall_command(own, work, header), header.param_round):
         true = allocate_like(own.store, like)

@@ -97,7 +97,8 @@ def expect_parameters(
     moment_shapes = {STATE_PREFIX + name: flat for name in moments}
     shapes = {**parameter_shapes(config.model, tier), **moment_shapes}
     step_count = TensorEntry(STEP_COUNT, (1,), "uint32")
-    entries = (*list_tensors(shapes), step_count)
+    dtype = config.optimizer.state_dtype
+    entries = (*(TensorEntry(name, shape, dtype) for name, shape in shapes.items()), step_count)
     return Expectation(
         max_bytes=size_bytes,
         kind=BlobKind.PARAMETERS,

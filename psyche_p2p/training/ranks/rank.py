@@ -225,7 +225,8 @@ class Rank:
             if self.group.rank == owner == 0:
                 owned[name].copy_(self.masters[name])
             elif self.group.rank == 0:
-                dist.send(self.masters[name].contiguous().to(self.group.device), owner)
+                # The owner receives float32, whatever the dtype of the replicated weights.
+                dist.send(self.masters[name].contiguous().to(self.group.device).float(), owner)
             elif self.group.rank == owner:
                 arrived = torch.empty_like(self._working[name])
                 dist.recv(arrived, 0)

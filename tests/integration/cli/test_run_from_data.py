@@ -80,7 +80,7 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     assert config.rounds.global_batch_size % 3 == 0
     assert config.data.serve_to_peers
     assert "every machine that may join can read the data" in result.stdout
-    assert open_checkpoint(out / "checkpoint").compute_roots(config.model)[-1].hex() == (
+    assert open_checkpoint(out / "checkpoint").compute_roots(config)[-1].hex() == (
         config.resume.param_root
     )
     assert (out / "checkpoint" / "chat_template.jinja").exists() is False
@@ -533,7 +533,7 @@ def test_successor_changes_the_quantization_and_keeps_the_adapter(
     places = {"base": files.base, "checkpoint": files.checkpoint, "data_dir": files.data_dir}
     state = open_training_state(make_setup(tmp_path, config, 0, **places))
     assert state.first_roots[-1].hex() == config.resume.param_root
-    assert state.first_roots != initial_roots(config.model, config.run.seed)
+    assert state.first_roots != initial_roots(config)
 
 
 @pytest.mark.nightly

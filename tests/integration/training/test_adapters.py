@@ -69,7 +69,7 @@ def test_peers_get_the_same_adapters_which_depend_on_the_runs_quantization(
     tmp_path: Path, family: str
 ) -> None:
     created = make_pretrained_run(tmp_path, family, lora=4)
-    first = initial_roots(created.model, created.run.seed)[-1]
+    first = initial_roots(created)[-1]
     results: set[Roots] = {(first,)}
     for quantization in Quantization:
         config = with_quantization(created, quantization)

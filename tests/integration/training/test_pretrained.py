@@ -68,7 +68,7 @@ def test_unsliceable_model_trains_whole(tmp_path: Path) -> None:
     (root,) = trainer.apply(make_apply(0, (trained.commitment.blob_hash,), BITS)).roots
     assert root.hex() != config.resume.param_root
     saved = trainer.save(Save(str(tmp_path / "taken")))
-    weight_roots = open_checkpoint(tmp_path / "taken").compute_roots(config.model)
+    weight_roots = open_checkpoint(tmp_path / "taken").compute_roots(config)
     assert bind_roots(weight_roots, saved.optimizer_roots) == (root,)
 
 

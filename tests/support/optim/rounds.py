@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from psyche_p2p.codec import BLOCK, Quantized, VectorLayout, quantize, take_corner
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import ModelConfig, OptimizerConfig
+from psyche_p2p.config.optimizers import StateDtype
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.spec.init import initial_values
 from psyche_p2p.model.spec.schema import parameter_shapes
@@ -35,11 +36,12 @@ _IDLE_FROM = 5
 
 @dataclass(frozen=True)
 class Way:
-    """A way to take some steps. Only `name`, `steps` and `shards` may change the result."""
+    """A way to take some steps. Only `name`, `steps`, `shards` and `dtype` change the result."""
 
     name: Literal["adamw", "muloco"] = "adamw"
     steps: int = 20
     shards: int = 1
+    dtype: StateDtype = "float32"
     tier: int = 0
     restart_at: int = 0
     """Before this step, go on from a snapshot in a new replica."""
@@ -80,13 +82,14 @@ def compute_mean(*updates: PeerUpdate, tier: int = 0) -> dict[str, NDArray[np.fl
 def make_replica(config: OptimizerConfig, tier: int = 0) -> Replica:
     replica = Replica(config, MODEL, Tier(tier), sequence_length=SEQUENCE_LENGTH)
     for name, values in draw_values(0, tier).items():
-        replica.weights[name][...] = values
+        replica.set_weight(name, values)
     return replica
 
 
 def take_steps(way: Way) -> dict[str, Any]:
     """Return the log's roots after the steps, and the hash of all bytes that peers sent."""
-    config, sent = OptimizerConfig(name=way.name, weight_decay=0.1), b""
+    config = OptimizerConfig(name=way.name, weight_decay=0.1, state_dtype=way.dtype)
+    sent = b""
     replica = make_replica(config, way.tier)
     for index in range(way.steps):
         if index == way.restart_at > 0:

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from psyche_p2p.common.ids import BatchInterval, EpochIndex, RoundIndex
 from psyche_p2p.config.load import check_run_config
+from psyche_p2p.config.optimizers import TRAITS
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.data.samples import Samples
 from psyche_p2p.objectives.cross_entropy import as_text
@@ -32,7 +33,11 @@ from tests.support.training.teams import make_setup
 FILE = Path(__file__).parent / "vectors.json"
 TOLERANCE = 1e-3
 """Relative to a tensor's norm."""
-LONG_WAYS: dict[str, Way] = {way.name: way for way in (Way("adamw", 1000), Way("muloco", 1000))}
+LONG_WAYS: dict[str, Way] = {
+    "adamw": Way("adamw", 1000),
+    "muloco": Way("muloco", 1000),
+    "float16": Way("muloco", 1000, dtype="float16"),
+}
 """Too long for a unit test: tests/integration/optim and tests/nightly/optim check these."""
 _MODEL = {
     "vocab_size": 256,
@@ -49,8 +54,9 @@ _MUON_SHAPES = ((256, 300), (257, 300), (600, 257))
 
 def compute_vectors(stored: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Compute all vectors; the long ones are taken from `stored`, if it is given."""
-    names = [way.name for way in LONG_WAYS.values()]
+    names = list(TRAITS)
     steps = {f"{name}, {n} shards": take_steps(Way(name, 8, n)) for name in names for n in (1, 2)}
+    steps["float16"] = take_steps(Way("muloco", 8, dtype="float16"))
     matrices = {f"x.layers.{shape}": _draw(str(shape), shape) for shape in _MUON_SHAPES}
     muon_step_(matrices, torch.ones(1), torch.float32)
     updates = {f"{name} {k}": v for name in names for k, v in _compute_update(name).items()}

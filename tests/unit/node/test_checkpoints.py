@@ -17,6 +17,7 @@ from psyche_p2p.common.ids import (
     RoundIndex,
     Tier,
 )
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import State
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, read_manifest
@@ -79,7 +80,7 @@ def checkpoints(tmp_path: Path, history: RoundHistory) -> Checkpoints:
 
 @cache
 def roots(seed: int) -> tuple[ParamRoot, ...]:
-    return initial_roots(CONFIG.model, seed)
+    return initial_roots(with_changes(CONFIG, {"run.seed": seed}))
 
 
 def state_after(param_round: int, agreed: tuple[ParamRoot, ...]) -> State:

@@ -55,7 +55,7 @@ def ready(**changes: Any) -> Ready:
 
 async def test_new_run_starts_from_seeded_weights_with_its_founder_alone() -> None:
     made = await make_genesis(NEW, ready(), identity(1), make_join())
-    assert made.param_roots == initial_roots(NEW.model, NEW.run.seed)
+    assert made.param_roots == initial_roots(NEW)
     assert [voter.peer for voter in genesis_state(NEW, made).voters] == [NEW.run.founder]
 
 

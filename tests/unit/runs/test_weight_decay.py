@@ -53,7 +53,9 @@ def plan(measured: Measurement, machines: int, tokens: int | None) -> Planner:
 def apply_decay(config: RunConfig, growth: int) -> float:
     """Return ln(first / last weight) after a run of empty updates on a tiny model's replica."""
     rules = rules_of(config)
-    replica = Replica(config.optimizer, MODEL, UNIVERSAL, sequence_length=rules.sequence_length)
+    # In float16 a small decay survives only beside an update (tests/unit/optim/test_float16.py).
+    optimizer = config.optimizer.model_copy(update={"state_dtype": "float32"})
+    replica = Replica(optimizer, MODEL, UNIVERSAL, sequence_length=rules.sequence_length)
     weight = replica.weights["lm_head.weight"]
     weight.fill(1)
     size = growth * rules.batch_size

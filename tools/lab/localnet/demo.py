@@ -73,7 +73,7 @@ def _write_initial_checkpoint(config: RunConfig, tokenizer: Tokenizer, folder: P
     files = make_tokenizer_files(tokenizer.to_str().encode(), end_of_text="")
     pins = {
         "model.pretrained.files": describe_tokenizer_files(files),
-        "resume.param_root": initial_roots(config.model, config.run.seed)[-1].hex(),
+        "resume.param_root": initial_roots(config)[-1].hex(),
     }
     config = with_changes(config, pins)
     state = initial_state(config.model, config.run.seed)

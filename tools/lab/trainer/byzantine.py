@@ -94,7 +94,7 @@ def forging(replica: Replica, attack: Attack, share: float) -> AbstractContextMa
             )
         # Projected gradient ascent on the loss of the weights to which the update would lead.
         reach = _NESTEROV_GAIN * share * work.learning_rate
-        start = {name: torch.from_numpy(replica.weights[name]) for name in honest}
+        start = {name: torch.from_numpy(replica.weights[name]).float() for name in honest}
         forged = {name: torch.zeros_like(start[name]) for name in honest}
         for _ in range(_ASCENT_STEPS):
             working.load({name: start[name] - reach * forged[name] for name in honest})
