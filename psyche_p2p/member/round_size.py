@@ -136,9 +136,10 @@ def choose_growth(
         # as busy with e / (e + 2) exchanges as waiting trainers are with e.
         needed /= waiting_exchanges + 2
     elif rules.may_overlap and is_slow:
-        # A round of one local step cannot take any early.
-        shortest = min(needed, max(_LEAST_SHARE * limit, 2 / rules.local_steps))
-        needed = max(shortest, _OVERLAPPING_EXCHANGES * growth_per_exchange)
+        # Shorter rounds would keep the GPUs busy too, but they cause more traffic. A round of one
+        # local step could not take any early.
+        target = max(rules.target_growth, _LEAST_SHARE * limit, 2 / rules.local_steps)
+        needed = max(min(needed, target), _OVERLAPPING_EXCHANGES * growth_per_exchange)
         hidden_ms = _EARLY_MARGIN * exchange.total_ms
     # A size that is about right stays, so that noise does not change it in every round.
     if not 15 / 16 * needed <= growth <= math.ceil(9 / 8 * needed):

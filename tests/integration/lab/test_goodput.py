@@ -41,6 +41,28 @@ def test_every_online_second_has_one_use() -> None:
     assert 0 < usage.most_pinned_bytes[0] < usage.written_bytes / 2
 
 
+@pytest.mark.nightly
+def test_sixteen_modest_gpus_move_as_little_as_planned() -> None:
+    case = replace(CASES["605M-16"], speeds=(0.25,) * 16)
+    planner = case.make_planner()
+    planned = planner.plan_preset()
+    with open_night(case, planned, planned.run.total_tokens / 10, seed=0, acts=()) as night:
+        world = night.world
+
+        def measure_after(index: int) -> tuple[float, int]:
+            night.play(lambda: world.last_round >= index)
+            links = [machine.link for machine in world.machines]
+            return world.now_s, sum(link.sent_bytes + link.received_bytes for link in links)
+
+        # The first rounds find their size and their bits.
+        began_s, earlier_bytes = measure_after(7)
+        ended_s, moved_bytes = measure_after(19)
+    daily_bytes = (moved_bytes - earlier_bytes) / 16 * 86400 / (ended_s - began_s)
+    predicted = planner.predict(planned)
+    assert daily_bytes <= 80e9
+    assert daily_bytes == pytest.approx(2 * predicted.round_bytes * 86400 / predicted.round_s, 0.25)
+
+
 def test_a_returner_that_never_trains_raises_the_median_wait() -> None:
     quick, slow = (Return(3600, waited_s, is_accepted=True) for waited_s in (600, 1200))
     never, gone_at_once = (Return(3600, waited_s, is_accepted=False) for waited_s in (9000, 60))

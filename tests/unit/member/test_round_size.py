@@ -43,6 +43,20 @@ def test_size_at_which_a_run_settles(exchange: Exchange, growth: int, early_step
     assert predict_size(RULES, lambda each: each * SECOND_MS, exchange) == (growth, early_steps)
 
 
+@pytest.mark.parametrize(
+    ("exchange", "growth"),
+    [
+        pytest.param(Exchange(110, 110), 1, id="a fast link"),
+        pytest.param(Exchange(2000, 1500), 12, id="six exchanges"),
+        pytest.param(Exchange(10_000, 8000), 24, id="the target"),
+        pytest.param(Exchange(14_000, 12_000), 28, id="two exchanges"),
+    ],
+)
+def test_only_slow_connections_use_the_room_of_a_target(exchange: Exchange, growth: int) -> None:
+    rules = replace(RULES, target_growth=24)
+    assert predict_size(rules, lambda each: each * SECOND_MS, exchange)[0] == growth
+
+
 def test_round_of_one_local_step_grows_to_take_an_early_one() -> None:
     rules = replace(RULES, local_steps=1, max_growth=4)
     assert predict_size(rules, lambda each: each * SECOND_MS, Exchange(400, 300)) == (2, 1)

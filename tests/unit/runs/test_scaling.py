@@ -29,6 +29,7 @@ LLAMA_1B = {
     "run.total_tokens": 25 * 10**9,
 }
 GROWTH_KEY = "rounds.max_batch_growth"
+TARGET_KEY = "rounds.target_batch_growth"
 
 
 def given(planner: Planner, changes: dict[str, Any]) -> Planner:
@@ -83,14 +84,29 @@ def test_growth_keeps_32_local_steps_of_8m_tokens_and_64_rounds(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("model", "peers", "growth"),
-    [("124M", 8, 24), ("124M", 16, 32), ("605M", 8, 32), ("605M", 16, 40), ("605M", 32, 80)],
+    ("model", "peers", "growth", "limit"),
+    [("124M", 8, 24, 24), ("605M", 8, 40, 64), ("605M", 16, 48, 48), ("605M", 32, 80, 80)],
 )
-def test_batch_limit_has_the_best_speedup(model: str, peers: int, growth: int) -> None:
+def test_batch_is_the_largest_within_3_percent_of_the_best_speedup(
+    model: str, peers: int, growth: int, limit: int
+) -> None:
     planner = make_planner(JOBS[model], peers)
-    assert planner.plan_preset().rounds.max_batch_growth == growth
-    for other in (growth // 2, growth * 2):
-        assert predict_speedup(given(planner, {GROWTH_KEY: other})) < predict_speedup(planner)
+    config = planner.plan_preset()
+    assert (planner.predict(config).growth, config.rounds.max_batch_growth) == (growth, limit)
+
+    def predict_with(other: int) -> float:
+        return predict_speedup(given(planner, {GROWTH_KEY: other, TARGET_KEY: other}))
+
+    best = max(predict_with(round(share * growth)) for share in (0.6, 0.7, 5 / 6, 1))
+    assert predict_with(round(1.25 * growth)) < 0.97 * best <= predict_with(growth)
+
+
+@pytest.mark.slow
+def test_sixteen_modest_gpus_move_at_most_80_gb_a_day() -> None:
+    planner = make_planner(JOBS["605M"].slow_down(4), 16)
+    predicted = planner.predict(planner.plan_preset())
+    assert 2 * predicted.round_bytes * 86400 / predicted.round_s <= 80e9
+    assert predicted.speedup == pytest.approx(8.3, abs=0.1)
 
 
 @pytest.mark.slow
@@ -101,32 +117,32 @@ def test_overlap_raises_the_estimated_speedup_of_605m_despite_its_staleness(
     planner = make_planner(JOBS["605M"], peers)
     config = planner.plan_preset()
     predicted = planner.predict(config)
-    assert predicted.early_steps == (21 if peers == 8 else 24)
+    assert predicted.early_steps == {8: 16, 16: 23, 32: 24}[peers]
     assert predicted.speedup is not None
     assert predicted.speedup >= least
     fresh = estimate_efficiency(config.model, predicted.speeds, predicted.rounds, 32, early_steps=0)
     assert fresh is not None
-    assert predicted.speedup < 0.95 * fresh * predicted.token_speedup
+    assert predicted.speedup < 0.96 * fresh * predicted.token_speedup
 
 
 @pytest.mark.slow
 def test_run_without_overlap_gets_no_early_steps_and_a_larger_limit() -> None:
     planner = given(make_planner(JOBS["605M"], 16), {"optimizer.overlap": False})
     config = planner.plan_preset()
-    assert config.rounds.max_batch_growth == 64
-    assert planner.predict(config).speedup == pytest.approx(5.7, abs=0.1)
+    assert config.rounds.max_batch_growth == 96
+    assert planner.predict(config).speedup == pytest.approx(5.6, abs=0.1)
     assert "previous round" not in describe(planner)
 
 
 @pytest.mark.slow
-def test_speed_of_the_creating_machine_changes_only_the_limit_and_the_plan_says_so() -> None:
+def test_speed_of_the_creating_machine_changes_only_the_growth_and_the_plan_says_so() -> None:
     planner = make_planner(JOBS["605M"], 16)
     slower = replace(planner, measured=planner.measured.scale(2, 1))
     config = planner.plan_preset()
     other = slower.plan_preset()
     assert other != config
-    assert with_changes(other, {GROWTH_KEY: config.rounds.max_batch_growth}) == config
-    assert f"{GROWTH_KEY}=40, chosen for the best speedup at this machine's" in describe(planner)
+    assert with_changes(other, {GROWTH_KEY: 48, TARGET_KEY: 48}) == config
+    assert f"{GROWTH_KEY}=48, chosen for speedup and traffic at this machine's" in describe(planner)
 
 
 @pytest.mark.slow
@@ -149,7 +165,7 @@ def test_machines_that_need_no_large_batch_leave_the_default_limit_to_later_ones
 def test_given_batch_limit_wins(growth: int) -> None:
     planner = given(make_planner(JOBS["124M"], 8), {GROWTH_KEY: growth})
     assert planner.plan_preset().rounds.max_batch_growth == growth
-    assert "chosen for the best speedup" not in describe(planner)
+    assert "chosen for speedup" not in describe(planner)
 
 
 @pytest.mark.parametrize(("in_file", "planned"), [(0, 24), (64, 64)])

@@ -70,7 +70,8 @@ class Case:
     """The time that is measured of a run that takes days."""
 
     def make_planner(self) -> Planner:
-        equal = make_planner(JOBS[self.model], len(self.speeds))
+        """Return the planner of `run create` on the organizer's machine, which is the first."""
+        equal = make_planner(JOBS[self.model].slow_down(1 / self.speeds[0]), len(self.speeds))
         return replace(equal, choices=replace(equal.choices, speeds=self.speeds))
 
 
@@ -125,7 +126,7 @@ class Night:
                 night._organizer = self
 
         case = self._case
-        real = case.make_planner()
+        real = make_planner(JOBS[case.model], len(case.speeds))
         for speed in case.speeds:
             machine = scaled.add(tokens_per_s=speed * case.tokens_per_s, micro_batch=_MICRO_BATCH)
             assert machine.stretch is not None, "a scaled machine"

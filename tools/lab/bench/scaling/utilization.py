@@ -77,6 +77,11 @@ class Job:
     copying_s: float
     """Loading a round's weights, and quantizing its update."""
 
+    def slow_down(self, factor: float) -> Job:
+        """Return the job on a GPU that takes so many times as long."""
+        tokens_per_s = round(self.tokens_per_s / factor)
+        return replace(self, tokens_per_s=tokens_per_s, step_s=factor * self.step_s)
+
 
 JOBS = {
     "124M": Job("fineweb-124m", 85_000, 0.029, 0.082),
