@@ -2,8 +2,8 @@
 
 The Hub lists one SHA-256 per file and limits the rate of requests, so files are downloaded whole.
 Samples are therefore shuffled only within a window of a few files, and the next windows are
-prefetched. Audits and rewinds read earlier samples, so a file stays on the disk for about as many
-rounds as the updates do. It is then deleted, and downloaded again if it is ever read.
+prefetched. Only a few windows stay on the disk, and the least recently used file makes room for the
+next. An audit or a rewind that reads a deleted file downloads it again.
 """
 
 import hashlib
@@ -12,8 +12,9 @@ import math
 import os
 import struct
 import threading
+import time
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from itertools import accumulate
@@ -26,6 +27,7 @@ from psyche_p2p.common.errors import DataError, PsycheError
 from psyche_p2p.common.files import (
     FileStamp,
     has_changed,
+    make_folder,
     map_file,
     stamp_file,
     translate_os_errors,
@@ -49,6 +51,12 @@ _VALIDATION_TOKENS = 10_485_760  # as many as llm.c and modded-nanogpt score
 _MAX_PAGE_BYTES = 4 << 20  # ten times a page of 1,000 files
 _WINDOW_FILES = 3  # 300M tokens of FineWeb
 _PREFETCHED_ROUNDS = 2  # the rest of a trainer's round, and all of its next
+REREAD_SHARE = 0.25
+"""The most that routine audits download again, as a share of the tokens that a run trains on.
+
+An audit draws work since the audit before it. If that was n windows ago, it downloads one window
+with a probability of at most 1 - 1/n. The share (1 - 1/n) / n is largest for n = 2.
+"""
 _PIN_MARGIN = 1.1
 """The pinned tokens, as a multiple of the budget. A run skips some samples, such as those of
 trainers that never deliver, and its owner may raise the budget a little.
@@ -106,16 +114,13 @@ def limit_files(config: RunConfig, budget_tokens: int) -> RunConfig:
 
 
 def count_kept_files(config: RunConfig) -> int:
-    """Return the most token files that a peer keeps on its disk.
-
-    They hold as many of the largest rounds as the peer keeps updates for. That is at least eight
-    more than can be audited, which leaves room for the prefetched rounds.
-    """
+    """Return the most token files that a peer keeps on its disk, with unfinished downloads."""
     data = config.data
     window_samples = _WINDOW_FILES * fmean(data.hub.count_samples(data.slot_length)[:-1])
-    kept_samples = rules_of(config).intervals.kept_rounds * _count_round_samples(config)
-    # Those rounds may begin inside a window, and at least one window is prefetched.
-    windows = math.ceil(kept_samples / max(1, window_samples)) + 2
+    round_windows = _count_round_samples(config) / max(1, window_samples)
+    ahead = math.ceil(_PREFETCHED_ROUNDS * round_windows)
+    behind = 2 * math.ceil(round_windows)  # the round in training, and one that is audited
+    windows = behind + 1 + ahead
     return windows * _WINDOW_FILES + 2  # with the first file and the validation file
 
 
@@ -136,18 +141,29 @@ class HubFile:
         self._vocab_size = min(vocab_size, _GPT2_VOCAB_SIZE)
         self._lock = threading.RLock()
         self._verified: FileStamp | None = None
+        self._used_ns = 0
 
-    def find_download_ns(self) -> int | None:
-        """Return when the file, or a part of it, was written; None if the disk has neither."""
-        for path in (self._path, self._partial):
+    def find_use_ns(self) -> int | None:
+        """Return when the file was last needed or written; None if the disk has no part of it."""
+        for path in (self._partial, self._path):  # in the order in which a download renames it
             with suppress(OSError):
-                return path.stat().st_mtime_ns
+                return max(self._used_ns, path.stat().st_mtime_ns)
         return None
 
-    def read(self, start: int, count: int) -> Samples:
+    def mark_used(self) -> None:
+        """Make this file the last one to be deleted."""
+        self._used_ns = time.time_ns()
+
+    def reserve(self) -> None:
+        """Create an empty download, so that other threads count this file as stored."""
+        make_folder(self._path.parent)
+        with translate_os_errors("cannot store the download in", self._partial):
+            self._partial.touch()
+
+    def read(self, start: int, count: int, make_room: Callable[[HubFile], None]) -> Samples:
         """Read tokens. On a changed file, this peer would fail audits and accuse honest peers."""
         with self._lock:  # so that no thread deletes the file meanwhile
-            stamp = self.require()
+            stamp = self.require(make_room)
             with suppress(OSError), self._path.open("rb", buffering=0) as file:
                 offset = HUB_HEADER_BYTES + start * _TOKEN.itemsize
                 data = os.pread(file.fileno(), count * _TOKEN.itemsize, offset)
@@ -156,13 +172,20 @@ class HubFile:
         cause = f"{stamp.path!r} was changed or became unreadable while in use"
         raise DataError(cause, "restart this peer, so that it downloads the file again")
 
-    def require(self) -> FileStamp:
-        """Download and validate the file, unless that has been done and it is still there."""
+    def require(self, make_room: Callable[[HubFile], None]) -> FileStamp:
+        """Download and validate the file, unless that has been done and it is still there.
+
+        `make_room` is called before a download.
+        """
         with self._lock:
+            self.mark_used()
             if not self._path.exists():
                 self._verified = None
             if self._verified is None:
-                if not (self._path.exists() and self._is_intact(self._path)):
+                if self._path.exists() and not self._is_intact(self._path):
+                    self.delete()
+                if not self._path.exists():
+                    make_room(self)
                     size = self.entry.size_bytes
                     self._hub.download(self._path, size, HUB_PIECE_BYTES, self._is_intact)
                 stamp = stamp_file(self._path)
@@ -170,12 +193,18 @@ class HubFile:
                 self._verified = stamp
             return self._verified
 
-    def delete(self) -> None:
-        """Remove the file, and any unfinished download of it."""
-        with self._lock, translate_os_errors("cannot delete", self._path):
-            self._verified = None
-            self._path.unlink(missing_ok=True)
-            self._partial.unlink(missing_ok=True)
+    def delete(self) -> bool:
+        """Remove the file and any unfinished download; return False if another thread uses it."""
+        if not self._lock.acquire(blocking=False):
+            return False
+        try:
+            with translate_os_errors("cannot delete", self._path):
+                self._verified = None
+                self._path.unlink(missing_ok=True)
+                self._partial.unlink(missing_ok=True)
+        finally:
+            self._lock.release()
+        return True
 
     def _is_intact(self, path: Path) -> bool:
         return hashlib.sha256(map_file(path)).digest() == self.entry.digest
@@ -214,11 +243,14 @@ class HubSamples(SlotSamples):
         self._window_starts = [0, *self._file_starts[1:-2:_WINDOW_FILES], self.train_count]
         self._prefetched_samples = _PREFETCHED_ROUNDS * _count_round_samples(run)
         self._kept_files = count_kept_files(run)
+        self._room_lock = threading.Lock()
+        self._prefetch_lock = threading.Lock()
+        """Prefetches take turns, because a file that is being downloaded cannot be deleted."""
 
     def require_first_files(self) -> None:
         """Download the two files that every trainer reads, before anything is timed."""
-        self._files[0].require()
-        self._files[-1].require()
+        self._files[0].require(self._make_room)
+        self._files[-1].require(self._make_room)
 
     def prefetch(self, batch: BatchInterval) -> None:
         """Download the window in which a batch ends, and the next ones, in the background."""
@@ -229,30 +261,32 @@ class HubSamples(SlotSamples):
             window = self._find_window(window.stop % self.train_count)
             numbers += self._list_files(window)
             ahead_samples += len(window)
+        for number in numbers:  # so that none of them is deleted to make room for another
+            self._files[number].mark_used()
 
         def download() -> None:
-            with suppress(PsycheError):  # the file's reader tries again, and reports the error
+            # After an error, the file's reader tries again and reports it.
+            with self._prefetch_lock, suppress(PsycheError):
                 for number in numbers:
-                    self._make_room(self._files[number])
-                    self._files[number].require()
+                    self._files[number].require(self._make_room)
 
         threading.Thread(target=download, name="prefetch", daemon=True).start()
 
     def _make_room(self, wanted: HubFile) -> None:
-        """Delete the oldest downloads, if a further file would exceed the limit.
+        """Reserve a file's place within the limit, and delete the least recently used for it.
 
-        A run reads its files in order, so those hold the earliest samples. Their times are on the
-        disk, and so this needs no record that would have to survive a restart.
+        After a restart, the times of the downloads stand for those of the last use.
         """
-        if wanted.find_download_ns() is not None:
-            return
-        stored = {}
-        for file in self._files[1:-1]:  # every start reads the first and the validation file
-            if (time_ns := file.find_download_ns()) is not None:
-                stored[file] = time_ns
-        room = self._kept_files - 3  # beside those two, and the wanted file
-        for file in sorted(stored, key=stored.__getitem__)[:-room]:
-            file.delete()
+        with self._room_lock:
+            stored = {}
+            for file in self._files[1:-1]:  # every start reads the first and the validation file
+                if file is not wanted and (time_ns := file.find_use_ns()) is not None:
+                    stored[file] = time_ns
+            surplus = len(stored) + 3 - self._kept_files  # with those two, and the wanted file
+            for file in sorted(stored, key=stored.__getitem__):
+                if surplus > 0 and file.delete():
+                    surplus -= 1
+            wanted.reserve()
 
     def _list_files(self, window: range) -> range:
         """Return the numbers of a window's files."""
@@ -273,7 +307,5 @@ class HubSamples(SlotSamples):
         for row, slot in enumerate(slots):
             number = bisect_right(self._file_starts, slot) - 1
             start = (slot - self._file_starts[number]) * self.slot_length
-            file = self._files[number]
-            self._make_room(file)
-            samples[row] = file.read(start, self.slot_length + 1)
+            samples[row] = self._files[number].read(start, self.slot_length + 1, self._make_room)
         return samples

@@ -14,7 +14,7 @@ from psyche_p2p.common.errors import ConfigError, ModelError
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig
 from psyche_p2p.data.hosts import HUB, HostPolicy
-from psyche_p2p.data.hub import count_kept_files
+from psyche_p2p.data.hub import REREAD_SHARE, count_kept_files
 from psyche_p2p.data.load import list_places
 from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
 from psyche_p2p.model.spec.lora import BaseForm
@@ -160,7 +160,8 @@ def estimate_footprint(
         sizes = sorted(data.hub.list_sizes(), reverse=True)
         kept_data_bytes = sum(sizes[: count_kept_files(config)])
         if kept_data_bytes < data_bytes:  # each pass downloads the deleted files again
-            data_bytes *= math.ceil(config.run.total_tokens / data.epoch_tokens)
+            passes = math.ceil(config.run.total_tokens / data.epoch_tokens)
+            data_bytes = math.ceil(passes * data_bytes * (1 + REREAD_SHARE))
     local = [place for place in places if place.provider in _LOCAL_PROVIDERS and options.data_dir]
     models = tuple(
         _plan_model(config, options, pinned, (cached or {}).get(pinned.role))

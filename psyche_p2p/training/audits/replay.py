@@ -160,10 +160,13 @@ class AuditExecutor:
                 while (weights := past.advance()) is None:
                     if self._clock() - began_s >= command.seconds:
                         break
+            seconds = self._clock() - began_s
+            if weights is not None and own.config.data.hub.dataset:
+                # Its token files may have been deleted, and the device must not wait for them.
+                own.samples.train_samples(command.work.update.batch)
         except PsycheError:  # the replay meets it again, unless it has a verdict before that
             return Rebuilt(is_done=True)
         self._past = past
-        seconds = self._clock() - began_s
         return Rebuilt(weights is not None, seconds if own.device.type == "cpu" else 0.0)
 
     def run(self, command: Reexecute, own: Arithmetic) -> Reexecuted | Suspended:

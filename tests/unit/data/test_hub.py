@@ -5,14 +5,18 @@ import json
 import math
 import socket
 import threading
+from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from lab.trainer.audited_run import AuditedRun
 
 from psyche_p2p.api.doctor import examine_data
 from psyche_p2p.common.errors import ConfigError, DataError, Unavailable
@@ -22,6 +26,7 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.data.hosts import HUB, find_hub
 from psyche_p2p.data.http import Mirrors, MirrorsUnavailable
+from psyche_p2p.data.hub import count_kept_files
 from psyche_p2p.data.load import Downloads, load_samples, pin_data, pin_hub_files
 from psyche_p2p.data.outages import OutageWaiter, PatientSamples
 from psyche_p2p.data.samples import SampleSource
@@ -29,6 +34,7 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.consent import describe_footprint
 from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.runs.budget import describe_repeats
+from psyche_p2p.training.ipc.messages import Rebuild
 from tests.support.data.fineweb_hub import (
     COMMIT,
     VALIDATION,
@@ -43,6 +49,14 @@ FILES = 9
 ROWS = 10  # in each file
 FIRST = name_file(1)
 _NO_WARMUP = {"schedule.warmup_tokens": 0}
+_TINY_MODEL = {
+    "model.hidden_size": 8,
+    "model.intermediate_size": 32,
+    "model.num_layers": 1,
+    "model.num_attention_heads": 1,
+    "model.num_key_value_heads": 1,
+    "model.max_tier": 0,
+}
 
 
 @pytest.fixture
@@ -157,9 +171,23 @@ def test_the_prefetched_files_outlast_two_of_the_largest_rounds(hub: FineWebHub)
     assert hub.downloads == []
 
 
+def watch_stored(hub: FineWebHub) -> list[int]:
+    """Return a list that gets the number of stored files at every download."""
+    counts: list[int] = []
+    serve = hub.cdn.behaviour
+
+    def count_and_serve(request: Request) -> None:
+        # A file that is renamed during the listing may appear under both names.
+        counts.append(len({name.removesuffix(".partial") for name in list_stored(hub)}))
+        serve(request)
+
+    hub.cdn.behaviour = count_and_serve
+    return counts
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [1, 5])
-def test_a_peer_keeps_the_files_of_all_auditable_rounds_within_its_stated_disk(
+@pytest.mark.parametrize("size", [5, 20])
+def test_a_peer_stays_within_its_stated_disk_and_downloads_through_audits_and_a_restart(
     hub: FineWebHub, size: int
 ) -> None:
     """The run makes two passes, and the peer restarts in the second."""
@@ -168,22 +196,78 @@ def test_a_peer_keeps_the_files_of_all_auditable_rounds_within_its_stated_disk(
     config = pin({**size_rounds(size), "run.total_tokens": 2 * files * ROWS * 8, **_NO_WARMUP})
     footprint = compute_footprint(config, PeerOptions())
     file_bytes = (hub.folder / FIRST).stat().st_size
-    auditable = rules_of(config).intervals.auditable_rounds * size
+    period = rules_of(config).intervals.period_rounds
+    counts = watch_stored(hub)
     samples = load(hub, config)
     samples.heldout_samples(0, 1)
-    for start in range(0, 2 * files * ROWS, size):
-        if start == (files + 15) * ROWS:
+    rounds: list[list[int]] = []
+    for index, start in enumerate(range(0, 2 * files * ROWS, size)):
+        if start == (files + 16) * ROWS:
             samples = load(hub, config)
-        read(samples, start, start + size)
-        prefetch(samples, start + size, start + 2 * size)
         downloads = len(hub.downloads)
-        read(samples, max(0, start - auditable), max(0, start - auditable) + size)
-        assert len(hub.downloads) == downloads, "an audit needs no download"
-        assert len(list_stored(hub)) * file_bytes <= footprint.kept_data_bytes
-    assert footprint.kept_data_bytes < 0.8 * config.data.size_bytes
+        rounds.append(read(samples, start, start + size))
+        assert index == 0 or len(hub.downloads) == downloads, "training waits for no download"
+        prefetch(samples, start + size, start + 2 * size)
+        if index % period == period - 1:
+            audited = index + 1 - period
+            assert read(samples, audited * size, (audited + 1) * size) == rounds[audited]
+    assert max(counts) * file_bytes == footprint.kept_data_bytes < 0.5 * config.data.size_bytes
     assert {FIRST, VALIDATION} <= list_stored(hub)
-    assert hub.downloads.count(name_file(20)) == 2, "once in each pass"
-    assert footprint.data_bytes == 2 * config.data.size_bytes
+    assert 2 * files < len(hub.downloads) <= footprint.data_bytes / file_bytes
+
+
+@pytest.mark.slow
+def test_audits_of_old_rounds_beside_prefetches_stay_within_the_limit(hub: FineWebHub) -> None:
+    write_files(hub, 40)
+    config = pin()
+    counts = watch_stored(hub)
+    samples = load(hub, config)
+    samples.heldout_samples(0, 1)
+    expected = read(samples, 0, 40 * ROWS)
+    starts = range(ROWS, 40 * ROWS, 3 * ROWS)
+    with ThreadPoolExecutor(3) as pool:
+        for start in starts:
+            pool.submit(samples.prefetch, BatchInterval(start, start + 1))
+        windows = list(pool.map(lambda start: read(samples, start, start + 3 * ROWS), starts))
+    prefetch(samples, 0, 1)
+    assert list(chain(*windows)) == expected[ROWS:]
+    assert max(counts) == count_kept_files(config)
+
+
+def test_a_rollback_downloads_each_deleted_file_once(hub: FineWebHub) -> None:
+    write_files(hub, 30)
+    samples = load(hub, pin(size_rounds(ROWS)))
+
+    def train() -> Iterator[int]:
+        for start in range(ROWS, 25 * ROWS, ROWS):
+            yield from read(samples, start, start + ROWS)
+            prefetch(samples, start + ROWS, start + 2 * ROWS)
+
+    assert list(train()) == list(train())
+    assert max(Counter(hub.downloads).values()) == 2
+
+
+def test_the_flagship_keeps_under_3_gb_of_tokens() -> None:
+    config = pin_like_fineweb(load_run_config(Path("fineweb-600m")))
+    assert compute_footprint(config, PeerOptions()).kept_data_bytes < 3e9
+
+
+@pytest.mark.slow
+def test_an_auditor_downloads_deleted_files_before_it_takes_the_device(
+    hub: FineWebHub, tmp_path: Path
+) -> None:
+    config = pin({**_TINY_MODEL, **_NO_WARMUP})
+    downloads = {"download_dir": str(tmp_path / "own"), "allowed_hosts": (hub.cdn.host,)}
+    run = AuditedRun(tmp_path, config, data_hub=hub.site.address, **downloads)
+    run.play(3)
+    for number in (2, 3, 4):
+        (tmp_path / "own" / name_file(number)).unlink(missing_ok=True)
+    hub.downloads.clear()
+    assert run.audits.rebuild(Rebuild(run.describe(0), math.inf)).is_done
+    assert hub.downloads
+    hub.downloads.clear()
+    assert run.audit().outcome == "pass"
+    assert hub.downloads == []
 
 
 def test_a_deleted_file_is_downloaded_and_verified_again(hub: FineWebHub) -> None:

@@ -78,7 +78,7 @@ def test_the_hardware_table_is_current() -> None:
 
 Each of sixteen peers sends and receives {daily_gb:.0f} GB of updates per day, \
 and {show(predicted.rounds * predicted.round_bytes)} in all. \
-Every trainer also downloads {show(trainer.data_bytes)} of tokens over the run, \
+Every trainer also downloads up to {show(trainer.data_bytes)} of tokens over the run, \
 and {show(trainer.weights_bytes)} of weights and optimizer state if it joins mid-run.""")
 
 

@@ -30,7 +30,8 @@ def test_a_volunteer_needs_at_most_140_gb_of_disk(peers: int) -> None:
     config = pin_like_fineweb(with_changes(_PRESET, {"rounds.max_batch_growth": growth}))
     footprint = compute_footprint(config, PeerOptions())
     assert footprint.disk_bytes <= 140e9
-    assert footprint.data_bytes == config.data.size_bytes < 67e9
+    assert config.data.size_bytes < 67e9
+    assert footprint.data_bytes <= 1.25 * config.data.size_bytes, "audits download some again"
 
 
 def test_a_volunteer_with_a_gpu_or_a_witness_needs_at_most_16_gb_of_ram() -> None:
