@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import SHORT_EPOCHS, lasting, order, start_run
+from lab.virtual.scenes import SHORT_EPOCHS, lasting, order, start_run, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
@@ -160,7 +160,8 @@ def test_end_of_an_epoch_costs_less_than_a_second_and_no_evaluation(world: World
 def test_diverging_run_stops_with_advice_and_its_best_checkpoint(
     world: World, rate: float, cause: str
 ) -> None:
-    machines = start_run(world, (0, 0), _EVERY, 'schedule.kind="constant"', *_ADAMW)
+    machines = [world.add(), world.add(saves_checkpoints=True)]
+    world.start_run(tiny_run(_EVERY, 'schedule.kind="constant"', *_ADAMW))
     world.until_round(4)
     order(world, OwnerAction.AMEND, amendment=Amendment(learning_rate=rate))
     for machine in machines:

@@ -23,7 +23,8 @@ from psyche_p2p.wire.messages import Amendment, OwnerAction
 
 
 def test_pause_leaves_equal_checkpoints_and_the_run_resumes_there(world: World) -> None:
-    machines = start_run(world, (0, 2), "checkpoint.every_rounds=2", "checkpoint.keep=2")
+    machines = [world.add(), world.add(2, saves_checkpoints=True)]
+    world.start_run(tiny_run("checkpoint.every_rounds=2", "checkpoint.keep=2"))
     world.until_round(4)
     with pytest.raises(Rejected, match=f"only from its owner {world.owner.peer_id}"):
         order(world, OwnerAction.PAUSE, machines[1].identity)

@@ -21,6 +21,7 @@ from psyche_p2p.model.spec.lora import BaseForm
 from psyche_p2p.model.spec.memory import (
     CPU,
     count_state_bytes,
+    count_weight_bytes,
     estimate_bytes,
     estimate_teacher_bytes,
     limit_cpu_micro_batch,
@@ -32,22 +33,17 @@ from psyche_p2p.model.spec.placement import (
     find_least_form,
     list_precisions,
 )
-from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import list_shared_files
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.cached_model import CachedModel
 from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_update_bytes
 
-_FLOAT_BYTES = 4
 _NODE_BYTES = 200 << 20
 """The bytes of memory that the node and its libp2p daemon take, apart from updates."""
 _UPDATE_COPIES = 8
 """The number of updates that the node has in memory at one time, to validate and serve them."""
-_FURTHER_COPIES = 4
-"""The number of copies of the tokenizer beyond those in the kept checkpoints.
-
-They are the run's own, and those in an unfinished checkpoint, the result and the best checkpoint.
-"""
+_FURTHER_COPIES = 2
+"""The copies of the tokenizer beyond those in checkpoints: the run's own, and the result's."""
 _LOCAL_PROVIDERS = ("tokens", "parquet")
 
 
@@ -89,6 +85,8 @@ class Footprint:
     """The trainer's rollouts go to the founder's peer, which forwards them to the teacher."""
     weights_bytes: int = 0
     """The weights and optimizer moments, which a joining peer downloads from other peers."""
+    saves_checkpoints: bool = False
+    """Checkpoints are saved while the run goes on, and not only when this peer stops."""
     checkpoint_bytes: int = 0
     memory_bytes: int = 0
     """The peak memory of all of the peer's processes, if it trains on a CPU."""
@@ -170,10 +168,10 @@ def estimate_footprint(
     urls = [url for place in places for url in place.mirrors]
     data_hub = (options.hub or HUB) if data.hub.dataset else None
     hub_urls = [url for url in (*(each.url for each in models), data_hub) if url is not None]
-    kept = config.checkpoint.keep
-    weights_bytes = _FLOAT_BYTES * count_parameters(model, options.tier)
+    saves_checkpoints = is_founder or options.saves_checkpoints or options.upload is not None
     # One more checkpoint is being written, and the best one may be older than the kept ones.
-    kept_weights_bytes = (kept + 2) * weights_bytes
+    kept = config.checkpoint.keep + 2 if saves_checkpoints else 1
+    kept_weights_bytes = kept * count_weight_bytes(config, options.tier)
     tokenizers_bytes = (kept + _FURTHER_COPIES) * sum_sizes(list_shared_files(model))
     return Footprint(
         store_bytes=store_bytes,
@@ -187,6 +185,7 @@ def estimate_footprint(
         quantized_bytes=count_quantized_bytes(model),
         scores_from_founder=has_server(config) and not options.teacher,
         weights_bytes=count_state_bytes(config, options.tier),
+        saves_checkpoints=saves_checkpoints,
         checkpoint_bytes=kept_weights_bytes + tokenizers_bytes,
         memory_bytes=_estimate_memory(config, options, options.tier),
         # No run can have the operator's own files served: that takes a --share option.

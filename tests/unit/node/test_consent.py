@@ -241,9 +241,25 @@ def test_footprint_counts_the_tokenizer_in_every_checkpoint(options: PeerOptions
     config = plain.model_copy(
         update={"model": plain.model.model_copy(update={"pretrained": pretrained})}
     )
-    without, footprint = (compute_footprint(run, options) for run in (plain, config))
+    without = compute_footprint(plain, options, is_founder=True)
+    footprint = compute_footprint(config, options, is_founder=True)
     assert footprint.disk_bytes - without.disk_bytes > config.checkpoint.keep * 10**8
     assert footprint.memory_bytes - without.memory_bytes == count_sandbox_bytes(10**8)
+
+
+def test_only_the_founder_and_peers_that_ask_have_room_for_several_checkpoints(
+    options: PeerOptions,
+) -> None:
+    config = make_config(checkpoint={"keep": 3})
+    volunteer = compute_footprint(config, options)
+    assert not volunteer.saves_checkpoints
+    for footprint in (
+        compute_footprint(config, options, is_founder=True),
+        compute_footprint(config, replace(options, saves_checkpoints=True)),
+        compute_footprint(config, replace(options, upload="me/model")),
+    ):
+        assert footprint.saves_checkpoints
+        assert footprint.checkpoint_bytes == 5 * volunteer.checkpoint_bytes
 
 
 OWNER = identity(1)
@@ -292,6 +308,7 @@ async def test_successor_that_takes_more_asks_despite_yes(
     options: PeerOptions, data: dict[str, Any], changes: dict[str, Any], excess: str
 ) -> None:
     willing = replace(options, assume_yes=True, data_dir=Path("/datasets"), share_data=True)
+    willing = replace(willing, saves_checkpoints=True)
     first = make_owned(data=data | PIN)
     await obtain_consent(first, willing, None)
     later = succeed(first, changes)
