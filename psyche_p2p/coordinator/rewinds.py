@@ -1,10 +1,13 @@
 """Rewinds: the run returns to an earlier state, and trains the samples since then again.
 
-The log fixes the *rewind points*, whose snapshots every trainer keeps. An order ends the epoch, and
-in its cooldown `Rewind` appends one round without updates, whose result is the point's state. So
-round numbers go on, each has one root, and a peer without the snapshot resyncs as it always does.
-The epoch closes once a quorum has reached that root. If most holders cannot get it from any peer,
-another `Rewind` goes to the point before.
+The log fixes the *rewind points*, of which every trainer takes a snapshot. An order ends the epoch,
+and in its cooldown `Rewind` appends one round without updates, whose result is the point's state.
+So round numbers go on, each has one root, and a peer without the snapshot resyncs as it always
+does. The epoch closes once a quorum has reached that root.
+
+Peers keep the newest points that they have room for. So if most holders cannot get a snapshot from
+any peer, another `Rewind` replaces the last, and goes to the next *later* point. That is why the
+later points are only dropped when the epoch closes.
 
 A tier's *holders* are the trainers of that tier's model or a larger one (`final_roots.py`).
 """
@@ -186,20 +189,29 @@ def apply_rewind(state: State, command: Rewind, verify: Verify) -> State:
     require_phase(state, Phase.COOLDOWN)
     require_epoch(state, command.epoch)
     require_full_model(state)  # only its holders can tell whether they have the snapshot
-    target = state.rewind_target
-    if target is None or command.lacking:
-        older = _require_lacking(state, command, verify)
-        target = older if target is None else min(target, older)
-    point = find_point(state, target)
+    rewinds = state.rewinds
+    if is_rewinding(state):
+        rewinds = rewinds[:-1]  # this one takes the place of the last
+    if state.rewind_target is None or command.lacking:
+        _require_lacking(state, command, verify)
+        state, point = _pass_over(state, find_point(state, state.rewinds[-1].to_round))
+    elif is_rewinding(state):
+        point = find_point(state, min(state.rewind_target, state.rewinds[-1].to_round))
+    else:
+        point = find_point(state, state.rewind_target)
     index = state.next_round
     empty_round = ClosedRound(
         index, learning_rate_bits=0, local_steps=1, bits=state.sizing.bits, accepted=()
     )
     after = RoundIndex(index + 1)
-    kept = [old for old in state.rewind_points if old.round <= point.round]
-    points = _thin(state, [*kept, replace(point, round=after)])
+    # A further rewind must not lead back to weights whose unconfirmed roots are forgotten here.
+    forgotten = [root.param_round for root in state.unconfirmed if root.param_round > point.round]
+    end = min(forgotten, default=after)
+    points = tuple(
+        old for old in state.rewind_points if old == point or (old.param_roots and old.round < end)
+    )
     rewound = replace(
-        _with_rewind_points(_undo_samples(state, point), points),
+        _with_rewind_points(state, points),
         phase_since_ms=state.time_ms,
         next_round=after,
         closed_rounds=(empty_round,),
@@ -209,10 +221,39 @@ def apply_rewind(state: State, command: Rewind, verify: Verify) -> State:
         trained_samples=point.trained_samples,
         data_index=point.data_index,
         returned_batches=point.returned_batches,
-        rewinds=(*state.rewinds, RewindRound(index, point.round))[-KEPT_REWINDS:],
+        rewinds=(*rewinds, RewindRound(index, point.round))[-KEPT_REWINDS:],
         rewind_target=None,
     )
     return trim_returned(rewound)
+
+
+def complete_rewind(state: State) -> State:
+    """Make the rewind of this cooldown final, if any: drop the points and samples that it undoes.
+
+    The result is stored as the epoch closes. Until then, it is the view in which to judge convicts.
+    """
+    if not is_rewinding(state):
+        return state
+    point = find_point(state, state.rewinds[-1].to_round)
+    kept = [old for old in state.rewind_points if old.round <= point.round]
+    points = _thin(state, [*kept, replace(point, round=state.closed_count)])
+    return _with_rewind_points(_undo_samples(state, point), points)
+
+
+def _pass_over(state: State, lacked: RewindPoint) -> tuple[State, RewindPoint]:
+    """Choose the point to try instead of one that no peer serves, and note the work that stays."""
+    points = state.rewind_points
+    if lacked == points[-1]:  # it is dropped, so that the search now goes backwards
+        return _with_rewind_points(state, points[:-1]), points[-2]
+    later = points[points.index(lacked) + 1]
+    marked = (
+        replace(account, suspect_round=lacked.round)
+        for account in state.accounts
+        if account.failed_round is not None
+        and account.suspect_round is None
+        and count_samples_since(state, account, lacked) > count_samples_since(state, account, later)
+    )
+    return with_accounts(state, marked), later
 
 
 def make_rewind(state: State, attestations: Iterable[Signed]) -> Rewind:
@@ -228,9 +269,9 @@ def make_rewind(state: State, attestations: Iterable[Signed]) -> Rewind:
     return Rewind(state.epoch, tuple(PeerSignature(peer, lacking[peer]) for peer in signers))
 
 
-def _require_lacking(state: State, command: Rewind, verify: Verify) -> RoundIndex:
-    """Return the target of a further rewind; Rejected unless most holders lack the snapshot."""
-    if not is_rewinding(state) or state.rewinds[-1].to_round == state.rewind_points[0].round:
+def _require_lacking(state: State, command: Rewind, verify: Verify) -> None:
+    """Raise Rejected unless most holders lack the last rewind's snapshot, and there is another."""
+    if state.rewind_target is not None or not is_rewinding(state) or len(state.rewind_points) == 1:
         raise Rejected("no rewind is due")
     signers = [signer.peer for signer in command.lacking]
     holders = _list_widest_holders(state)
@@ -240,8 +281,6 @@ def _require_lacking(state: State, command: Rewind, verify: Verify) -> RoundInde
     statement = final_attestation(state, ())
     for signer in command.lacking:
         require_signed(verify, state.genesis, signer.peer, statement, signer.signature)
-    # A target just before the last rewind's point selects the next older point.
-    return RoundIndex(state.rewinds[-1].to_round - 1)
 
 
 def _list_widest_holders(state: State) -> frozenset[PeerId]:

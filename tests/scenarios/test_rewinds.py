@@ -51,7 +51,7 @@ def test_a_peer_without_the_snapshot_gets_the_rewound_weights_from_the_other(wor
     world.expect_one_root()
 
 
-def test_if_no_peer_has_the_snapshot_the_run_goes_back_to_an_older_one(world: World) -> None:
+def test_if_no_peer_has_the_newest_snapshot_the_run_goes_back_to_an_older_one(world: World) -> None:
     machines = start_run(world, (0, 0))
     world.until_round(34)
     for machine in machines:

@@ -16,6 +16,7 @@ from psyche_p2p.common.ids import BlobHash, Height, PeerId, RoundIndex
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.coordinator import State, apply, decode_command, decode_state
 from psyche_p2p.coordinator.log_format import begin_log
+from psyche_p2p.coordinator.rewinds import is_rewinding
 from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.coordinator.tally import list_held
 from psyche_p2p.node.storage.block_log import BlockLog, copied_log
@@ -106,6 +107,8 @@ class UpdateHistory:
     def _note_state(self, state: State) -> None:
         # A state keeps only the latest rounds and rollbacks, so they are collected on the way.
         self._rounds.update((closed.round, closed) for closed in state.closed_rounds)
+        if is_rewinding(state):  # the last rollback replaces one of the same cooldown
+            self._rewinds.pop(RoundIndex(state.rewinds[-1].round - 1), None)
         self._rewinds.update((rewind.round, rewind) for rewind in state.rewinds)
         self._closed_count = state.closed_count
         self.names.update((account.peer, account.name) for account in state.accounts)

@@ -23,6 +23,7 @@ from psyche_p2p.consensus.run_application import make_follower
 from psyche_p2p.consensus.signing import SignatureChecker
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import begin_log, decode_log_entries, decode_log_head
+from psyche_p2p.coordinator.rewinds import is_rewinding
 from psyche_p2p.node.storage.archive import Part, RunArchive
 from psyche_p2p.node.storage.block_log import read_frames
 from psyche_p2p.runs.result import Stamp
@@ -128,6 +129,8 @@ def _read_run(archive: RunArchive, end: int | None) -> ArchivedRun:
     convicts: set[PeerId] = set()
     for state in _list_states(archive):
         roots[state.param_round].add(state.param_roots)
+        if is_rewinding(state):
+            rewinds.pop(state.rewinds[-1].round - 1, None)  # it replaces one of the same cooldown
         rewinds.update((rewind.round, rewind.to_round) for rewind in state.rewinds)
         convicts.update(each.peer for each in state.accounts if each.failed_round is not None)
     end = state.closed_count if end is None else end

@@ -9,15 +9,21 @@ import pytest
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.coordinator import State, Statements, due_commands, final_attestation
-from psyche_p2p.coordinator.audits import find_clean_round
+from psyche_p2p.coordinator.audits import find_clean_round, list_kept_work
 from psyche_p2p.coordinator.membership import with_accounts
-from psyche_p2p.coordinator.rewinds import MAX_REWIND_POINTS, make_rewind, note_rewind_points
+from psyche_p2p.coordinator.rewinds import (
+    MAX_REWIND_POINTS,
+    apply_rewind,
+    make_rewind,
+    note_rewind_points,
+)
 from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
+from psyche_p2p.crypto.identity import verify
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import PeerSignature, Rewind
 from psyche_p2p.wire.messages import OwnerAction
-from psyche_p2p.wire.records import RewindRound
+from psyche_p2p.wire.records import RewindRound, UnconfirmedRoot
 from tests.support.coordinator.audits import account_of, convict, make_verdict, record, sign_order
 from tests.support.coordinator.invited import OWNER, close_rounds
 from tests.support.coordinator.world import World, identity, make_config, param_roots
@@ -160,8 +166,8 @@ def test_a_conviction_restores_weights_data_budget_and_schedule(world: World) ->
     assert (state.closed_count, state.param_round, state.param_roots) == (103, 103, param_roots(32))
     assert list_trained(state) == list_trained(then)
     assert state.trained_samples == then.trained_samples == len(list_trained(state))
-    assert [point.round for point in state.rewind_points] == [0, 32, 103]
     world.run_until(Phase.TRAIN)
+    assert [point.round for point in world.state.rewind_points] == [0, 32, 103]
     opened = world.state.open_rounds[0]
     samples = range(then.trained_samples, then.trained_samples + SAMPLES)
     assert opened.round == 103
@@ -211,10 +217,12 @@ def test_of_two_orders_the_earlier_round_counts(world: World) -> None:
     assert rewind(world).rewinds[-1].to_round == 32
 
 
-def test_most_holders_that_lack_the_snapshot_go_back_one_point_at_a_time(world: World) -> None:
+def test_most_holders_that_lack_the_snapshot_try_later_points_and_then_earlier_ones(
+    world: World,
+) -> None:
     world.decide(sign_order(world, OwnerAction.REWIND, 70))
     rewind(world)
-    for expected in (32, 0):
+    for expected in (96, 64, 32, 0):
         half = attest_lack(world, [*PEERS[:2], identity(30).peer_id])
         assert due_commands(world.state, half, world.clock_ms) == ()
         (command,) = due_commands(world.state, attest_lack(world, PEERS[:3]), world.clock_ms)
@@ -222,6 +230,53 @@ def test_most_holders_that_lack_the_snapshot_go_back_one_point_at_a_time(world: 
         with pytest.raises(Rejected, match=r"did not sign|no rewind is due"):
             world.decide(command)
     assert due_commands(world.state, attest_lack(world, PEERS[:4]), world.clock_ms) == ()
+
+
+def pass_over(world: World) -> State:
+    """Have most holders lack the snapshot of the last rewind."""
+    (command,) = due_commands(world.state, attest_lack(world, PEERS[:3]), world.clock_ms)
+    return world.decide(command)
+
+
+def test_a_shortened_rewind_ends_as_if_it_had_aimed_at_the_later_point(world: World) -> None:
+    direct = replace(world, blocks=[], past=[], dead=set(), majority_ms={})
+    direct.decide(sign_order(direct, OwnerAction.REWIND, 64))
+    rewind(direct)
+    world.decide(sign_order(world, OwnerAction.REWIND, 32))
+    rewind(world)
+    pass_over(world)
+    for each in (world, direct):
+        each.run_until(Phase.TRAIN)
+    assert world.state.rewinds == (RewindRound(RoundIndex(103), RoundIndex(64)),)
+    assert [point.round for point in world.state.rewind_points] == [0, 32, 64, 104]
+    assert list_trained(world.state) == list_trained(direct.state)
+    for peer in PEERS[:4]:
+        assert account_of(world, peer).samples_since == account_of(direct, peer).samples_since
+
+
+def test_a_shortened_rewind_names_the_convict_whose_work_stays(world: World) -> None:
+    record(world, [FOUNDER], make_verdict(CHEAT, 40))
+    convict(world, CHEAT)
+    assert list_kept_work(rewind(world)) == {}
+    assert list_kept_work(pass_over(world)) == {CHEAT: 32}
+    world.run_until(Phase.TRAIN)
+    assert list_kept_work(world.state) == {CHEAT: 32}
+
+
+def test_a_later_order_does_not_bring_back_what_a_rewind_is_undoing(world: World) -> None:
+    world.decide(sign_order(world, OwnerAction.REWIND, 40))
+    rewind(world)
+    world.decide(sign_order(world, OwnerAction.REWIND, 99))
+    assert [past.to_round for past in rewind(world).rewinds] == [32]
+
+
+def test_lacking_holders_cannot_bring_back_unconfirmed_weights(world: World) -> None:
+    world.decide(sign_order(world, OwnerAction.REWIND, 40))
+    world.run_until(Phase.COOLDOWN)
+    forged = UnconfirmedRoot(place=0, param_round=RoundIndex(60), signers=1)
+    state = replace(world.state, unconfirmed=(forged,))
+    rewound = apply_rewind(state, Rewind(state.epoch), verify)
+    assert (rewound.unconfirmed, [point.round for point in rewound.rewind_points]) == ((), [0, 32])
 
 
 def test_only_distinct_holders_count_as_lacking(world: World) -> None:
