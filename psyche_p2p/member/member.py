@@ -499,10 +499,12 @@ class MemberCore:
     def _on_phase(self, before: State, after: State) -> None:
         """Snapshot the weights at an epoch boundary, where joining peers may need them."""
         if before.phase is Phase.COOLDOWN:
-            self._store_for(after.applicants)
-            self._actions.do(Evaluate(is_last=after.phase is Phase.FINISHED))
+            is_last = after.phase is Phase.FINISHED
+            # Members may have missed the end, and then download the result.
+            self._store_for(after.applicants if is_last else _list_new(after.applicants, before))
+            self._actions.do(Evaluate(is_last=is_last))
         elif after.phase is Phase.WARMUP:
-            self._store_for(after.entrants)
+            self._store_for(_list_new(after.entrants, before))
 
     def _store_for(self, joining: Sequence[Applicant]) -> None:
         self._actions.do(
@@ -578,3 +580,9 @@ class MemberCore:
         self._update_duties()
         self._voting.poll_soon()
         self._repeat_later(progress)
+
+
+def _list_new(applicants: Sequence[Applicant], before: State) -> list[Applicant]:
+    """Leave out the active members, which apply for each epoch and have the weights."""
+    active = {member.peer for member in before.active_members}
+    return [applicant for applicant in applicants if applicant.peer not in active]

@@ -212,7 +212,7 @@ class Archiver:
             own = read_offers(services.run.folder.snapshots)
             offers = [each for each in own if (each.tier, each.param_round) == (UNIVERSAL, first)]
             with suppress(Unavailable):
-                offer = offers[0] if offers else await source.fetch(first, max_round=first)
+                offer = offers[0] if offers else await source.fetch_past(first)
                 await self._keep("initial", offer.blob_hash, ())
                 return
             if is_last_try:

@@ -32,7 +32,7 @@ class Intervals:
 
     @property
     def short_rounds(self) -> int:
-        """The rounds between two snapshots or logged passes: 16."""
+        """The rounds between two logged passes: 16."""
         return ceil_div(self.point_rounds, 2)
 
     @property
@@ -58,6 +58,14 @@ class Intervals:
     def kept_rounds(self) -> int:
         """The rounds whose updates a peer keeps, to replay any auditable one from a point: 128."""
         return 4 * self.point_rounds
+
+    @property
+    def piece_rounds(self) -> int:
+        """The rounds for which a reducer keeps others' pieces, within which most audits begin: 34.
+
+        After that, the sums still give the weights, and an update's trainer and auditors serve it.
+        """
+        return self.point_rounds + 2
 
     @property
     def long_rounds(self) -> int:

@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 
 from psyche_p2p.blobs import BlobError
 from psyche_p2p.common.errors import Unavailable
@@ -72,11 +73,14 @@ class ParameterOffers:
 
     Members with the same parameters produce identical blobs. A snapshot costs a copy of the model,
     so it is made only on demand. It stays on offer until two newer ones of its tier exist, so that
-    a download that outlasts one snapshot interval can still finish.
+    a download that outlasts one snapshot interval can still finish. The snapshots of rewind points
+    stay on offer for as long as this peer has them, for the judges that have deleted theirs.
     """
 
     def __init__(self) -> None:
         self._offers: dict[Tier, tuple[ParameterOffer, ...]] = {}
+        self.points: tuple[ParameterOffer, ...] = ()
+        """The snapshots of rewind points."""
         self._wanted: set[Tier] = set()
         self._snapshots: deque[BlobHash] = deque(maxlen=_REMEMBERED)
 
@@ -97,10 +101,12 @@ class ParameterOffers:
         """Stop offering a blob that is corrupted or belongs to an abandoned branch."""
         for tier, offers in self._offers.items():
             self._offers[tier] = tuple(offer for offer in offers if offer.blob_hash != blob_hash)
+        self.points = tuple(offer for offer in self.points if offer.blob_hash != blob_hash)
 
     def current(self) -> tuple[ParameterOffer, ...]:
         """Return all offers by tier, newest first within each tier."""
-        return tuple(offer for tier in sorted(self._offers) for offer in self._offers[tier])
+        offers = dict.fromkeys(chain(*self._offers.values(), self.points))
+        return tuple(sorted(offers, key=lambda offer: (offer.tier, -offer.param_round)))
 
     def is_public(self, blob_hash: BlobHash) -> bool:
         """Return whether a blob is on offer, so that non-members may fetch it."""
@@ -113,7 +119,8 @@ class ParameterOffers:
 
     def is_snapshot(self, blob_hash: BlobHash) -> bool:
         """Return whether a blob is a recent snapshot, which other peers may be downloading."""
-        return blob_hash in self._snapshots
+        is_point = any(point.blob_hash == blob_hash for point in self.points)
+        return is_point or blob_hash in self._snapshots
 
     def note_wanted(self, tier: Tier) -> None:
         """Record a request for parameters of a tier. It lasts until that tier's next snapshot."""
@@ -201,11 +208,12 @@ class ParameterFetcher:
             self._swarm.book.note_answer(description.contact.peer)
         backers = self._count_backers(find_wanted, descriptions)
         begun = await asyncio.to_thread(self._swarm.store.incomplete)
-        for offer in _choose(backers, frozenset(begun) - self._abandoned):
+        faulty = max_faulty(len(descriptions) + 1)  # this peer is a member too
+        for offer in _choose(backers, faulty, frozenset(begun) - self._abandoned):
             donors = [
                 description.contact for description in descriptions if offer in description.offers
             ]
-            has_honest_backer = backers[offer] > max_faulty(len(descriptions) + 1)
+            has_honest_backer = backers[offer] > faulty
             count_backers = partial(self._count_backers, find_wanted)
             watcher = None if has_honest_backer else _OfferWatcher(offer, ask, count_backers)
             try:
@@ -230,6 +238,13 @@ class ParameterFetcher:
             f"parameters of tier {find_wanted().tier}: {cause}",
             "try again, since peers create a newer snapshot on request",
         )
+
+    def has_honest_offer(
+        self, find_wanted: FindWanted, descriptions: Sequence[Description]
+    ) -> bool:
+        """Return whether more than f peers offer the same acceptable snapshot."""
+        backers = self._count_backers(find_wanted, descriptions)
+        return max(backers.values(), default=0) > max_faulty(len(descriptions) + 1)
 
     def _count_backers(
         self, find_wanted: FindWanted, descriptions: Sequence[Description]
@@ -281,9 +296,9 @@ class ParameterFetcher:
 
 
 def _choose(
-    backers: Mapping[ParameterOffer, int], begun: Container[BlobHash]
+    backers: Mapping[ParameterOffer, int], faulty: int, begun: Container[BlobHash]
 ) -> Sequence[ParameterOffer]:
-    """Rank offers: partly downloaded ones first, then by most backers, then by latest round.
+    """Rank offers: partly downloaded ones first, then by backers up to f + 1, then by round.
 
     A partial download takes priority only while it has a backer that made no invalid offer. Without
     this priority, a peer that downloads more slowly than snapshots are made would never finish.
@@ -291,7 +306,7 @@ def _choose(
 
     def rank(offer: ParameterOffer) -> tuple[bool, int, int]:
         count = backers[offer]
-        return count > 0 and offer.blob_hash in begun, count, offer.param_round
+        return count > 0 and offer.blob_hash in begun, min(count, faulty + 1), offer.param_round
 
     return sorted(backers, key=rank, reverse=True)
 

@@ -5,7 +5,7 @@ the member.
 
 The store may evict any blob that is not pinned. A blob that a commitment merely names is pinned
 only once it has proved valid, and one that the log has accepted before it is fetched. Pins are
-released by round.
+released by round, and those of others' pieces sooner.
 
 In a sharded round, a trainer commits to a small blob, the index. It names one piece for each shard:
 the part of the update that this shard's reducers sum (docs/concepts/sharding.md).
@@ -54,6 +54,7 @@ from psyche_p2p.member.effects import (
     FetchUpdate,
     ForgetRounds,
 )
+from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input
 from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.net.bulk.client import Contact
@@ -120,6 +121,8 @@ class Contributions:
         """The hash of the log's genesis, which every member's signature covers."""
         self._kept: set[tuple[BlobHash, RoundIndex]] = set()
         """The pins that this process has set, as pairs of a blob and the round that needs it."""
+        self._audited: set[tuple[BlobHash, RoundIndex]] = set()
+        """The updates that this peer has fetched for audits, with their rounds."""
         self._intact: set[BlobHash] = set()
         """The blobs that were fetched, made or hashed since the last `distrust_disk`."""
         self._valid_indexes: dict[tuple[BlobHash, RoundIndex], tuple[EpochIndex, AttestedBlob]] = {}
@@ -272,8 +275,12 @@ class Contributions:
         require_size(entry.size_bytes, shard.bound_bytes(of.bits))
         await self.fetch_valid(entry.blob_hash, entry.size_bytes, of.round, holders, check)
 
-    async def fetch_accepted(self, closed: ClosedRound) -> None:
-        """Fetch the updates or sums that applying a closed round takes."""
+    async def fetch_accepted(self, closed: ClosedRound, as_of: int = 0) -> None:
+        """Fetch the updates or sums that applying a closed round takes.
+
+        They are kept like those of round `as_of`, if that is later. A full store evicts the
+        earliest rounds, and would otherwise evict one input of an old audit for the next.
+        """
         if closed.groups:
             holders = {
                 summed.blob_hash: self._shuffle(closed.groups[summed.shard].seats)
@@ -281,7 +288,8 @@ class Contributions:
             }
         else:
             holders = {blob.blob_hash: [blob.trainer] for blob in closed.accepted}
-        await asyncio.gather(*(self.fetch(blob, closed.round, holders[blob]) for blob in holders))
+        index = RoundIndex(max(closed.round, as_of))
+        await asyncio.gather(*(self.fetch(blob, index, holders[blob]) for blob in holders))
 
     def prefetch_accepted(self, closed: ClosedRound) -> None:
         """Start `fetch_accepted` in the background. A failure is left to the later, real fetch."""
@@ -295,9 +303,16 @@ class Contributions:
             self._prefetches[closed.round] = task
             task.add_done_callback(lambda _: self._prefetches.pop(closed.round))
 
-    async def fetch_work(self, closed: ClosedRound, blob: AttestedBlob) -> None:
-        """Fetch all of an update and the teacher targets that it was trained on, for an audit."""
-        await self.fetch(blob.blob_hash, closed.round, (blob.trainer,))
+    async def fetch_work(self, closed: ClosedRound, blob: AttestedBlob, as_of: int = 0) -> None:
+        """Fetch all of an update and the teacher targets that it was trained on, for an audit.
+
+        They are kept as by `fetch_accepted`, and are not released early: judges may ask for them.
+        """
+        index = RoundIndex(max(closed.round, as_of))
+        self._audited.add((blob.blob_hash, closed.round))
+        await self.fetch(blob.blob_hash, index, (blob.trainer,))
+        for entry in _list_pieces(self.store.read(blob.blob_hash)):
+            await self.keep_in_thread(entry.blob_hash, index)
         # In a sharded round that was only the index, which names a piece for each group.
         holders = [(*self._shuffle(group.seats), blob.trainer) for group in closed.groups]
         await asyncio.gather(
@@ -305,7 +320,7 @@ class Contributions:
         )
         signed = read_layout(self.store.read(blob.blob_hash)).header.targets_commitment
         if signed is not None:
-            await self.fetch(signed.commitment.blob_hash, closed.round)
+            await self.fetch(signed.commitment.blob_hash, index)
 
     async def _fetch(
         self, blob: BlobHash, likely: Iterable[PeerId], size_bytes: int | None = None
@@ -362,7 +377,7 @@ class Contributions:
         """Pin a validated blob. Pinning before validation would let commitments fill the store."""
         if not await self.keep_in_thread(blob, round_index):
             cause = f"blob {short_id(blob)} was evicted from the store"
-            raise Unavailable(cause, "raise the store's budget")
+            raise Unavailable(cause, "free some disk space, or raise --max-disk")
 
     async def add_sum(self, blob: SealedBlob, round_index: RoundIndex) -> None:
         """Pin and store a sum that this peer has computed, and may also be downloading."""
@@ -389,10 +404,25 @@ class Contributions:
         self._kept.add((blob, round_index))
         return is_here
 
+    def release_pieces(
+        self, history: RoundHistory, newest: RoundIndex, me: PeerId | None = None
+    ) -> None:
+        """Unpin others' pieces in the round that `newest` makes old. They stay if there is room."""
+        closed = history.round(RoundIndex(newest - history.intervals.piece_rounds))
+        if closed is None or not closed.groups:
+            return
+        for blob in closed.work:
+            if blob.trainer == me or (blob.blob_hash, closed.round) in self._audited:
+                continue
+            with suppress(StorageError, BlobError):  # the index is gone or damaged
+                for entry in _list_pieces(self.store.read(blob.blob_hash)):
+                    self.store.unpin(entry.blob_hash, closed.round)
+
     def forget_before(self, round_index: RoundIndex) -> None:
         """Unpin the blobs of earlier rounds."""
         self.store.release_rounds(round_index)
         self._kept = {pin for pin in self._kept if pin[1] >= round_index}
+        self._audited = {update for update in self._audited if update[1] >= round_index}
         self._valid_indexes = {
             pin: claim for pin, claim in self._valid_indexes.items() if pin in self._kept
         }

@@ -15,7 +15,12 @@ from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.download.parameters import ParameterFetcher, ParameterOffers, Wanted
+from psyche_p2p.net.download.parameters import (
+    FetchedParameters,
+    ParameterFetcher,
+    ParameterOffers,
+    Wanted,
+)
 from psyche_p2p.net.download.run_description import Description
 from psyche_p2p.net.download.swarm import FetchProgress, Swarm
 from psyche_p2p.node.jobs.contributions import Members
@@ -61,22 +66,47 @@ class ParameterSource:
             endpoint.swarm, self.find_fault, list_members=self._shuffle_members
         )
 
-    async def fetch(self, min_round: int = 0, max_round: float = math.inf) -> ParameterOffer:
-        """Fetch the newest snapshot that has an agreed root and whose later rounds are known."""
+    async def fetch(self, min_round: int = 0, *, may_request: bool = True) -> ParameterOffer:
+        """Fetch the newest snapshot that has an agreed root and whose later rounds are known.
+
+        With `may_request`, the members are asked for a new one unless they already offer one.
+        """
+        fetched = await self._download(min_round, math.inf, may_request=may_request)
+        offer = fetched.offer
+        self._emit(
+            events.Resynced(offer.param_round, fetched.seconds, offer.size_bytes, fetched.sources)
+        )
+        return offer
+
+    async def fetch_past(self, max_round: int) -> ParameterOffer:
+        """Fetch the newest snapshot of at most `max_round` rounds, for an audit."""
+        fetched = await self._download(0, max_round, may_request=False)
+        return fetched.offer
+
+    async def _download(
+        self, min_round: int, max_round: float, *, may_request: bool
+    ) -> FetchedParameters:
         if not self._directory.members():
             raise Unavailable("no member of the run has been found yet", "wait a moment")
         rounds: dict[BlobHash, RoundIndex] = {}  # as their peers claim; for progress events only
+        find_wanted = partial(self._find_wanted, min_round, max_round)
+        requested: Tier | None = None
 
         async def ask() -> list[Description]:
+            nonlocal requested
             contacts = list(self._directory.members().values())
             run = run_id(self._config)
             descriptions = await describe(
-                self._client, contacts, run, self._tier, straggler_s=STRAGGLER_S
+                self._client, contacts, run, requested, straggler_s=STRAGGLER_S
             )
             rounds.update(rounds_offered(descriptions))
+            # A request makes every member write a snapshot.
+            is_served = self._fetcher.has_honest_offer(find_wanted, descriptions)
+            if may_request and requested is None and not is_served:
+                requested = self._tier
+                return await ask()
             return descriptions
 
-        find_wanted = partial(self._find_wanted, min_round, max_round)
         reporter = ProgressReporter(rounds, self._emit)
 
         def on_progress(progress: FetchProgress) -> None:
@@ -96,15 +126,7 @@ class ParameterSource:
                 seconds=round(fetched.seconds, 2),
                 sources=len(fetched.sources),
             )
-        self._emit(
-            events.Resynced(
-                fetched.offer.param_round,
-                fetched.seconds,
-                fetched.offer.size_bytes,
-                fetched.sources,
-            )
-        )
-        return fetched.offer
+        return fetched
 
     def _shuffle_members(self) -> list[Contact]:
         contacts = list(self._directory.members().values())

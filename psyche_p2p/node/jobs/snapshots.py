@@ -1,9 +1,10 @@
 """Weight snapshots in the blob store, from which this peer restarts and others sync.
 
-The newest snapshots of the peer's own tier are listed on disk and pinned together with every later
-update, so after a crash it replays those rounds instead of downloading the model. The snapshots at
-the log's rewind points are kept too, for audits and rewinds. On request, the peer also
-takes snapshots of higher tiers, which are smaller models.
+A snapshot is taken at each of the log's rewind points, on another peer's request, and when a
+restart would take long without one. The newest of the peer's own tier are listed on disk and pinned
+together with every later update, so after a crash it replays those rounds instead of downloading
+the model. Older rewind points stay while there is room, for audits and rewinds. Requests can also
+be for higher tiers, which are smaller models.
 
 There are two kinds of pin. Every snapshot is pinned to its round, and is released with that round.
 A lasting snapshot is also pinned to `ALWAYS`, which the store never evicts.
@@ -30,7 +31,7 @@ from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.param_root import ParamTree, bind_roots
 from psyche_p2p.net.download.parameters import ParameterOffers, select_kept
 from psyche_p2p.node.jobs.contributions import Contributions
-from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS, REWIND_SHARE
+from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS
 from psyche_p2p.optim.replica import STATE_PREFIX, compute_optimizer_roots
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.training.ipc.formats import expect_parameters
@@ -38,8 +39,8 @@ from psyche_p2p.wire.requests import ParameterOffer
 
 _DEMAND_ROUNDS = 2
 """The number of rounds between two snapshots that are taken on other peers' request."""
-_SNAPSHOT_SHARE = 50
-"""After any snapshot, periodic ones pause for this multiple of the time that it took."""
+_RESTART_S = 60.0
+"""A restart may spend this long on applying rounds again, or as long as a round takes."""
 _DEMAND_SHARE = 20
 """Requested snapshots pause for this multiple of the time that they took, however many ask."""
 _log = get_logger(__name__)
@@ -48,8 +49,11 @@ _log = get_logger(__name__)
 class SnapshotSource(Protocol):
     """Other peers as a source of snapshots."""
 
-    async def fetch(self, min_round: int = 0) -> ParameterOffer:
+    async def fetch(self, min_round: int = 0, *, may_request: bool = True) -> ParameterOffer:
         """Download a snapshot of at least `min_round` rounds that matches the log."""
+
+    async def fetch_past(self, max_round: int) -> ParameterOffer:
+        """Download a snapshot of at most `max_round` rounds that matches the log."""
 
     def find_fault(self, offer: ParameterOffer) -> str | None:
         """Verify a stored snapshot against the log; return the fault or None."""
@@ -65,7 +69,10 @@ class Snapshots:
         tier: Tier,
         offers: ParameterOffers,
         history: RoundHistory,
+        most_lasting: int,
     ) -> None:
+        """At most `most_lasting` snapshots are safe from eviction."""
+        self._most_lasting = most_lasting
         self._path = path
         self._store = store
         self.tier = tier
@@ -79,6 +86,7 @@ class Snapshots:
         """The snapshots of this peer's tier, newest first."""
         for offer in self._own:
             offers.offer(offer, history.agreed_roots)
+        self._offer_points([point.round for point in history.rewind_points])
 
     @property
     def own(self) -> tuple[ParameterOffer, ...]:
@@ -108,7 +116,7 @@ class Snapshots:
         """Offer a new snapshot, and unpin the ones that it replaces.
 
         Of this peer's own tier, those of `select_kept` stay, and so do the snapshots at the
-        rounds in `pinned`, as far as there is room.
+        rounds in `pinned`. The oldest of those are evicted if the store needs their room.
         """
         self._store.pin(offer.blob_hash, offer.param_round)
         agreed = self._history.agreed_roots
@@ -116,9 +124,12 @@ class Snapshots:
         if offer.tier == self.tier:
             # Highest round first. If two are of the same round, the one being added comes first.
             known = sorted({offer, *self._own}, key=lambda own: (-own.param_round, own != offer))
-            lasting = self._choose_lasting(known, pinned)
+            newest, *older = known
+            points = [old for old in older if old.param_round in pinned]
+            lasting = [newest, *points][: self._most_lasting]
             kept = select_kept(known, KEPT_SNAPSHOTS, agreed)
-            self._own = [old for old in known if old in lasting or old in kept]
+            self._own = [old for old in known if old in points or old in kept]
+            self._offer_points(pinned)
             replaced += [old for old in known if old not in self._own]
             _write(self._path, self._own)
             for old in known:
@@ -142,20 +153,8 @@ class Snapshots:
                 self._store.unpin(old.blob_hash, ALWAYS)
                 self._store.unpin(old.blob_hash, old.param_round)
 
-    def _choose_lasting(
-        self, newest_first: list[ParameterOffer], pinned: Container[RoundIndex]
-    ) -> list[ParameterOffer]:
-        """Select the snapshots that are never evicted: the newest, and the rewind points that fit.
-
-        The oldest point has priority, because every rewind can end there. The other points follow
-        from the newest to the oldest.
-        """
-        newest, *older = newest_first
-        rewindable = [old for old in older if old.param_round in pinned]
-        by_priority = rewindable[-1:] + rewindable[:-1]
-        room = self._store.max_bytes // REWIND_SHARE // newest.size_bytes
-        # `room` counts snapshots, and the newest takes one of these places.
-        return [newest, *by_priority[: max(0, room - 1)]]
+    def _offer_points(self, pinned: Container[RoundIndex]) -> None:
+        self._offers.points = tuple(own for own in self._own if own.param_round in pinned)
 
     def check(self, offer: ParameterOffer) -> bool:
         """Hash a snapshot, and return whether it is intact. A damaged one leaves the store."""
@@ -204,7 +203,8 @@ class SnapshotPolicy:
         self._history = history
         self._contributions = contributions
         self._ask = ask
-        self._next_periodic_at = 0.0
+        self._replay_s = 0.0
+        """The time that applying the rounds since the last snapshot has taken."""
         self._next_demand_at = 0.0
         self._writing: _Writing | None = None
 
@@ -231,11 +231,6 @@ class SnapshotPolicy:
             _log.debug("snapshot skipped", rounds=offer.param_round, cause=fault)
         return None
 
-    def find_periodic(self, applied: RoundIndex) -> RoundIndex:
-        """Return the last round up to `applied` with a periodic snapshot: at or between points."""
-        intervals = self._history.intervals
-        return RoundIndex(applied - applied % intervals.point_rounds % intervals.short_rounds)
-
     @property
     def tier(self) -> Tier:
         return self._snapshots.tier
@@ -245,18 +240,28 @@ class SnapshotPolicy:
         self._snapshots.add(offer, self._list_pinned())
 
     async def take_for(self, applied: RoundIndex, tiers: frozenset[Tier]) -> None:
-        """Snapshot this peer's tier and the smaller models in `tiers`, while no round is open."""
+        """Snapshot the models for peers of these tiers and for requests, while no round is open."""
         own = self._snapshots.tier
+        tiers |= {wanted for wanted in self._snapshots.wanted_tiers() if wanted >= own}
+        if not tiers:
+            return
         for tier in {own, *(wanted for wanted in tiers if wanted > own)}:
             await self._take(messages.Snapshot(applied, tier))
 
     async def take_if_point(self, applied: RoundIndex, *, in_background: bool) -> None:
         """Take a snapshot if `applied` is a rewind point, whatever share of the time that costs."""
+        self._snapshots.forget_lost()  # others must not be offered what has been evicted
         if applied in self._list_pinned():
             await self._take(messages.Snapshot(applied, self._snapshots.tier, in_background))
 
-    async def take_if_due(self, applied: RoundIndex, *, in_background: bool) -> None:
-        """Take the requested and the periodic snapshots, each within its share of the time."""
+    def note_applied(self, seconds: float) -> None:
+        """Count the time of a round's step, which a restart would have to repeat."""
+        self._replay_s += seconds
+
+    async def take_if_due(
+        self, applied: RoundIndex, round_s: float, *, in_background: bool
+    ) -> None:
+        """Take the requested snapshots within their share of the time, and one for restarts."""
         now = asyncio.get_running_loop().time()
         own = self._snapshots.tier
         if self._writing is None and now >= self._next_demand_at:
@@ -268,8 +273,7 @@ class SnapshotPolicy:
                 if tier >= own and (is_turn or not self._is_offered(applied, tier)):
                     command = messages.Snapshot(applied, tier, in_background)
                     await self._take(command, is_requested=True)
-        is_due = applied == self.find_periodic(applied) and now >= self._next_periodic_at
-        if self._writing is None and is_due:
+        if self._writing is None and self._replay_s > max(_RESTART_S, round_s):
             await self._take(messages.Snapshot(applied, own, in_background))
 
     async def _take(self, command: messages.Snapshot, *, is_requested: bool = False) -> None:
@@ -301,12 +305,12 @@ class SnapshotPolicy:
 
     async def _write(self, command: messages.Snapshot, *, is_requested: bool) -> None:
         if command.tier == self.tier:
+            self._replay_s = 0.0
             self._snapshots.make_room(self._list_pinned())
         made = await self._ask(command)
         self._snapshots.add(made.offer, self._list_pinned())
         if is_requested:
             self._next_demand_at += _DEMAND_SHARE * made.seconds
-        self._next_periodic_at = asyncio.get_running_loop().time() + _SNAPSHOT_SHARE * made.seconds
         if (oldest := self._snapshots.oldest_round) is not None:
             # A restart replays from that snapshot. The history may keep more rounds, for audits.
             first_kept = self._history.forget_before(oldest)

@@ -84,6 +84,7 @@ class Inheritance:
             _log.info(_NOT_REUSED, cause=fault)
             store.remove(offer.blob_hash)
             return
-        own = Snapshots(self._folder.snapshots, store, offer.tier, self._served.offers, history)
+        offers = self._served.offers
+        own = Snapshots(self._folder.snapshots, store, offer.tier, offers, history, most_lasting=1)
         own.add(offer, pinned=())
         _log.info("reusing the weights of the earlier run", rounds=offer.param_round)

@@ -74,6 +74,7 @@ class Harness:
         self.blob = BLOB
         """The hash of the trainer's updates."""
         self.snapshot_s = 0.0
+        self.has_requested = False
         self.disk_is_free = asyncio.Event()
         self.disk_is_free.set()
         self.wanted: frozenset[Tier] = frozenset()
@@ -207,13 +208,13 @@ class Harness:
     def is_worth_beginning(self, _index: RoundIndex) -> bool:
         return True
 
-    async def fetch_work(self, _closed: object, _update: object) -> None:
+    async def fetch_work(self, _closed: object, _update: object, _as_of: int = 0) -> None:
         """Do nothing: there are no students."""
 
     def distrust_disk(self) -> None:
         pass
 
-    async def fetch_accepted(self, _: ClosedRound) -> None:
+    async def fetch_accepted(self, _: ClosedRound, _as_of: int = 0) -> None:
         """Succeed as soon as `updates_come` is set."""
         self.wants_updates.set()
         await self.updates_come.wait()
@@ -221,8 +222,18 @@ class Harness:
     def prefetch_accepted(self, _: ClosedRound) -> None:
         """Do nothing: `fetch_accepted` decides when updates come."""
 
-    async def fetch(self, min_round: int = 0) -> ParameterOffer:
+    async def keep_in_thread(self, _blob: BlobHash, _index: RoundIndex) -> bool:
+        return True
+
+    def release_pieces(self, *_: object) -> None:
+        """Do nothing: there are no shards."""
+
+    async def fetch_past(self, _max_round: int) -> ParameterOffer:
+        raise Unavailable("no peer has one")
+
+    async def fetch(self, min_round: int = 0, *, may_request: bool = True) -> ParameterOffer:
         """Return another peer's snapshot."""
+        self.has_requested |= may_request
         if not min_round <= self._fetched <= self.history.closed_count:
             raise Unavailable("no peer has one")
         return ParameterOffer(Tier(0), RoundIndex(self._fetched), BLOB, 1)

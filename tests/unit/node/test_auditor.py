@@ -75,13 +75,14 @@ class Harness:
         """The distance and the limit of every replay."""
         self.has_snapshot = self.has_work = True
         self.first_snapshot = 0
+        self.is_snapshot_served = False
         self.last_audit: AuditAtOnce | None = None
         self.commands: list[Reexecute] = []
         self.fetched: list[tuple[str, int]] = []
         self.dispatched: list[Input | events.Event] = []
         fake: Any = self
         self.workload = joins[1]
-        self.auditor = Auditor(self, fake, self._find, fake, self.dispatched.append)
+        self.auditor = Auditor(self, fake, self._find, self._fetch, fake, self.dispatched.append)
 
     def close_rounds(self, count: int) -> None:
         until = self.world.state.closed_count + count
@@ -154,13 +155,22 @@ class Harness:
         offer = ParameterOffer(Tier(0), RoundIndex(max(0, index - 2)), BlobHash(b"b" * 32), 1)
         return offer if self.has_snapshot and index >= self.first_snapshot else None
 
+    async def _fetch(self, max_round: RoundIndex) -> ParameterOffer:
+        if not self.is_snapshot_served:
+            raise Unavailable("no peer has it")
+        self.fetched.append(("snapshot", max_round))
+        return ParameterOffer(Tier(0), max_round, BlobHash(b"b" * 32), 1)
+
+    async def keep_in_thread(self, _blob: BlobHash, _index: RoundIndex) -> bool:
+        return True
+
     def distrust_disk(self) -> None:
         pass
 
-    async def fetch_accepted(self, closed: ClosedRound) -> None:
+    async def fetch_accepted(self, closed: ClosedRound, _as_of: int) -> None:
         self.fetched.append(("accepted", closed.round))
 
-    async def fetch_work(self, closed: ClosedRound, _blob: AttestedBlob) -> None:
+    async def fetch_work(self, closed: ClosedRound, _blob: AttestedBlob, _as_of: int) -> None:
         if not self.has_work:
             raise Unavailable("no peer has it")
         self.fetched.append(("work", closed.round))
@@ -395,6 +405,24 @@ async def test_missing_snapshot_is_a_warning_only_for_a_round_in_which_this_peer
     harness.peer = ME if has_trained else identity(9).peer_id
     assert await harness.judge(work_of(THIRD)) == [None]
     assert any(record.levelno == logging.WARNING for record in caplog.records) == has_trained
+
+
+async def test_a_judge_downloads_the_snapshot_that_it_has_deleted() -> None:
+    harness = Harness()
+    harness.has_snapshot, harness.is_snapshot_served = False, True
+    assert await harness.judge(work_of(THIRD)) == [work_of(THIRD)]
+    assert harness.fetched[0] == ("snapshot", 3)
+
+
+async def test_a_routine_audit_draws_again_instead_of_downloading_a_snapshot() -> None:
+    harness = Harness(closed=0)
+    harness.is_snapshot_served = True
+    async with harness.running():
+        for _ in range(8):
+            harness.first_snapshot = harness.history.closed_count + 3
+            await harness.pass_turns(1, closes=4)
+    assert [(audit.round % 4, audit.verdict) for audit in harness.audits] == 8 * [(3, "pass")]
+    assert all(kind != "snapshot" for kind, _ in harness.fetched)
 
 
 @pytest.mark.slow

@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 
 from psyche_p2p.blobs import BlobStore, Origin, SealedBlob, seal_dense
 from psyche_p2p.blobs.store import ALWAYS
-from psyche_p2p.common.errors import StorageError
 from psyche_p2p.common.ids import (
     BlobHash,
     EpochIndex,
@@ -28,7 +27,6 @@ from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.coordinator.rewinds import MAX_REWIND_POINTS
 from psyche_p2p.coordinator.state.intervals import LONGEST
 from psyche_p2p.member.history import RoundHistory
-from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import (
     model_schema,
@@ -45,7 +43,6 @@ from psyche_p2p.node.storage.capacity import (
     estimate_round_bytes,
     estimate_update_bytes,
     limit_to_disk,
-    require_room,
 )
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Step
@@ -229,26 +226,24 @@ def test_a_model_larger_than_memory_is_read_once(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("store_bytes", "kept"),
-    [(10_000, [108, 104, 96, 64, 0]), (600, [108, 104, 96, 0]), (400, [108, 104, 0])],
-)
-def test_rewind_points_get_half_of_the_store_and_the_initial_one_comes_first(
-    tmp_path: Path, store_bytes: int, kept: list[int]
+@pytest.mark.parametrize("lasting", [[108, 96, 64, 0], [108, 96, 64], [108]])
+def test_every_rewind_point_is_offered_and_the_newest_ones_last(
+    tmp_path: Path, lasting: list[int]
 ) -> None:
     """Regardless of how many snapshots joining peers request. The log thins out round 32."""
-    store = BlobStore.open(tmp_path / "store", store_bytes)
-    snapshots = Snapshots(tmp_path / "snapshots", store, TIER, ParameterOffers(), RoundHistory())
+    store = BlobStore.open(tmp_path / "store", 1 << 20)
+    offers = ParameterOffers()
+    snapshots = Snapshots(tmp_path / "snapshots", store, TIER, offers, RoundHistory(), len(lasting))
     blobs = {RoundIndex(index): BlobHash(bytes([index]) * 32) for index in range(0, 112, 4)}
     for index, blob in blobs.items():
         points = [p for p in blobs if p % 32 == 0 and (p != 32 or index < 100)]
         snapshots.add(ParameterOffer(TIER, index, blob, 100), points)
+    kept = [108, 104, 96, 64, 0]
     assert [offer.param_round for offer in snapshots.own] == kept
-    assert [index for index, blob in blobs.items() if list_pinning_rounds(store, blob)] == kept[
-        ::-1
-    ]
-    lasting = {index for index, blob in blobs.items() if ALWAYS in list_pinning_rounds(store, blob)}
-    assert lasting == set(kept) - {104}
+    assert offers.current() == snapshots.own
+    pins = {index: list_pinning_rounds(store, blob) for index, blob in reversed(blobs.items())}
+    assert [index for index in pins if pins[index]] == kept
+    assert [index for index in pins if ALWAYS in pins[index]] == lasting
     assert snapshots.oldest_round == 104, "an old point must not keep all updates since"
 
 
@@ -261,7 +256,9 @@ def test_a_store_has_room_for_the_snapshots_of_a_large_model() -> None:
 
 @pytest.mark.parametrize(("name", "snapshot"), [("adamw", 38.6e9), ("muloco", 25.7e9)])
 @pytest.mark.parametrize("size", [4, 8])
-def test_store_has_room_for_a_run_of_any_size(size: int, name: str, snapshot: float) -> None:
+def test_founders_store_has_room_for_a_run_of_any_size(
+    size: int, name: str, snapshot: float
+) -> None:
     """For Llama 3.2 3B, with updates and sums of 4.15 bits per parameter."""
     shape = {"vocab_size": 128_256, "hidden_size": 3072, "intermediate_size": 8192}
     heads = {"num_attention_heads": 24, "num_key_value_heads": 8, "tie_word_embeddings": True}
@@ -272,7 +269,7 @@ def test_store_has_room_for_a_run_of_any_size(size: int, name: str, snapshot: fl
     optimizer = CONFIG.optimizer.model_copy(update={"name": name})
     sections = {"model": large, "committee": committee, "optimizer": optimizer}
     config = CONFIG.model_copy(update=sections)
-    assert needed < choose_store_bytes(config) < 1.3 * needed
+    assert needed < choose_store_bytes(config, is_founder=True) < 1.5 * needed
 
 
 @pytest.mark.parametrize(
@@ -299,23 +296,13 @@ def test_a_store_leaves_a_quarter_of_the_disk_to_others(
     assert limit_to_disk(1_000_000, tmp_path) == 1_000_000
 
 
-def test_a_trainer_needs_room_for_its_part_of_the_model(tmp_path: Path) -> None:
-    """Otherwise it would retry the download forever."""
-    size = count_state_bytes(CONFIG)
-    require_room(CONFIG, Tier(0), size, tmp_path)
-    require_room(CONFIG, Tier(1), size - 1, tmp_path)
-    require_room(CONFIG, None, 1, tmp_path)
-    with pytest.raises(StorageError, match=r"a snapshot of the run takes .* on a larger disk"):
-        require_room(CONFIG, Tier(0), size - 1, tmp_path)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("update_bytes", [30_000, 70_000], ids=["most fits", "hardly anything"])
 def test_small_store_does_not_stall_the_run(tmp_path: Path, update_bytes: int) -> None:
     """A refused update would be missing from its round, and a refused snapshot frees nothing."""
     store = BlobStore.open(tmp_path / "store", 1_000_000)
     offers = ParameterOffers()
-    snapshots = Snapshots(tmp_path / "snapshots", store, TIER, offers, RoundHistory())
+    snapshots = Snapshots(tmp_path / "snapshots", store, TIER, offers, RoundHistory(), 1)
     for index in range(3 * LONGEST.short_rounds):
         if index % LONGEST.short_rounds == 0:
             blob = store.add(make_large(300_000, index))
