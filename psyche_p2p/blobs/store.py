@@ -43,7 +43,7 @@ from psyche_p2p.wire import ChunkManifest, encode
 
 _READ_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW
 _READ_ONLY = 0o444
-_NO_LIMIT = 2**63 - 1
+NO_LIMIT = 2**63 - 1
 _RESERVE_DIVISOR = 8
 """Downloads leave the budget divided by this free or evictable, for local blobs."""
 _SPARE_DIVISOR = 64
@@ -52,7 +52,7 @@ _BLOCK_BYTES = 4096
 """The unit in which file systems usually allocate space."""
 _COUNT_BYTES = 8
 """The size of the number in the lock file: an upper bound on the held or reserved bytes."""
-_LAST_ROUNDS = 4
+OPEN_ROUNDS = 4
 """The number of latest rounds that may be in progress."""
 _NO_ROUND = -1
 """The `last_round` of a blob without pins, which thus comes first in the order of eviction."""
@@ -140,6 +140,18 @@ class BlobStore:
         except (OSError, ValueError) as error:  # ValueError: the file is empty
             raise storage_error("cannot read", path, error) from error
 
+    @property
+    def _max_temporary_bytes(self) -> int:
+        # One reserve is left for local blobs, and another for the open rounds' downloads.
+        return self.max_bytes - 2 * (self.max_bytes // _RESERVE_DIVISOR)
+
+    def can_map(self, size_bytes: int) -> bool:
+        """Return whether `map_temporary` would find room now."""
+        all_stored = _list_stored(self._folders)
+        first_kept = _find_first_kept(self._folders, all_stored)
+        fixed = (each for each in all_stored if not _is_evictable(self._folders, each, first_kept))
+        return sum(each.size_bytes for each in fixed) + size_bytes <= self._max_temporary_bytes
+
     def map_temporary(self, size_bytes: int) -> mmap.mmap:
         """Map a new writable file, which is deleted with the last reference to the mapping.
 
@@ -147,10 +159,8 @@ class BlobStore:
         while it is in use, and is evicted first if this process dies.
         """
         manifest = ChunkManifest(size_bytes, (BlobHash(os.urandom(DIGEST_BYTES)),))
-        # One reserve is left for local blobs, and another for the open rounds' downloads.
-        max_bytes = self.max_bytes - 2 * (self.max_bytes // _RESERVE_DIVISOR)
         self._has_scanned = False  # only a scan checks that
-        partial = self._open(manifest, max_bytes, wait=False)
+        partial = self._open(manifest, self._max_temporary_bytes, wait=False)
         assert partial is not None, "no blob has that name"
         try:
             mapped = partial.map()
@@ -271,7 +281,7 @@ def _discard(partial: PartialBlob) -> None:
 def read_manifest(path: Path, blob_hash: BlobHash) -> ChunkManifest | None:
     """Read a stored manifest; return None if it is missing or corrupted."""
     try:
-        return decode_manifest(path.read_bytes(), blob_hash, _NO_LIMIT)
+        return decode_manifest(path.read_bytes(), blob_hash, NO_LIMIT)
     except FileNotFoundError, BlobError:
         return None
     except OSError as error:
@@ -345,11 +355,11 @@ def _find_first_kept(folders: StoreFolders, all_stored: list[_StoredBlob]) -> in
     # `ALWAYS` is left out: if it counted as the newest round, the open rounds would look old.
     rounds = (stored.last_round for stored in all_stored if stored.last_round != ALWAYS)
     newest = max(rounds, default=_NO_ROUND)
-    first = max(0, newest + 1 - _LAST_ROUNDS)
+    first = max(0, newest + 1 - OPEN_ROUNDS)
     # A snapshot is also pinned for the round that follows it, so the earlier rounds are over. If
     # they stayed, the previous snapshot could leave no room for that round, and never grow old.
     snapshots = [stored.blob_hash for stored in all_stored if stored.last_round == ALWAYS]
-    for index in range(first + _LAST_ROUNDS, first, -1):
+    for index in range(first + OPEN_ROUNDS, first, -1):
         if any(folders.pin(snapshot, RoundIndex(index)).exists() for snapshot in snapshots):
             return index
     return first
@@ -365,7 +375,7 @@ def _no_room(wanted: int, max_bytes: int) -> StorageError:
     return StorageError(
         f"no room for a blob of {wanted} bytes: the store may hold {max_bytes}, and too much of "
         "that is held by open rounds or being fetched",
-        "raise the store's budget",
+        "free some disk space, or raise --max-disk",
     )
 
 

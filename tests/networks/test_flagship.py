@@ -76,7 +76,7 @@ def create(hub: FineWebHub, organizer: Machine) -> None:
 
 
 def train(hub: FineWebHub, organizer: Machine, witness: Machine) -> None:
-    options = f"--allow-host {hub.cdn.host} --yes --listen 127.0.0.1 --store-gb 12"
+    options = f"--allow-host {hub.cdn.host} --yes --listen 127.0.0.1"
     with ExitStack() as stack:
         enter = stack.enter_context
         start = f"psyche-peer start run --archive archive --max-memory 17 {options}"

@@ -39,6 +39,7 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.node.archiver import Archiver
+from psyche_p2p.node.permission import disk
 from psyche_p2p.optim.aggregation import WeightedMean
 from psyche_p2p.runs.progress import Progress, Tracker
 from psyche_p2p.runs.result import Stamp, export_result, find_stamp
@@ -138,11 +139,13 @@ def test_gap_is_reported_while_the_run_goes_on(world: World) -> None:
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["unwritable", "shared and nearly full"])
-def test_archive_stops_and_its_peer_trains_on(world: World, archive: Path, is_shared: bool) -> None:
-    if is_shared:
-        founder = world.add(store_bytes=shutil.disk_usage(world.folder).total)
+def test_archive_stops_and_its_peer_trains_on(
+    world: World, archive: Path, is_shared: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    founder = world.add()
+    if is_shared:  # as if other programs had taken the space that the store counts on
+        monkeypatch.setattr(disk, "limit_to_disk", lambda *_: shutil.disk_usage(world.folder).total)
     else:
-        founder = world.add()
         archive.touch()
     world.start_run(tiny_run(lasting(4)))
     assert world.until_exit(founder).is_finished

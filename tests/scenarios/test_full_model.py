@@ -6,27 +6,35 @@ from pathlib import Path
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.promises import require_final_model
-from lab.virtual.scenes import SHORT_EPOCHS, continue_on, lasting, order, tiny_run, until_rewound
+from lab.virtual.scenes import (
+    SHORT_EPOCHS,
+    continue_on,
+    lasting,
+    limit_store,
+    order,
+    tiny_run,
+    until_rewound,
+)
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
-from psyche_p2p.node.storage.capacity import DIRECTORY_BYTES
 from psyche_p2p.wire.messages import OwnerAction
 from tests.support.cli.screens import read_screens
 from tests.support.cli.terminal import Terminal, add, find_command, found, until_trained
 
-_SMALL_STORE_BYTES = DIRECTORY_BYTES + 600_000
-"""Room for a few snapshots, and for the updates of fewer rounds than fit into `_AWAY_S`."""
 _AWAY_S = 120
 
 
 def start_mixed(world: World, tiers: Iterable[int | None], *changes: str) -> list[Machine]:
     """Start a founder of tier 0 and machines with small stores, and train until all vote."""
-    machines = [world.add(0), *(world.add(tier, store_bytes=_SMALL_STORE_BYTES) for tier in tiers)]
-    world.start_run(tiny_run(*changes))
+    machines = [world.add(0), *(world.add(tier) for tier in tiers)]
+    config = tiny_run(*changes)
+    for volunteer in machines[1:]:
+        limit_store(volunteer, config)
+    world.start_run(config)
     world.until_round(4)
     return machines
 

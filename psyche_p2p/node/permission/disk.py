@@ -3,6 +3,7 @@
 import math
 import shutil
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from psyche_p2p.common.errors import StorageError
@@ -12,18 +13,17 @@ from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.coordinator.state.groups import choose_group_size
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.permission.footprint import Footprint
+from psyche_p2p.node.permission.footprint import Footprint, count_least_disk_bytes, show_limit
 from psyche_p2p.node.storage.capacity import (
-    KEPT_SNAPSHOTS,
-    STORE_SHARE,
+    count_least_store_bytes,
     count_spare_bytes,
     estimate_update_bytes,
     estimate_written_bytes,
+    limit_to_disk,
 )
 from psyche_p2p.node.storage.home import Home, RunFolder
 
 _STAT_BLOCK_BYTES = 512  # the unit of `st_blocks`, whatever the file system's block size
-_UPDATES_PER_ROUND = 8  # about what a peer stores of a round, among any number of trainers
 
 
 def require_disk(config: RunConfig, options: PeerOptions, footprint: Footprint) -> int:
@@ -42,18 +42,19 @@ def require_disk(config: RunConfig, options: PeerOptions, footprint: Footprint) 
 
 
 def _choose_least_store_bytes(config: RunConfig, options: PeerOptions, footprint: Footprint) -> int:
-    """Return the free space that the blob store needs.
+    """Return the free space that the blob store needs, which a short run does not fill."""
+    least_bytes = count_least_store_bytes(config, options.tier)
+    return min(least_bytes, estimate_stored_bytes(config, footprint))
 
-    A store with the operator's own budget grows up to it. Any other adapts to the disk, but has to
-    hold the kept snapshots, one that is being written, and the updates from one to the next.
-    """
-    stored_bytes = estimate_stored_bytes(config, footprint)
-    if options.store_bytes:
-        return min(options.store_bytes, stored_bytes)
-    rounds = rules_of(config).intervals.short_rounds
-    updates_bytes = rounds * _UPDATES_PER_ROUND * estimate_update_bytes(config)
-    snapshots_bytes = (KEPT_SNAPSHOTS + 1) * footprint.weights_bytes
-    return math.ceil(min(snapshots_bytes + updates_bytes, stored_bytes) / STORE_SHARE)
+
+def fit_to_disk(
+    config: RunConfig, options: PeerOptions, footprint: Footprint, folder: RunFolder
+) -> Footprint:
+    """Shrink the store to the free disk space, but not below what the peer's duties need."""
+    reserved_bytes = count_reserved_bytes(footprint, folder)
+    store_bytes = limit_to_disk(footprint.store_bytes, folder.store, reserved_bytes)
+    least_bytes = _choose_least_store_bytes(config, options, footprint)
+    return replace(footprint, store_bytes=max(least_bytes, store_bytes))
 
 
 def estimate_stored_bytes(config: RunConfig, footprint: Footprint) -> int:
@@ -118,12 +119,23 @@ def describe_disk(config: RunConfig, footprint: Footprint) -> str:
     The operator consents to the limit, since more trainers may join, and the budget may be raised.
     """
     limit = show_bytes(footprint.disk_bytes)
-    outside_store_bytes = footprint.disk_bytes - footprint.store_bytes
-    planned_bytes = outside_store_bytes + estimate_stored_bytes(config, footprint)
+    planned_bytes = footprint.files_bytes + estimate_stored_bytes(config, footprint)
     if 2 * planned_bytes > footprint.disk_bytes:
         return f"up to {limit}"
     trainers = count_expected_trainers(config)
     return f"up to {show_bytes(planned_bytes)} with {trainers} trainers (limit: {limit})"
+
+
+def describe_least_disk(config: RunConfig, options: PeerOptions, footprint: Footprint) -> str:
+    """State the least limit on disk use, and what a peer gives up below the default."""
+    least = show_limit(count_least_disk_bytes(config, options, footprint))
+    if options.is_witness:
+        cost = "serves fewer old updates"
+    elif footprint.is_founder:
+        cost = "keeps fewer rewind points, so a rollback may not reach as far"
+    else:
+        cost = "audits only recent work, and downloads again what it needs to judge older work"
+    return f"at least {least} GB (--max-disk); with little space, this peer {cost}"
 
 
 def describe_downloads(footprint: Footprint) -> str:

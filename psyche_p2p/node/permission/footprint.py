@@ -7,10 +7,10 @@ from the same result, so a run cannot do more than was shown.
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from psyche_p2p.annotators.teachers import is_server
-from psyche_p2p.common.errors import ConfigError, ModelError
+from psyche_p2p.common.errors import ConfigError, ModelError, StorageError
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig
 from psyche_p2p.data.hosts import HUB, HostPolicy
@@ -36,7 +36,11 @@ from psyche_p2p.model.spec.placement import (
 from psyche_p2p.model.spec.tokenizer_files import list_shared_files
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.cached_model import CachedModel
-from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_update_bytes
+from psyche_p2p.node.storage.capacity import (
+    choose_store_bytes,
+    count_least_store_bytes,
+    estimate_update_bytes,
+)
 
 _NODE_BYTES = 200 << 20
 """The bytes of memory that the node and its libp2p daemon take, apart from updates."""
@@ -44,6 +48,8 @@ _UPDATE_COPIES = 8
 """The number of updates that the node has in memory at one time, to validate and serve them."""
 _FURTHER_COPIES = 2
 """The copies of the tokenizer beyond those in checkpoints: the run's own, and the result's."""
+_RECORDS_BYTES = 250_000_000
+"""The disk space for two files of the event log, the pruned block log and the directories."""
 _LOCAL_PROVIDERS = ("tokens", "parquet")
 
 
@@ -66,7 +72,7 @@ class Footprint:
     """The effects of taking part in a run. The defaults describe a witness."""
 
     store_bytes: int
-    """The most disk space that updates and weights may take."""
+    """The most disk space that updates, snapshots and an audit's files may take."""
     hosts: HostPolicy
     """Every web server that may be contacted. Peers are not listed."""
     local_patterns: tuple[str, ...] = ()
@@ -104,9 +110,14 @@ class Footprint:
         return self.data_bytes + self.models_bytes + self.weights_bytes
 
     @property
-    def disk_bytes(self) -> int:
+    def files_bytes(self) -> int:
+        """The disk space beside the store, which a limit does not reduce."""
         models_bytes = self.models_bytes + self.quantized_bytes
-        return self.kept_data_bytes + models_bytes + self.store_bytes + self.checkpoint_bytes
+        return self.kept_data_bytes + models_bytes + self.checkpoint_bytes + _RECORDS_BYTES
+
+    @property
+    def disk_bytes(self) -> int:
+        return self.files_bytes + self.store_bytes
 
 
 def compute_footprint(
@@ -121,6 +132,7 @@ def compute_footprint(
     Raises:
         ConfigError: The run does not pin its data.
         ModelError: The run needs a pinned model, and there is no source for it.
+        StorageError: The run needs more than the operator's disk limit.
     """
     if options.tier is not None:
         _require_pinned(config)
@@ -133,7 +145,28 @@ def compute_footprint(
                 "it",
                 f"give the model's directory with --{role}",
             )
-    return footprint
+    if not options.max_disk_bytes:
+        return footprint
+    least_bytes = count_least_disk_bytes(config, options, footprint)
+    if options.max_disk_bytes < least_bytes:
+        least = show_limit(least_bytes)
+        raise StorageError(
+            f"run {config.run.name} needs at least {least} GB of disk space, which is more than "
+            "--max-disk allows",
+            f"pass --max-disk {least} or more",
+        )
+    return replace(footprint, store_bytes=options.max_disk_bytes - footprint.files_bytes)
+
+
+def count_least_disk_bytes(config: RunConfig, options: PeerOptions, footprint: Footprint) -> int:
+    """Return the smallest disk limit with which a peer can take part."""
+    return footprint.files_bytes + count_least_store_bytes(config, options.tier)
+
+
+def show_limit(size_bytes: int) -> str:
+    """Format a limit in GB, rounded up so that it is accepted as an option's value."""
+    digits = 1 if size_bytes >= 1e9 else 3
+    return f"{math.ceil(size_bytes / 10 ** (9 - digits)) / 10**digits:g}"
 
 
 def estimate_footprint(
@@ -146,7 +179,7 @@ def estimate_footprint(
     """Compute the footprint without checking that the peer can join, as for a run's plan."""
     model = config.model
     data = config.data
-    store_bytes = options.store_bytes or choose_store_bytes(config)
+    store_bytes = choose_store_bytes(config, options.tier, is_founder=is_founder)
     if options.tier is None:
         return Footprint(store_bytes, HostPolicy((), ()), is_founder=is_founder)
     places = list_places(data)

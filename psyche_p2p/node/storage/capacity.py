@@ -7,27 +7,27 @@ from contextlib import suppress
 from pathlib import Path
 
 from psyche_p2p.blobs import BlobStore
-from psyche_p2p.common.errors import DiskFull, StorageError
+from psyche_p2p.common.errors import DiskFull
 from psyche_p2p.common.files import storage_error
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.common.text import round_off
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.optimizers import MIN_SUM_BITS, estimate_encoded_bits
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.rewinds import MAX_REWIND_POINTS
 from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.coordinator.state.groups import choose_group_size
 from psyche_p2p.model.spec.memory import FLOAT_BYTES, count_spilled_bytes, count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.model.spec.tiers import UNIVERSAL
 
 KEPT_SNAPSHOTS = 2
 """The number of newest snapshots that a peer keeps for restarts, beside the rewind points."""
-REWIND_SHARE = 2
-"""The store's budget, divided by this, is the room for snapshots that are never evicted."""
-STORE_SHARE = 0.75
+_NEEDED_SNAPSHOTS = 5
+"""The four rewind points of the auditable rounds, and a newer snapshot."""
+_STORE_SHARE = 0.75
 """The part of the available disk space that a store may take. Other programs need some too."""
-DIRECTORY_BYTES = 2 << 20
-"""The part of --store-gb that directories may take: 256 of blobs and as many of pins, of 4 kB."""
+_MIN_BYTES = 4 << 20
+"""The smallest store. The blobs of a tiny model consist mostly of headers."""
 _USUAL_BYTES = 16 << 30
 """The smallest default budget of a store, in bytes, however small the model."""
 _PEERS = 16
@@ -35,6 +35,8 @@ _PEERS = 16
 
 That also holds a sharded round of any size: a peer's own update, its group's pieces and the sums.
 """
+_OLD_UPDATES = 2
+"""What a peer keeps of an old sharded round, in updates: its own, and the sums."""
 _AUDITED_UPDATES = 0.5
 """The updates per round that are added for those that audits fetch, and for eviction's margin."""
 _SPARE_BYTES = 16 << 20
@@ -77,22 +79,64 @@ def estimate_written_bytes(config: RunConfig, members: int, bits: float) -> int:
     return updates_bytes + snapshots_bytes + checkpoints_bytes
 
 
-def choose_store_bytes(config: RunConfig) -> int:
-    """Size the store for the kept snapshots and updates and an audit, with any number of members.
+def choose_store_bytes(
+    config: RunConfig, tier: Tier | None = UNIVERSAL, *, is_founder: bool = False
+) -> int:
+    """Return the default size of a peer's store. A witness has no `tier`."""
+    needed_bytes = _count_needed_bytes(config, tier)
+    if is_founder:  # it serves the old rewind points and updates that volunteers have evicted
+        updates = rules_of(config).intervals.kept_rounds * _count_round_updates(config)
+        needed_bytes += max(needed_bytes, round(updates * estimate_update_bytes(config)))
+    return max(_USUAL_BYTES, needed_bytes)
 
-    With groups of r reducers, a round takes at most the size of max(2r - 1, 1.5r + 1) updates. A
-    run with too few peers for two groups stores all updates. In a larger run a peer stores its own
-    update, the sums, and its shard of the others' updates, which is worth at most 1.5r - 1. With
-    very large groups or many excused reducers, the store evicts the earliest rounds.
+
+def _count_needed_bytes(config: RunConfig, tier: Tier | None) -> int:
+    """Count the snapshots, updates and files with which a peer can audit any auditable round.
+
+    Of an old sharded round, it needs only the sums and its own update. If many rounds are too small
+    for shards, the store evicts the earliest, and an audit downloads them again.
     """
-    rules = rules_of(config)
-    most_updates = max(2 * rules.group_size - 1, 1.5 * rules.group_size + 1)
-    updates = min(_PEERS, config.members.max_members, most_updates)
-    round_bytes = round((updates + _AUDITED_UPDATES) * estimate_update_bytes(config))
-    snapshots_bytes = (KEPT_SNAPSHOTS + MAX_REWIND_POINTS) * count_state_bytes(config)
-    needed_bytes = snapshots_bytes + rules.intervals.kept_rounds * round_bytes
-    needed_bytes += count_spilled_bytes(config)
-    return max(_USUAL_BYTES, needed_bytes, REWIND_SHARE * snapshots_bytes)
+    intervals = rules_of(config).intervals
+    updates = intervals.piece_rounds * _count_round_updates(config)
+    updates += (intervals.kept_rounds - intervals.piece_rounds) * _OLD_UPDATES
+    updates += intervals.kept_rounds * _AUDITED_UPDATES
+    updates_bytes = round(updates * estimate_update_bytes(config))
+    if tier is None:  # a witness downloads a snapshot to recompute the weights
+        return updates_bytes + count_state_bytes(config)
+    snapshots_bytes = _NEEDED_SNAPSHOTS * count_state_bytes(config, tier)
+    return updates_bytes + snapshots_bytes + count_spilled_bytes(config)
+
+
+def count_least_store_bytes(config: RunConfig, tier: Tier | None = UNIVERSAL) -> int:
+    """Count the smallest store with which a peer does its duties, and can restart by itself.
+
+    It holds a rewind point, the updates up to the next, that next one, and the weights that an
+    audit rebuilds, which take no more than a third snapshot.
+    """
+    rounds = rules_of(config).intervals.point_rounds + 1
+    updates_bytes = round(rounds * _count_round_updates(config) * estimate_update_bytes(config))
+    if tier is None:
+        return max(_MIN_BYTES, updates_bytes + count_state_bytes(config))
+    return max(_MIN_BYTES, updates_bytes + 3 * count_state_bytes(config, tier))
+
+
+def _count_round_updates(config: RunConfig) -> float:
+    """Return the most that a peer stores of a new round, in updates.
+
+    With groups of r reducers, that is max(2r - 1, 1.5r + 1). A run with too few peers for two
+    groups stores all updates. In a larger run a peer stores its own update, the sums, and its shard
+    of the others' updates, which is worth at most 1.5r - 1.
+    """
+    size = rules_of(config).group_size
+    return min(_PEERS, config.members.max_members, max(2 * size - 1, 1.5 * size + 1))
+
+
+def count_lasting_snapshots(config: RunConfig, tier: Tier, store_bytes: int) -> int:
+    """Return how many snapshots a store never evicts.
+
+    They take the same share of any store. The founder's is twice as large, so it keeps all points.
+    """
+    return max(1, _NEEDED_SNAPSHOTS * store_bytes // _count_needed_bytes(config, tier))
 
 
 def limit_to_disk(store_bytes: int, folder: Path, reserved_bytes: int = 0) -> int:
@@ -103,19 +147,7 @@ def limit_to_disk(store_bytes: int, folder: Path, reserved_bytes: int = 0) -> in
     # What the store holds already counts as available, or each restart would shrink it.
     held_bytes = BlobStore.open(folder, store_bytes).measure_bytes()
     available_bytes = max(0, held_bytes + shutil.disk_usage(folder).free - reserved_bytes)
-    return min(store_bytes, int(available_bytes * STORE_SHARE))
-
-
-def require_room(config: RunConfig, tier: Tier | None, store_bytes: int, folder: Path) -> None:
-    """Raise StorageError if the store cannot hold even one snapshot."""
-    needed = 0 if tier is None else count_state_bytes(config, tier)
-    if needed > store_bytes:
-        raise StorageError(
-            f"a snapshot of the run takes {round_off(needed / 1e9)} GB, but the store in "
-            f"{str(folder)!r} is limited to {round_off(store_bytes / 1e9)} GB",
-            "free some space there, choose a directory on a larger disk with --home, or raise "
-            "--store-gb if you set it",
-        )
+    return min(store_bytes, int(available_bytes * _STORE_SHARE))
 
 
 def count_spare_bytes(config: RunConfig) -> int:

@@ -41,6 +41,7 @@ from psyche_p2p.common.ids import PeerId, can_replay
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.precision import Precision
+from psyche_p2p.model.spec.memory import count_working_bytes
 from psyche_p2p.objectives.distillation import get_targets
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
@@ -50,7 +51,7 @@ from psyche_p2p.training.arithmetic import adopt, list_unlike, use_threads
 from psyche_p2p.training.audits.coroutine import Coroutine
 from psyche_p2p.training.audits.distance import FAR, measure_distance, measure_projection
 from psyche_p2p.training.audits.past import HeldWeights, PastWeights, read_header, recall_command
-from psyche_p2p.training.audits.spill import copy_to_host
+from psyche_p2p.training.audits.spill import copy_to_host, has_room
 from psyche_p2p.training.batches import RoundBatch, open_batch_maker, read_batch
 from psyche_p2p.training.devices.memory import (
     choose_audit_device,
@@ -253,6 +254,8 @@ class AuditExecutor:
         if state.model is not self._state.model:
             self._call.suspend()
             return
+        if not has_room(state.store, count_working_bytes(state.config, state.tier)):
+            return  # the replay goes on, and this peer's own round has to wait
         gate = state.model.suffix_gate
         # `fit_memory` would retry after a library's out-of-memory error, but part of the replay's
         # tensors may be on the host by then. A ResourceError ends the replay instead.

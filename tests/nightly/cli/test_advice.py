@@ -6,7 +6,6 @@ import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
@@ -22,7 +21,6 @@ from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import load_run_config
 from psyche_p2p.model.spec.memory import estimate_bytes
 from psyche_p2p.node.storage.block_log import copied_log
-from psyche_p2p.node.storage.capacity import DIRECTORY_BYTES
 from psyche_p2p.node.storage.home import RunFolder
 from psyche_p2p.training.devices import memory
 from tests.support.cli.terminal import (
@@ -336,15 +334,13 @@ def test_machine_on_the_lan_whose_knock_no_owner_hears(world: World) -> None:
     until_trained(world, joiner)
 
 
-def test_store_without_room_for_a_snapshot(world: World) -> None:
+def test_disk_limit_below_the_least(world: World) -> None:
     owner = found(world)
     friend = add(world)
     join = f"{owner.read('join')} {friend.home}"
-    usual = friend.machine.options
-    friend.machine.options = replace(usual, store_bytes=DIRECTORY_BYTES + 1000)
-    assert "raise --store-gb if you set it" in refuse(friend, join)
-    friend.machine.options = usual
-    friend.enter(join)
+    advice = re.search(r"pass (--max-disk \S+) or more", refuse(friend, f"{join} --max-disk 0.1"))
+    assert advice is not None
+    friend.enter(f"{join} {advice[1]}")
     until_trained(world, friend)
 
 

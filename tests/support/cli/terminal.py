@@ -26,7 +26,7 @@ from psyche_p2p.node.run_directory import write_run_file
 from psyche_p2p.node.storage.home import Home
 
 START = "start 'my run'"
-_OF_THE_WORLD = ("name", "listen", "device", "threads", "micro_batch", "store_bytes", "assume_yes")
+_OF_THE_WORLD = ("name", "listen", "device", "threads", "micro_batch", "assume_yes")
 
 
 def find_command(text: object, name: str = "") -> str:

@@ -38,7 +38,6 @@ def options_of(home: Path, **changes: Any) -> PeerOptions:
         "device": "cpu",
         "threads": 1,
         "micro_batch": 4,
-        "store_bytes": 1 << 30,
         "assume_yes": True,
     }
     return PeerOptions(**values | changes)

@@ -400,7 +400,7 @@ def begin(store: BlobStore, sealed: SealedBlob) -> PartialBlob:
 
 def test_temporary_file_takes_from_the_budget_while_it_is_mapped(store: BlobStore) -> None:
     mapped = store.map_temporary(BUDGET // 2)
-    with pytest.raises(StorageError, match="raise the store's budget"):
+    with pytest.raises(StorageError, match="raise --max-disk"):
         store.map_temporary(BUDGET // 4)  # the last quarter is for the open rounds
     assert store.measure_bytes() > len(mapped)
     del mapped

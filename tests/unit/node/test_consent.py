@@ -77,7 +77,8 @@ async def test_question_shows_the_whole_footprint(options: PeerOptions) -> None:
         "a.example, b.example:81, huggingface.co; redirects may lead to *.huggingface.co, *.hf.co",
         "up to 100 MB",
         "base model 70 MB, data 30 MB",
-        f"(limit: 1.2 GB) in {options.home}",
+        f"(limit: 18 GB) in {options.home}",
+        "GB (--max-disk); with little space, this peer audits only recent work",
         "MB on a CPU, and more for audits (--max-memory)",
         "reads:    *.parquet in /datasets",
     ):
@@ -86,14 +87,14 @@ async def test_question_shows_the_whole_footprint(options: PeerOptions) -> None:
 
 @pytest.mark.parametrize(
     ("rounds", "disk"),
-    [(20, r"up to \d\d MB with 2 trainers \(limit: 17 GB\)"), (20_000, "up to 17 GB")],
+    [(20, r"up to \d\d\d MB with 2 trainers \(limit: 17 GB\)"), (20_000, "up to 17 GB")],
 )
 async def test_only_a_short_run_has_an_estimate_of_its_disk_use(
     options: PeerOptions, rounds: int, disk: str
 ) -> None:
     operator = Operator(agrees=True)
     config = make_config(run={"total_rounds": rounds})
-    await obtain_consent(config, replace(options, store_bytes=0), operator)
+    await obtain_consent(config, options, operator)
     assert re.search(f"disk: +{disk} in ", operator.questions[0])
 
 
@@ -184,18 +185,36 @@ async def test_downloaded_data_needs_no_space_again(
 
 
 @pytest.mark.parametrize(
-    ("free_gb", "store_gb", "fits"), [(27, 0, False), (35, 0, True), (35, 30, False), (35, 8, True)]
+    ("free_gb", "limit_gb", "fits"),
+    [(25, 0, False), (35, 0, True), (25, 50, False), (35, 50, True)],
 )
 def test_disk_that_the_community_preset_would_fill_is_refused(
-    options: PeerOptions, monkeypatch: pytest.MonkeyPatch, free_gb: int, store_gb: int, fits: bool
+    options: PeerOptions, monkeypatch: pytest.MonkeyPatch, free_gb: int, limit_gb: int, fits: bool
 ) -> None:
     """Its tokens and one snapshot take only 22 GB."""
     pins = {"data.manifest": HASH, "data.size_bytes": 20_700_000_000}
     config = with_changes(load_run_config(Path("fineweb-124m")), pins)
-    options = replace(options, store_bytes=store_gb * 10**9)
+    options = replace(options, max_disk_bytes=limit_gb * 10**9)
     pretend_free(monkeypatch, free_gb * 1e9)
     with nullcontext() if fits else pytest.raises(StorageError, match="--home"):
         require_disk(config, options, compute_footprint(config, options))
+
+
+@pytest.mark.parametrize("tier", [0, None], ids=["trainer", "witness"])
+async def test_limit_below_the_least_is_refused_with_a_figure_that_is_accepted(
+    options: PeerOptions, tier: Tier | None
+) -> None:
+    config = make_config(data=HTTP | PIN)
+    options = replace(options, tier=tier)
+    with pytest.raises(StorageError, match="needs at least") as refusal:
+        await obtain_consent(config, replace(options, max_disk_bytes=10**8), Operator(agrees=True))
+    assert is_untouched(options)
+    (figure,) = re.findall(r"--max-disk (\S+) or more", str(refusal.value))
+    least_bytes = round(float(figure) * 1e9)
+    footprint = compute_footprint(config, replace(options, max_disk_bytes=least_bytes))
+    assert footprint.disk_bytes == least_bytes
+    with pytest.raises(StorageError):
+        compute_footprint(config, replace(options, max_disk_bytes=least_bytes - 10**6 - 1))
 
 
 @pytest.mark.parametrize(

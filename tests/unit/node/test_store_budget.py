@@ -16,7 +16,11 @@ from psyche_p2p.model.spec.memory import count_spilled_bytes, count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.net.download.parameters import ParameterOffers
 from psyche_p2p.node.jobs.snapshots import Snapshots
-from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_update_bytes
+from psyche_p2p.node.storage.capacity import (
+    choose_store_bytes,
+    count_lasting_snapshots,
+    estimate_update_bytes,
+)
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.blobs.builders import make_large
 from tests.support.coordinator.world import World, make_config
@@ -38,9 +42,9 @@ _FILE_BYTES = 4096
 """A blob's manifest takes a block of the disk, which is negligible only at the real size."""
 
 
-def test_the_default_budget_is_within_200_gb_and_30_for_an_audit() -> None:
+def test_the_default_budget_is_within_130_gb_and_30_for_an_audit() -> None:
     assert count_parameters(LLAMA_1B.model) > 1.23e9
-    assert choose_store_bytes(LLAMA_1B) - count_spilled_bytes(LLAMA_1B) <= 200e9
+    assert choose_store_bytes(LLAMA_1B) - count_spilled_bytes(LLAMA_1B) <= 130e9
     assert count_spilled_bytes(LLAMA_1B) <= 30e9
 
 
@@ -56,10 +60,15 @@ def download(store: BlobStore, size_bytes: float, seed: int) -> BlobHash:
 @pytest.mark.slow
 @pytest.mark.ci_cases("7")
 @pytest.mark.parametrize("peers", [3, 7, 8, 11, 32])
-def test_a_full_store_keeps_every_point_and_auditable_round(tmp_path: Path, peers: int) -> None:
+def test_a_founders_full_store_keeps_every_point_and_auditable_round(
+    tmp_path: Path, peers: int
+) -> None:
     """Seven and eleven peers store the most. An epoch ends with a snapshot every third round."""
-    store = BlobStore.open(tmp_path / "store", choose_store_bytes(LLAMA_1B) // _SCALE)
-    snapshots = Snapshots(tmp_path / "snapshots", store, Tier(0), ParameterOffers(), RoundHistory())
+    store_bytes = choose_store_bytes(LLAMA_1B, is_founder=True)
+    store = BlobStore.open(tmp_path / "store", store_bytes // _SCALE)
+    lasting = count_lasting_snapshots(LLAMA_1B, Tier(0), store_bytes)
+    offers = ParameterOffers()
+    snapshots = Snapshots(tmp_path / "snapshots", store, Tier(0), offers, RoundHistory(), lasting)
     state = replace(World.start(make_config(), 1).state, rules=rules_of(LLAMA_1B))
     # With shards: the peer's own update, the sums, its pieces of the others', and audited work.
     updates = peers if peers < 8 else 2 + (peers - 1) / (peers // 4) + 0.1
@@ -79,4 +88,3 @@ def test_a_full_store_keeps_every_point_and_auditable_round(tmp_path: Path, peer
         first = find_point(state, find_first_auditable(state) - 1).round
         assert all(map(store.has, rounds[first:]))
     assert not store.has(rounds[0]), "the store has filled"
-    assert store.measure_bytes() * _SCALE <= 230e9

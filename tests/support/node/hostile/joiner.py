@@ -126,7 +126,6 @@ class Machine:
             hub="https://huggingface.co",
             assume_yes=False,
             micro_batch=0,
-            store_bytes=FREE_BYTES,
         )
 
     def join(self, run: HostileRun, options: PeerOptions, permitted: Permissions) -> Iterator[str]:

@@ -30,6 +30,8 @@ from lab.localnet.plan import Plan, make_run_config
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.common.errors import ExitCode, LocalError, ResourceError
 from psyche_p2p.config import load_run_config
+from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.permission.footprint import estimate_footprint
 from psyche_p2p.node.storage.home import Home
 
 _ROUNDS = 20_000
@@ -102,8 +104,12 @@ def _live(folder: Path, rounds: int, changes: Sequence[str]) -> None:
         raise ResourceError("there is no Chromium to show the dashboard", "install chromium")
     plan = Plan(tiers=(0, 0))
     config = make_run_config(load_run_config(Path("nano")), plan, None, (*_CHANGES, *changes))
-    options = ("--store-gb", str(STORE_BYTES / 1e9), "--dashboard-port", "0")
-    network = LocalNetwork(plan, config, folder, None, arguments={0: options, 1: options})
+    arguments = {}
+    for index in range(2):
+        footprint = estimate_footprint(config, PeerOptions(), is_founder=index == 0)
+        limit_gb = (footprint.files_bytes + STORE_BYTES) / 1e9
+        arguments[index] = ("--max-disk", str(limit_gb), "--dashboard-port", "0")
+    network = LocalNetwork(plan, config, folder, None, arguments=arguments)
     with (
         training(network, rounds=1) as peers,
         browser.Browser(folder / "browser") as page,

@@ -9,9 +9,9 @@ from lab.bench.endurance.samples import Sample
 from psyche_p2p.observe.event_log import MAX_FILE_BYTES
 
 STORE_BYTES = 20_000_000
-"""The peers' --store-gb, which is full after some hundred rounds."""
+"""The peers' store, which is full after some hundred rounds."""
 _BUDGETS = {
-    "store": STORE_BYTES,
+    "store": STORE_BYTES + 2_000_000,  # with its directories
     "event log": 2 * MAX_FILE_BYTES,  # the file and its predecessor
     # Twice --keep-blocks and two epochs are about 10,000 blocks, of 1 kB each.
     "block log": 12_000_000,

@@ -20,7 +20,7 @@ from psyche_p2p.blobs.folders import StoreFolders
 from psyche_p2p.blobs.partial import PartialBlob
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import BlobHash
-from psyche_p2p.training.audits import spill
+from psyche_p2p.training.audits import replay, spill
 from psyche_p2p.wire import BlobKind
 
 
@@ -74,6 +74,7 @@ class Meter:
         with (
             patch.object(BlobStore, "publish", count_blob),
             patch.object(spill, "has_spare_ram", count_spill),
+            patch.object(replay, "has_room", lambda *_: True),  # it asks, and writes nothing
         ):
             yield
 

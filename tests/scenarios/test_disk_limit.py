@@ -1,0 +1,181 @@
+"""Volunteers with the least disk limit, in a run with the proportions of `fineweb-600m`."""
+
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+from lab.attacks.catalogue import Attack
+from lab.virtual.machine import Machine
+from lab.virtual.promises import verify_result
+from lab.virtual.scenes import lasting, limit_store, order, tiny_run, until_rewound
+from lab.virtual.world import World
+
+from psyche_p2p.blobs import BlobStore, read_layout
+from psyche_p2p.blobs.shards import read_index
+from psyche_p2p.common import events
+from psyche_p2p.config import RunConfig
+from psyche_p2p.node.jobs.auditor import Auditor
+from psyche_p2p.node.jobs.snapshots import read_offers
+from psyche_p2p.node.storage import capacity
+from psyche_p2p.wire import BlobKind, Verdict
+from psyche_p2p.wire.messages import OwnerAction
+
+_LIKE_THE_PRESET = (
+    "model.hidden_size=96",
+    "model.intermediate_size=384",
+    "model.max_tier=0",
+    "schedule.learning_rate=0.002",
+    'optimizer.state_dtype="float16"',
+    "optimizer.local_steps=2",
+    "optimizer.bits=2",
+    "committee.audit_fraction=0.1",  # with this deadline, a rewind point in every tenth round
+    "rounds.max_round_train_s=180",
+    "members.max_members=4",
+)
+
+
+def start_limited(world: World, count: int, *changes: str) -> tuple[RunConfig, list[Machine]]:
+    """Start a founder and volunteers with the least limit, of which the last can attack."""
+    config = tiny_run(*_LIKE_THE_PRESET, *changes)
+    machines = [world.add() for _ in range(count)]
+    for volunteer in machines[1:]:
+        limit_store(volunteer, config)
+    machines[-1].turn_byzantine()
+    world.start_run(config)
+    return config, machines
+
+
+def open_store(machine: Machine) -> BlobStore:
+    (path,) = machine.options.home.glob("runs/*/store")
+    return BlobStore.open(path, 0)
+
+
+def list_snapshots(machine: Machine) -> list[int]:
+    """Return the rounds of a machine's stored snapshots, oldest first."""
+    folder = machine.open_home().newest_run()
+    assert folder is not None
+    offers = read_offers(folder.snapshots)
+    return sorted(offer.param_round for offer in offers if open_store(machine).has(offer.blob_hash))
+
+
+def test_a_cheater_from_the_first_round_is_judged_late_and_rolled_back_in_full(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No audit draws the cheater, until the founder's finds work that is 18 rounds old."""
+    _, (founder, *volunteers, cheater) = start_limited(world, 4)
+    draw = Auditor._draw
+
+    def draw_late(auditor: Auditor, candidates: Iterable[tuple[Verdict, int]]) -> Verdict | None:
+        if world.last_round == 36 and auditor._member.peer == founder.id:
+            old = (work for work, _ in auditor._list_work(18, 19))
+            return next(work for work in old if work.peer == cheater.id)
+        return draw(auditor, [each for each in candidates if each[0].peer != cheater.id])
+
+    async def watch_nothing(*_: Any) -> None:
+        pass
+
+    monkeypatch.setattr(Auditor, "_draw", draw_late)
+    monkeypatch.setattr(Auditor, "watch", watch_nothing)
+    cheater.attack(Attack.OTHER_TEXT)
+    world.until_round(35)
+    assert list_snapshots(founder) == [0, 10, 20, 30]
+    assert all(min(list_snapshots(volunteer)) >= 20 for volunteer in volunteers)
+    assert all(volunteer.seen(events.Audited, verdict="pass") for volunteer in volunteers)
+
+    rewound = until_rewound(world, founder, *volunteers)
+    assert (rewound.to_round, rewound.lacked_round) == (0, None)
+    assert any(judge.seen(events.Audited, round=18, verdict="fail") for judge in volunteers)
+    assert not any(judge.seen(events.Audited, verdict="abstain") for judge in volunteers)
+    world.until_training(founder, *volunteers)
+    world.expect_one_root()
+
+
+def test_a_full_store_stays_within_the_limit_and_restarts_without_a_download(world: World) -> None:
+    config, (founder, restarted, *others) = start_limited(world, 4)
+    most_bytes = 0
+    for index in range(29):
+        world.until_round(index)
+        most_bytes = max(most_bytes, open_store(restarted).measure_bytes())
+    least_bytes = capacity.count_least_store_bytes(config)
+    assert 0.9 * least_bytes < most_bytes <= least_bytes < open_store(founder).measure_bytes()
+    for machine in world.machines:
+        machine.kill()
+    for machine in (restarted, *others):
+        machine.start()
+    world.until_training(restarted, *others)
+    assert not restarted.seen(events.Resynced)
+
+
+def test_without_the_founder_a_rollback_takes_the_best_point_and_says_so(world: World) -> None:
+    world.archive = world.folder / "archive"
+    _, (founder, *volunteers) = start_limited(world, 4, lasting(40))
+    world.until_round(33)
+    founder.interrupt()
+    world.until_exit(founder)
+    order(world, OwnerAction.REWIND, round=15)
+    world.patience_s = 3600
+    world.until(lambda: volunteers[0].seen(events.Rewound, lacked_round=10))
+    rewound = until_rewound(world, *volunteers)
+    assert rewound.to_round == 20
+    assert volunteers[0].has_logged("start the founder's peer, and run: psyche-peer run rewind 10")
+    founder.start()
+    world.until_training(founder, *volunteers)
+    world.expect_one_root()
+
+    order(world, OwnerAction.REWIND, round=10)
+    world.until(lambda: len(volunteers[0].seen(events.Rewound)) == 3)
+    assert until_rewound(world, *volunteers, founder).to_round == 10
+    world.until_training(founder, *volunteers)
+    world.expect_one_root()
+
+
+def test_a_shortened_rollback_is_verified(world: World) -> None:
+    world.archive = world.folder / "archive"
+    _, (founder, *volunteers) = start_limited(world, 3, lasting(36))
+    world.until_round(33)
+    folder = founder.open_home().newest_run()
+    assert folder is not None
+    for machine in world.machines:
+        own = machine.open_home().newest_run()
+        assert own is not None
+        for offer in read_offers(own.snapshots):
+            if offer.param_round == 10:
+                open_store(machine).remove(offer.blob_hash)
+    order(world, OwnerAction.REWIND, round=15)
+    world.patience_s = 3600
+    result = world.until_exit(founder)
+    assert [event.to_round for event in volunteers[0].seen(events.Rewound)] == [10, 20]
+    assert verify_result(world, result.newest, replay=1).verdict == "verified"
+
+
+def test_a_reducer_releases_the_old_pieces_of_others_but_not_its_own_or_the_sums(
+    world: World,
+) -> None:
+    _, (founder, *_) = start_limited(world, 4, "committee.group_size=2")
+    world.until_round(16)
+    store = open_store(founder)
+    pinned = store.folders.pinned()
+    audited = {(audit.round, audit.peer) for audit in founder.seen(events.Audited)}
+    held: dict[tuple[int, bool], int] = {}
+    for blob in filter(store.has, pinned):
+        view = read_layout(store.read(blob))
+        header = view.header
+        is_audited = {(header.round + ahead, header.producer) for ahead in (0, 1)} & audited
+        if header.kind is BlobKind.UPDATE and header.shard_count and not is_audited:
+            key = header.round, header.producer == founder.id
+            pieces = sum(entry.blob_hash in pinned for entry in read_index(view))
+            held[key] = max(held.get(key, 0), pieces)
+    assert (held[2, True], held[2, False]) == (2, 0)
+    assert held[12, False] > 0
+
+
+def test_a_peer_that_returns_makes_nobody_write_a_snapshot(world: World) -> None:
+    _, (founder, returner, *_) = start_limited(world, 4)
+    world.until_round(3)
+    returner.kill()
+    world.until_round(11)
+    returner.start()
+    world.until_training(returner)
+    world.pass_rounds(3)
+    assert [event.param_round for event in returner.seen(events.Resynced)] == [10]
+    assert all(index % 10 == 0 for index in list_snapshots(founder))
