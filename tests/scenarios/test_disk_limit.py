@@ -7,7 +7,7 @@ import pytest
 from lab.attacks.catalogue import Attack
 from lab.virtual.machine import Machine
 from lab.virtual.promises import verify_result
-from lab.virtual.scenes import lasting, limit_store, order, tiny_run, until_rewound
+from lab.virtual.scenes import limit_store, order, tiny_run, until_rewound
 from lab.virtual.world import World
 
 from psyche_p2p.blobs import BlobStore, read_layout
@@ -21,8 +21,9 @@ from psyche_p2p.wire import BlobKind, Verdict
 from psyche_p2p.wire.messages import OwnerAction
 
 _LIKE_THE_PRESET = (
-    "model.hidden_size=96",
-    "model.intermediate_size=384",
+    "model.hidden_size=64",
+    "model.intermediate_size=256",
+    "data.sequence_length=8",
     "model.max_tier=0",
     "schedule.learning_rate=0.002",
     'optimizer.state_dtype="float16"',
@@ -61,13 +62,14 @@ def list_snapshots(machine: Machine) -> list[int]:
 def test_a_cheater_from_the_first_round_is_judged_late_and_rolled_back_in_full(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No audit draws the cheater, until the founder's finds work that is 18 rounds old."""
+    """No audit draws the cheater, until the founder's finds work of round 17."""
     _, (founder, *volunteers, cheater) = start_limited(world, 4)
     draw = Auditor._draw
+    late_rounds = [17]
 
     def draw_late(auditor: Auditor, candidates: Iterable[tuple[Verdict, int]]) -> Verdict | None:
-        if world.last_round == 36 and auditor._member.peer == founder.id:
-            old = (work for work, _ in auditor._list_work(18, 19))
+        if world.last_round >= 33 and auditor._member.peer == founder.id and late_rounds:
+            old = (work for work, _ in auditor._list_work(late_rounds.pop(), 18))
             return next(work for work in old if work.peer == cheater.id)
         return draw(auditor, [each for each in candidates if each[0].peer != cheater.id])
 
@@ -77,14 +79,14 @@ def test_a_cheater_from_the_first_round_is_judged_late_and_rolled_back_in_full(
     monkeypatch.setattr(Auditor, "_draw", draw_late)
     monkeypatch.setattr(Auditor, "watch", watch_nothing)
     cheater.attack(Attack.OTHER_TEXT)
-    world.until_round(35)
+    world.until_round(32)
     assert list_snapshots(founder) == [0, 10, 20, 30]
     assert all(min(list_snapshots(volunteer)) >= 20 for volunteer in volunteers)
     assert all(volunteer.seen(events.Audited, verdict="pass") for volunteer in volunteers)
 
     rewound = until_rewound(world, founder, *volunteers)
     assert (rewound.to_round, rewound.lacked_round) == (0, None)
-    assert any(judge.seen(events.Audited, round=18, verdict="fail") for judge in volunteers)
+    assert any(judge.seen(events.Audited, round=17, verdict="fail") for judge in volunteers)
     assert not any(judge.seen(events.Audited, verdict="abstain") for judge in volunteers)
     world.until_training(founder, *volunteers)
     world.expect_one_root()
@@ -107,8 +109,7 @@ def test_a_full_store_stays_within_the_limit_and_restarts_without_a_download(wor
 
 
 def test_without_the_founder_a_rollback_takes_the_best_point_and_says_so(world: World) -> None:
-    world.archive = world.folder / "archive"
-    _, (founder, *volunteers) = start_limited(world, 4, lasting(40))
+    _, (founder, *volunteers) = start_limited(world, 4)
     world.until_round(33)
     founder.interrupt()
     world.until_exit(founder)
@@ -131,10 +132,8 @@ def test_without_the_founder_a_rollback_takes_the_best_point_and_says_so(world: 
 
 def test_a_shortened_rollback_is_verified(world: World) -> None:
     world.archive = world.folder / "archive"
-    _, (founder, *volunteers) = start_limited(world, 3, lasting(36))
+    _, (founder, *volunteers) = start_limited(world, 3, f"run.total_tokens={36 * 12 * 8}")
     world.until_round(33)
-    folder = founder.open_home().newest_run()
-    assert folder is not None
     for machine in world.machines:
         own = machine.open_home().newest_run()
         assert own is not None

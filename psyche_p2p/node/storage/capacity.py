@@ -26,8 +26,8 @@ _NEEDED_SNAPSHOTS = 5
 """The four rewind points of the auditable rounds, and a newer snapshot."""
 _STORE_SHARE = 0.75
 """The part of the available disk space that a store may take. Other programs need some too."""
-_MIN_BYTES = 4 << 20
-"""The smallest store. The blobs of a tiny model consist mostly of headers."""
+_OVERHEAD_BYTES = 12 << 10
+"""The disk space for a blob's header, its manifest and the rest of its last block."""
 _USUAL_BYTES = 16 << 30
 """The smallest default budget of a store, in bytes, however small the model."""
 _PEERS = 16
@@ -114,10 +114,11 @@ def count_least_store_bytes(config: RunConfig, tier: Tier | None = UNIVERSAL) ->
     audit rebuilds, which take no more than a third snapshot.
     """
     rounds = rules_of(config).intervals.point_rounds + 1
-    updates_bytes = round(rounds * _count_round_updates(config) * estimate_update_bytes(config))
+    update_bytes = estimate_update_bytes(config) + _OVERHEAD_BYTES
+    updates_bytes = round(rounds * _count_round_updates(config) * update_bytes)
     if tier is None:
-        return max(_MIN_BYTES, updates_bytes + count_state_bytes(config))
-    return max(_MIN_BYTES, updates_bytes + 3 * count_state_bytes(config, tier))
+        return updates_bytes + count_state_bytes(config)
+    return updates_bytes + 3 * count_state_bytes(config, tier)
 
 
 def _count_round_updates(config: RunConfig) -> float:
