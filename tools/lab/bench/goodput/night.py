@@ -253,6 +253,7 @@ def open_night(
     ):
         meter = Meter(world, scaled.factor)
         stack.enter_context(meter.watch_disks())
+        stack.enter_context(meter.limit_stores(planned))
         night = Night(world, case, acts, meter)
         night.add_machines(scaled)
         if is_simplified:

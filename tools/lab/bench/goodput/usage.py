@@ -1,25 +1,30 @@
 """The bytes that the machines of a simulated night send, write and keep, at the real model's size.
 
-The simulation has no token files, and logs and other small files are not counted. Its stores never
-fill up, so only the pinned blobs count as kept. Its machines have ample RAM, so what an audit would
-otherwise write to files is counted separately.
+The simulation has no token files, and logs and other small files are not counted. Its machines have
+ample RAM, so what an audit would otherwise write to files is counted separately, and their stores
+lack the room for those files.
 """
 
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from unittest.mock import patch
 
 from lab.virtual.machine import Machine
 from lab.virtual.scaled import count_tensor_bytes
 from lab.virtual.world import World
-from psyche_p2p.blobs import BlobStore, read_layout
+from psyche_p2p.blobs import BlobStore, read_layout, store
 from psyche_p2p.blobs.folders import StoreFolders
 from psyche_p2p.blobs.partial import PartialBlob
 from psyche_p2p.common import events
-from psyche_p2p.common.ids import BlobHash
+from psyche_p2p.common.ids import BlobHash, Tier
+from psyche_p2p.config import RunConfig
+from psyche_p2p.model.spec.memory import count_spilled_bytes
+from psyche_p2p.node.jobs import local_model
+from psyche_p2p.node.permission import disk, footprint
+from psyche_p2p.node.storage import capacity
 from psyche_p2p.training.audits import replay, spill
 from psyche_p2p.wire import BlobKind
 
@@ -58,11 +63,11 @@ class Meter:
     def watch_disks(self) -> Iterator[None]:
         publish = BlobStore.publish
 
-        def count_blob(store: BlobStore, partial: PartialBlob) -> BlobHash:
-            blob = publish(store, partial)
+        def count_blob(own: BlobStore, partial: PartialBlob) -> BlobHash:
+            blob = publish(own, partial)
+            view = read_layout(own.read(blob))
+            self._blob_bytes[blob] = self._scale(count_tensor_bytes(view))
             if not self._is_closed:
-                view = read_layout(store.read(blob))
-                self._blob_bytes[blob] = self._scale(count_tensor_bytes(view))
                 self.usage.blob_bytes[view.header.kind] += self._blob_bytes[blob]
             return blob
 
@@ -75,6 +80,32 @@ class Meter:
             patch.object(BlobStore, "publish", count_blob),
             patch.object(spill, "has_spare_ram", count_spill),
             patch.object(replay, "has_room", lambda *_: True),  # it asks, and writes nothing
+        ):
+            yield
+
+    @contextmanager
+    def limit_stores(self, planned: RunConfig) -> Iterator[None]:
+        """Give each store the default size for the planned run, and blobs their simulated size."""
+        list_stored = store._list_stored
+        spilled_bytes = count_spilled_bytes(planned)
+
+        def list_scaled(folders: StoreFolders) -> list[store._StoredBlob]:
+            return [
+                replace(blob, size_bytes=self._blob_bytes.get(blob.blob_hash, blob.size_bytes))
+                for blob in list_stored(folders)
+            ]
+
+        def choose_bytes(_: RunConfig, tier: Tier, *, is_founder: bool) -> int:
+            return capacity.choose_store_bytes(planned, tier, is_founder=is_founder) - spilled_bytes
+
+        def count_lasting(_: RunConfig, tier: Tier, store_bytes: int) -> int:
+            return capacity.count_lasting_snapshots(planned, tier, store_bytes + spilled_bytes)
+
+        with (
+            patch.multiple(store, _list_stored=list_scaled, _count_disk_bytes=self._scale),
+            patch.object(footprint, "choose_store_bytes", choose_bytes),
+            patch.object(disk, "limit_to_disk", lambda store_bytes, *_: store_bytes),
+            patch.object(local_model, "count_lasting_snapshots", count_lasting),
         ):
             yield
 
