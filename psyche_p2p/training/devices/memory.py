@@ -183,7 +183,9 @@ def available_bytes(device: torch.device) -> int:
 
 def has_spare_ram(size_bytes: int) -> bool:
     """Return whether the host has room for a copy that no memory plan provides for."""
-    return size_bytes <= _SPARE_SHARE * available_bytes(_CPU)
+    # What a limit leaves includes the libraries' memory, since a plan counts that too.
+    unused_bytes = _left_by_limit() - _allowance.library_bytes
+    return size_bytes <= _SPARE_SHARE * min(available_bytes(_CPU), unused_bytes)
 
 
 def cap_gpu_memory(device: torch.device) -> None:

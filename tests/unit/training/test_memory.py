@@ -320,6 +320,16 @@ def test_activation_estimate_covers_what_qk_norm_adds(config: RunConfig) -> None
     assert 1 <= (estimated - estimated_before) / (saved - saved_before) < 1.4  # with heap slack
 
 
+def test_a_spare_copy_gets_a_quarter_of_what_the_process_leaves_of_its_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    usage = SimpleNamespace(rss=900, shared=0)
+    monkeypatch.setattr(psutil.Process, "memory_info", lambda _: usage)
+    monkeypatch.setattr(memory, "_allowance", memory._Allowance(1000, library_bytes=500))
+    assert memory.has_spare_ram(25)
+    assert not memory.has_spare_ram(26)
+
+
 @pytest.mark.slow
 def test_memory_limit_checkpoints_activations_and_changes_no_update(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
