@@ -81,9 +81,11 @@ def test_two_ranks_step_behind_a_gate_as_one_process_does(tmp_path: Path) -> Non
         compare_rounds(team, single, commands)
 
 
-def test_two_ranks_rebase_as_one_process_does(tmp_path: Path) -> None:
+@pytest.mark.ci_cases("float16")
+@pytest.mark.parametrize("dtype", ["float32", "float16"])
+def test_two_ranks_rebase_as_one_process_does(tmp_path: Path, dtype: str) -> None:
     """In the last round there is only one sample, and so no step before the rebase."""
-    config = make_config("muloco")
+    config = make_config("muloco", optimizer={"state_dtype": dtype})
     lookahead = Lookahead(momentum_permille=600, trainers=1, samples=8)
     with (
         trainer_on("cpu,cpu", tmp_path, config, tier=0) as team,

@@ -19,7 +19,7 @@ from psyche_p2p.member.round_size import choose_lasting_bits
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import Step, Vector
-from psyche_p2p.optim.replica import Means, Replica
+from psyche_p2p.optim.replica import Arrays, Means, Replica
 from psyche_p2p.training.quantizing import quantize_update
 from tests.support.coordinator.world import make_config
 
@@ -119,7 +119,7 @@ def train_together(seed: int, bits: float) -> float:
         replica.weights[name][...] = parameter.detach().numpy()
     stripes = list_stripes(config)
     bound = replica.optimizer.compute_norm_bound(local_steps=1)
-    starts = [replica.weights] * MACHINES
+    starts: list[Arrays] = [replica.weights] * MACHINES
     for index, rows in enumerate(task.batches):
         updates = []
         for start, share in zip(starts, rows.chunk(MACHINES), strict=True):
