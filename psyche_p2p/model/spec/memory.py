@@ -163,19 +163,14 @@ def _count_large(model: ModelConfig, tier: Tier, helper: Helper | None) -> int:
     return sum(math.prod(shape) for name, shape in shapes if is_large_matrix(name, shape))
 
 
-def estimate_replica_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
-    """Estimate the host memory of a replica: its state, and the updates that it applies."""
-    return count_state_bytes(config, tier) + count_parameters(config.model, tier) * _UPDATE_BYTES
-
-
 def estimate_host_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
-    """Estimate the host memory of a trainer's replica, and of the weights that it predicts.
+    """Estimate the host memory of a trainer's replica, its own updates and its predicted weights.
 
     While a round waits for its rebase, the sum and the momentum of its early steps take the place
     of those weights (`optim/working.py`).
     """
-    predicted = count_parameters(config.model, tier) if config.optimizer.overlap else 0
-    return estimate_replica_bytes(config, tier) + predicted * FLOAT_BYTES
+    each_bytes = _UPDATE_BYTES + (FLOAT_BYTES if config.optimizer.overlap else 0)
+    return count_state_bytes(config, tier) + count_parameters(config.model, tier) * each_bytes
 
 
 def estimate_process_bytes(model: ModelConfig) -> int:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from psyche_p2p.annotators.teachers import is_server
 from psyche_p2p.common.errors import ConfigError, ModelError, StorageError
-from psyche_p2p.common.ids import Tier
+from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import RunConfig
 from psyche_p2p.data.hosts import HUB, HostPolicy
 from psyche_p2p.data.hub import REREAD_SHARE, count_kept_files
@@ -20,9 +20,14 @@ from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
 from psyche_p2p.model.spec.lora import BaseForm
 from psyche_p2p.model.spec.memory import (
     CPU,
+    Device,
+    count_momentum_bytes,
     count_state_bytes,
     count_weight_bytes,
     estimate_bytes,
+    estimate_host_bytes,
+    estimate_process_bytes,
+    estimate_replay_bytes,
     estimate_teacher_bytes,
     limit_cpu_micro_batch,
 )
@@ -44,6 +49,8 @@ from psyche_p2p.node.storage.capacity import (
 
 _NODE_BYTES = 200 << 20
 """The bytes of memory that the node and its libp2p daemon take, apart from updates."""
+_GPU_LIBRARY_BYTES = 160 << 20
+"""What a trainer loads only for a GPU, measured with a simulated one, and so without a driver."""
 _UPDATE_COPIES = 8
 """The number of updates that the node has in memory at one time, to validate and serve them."""
 _FURTHER_COPIES = 2
@@ -95,7 +102,7 @@ class Footprint:
     """Checkpoints are saved while the run goes on, and not only when this peer stops."""
     checkpoint_bytes: int = 0
     memory_bytes: int = 0
-    """The peak memory of all of the peer's processes, if it trains on a CPU."""
+    """The peak memory of all of the peer's processes; for a trainer, on a CPU."""
     serves_data: bool = False
     is_founder: bool = False
     """The founder keeps more than its duties need, on behalf of the other peers."""
@@ -181,7 +188,12 @@ def estimate_footprint(
     data = config.data
     store_bytes = choose_store_bytes(config, options.tier, is_founder=is_founder)
     if options.tier is None:
-        return Footprint(store_bytes, HostPolicy((), ()), is_founder=is_founder)
+        return Footprint(
+            store_bytes,
+            HostPolicy((), ()),
+            memory_bytes=estimate_witness_bytes(config),
+            is_founder=is_founder,
+        )
     places = list_places(data)
     data_from_peers = data.serve_to_peers and options.data_dir is None
     downloaded = [place for place in places if place.provider == "http" or data_from_peers]
@@ -279,6 +291,24 @@ def _estimate_memory(config: RunConfig, options: PeerOptions, tier: Tier) -> int
 def estimate_node_bytes(config: RunConfig) -> int:
     """Estimate the memory of a peer's processes other than its trainer."""
     return _NODE_BYTES + _UPDATE_COPIES * estimate_update_bytes(config)
+
+
+def estimate_witness_bytes(config: RunConfig) -> int:
+    """Estimate the peak memory of a witness, which holds the state only while it recomputes it."""
+    trainer_bytes = estimate_process_bytes(config.model) + count_state_bytes(config)
+    return estimate_node_bytes(config) + trainer_bytes
+
+
+def estimate_gpu_peer_bytes(config: RunConfig, tier: Tier, helper: Helper | None = None) -> int:
+    """Estimate the RAM that a peer needs to train all weights on a CUDA GPU, and to audit.
+
+    That includes Muon's momentum, for which a small GPU has no room.
+    """
+    libraries_bytes = estimate_process_bytes(config.model) + _GPU_LIBRARY_BYTES
+    own_bytes = libraries_bytes + estimate_host_bytes(config, tier)
+    momentum_bytes = count_momentum_bytes(config, tier, Device("cuda"), helper)
+    audit_bytes = estimate_replay_bytes(config, tier)
+    return estimate_node_bytes(config) + own_bytes + momentum_bytes + audit_bytes
 
 
 def estimate_peer_bytes(

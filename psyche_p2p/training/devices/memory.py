@@ -32,12 +32,11 @@ from psyche_p2p.model.spec.memory import (
     Device,
     count_frozen,
     count_momentum_bytes,
-    count_working_bytes,
+    count_state_bytes,
     estimate_bytes,
     estimate_host_bytes,
     estimate_process_bytes,
     estimate_replay_bytes,
-    estimate_replica_bytes,
     limit_cpu_micro_batch,
 )
 from psyche_p2p.model.spec.placement import (
@@ -162,7 +161,7 @@ def _find_host_shortage(
 ) -> str | None:
     need = estimate_process_bytes(config.model) + _overhead_bytes(config) + momentum_bytes
     if device is None:
-        need += estimate_replica_bytes(config, tier) + count_working_bytes(config, tier)
+        need += count_state_bytes(config, tier)
     elif device.type == "cuda":
         need += estimate_host_bytes(config, tier)
     have = available_bytes(_CPU)

@@ -18,12 +18,13 @@ from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
 from psyche_p2p.model.spec.memory import estimate_bytes
 from psyche_p2p.node.founding import sign_run
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.permission.consent import obtain_consent
+from psyche_p2p.node.permission.consent import describe_footprint, obtain_consent
 from psyche_p2p.node.permission.disk import require_disk
 from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.wire.messages import InviteCode
 from tests.support.coordinator.world import identity
+from tests.support.data.fineweb_hub import pin_like_fineweb
 from tests.support.node.builders import make_config, options_of
 
 HASH = "ab" * 32
@@ -252,6 +253,19 @@ def test_memory_shown_is_the_trainers_and_the_nodes(options: PeerOptions) -> Non
     shown = compute_footprint(config, options).memory_bytes
     assert 0 < shown - estimate_bytes(config, Tier(0), micro_batch=1) < 7e9
     assert compute_footprint(config, replace(options, max_memory_bytes=10**9)).memory_bytes == 10**9
+
+
+@pytest.mark.parametrize(
+    ("tier", "expected"),
+    [(0, "needs 12 GB of RAM, including audits"), (None, "1.5 GB, and 4.5 GB while it recomputes")],
+)
+def test_question_states_the_ram_of_a_gpu_peer_and_of_a_witness(
+    options: PeerOptions, tier: Tier | None, expected: str
+) -> None:
+    config = pin_like_fineweb(load_run_config(Path("fineweb-600m")))
+    options = replace(options, tier=tier)
+    lines = describe_footprint(config, options, compute_footprint(config, options))
+    assert expected in "\n".join(lines)
 
 
 def test_footprint_counts_the_tokenizer_in_every_checkpoint(options: PeerOptions) -> None:

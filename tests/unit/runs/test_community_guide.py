@@ -15,7 +15,7 @@ from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.spec import memory
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.permission.footprint import compute_footprint, estimate_node_bytes
+from psyche_p2p.node.permission.footprint import compute_footprint, estimate_gpu_peer_bytes
 from psyche_p2p.node.storage.capacity import estimate_update_bytes
 from psyche_p2p.runs.creation.plan import Planner
 from tests.support.data.fineweb_hub import pin_like_fineweb
@@ -45,16 +45,11 @@ def show(size_bytes: float) -> str:
     return f"{math.ceil(10 * size_gb) / 10 if size_gb < 10 else math.ceil(size_gb)} GB"
 
 
-def estimate_ram_bytes(config: RunConfig, tier: Tier) -> int:
-    return estimate_node_bytes(config) + memory.estimate_other_bytes(config, tier, memory.CPU)
-
-
 def describe_trainer(config: RunConfig, tier: Tier, helper: Helper | None = None) -> str:
     gpu_bytes = memory.estimate_bytes(
         config, tier, 1, _GPU, recomputes=True, offloads_momentum=True, helper=helper
     )
-    ram_bytes = estimate_ram_bytes(config, tier) + memory.estimate_replay_bytes(config, tier)
-    ram_bytes += memory.count_momentum_bytes(config, tier, _GPU, helper)
+    ram_bytes = estimate_gpu_peer_bytes(config, tier, helper)
     disk_bytes = compute_footprint(config, PeerOptions(tier=tier)).disk_bytes
     return f"{show(gpu_bytes)} | {show(ram_bytes)} | {show(disk_bytes)}"
 
@@ -66,15 +61,13 @@ def test_the_hardware_table_is_current() -> None:
     daily_gb = round(predicted.round_bytes * _DAY_S / predicted.round_s / 1e9, -1)
     trainer = compute_footprint(config, PeerOptions())
     witness = compute_footprint(config, PeerOptions(tier=None))
-    recount_bytes = estimate_node_bytes(config) + memory.estimate_process_bytes(config.model)
-    recount_bytes += memory.estimate_replica_bytes(config) + memory.count_working_bytes(config)
     require_in_guide(f"""\
 | Kind of peer | GPU memory | RAM | Disk, at most |
 |---|---|---|---|
 | Full model | {describe_trainer(config, _FULL)} |
 | Helper, `--helper-fraction 0.5` | {describe_trainer(config, _FULL, Helper(50))} |
 | Half width, `--tier 1` | {describe_trainer(config, Tier(1))} |
-| Witness | None | {show(recount_bytes)} | {show(witness.disk_bytes)} |
+| Witness | None | {show(witness.memory_bytes)} | {show(witness.disk_bytes)} |
 
 Each of sixteen peers sends and receives {daily_gb:.0f} GB of updates per day, \
 and {show(predicted.rounds * predicted.round_bytes)} in all. \

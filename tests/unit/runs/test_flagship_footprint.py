@@ -8,15 +8,13 @@ from lab.bench.scaling.utilization import JOBS, make_planner
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.model.spec import memory
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.permission.footprint import compute_footprint, estimate_node_bytes
+from psyche_p2p.node.permission.footprint import compute_footprint, estimate_gpu_peer_bytes
 from psyche_p2p.node.storage.capacity import choose_store_bytes
 from tests.support.data.fineweb_hub import pin_like_fineweb
 
 _PRESET = load_run_config(Path("fineweb-600m"))
 _FULL = Tier(0)
-_GPU = memory.Device("cuda", is_bfloat16=True)
 
 
 def test_the_store_takes_at_most_115_gb_with_audits_in_a_tenth_of_the_time() -> None:
@@ -34,14 +32,6 @@ def test_a_volunteer_needs_at_most_140_gb_of_disk(peers: int) -> None:
     assert footprint.data_bytes <= 1.25 * config.data.size_bytes, "audits download some again"
 
 
-def test_a_volunteer_with_a_gpu_or_a_witness_needs_at_most_16_gb_of_ram() -> None:
-    processes_bytes = estimate_node_bytes(_PRESET) + memory.estimate_process_bytes(_PRESET.model)
-    host_bytes = processes_bytes + memory.estimate_host_bytes(_PRESET)
-    # A GPU with little memory leaves its momentum in RAM.
-    momentum_bytes = memory.count_momentum_bytes(_PRESET, _FULL, _GPU, helper=None)
-    replay_bytes = memory.estimate_replay_bytes(_PRESET, _FULL)
-    auditing_trainer_bytes = host_bytes + momentum_bytes + replay_bytes
-    witness_bytes = processes_bytes + memory.estimate_replica_bytes(_PRESET)
-    recounting_witness_bytes = witness_bytes + memory.count_working_bytes(_PRESET)
-    assert auditing_trainer_bytes <= 16e9
-    assert recounting_witness_bytes <= 16e9
+def test_a_volunteer_with_a_gpu_needs_at_most_12_gb_of_ram_and_a_witness_7() -> None:
+    assert estimate_gpu_peer_bytes(_PRESET, _FULL) <= 12e9
+    assert compute_footprint(_PRESET, PeerOptions(tier=None)).memory_bytes <= 7e9

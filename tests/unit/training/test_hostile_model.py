@@ -12,6 +12,7 @@ from psyche_p2p.common.errors import ConfigError, ModelError, ResourceError, Ver
 from psyche_p2p.config import RunConfig
 from psyche_p2p.model.checkpoint.manifest import digest_file
 from psyche_p2p.model.hf.sandbox import describe_model
+from psyche_p2p.model.spec.memory import count_state_bytes, estimate_process_bytes
 from psyche_p2p.model.spec.tokenizer_files import describe_tokenizer_files, read_tokenizer_files
 from psyche_p2p.training.state import (
     open_replica_state,
@@ -154,6 +155,16 @@ def test_run_that_exceeds_host_memory_is_refused(
     setup = make_setup(tmp_path, make_config(**sections), 0, only_applies=only_applies)
     with pytest.raises(ResourceError, match="of host memory, the host has"):
         (open_replica_state if only_applies else open_training_state)(setup)
+
+
+@pytest.mark.slow
+def test_recount_needs_room_for_the_state_but_for_no_working_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = make_config(model={"vocab_size": 1 << 16})
+    free_bytes = estimate_process_bytes(config.model) + round(1.1 * count_state_bytes(config))
+    monkeypatch.setattr("psyche_p2p.training.devices.memory._free_on_machine", lambda: free_bytes)
+    open_replica_state(make_setup(tmp_path, config, 0, only_applies=True))
 
 
 def test_too_many_experts_are_refused_before_their_tensors_are_listed() -> None:

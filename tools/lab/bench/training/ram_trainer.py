@@ -32,6 +32,7 @@ def main() -> None:
     plug_in("cuda", has_values=False)
     import torch
 
+    from psyche_p2p.codec import Quantized
     from psyche_p2p.training import quantizing, state
     from psyche_p2p.training.__main__ import run_trainer
     from psyche_p2p.training.audits import coroutine, precision, replay
@@ -53,7 +54,10 @@ def main() -> None:
     wrap(state, "make_replica", _make_replica_of_ones)
     wrap(state, "require_sound_device", lambda *_: None)
     wrap(state, "choose_momentum_offload", lambda *_, **__: True)
-    with patch.object(coroutine.Coroutine, "is_due", new=True):  # pause after every micro-batch
+    with (
+        patch.object(coroutine.Coroutine, "is_due", new=True),  # pause after every micro-batch
+        patch.object(Quantized, "has_values_of", new=lambda *_: False),  # no replay is exact
+    ):
         run_trainer()
 
 
