@@ -113,7 +113,8 @@ def compare_logits(folder: Path) -> None:
     checkpoint = open_checkpoint(folder)
     with torch.no_grad():
         ours_btv = model_from_state(checkpoint.config, checkpoint.read_state())(tokens_bt)
-        theirs_btv = AutoModelForCausalLM.from_pretrained(folder)(tokens_bt).logits
+        theirs = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+        theirs_btv = theirs(tokens_bt).logits
     torch.testing.assert_close(theirs_btv, ours_btv, atol=1e-5, rtol=0)
 
 

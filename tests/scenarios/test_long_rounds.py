@@ -125,7 +125,7 @@ def test_rounds_of_25_minutes_admit_a_joiner_that_applies_the_missed_ones(world:
 
 
 def test_rounds_of_12_minutes_admit_a_joiner_that_downloads_a_snapshot(world: World) -> None:
-    # A joiner would prefer the snapshot only after some twenty rounds, whose sums outweigh it.
+    # A joiner would prefer the snapshot only after some ten rounds, whose sums outweigh it.
     with patch.object(weights, "count_state_bytes", return_value=0):
         late = play(world, growth=42, missed_rounds=6, rounds=10)
     require_no_timeout(world, minutes=12)

@@ -12,6 +12,8 @@ import pytest
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.data.load import load_samples
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.runs.creation.origins import _FromFile
 from tests.support.cli import shell
@@ -57,6 +59,16 @@ def test_pins_follow_the_budget_also_in_a_copy_of_a_run(
     long = create(hub, copied, "long", "--tokens", 50 * FILE_TOKENS)
     assert len(long.data.hub.files) == 21
     assert "2.50 times the 16k tokens that the run has pinned" in capsys.readouterr().err
+
+
+def test_presets_state_is_in_float16_unless_it_begins_from_a_model(hub: FineWebHub) -> None:
+    budget = ("--tokens", 4 * FILE_TOKENS)
+    seeded = create(hub, "fineweb-124m", "seeded", *budget)
+    initial = open_checkpoint(hub.folder.with_name("seeded") / "checkpoint")
+    assert initial.dtype == "float16"
+    assert initial.compute_roots(seeded) == initial_roots(seeded)
+    tuned = create(hub, "fineweb-124m", "tuned", *budget, "--from", initial.folder)
+    assert tuned.optimizer.state_dtype == "float32"
 
 
 def test_a_budget_in_minutes_pins_files_for_its_tokens(hub: FineWebHub) -> None:
