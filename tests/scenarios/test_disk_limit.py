@@ -1,7 +1,6 @@
 """Volunteers with the least disk limit, in a run with the proportions of `fineweb-600m`."""
 
 from collections.abc import Iterable
-from typing import Any
 
 import pytest
 from lab.attacks.catalogue import Attack
@@ -13,12 +12,15 @@ from lab.virtual.world import World
 from psyche_p2p.blobs import BlobStore, read_layout
 from psyche_p2p.blobs.shards import read_index
 from psyche_p2p.common import events
+from psyche_p2p.common.ids import RoundIndex, Tier
 from psyche_p2p.config import RunConfig
+from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.node.jobs.auditor import Auditor
 from psyche_p2p.node.jobs.snapshots import read_offers
 from psyche_p2p.node.storage import capacity
 from psyche_p2p.wire import BlobKind, Verdict
 from psyche_p2p.wire.messages import OwnerAction
+from psyche_p2p.wire.records import ClosedRound
 
 _LIKE_THE_PRESET = (
     "model.hidden_size=64",
@@ -62,22 +64,19 @@ def list_snapshots(machine: Machine) -> list[int]:
 def test_a_cheater_from_the_first_round_is_judged_late_and_rolled_back_in_full(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No audit draws the cheater, until the founder's finds work of round 17."""
+    """No audit draws the cheater, until the founder suspects its work of round 17 in round 33."""
     _, (founder, *volunteers, cheater) = start_limited(world, 4)
     draw = Auditor._draw
-    late_rounds = [17]
 
-    def draw_late(auditor: Auditor, candidates: Iterable[tuple[Verdict, int]]) -> Verdict | None:
-        if world.last_round >= 33 and auditor._member.peer == founder.id and late_rounds:
-            old = (work for work, _ in auditor._list_work(late_rounds.pop(), 18))
-            return next(work for work in old if work.peer == cheater.id)
+    def draw_others(auditor: Auditor, candidates: Iterable[tuple[Verdict, int]]) -> Verdict | None:
         return draw(auditor, [each for each in candidates if each[0].peer != cheater.id])
 
-    async def watch_nothing(*_: Any) -> None:
-        pass
+    async def suspect_late(auditor: Auditor, closed: ClosedRound) -> None:
+        if closed.round == 33 and auditor._member.peer == founder.id:
+            auditor.add(AuditAtOnce(cheater.id, Verdict(cheater.id, RoundIndex(17), Tier(0))))
 
-    monkeypatch.setattr(Auditor, "_draw", draw_late)
-    monkeypatch.setattr(Auditor, "watch", watch_nothing)
+    monkeypatch.setattr(Auditor, "_draw", draw_others)
+    monkeypatch.setattr(Auditor, "watch", suspect_late)
     cheater.attack(Attack.OTHER_TEXT)
     world.until_round(32)
     assert list_snapshots(founder) == [0, 10, 20, 30]

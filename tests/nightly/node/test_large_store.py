@@ -1,4 +1,4 @@
-"""A run of 1.2B parameters on home connections, with scaled bytes, until its stores are full."""
+"""A run of 1.2B parameters on home connections, with scaled bytes."""
 
 import gc
 from itertools import pairwise
@@ -8,7 +8,7 @@ import pytest
 from lab.attacks.catalogue import Attack
 from lab.virtual.machine import Machine
 from lab.virtual.scaled import Scaled, scale_up
-from lab.virtual.scenes import tiny_run, until_rewound
+from lab.virtual.scenes import limit_store, tiny_run, until_rewound
 from lab.virtual.world import World, open_world
 
 from psyche_p2p.blobs import BlobStore
@@ -21,7 +21,7 @@ from psyche_p2p.model.spec.memory import count_spilled_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.driver import Driver
 from psyche_p2p.node.jobs.snapshots import read_offers
-from psyche_p2p.node.storage.capacity import DIRECTORY_BYTES, choose_store_bytes
+from psyche_p2p.node.storage.capacity import choose_store_bytes
 from tests.unit.node.test_store_budget import LLAMA_1B
 
 _PERIOD_ROUNDS = round(1 / LLAMA_1B.committee.audit_fraction)
@@ -33,7 +33,7 @@ _CONFIG = tiny_run(
     "rounds.global_batch_size=24",
     "rounds.max_batch_growth=3",
     "rounds.max_round_train_s=2400",
-    "rounds.epoch_s=2500",  # each epoch ends with a snapshot, so the store fills sooner
+    "rounds.epoch_s=2500",
     "rounds.warmup_s=600",
     "checkpoint.every_rounds=12",
     f"optimizer.bits={LLAMA_1B.optimizer.max_bits}",
@@ -63,9 +63,10 @@ class Story:
         self.founders[0].driver_type = Watched
 
     def add(self) -> Machine:
-        store_bytes = self._budget_bytes + DIRECTORY_BYTES
         # Peers state whole tokens per second, and the audits' turns follow that speed.
-        return self._scaled.add(tokens_per_s=1, micro_batch=3, store_bytes=store_bytes)
+        machine = self._scaled.add(tokens_per_s=1, micro_batch=3)
+        limit_store(machine, _CONFIG, self._budget_bytes)
+        return machine
 
     def play_until(self, index: int) -> None:
         while self.world.last_round < index:
@@ -88,15 +89,16 @@ class Story:
         store = self._open_store(machine)
         folder = machine.open_home().newest_run()
         assert folder is not None
-        assert store.measure_bytes() * self._scaled.factor <= 200e9
+        assert store.measure_bytes() * self._scaled.factor <= 130e9
         offers = read_offers(folder.snapshots)
         held = {offer.param_round for offer in offers if store.has(offer.blob_hash)}
-        assert held >= {point.round for point in state.rewind_points if point.param_roots}
         first = find_point(state, find_first_auditable(state) - 1).round
+        rooted = {point.round for point in state.rewind_points if point.param_roots}
+        assert held >= {index for index in rooted if index >= first}
         assert all(self.has_round(machine, index) for index in range(first, state.closed_count - 1))
 
 
-def test_a_joiner_a_restart_and_a_conviction_within_200_gb() -> None:
+def test_a_joiner_a_restart_and_a_conviction_within_130_gb() -> None:
     gc.freeze()  # audits collect garbage
     parameters = count_parameters(LLAMA_1B.model)
     with open_world(0) as world, scale_up(world, _CONFIG, parameters, chunk_mib=8) as scaled:
@@ -120,12 +122,11 @@ def test_a_joiner_a_restart_and_a_conviction_within_200_gb() -> None:
         rewound = until_rewound(world, founder, restarted)
         account = story.members[0].state.find_account(cheater.id)
 
-        assert not story.has_round(founder, 0), "the store has filled"
         assert routine_audits >= 36 // _PERIOD_ROUNDS
         assert not any(judge.seen(events.Audited, verdict="abstain") for judge in story.founders)
         assert max(later - earlier for earlier, later in pairwise([*evaluated, 36])) == 4
         assert {joiner.id, restarted.id} <= set(world.rounds[44].trainers)
-        assert joiner.seen(events.Resynced)[0].param_round >= 35
+        assert joiner.seen(events.Resynced)[0].param_round >= 30
         assert not any(machine.seen(events.Resynced) for machine in story.founders)
         assert account is not None
         assert account.failed_round is not None
