@@ -37,8 +37,8 @@ That also holds a sharded round of any size: a peer's own update, its group's pi
 """
 _OLD_UPDATES = 2
 """What a peer keeps of an old sharded round, in updates: its own, and the sums."""
-_AUDITED_UPDATES = 0.5
-"""The updates per round that are added for those that audits fetch, and for eviction's margin."""
+_AUDITED_UPDATES = 0.4
+"""The further updates per round. Audits fetch two in ten rounds, and eviction needs a margin."""
 _SPARE_BYTES = 16 << 20
 _DISK_POLL_S = 2.0
 

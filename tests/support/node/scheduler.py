@@ -74,7 +74,7 @@ class Harness:
         self.blob = BLOB
         """The hash of the trainer's updates."""
         self.snapshot_s = 0.0
-        self.has_requested = False
+        self.apply_s = 0.5
         self.disk_is_free = asyncio.Event()
         self.disk_is_free.set()
         self.wanted: frozenset[Tier] = frozenset()
@@ -155,7 +155,7 @@ class Harness:
             case messages.Apply(ClosedRound(round=index)):
                 self._applied = index + 1
                 self.has_applied.set()
-                return messages.RoundApplied(index, param_roots(self._applied), 0.5)
+                return messages.RoundApplied(index, param_roots(self._applied), self.apply_s)
             case messages.ComputeUpdate():
                 assert on_computed is not None
                 return await self._train(command, on_computed)
@@ -233,7 +233,6 @@ class Harness:
 
     async def fetch(self, min_round: int = 0, *, may_request: bool = True) -> ParameterOffer:
         """Return another peer's snapshot."""
-        self.has_requested |= may_request
         if not min_round <= self._fetched <= self.history.closed_count:
             raise Unavailable("no peer has one")
         return ParameterOffer(Tier(0), RoundIndex(self._fetched), BLOB, 1)

@@ -506,6 +506,18 @@ def test_requested_snapshots_are_limited_to_a_share_of_the_time(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("apply_s", "rounds"), [(1.0, []), (25.0, [3, 6])])
+def test_snapshot_between_points_is_taken_only_if_a_restart_would_be_long(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, apply_s: float, rounds: list[int]
+) -> None:
+    harness = Harness(tmp_path, closed=8)
+    harness.apply_s = apply_s
+    monkeypatch.setattr(harness.store, "has", lambda _: True)  # so it skips no round
+    harness.work(ApplyRounds(), StoreParameters(frozenset()))
+    assert [offer.param_round for offer in harness.snapshots] == rounds
+
+
+@pytest.mark.slow
 def test_every_rewind_point_gets_a_snapshot_however_slow_that_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

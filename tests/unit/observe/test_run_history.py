@@ -338,6 +338,17 @@ def test_rewind_cuts_the_curves_once_even_if_the_block_log_is_replayed() -> None
     assert seen.rounds_closed == 12
 
 
+def test_shortened_rollback_counts_the_work_that_it_keeps_as_accepted_again() -> None:
+    first = Rewound(10, 4, 4 * ROUND_TOKENS)
+    history = history_of(first, Rewound(11, 8, 8 * ROUND_TOKENS, 4), history=after(10))
+    undone = {
+        closed.round
+        for closed in history.run_history.rounds
+        if any(part.outcome is UpdateFate.UNDONE for part in closed.work)
+    }
+    assert undone == {8, 9}
+
+
 def test_new_run_in_the_same_home_resets_the_history() -> None:
     history = history_of(RunFound("cd" * 32, "next", 50), history=after(10))
     assert summarize_at(history).training == ("training loss", [])

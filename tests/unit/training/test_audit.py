@@ -294,9 +294,26 @@ def test_narrower_work_is_replayed_on_the_own_model_and_waits_in_files(
     audits.abandon()
     train_meanwhile()
     assert files[-1] == 0
-    with patch.object(state.store, "max_bytes", 1), pytest.raises(StorageError, match="budget"):
+    with patch.object(state.store, "max_bytes", 1), pytest.raises(StorageError, match="max-disk"):
         replay_in_turns(audits, false)
     train_meanwhile()
+
+
+def test_replay_without_room_to_wait_runs_to_its_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(replay, "open_beside")
+    monkeypatch.setattr(spill, "has_spare_ram", lambda size_bytes: not size_bytes)
+    run = AuditedRun(tmp_path, make_config("muloco", 2), (FP32, FP32), samples=4)
+    run.play(2)
+    state = run.states[0]
+    # Files may take three quarters of a store. The rest of it holds the weights to start from.
+    state.store.max_bytes = (
+        (state.store.measure_bytes() + estimates.count_working_bytes(state.config)) * 4 // 3
+    )
+    result = AuditExecutor(state).run(Reexecute(run.describe(1), 0.0, 1), describe_auditor())
+    assert not isinstance(result, Suspended)
+    assert result.outcome == "pass"
 
 
 @each_optimizer
