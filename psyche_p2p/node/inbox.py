@@ -3,6 +3,7 @@
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 
 from psyche_p2p.common import events
 from psyche_p2p.common.clock import Clock
@@ -15,6 +16,7 @@ from psyche_p2p.net.gossip.pubsub import Gossip, Validation, ignore, validate_se
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.node.status.reporting import log_event
 from psyche_p2p.node.status.waits import WaitWatch
+from psyche_p2p.node.storage.writes import measure_written_bytes
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.wire import Envelope
 
@@ -49,6 +51,8 @@ class Dispatcher:
 
     def on_traffic(self, event: events.Event) -> None:
         """Emit a report of the network, and tell the member which peers are relayed."""
+        if isinstance(event, events.Traffic):
+            event = replace(event, written_bytes=measure_written_bytes())
         self.emit(event)
         if isinstance(event, events.PathsChanged):
             self.dispatch(PeersRelayed(frozenset(event.relayed)))

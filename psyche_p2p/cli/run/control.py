@@ -72,7 +72,8 @@ def status(
     By default, the command shows the run of this machine's peer. It downloads the block log (the
     run's history, as agreed by consensus) and verifies it from the first block, so you do not have
     to trust the peers that serve it. Losses are shown as the peers report them. If no peer is
-    reachable, this machine's copy of the log is used.
+    reachable, this machine's copy of the log is used. On a machine that takes part, the command
+    also shows its peer's traffic, disk writes and disk use.
 
     Exit codes: 6: no such network or run.
     """

@@ -96,7 +96,12 @@ def count_reserved_bytes(footprint: Footprint, folder: RunFolder) -> int:
 
 
 def count_missing(size_bytes: int, directory: Path) -> int:
-    """Return how many of `size_bytes` a directory does not hold yet.
+    """Return how many of `size_bytes` a directory does not hold yet."""
+    return max(0, size_bytes - measure_used_bytes(directory))
+
+
+def measure_used_bytes(directory: Path) -> int:
+    """Return the disk space that a directory's content takes.
 
     It counts allocated blocks and not file sizes, because partly downloaded files are sparse.
     """
@@ -104,7 +109,7 @@ def count_missing(size_bytes: int, directory: Path) -> int:
     for path in directory.rglob("*"):
         with suppress(FileNotFoundError):  # the trainer renames the files that it has finished
             blocks += path.lstat().st_blocks
-    return max(0, size_bytes - blocks * _STAT_BLOCK_BYTES)
+    return blocks * _STAT_BLOCK_BYTES
 
 
 def measure_free_bytes(home: Path) -> int:

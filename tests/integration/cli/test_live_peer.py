@@ -3,6 +3,7 @@
 import json
 import os
 import pty
+import resource
 import shlex
 import shutil
 import signal
@@ -224,6 +225,43 @@ def test_commands_that_need_no_model_run_without_torch(tmp_path: Path) -> None:
             witness.send_signal(signal.SIGINT)
             _, stderr = witness.communicate(timeout=WAIT_S)
         assert witness.returncode == ExitCode.OK, stderr
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts a process's disk writes")
+def test_status_shows_what_a_peer_has_used(tmp_path: Path, capsys: Capture) -> None:
+    def count_written_bytes() -> int:
+        return 512 * resource.getrusage(resource.RUSAGE_CHILDREN).ru_oublock
+
+    earlier_bytes = count_written_bytes()
+    with founding(tmp_path, trainers=2) as founder:
+        homes = (founder.home, tmp_path / "friend")
+        words = ("join", founder.code, "--yes", "--listen", "127.0.0.1", "--threads", "1")
+        with running(homes[1], *words) as friend:
+            read_until(friend, "root agreed rounds=2")
+            read_until(founder.process, "root agreed rounds=2")
+            run_json(capsys, "run", "amend", "--pause", "--home", founder.home)
+            read_until(friend, "phase=PAUSED")
+            assert run("run", "status", "--home", homes[1]) == ExitCode.OK
+            assert "sent to peers" in capsys.readouterr().out
+            for process in (friend, founder.process):
+                process.send_signal(signal.SIGINT)
+                process.communicate(timeout=WAIT_S)
+    all_written_bytes = count_written_bytes() - earlier_bytes
+
+    usages = [run_json(capsys, "run", "status", "--home", home)["usage"] for home in homes]
+    for home, usage, other in zip(homes, usages, reversed(usages), strict=True):
+        # The founder has also answered the commands of this test.
+        assert usage["sent_bytes"] == pytest.approx(other["received_bytes"], rel=0.2)
+        (store,) = run_json(capsys, "inspect", "blob", "--json", "--home", home)["stores"]
+        updates = [blob["size_bytes"] for blob in store["blobs"] if blob["kind"] == "update"]
+        assert 0 < sum(updates) <= usage["sent_bytes"] + usage["received_bytes"]
+        (folder,) = home.glob("runs/*")
+        used_kb, _ = subprocess.check_output(["du", "-sk", folder], text=True).split()
+        assert usage["disk_bytes"] == pytest.approx(1024 * int(used_kb), rel=0.02)
+        assert usage["written_bytes"] > sum(blob["size_bytes"] for blob in store["blobs"])
+    # The peers still write a little after their last count.
+    assert sum(usage["written_bytes"] for usage in usages) == pytest.approx(all_written_bytes, 0.1)
 
 
 @pytest.mark.nightly
