@@ -55,8 +55,8 @@ def test_sixteen_modest_gpus_move_as_little_as_planned() -> None:
             return world.now_s, sum(link.sent_bytes + link.received_bytes for link in links)
 
         # The first rounds find their size and their bits.
-        began_s, earlier_bytes = measure_after(7)
-        ended_s, moved_bytes = measure_after(19)
+        began_s, earlier_bytes = measure_after(5)
+        ended_s, moved_bytes = measure_after(15)
     daily_bytes = (moved_bytes - earlier_bytes) / 16 * 86400 / (ended_s - began_s)
     predicted = planner.predict(planned)
     assert daily_bytes <= 80e9

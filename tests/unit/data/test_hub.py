@@ -645,4 +645,4 @@ def test_the_prompt_shows_the_whole_download_the_traffic_and_the_cdn(hub: FineWe
     assert not footprint.hosts.permits("http://cas-bridge.xethub.hf.co/a")
     shown = "\n".join(describe_footprint(config, options, footprint))
     assert "huggingface.co; redirects may lead to *.huggingface.co, *.hf.co" in shown
-    assert "MB each way per round, with 4 trainers" in shown
+    assert "with 4 trainers, this peer sends about" in shown

@@ -15,16 +15,20 @@ from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.spec import memory
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.permission.footprint import compute_footprint, estimate_gpu_peer_bytes
+from psyche_p2p.node.permission.footprint import (
+    compute_footprint,
+    estimate_gpu_peer_bytes,
+)
+from psyche_p2p.node.permission.usage import describe_traffic, describe_writes
 from psyche_p2p.node.storage.capacity import estimate_update_bytes
 from psyche_p2p.runs.creation.plan import Planner
+from psyche_p2p.runs.creation.summary import summarize
 from tests.support.data.fineweb_hub import pin_like_fineweb
 from tests.support.paths import ROOT
 
 _GUIDE = (ROOT / "docs/how-to/community.md").read_text()
 _GPU = memory.Device("cuda", is_bfloat16=True)
 _FULL = Tier(0)
-_DAY_S = 86400
 
 
 def plan_for_sixteen_gpus() -> Planner:
@@ -57,8 +61,7 @@ def describe_trainer(config: RunConfig, tier: Tier, helper: Helper | None = None
 def test_the_hardware_table_is_current() -> None:
     planner = plan_for_sixteen_gpus()
     config = planner.plan_preset()
-    predicted = planner.predict(config)
-    daily_gb = round(predicted.round_bytes * _DAY_S / predicted.round_s / 1e9, -1)
+    usage = summarize(config, planner).usage
     trainer = compute_footprint(config, PeerOptions())
     witness = compute_footprint(config, PeerOptions(tier=None))
     require_in_guide(f"""\
@@ -69,10 +72,9 @@ def test_the_hardware_table_is_current() -> None:
 | Half width, `--tier 1` | {describe_trainer(config, Tier(1))} |
 | Witness | None | {show(witness.memory_bytes)} | {show(witness.disk_bytes)} |
 
-Each of sixteen peers sends and receives {daily_gb:.0f} GB of updates per day, \
-and {show(predicted.rounds * predicted.round_bytes)} in all. \
-Every trainer also downloads up to {show(trainer.data_bytes)} of tokens over the run, \
-and {show(trainer.weights_bytes)} of weights and optimizer state if it joins mid-run.""")
+Each of sixteen RTX 4090s {describe_traffic(usage)}, \
+including {show(trainer.data_bytes)} of tokens. It {describe_writes(usage)}. \
+Slower GPUs need less per day.""")
 
 
 def test_the_size_of_the_archive_is_current() -> None:

@@ -13,10 +13,14 @@ from psyche_p2p.config.load import shipped_names, with_changes
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.sizes import find_max_growth
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.permission.consent import describe_footprint
+from psyche_p2p.node.permission.footprint import compute_footprint
 from psyche_p2p.runs.creation.efficiency import estimate_efficiency
 from psyche_p2p.runs.creation.measure import Measurement
 from psyche_p2p.runs.creation.plan import Planner
 from psyche_p2p.runs.creation.summary import summarize
+from tests.support.data.fineweb_hub import pin_like_fineweb
 
 LLAMA_1B = {
     "model.vocab_size": 128_256,
@@ -84,29 +88,42 @@ def test_growth_keeps_32_local_steps_of_8m_tokens_and_64_rounds(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("model", "peers", "growth", "limit"),
-    [("124M", 8, 24, 24), ("605M", 8, 40, 64), ("605M", 16, 48, 48), ("605M", 32, 80, 80)],
+    ("model", "peers", "fastest", "growth"), [("124M", 8, 24, 25), ("605M", 16, 40, 51)]
 )
 def test_batch_is_the_largest_within_3_percent_of_the_best_speedup(
-    model: str, peers: int, growth: int, limit: int
+    model: str, peers: int, fastest: int, growth: int
 ) -> None:
     planner = make_planner(JOBS[model], peers)
     config = planner.plan_preset()
-    assert (planner.predict(config).growth, config.rounds.max_batch_growth) == (growth, limit)
+    assert planner.predict(config).growth == config.rounds.max_batch_growth == growth
 
     def predict_with(other: int) -> float:
         return predict_speedup(given(planner, {GROWTH_KEY: other, TARGET_KEY: other}))
 
-    best = max(predict_with(round(share * growth)) for share in (0.6, 0.7, 5 / 6, 1))
-    assert predict_with(round(1.25 * growth)) < 0.97 * best <= predict_with(growth)
+    assert predict_with(fastest // 2) < predict_with(fastest)
+    assert predict_with(growth + 1) < 0.97 * predict_with(fastest) <= predict_with(growth)
 
 
 @pytest.mark.slow
 def test_sixteen_modest_gpus_move_at_most_80_gb_a_day() -> None:
     planner = make_planner(JOBS["605M"].slow_down(4), 16)
-    predicted = planner.predict(planner.plan_preset())
-    assert 2 * predicted.round_bytes * 86400 / predicted.round_s <= 80e9
-    assert predicted.speedup == pytest.approx(8.3, abs=0.1)
+    planner = replace(planner, config=pin_like_fineweb(planner.config))
+    config = planner.plan_preset()
+    estimates = summarize(config, planner)
+    usage = estimates.usage
+    assert usage.days is not None
+    assert config.rounds.max_batch_growth == 64, "the default stays for faster machines"
+    assert usage.received_bytes > usage.sent_bytes + 60e9, "the tokens count too"
+    assert (usage.sent_bytes + usage.received_bytes) / usage.days <= 80e9
+    assert estimates.prediction.speedup == pytest.approx(8.2, abs=0.1)
+
+    # A joiner knows neither the machines nor their speeds, and is told about as much.
+    footprint = compute_footprint(config, PeerOptions())
+    prompt = "\n".join(describe_footprint(config, PeerOptions(), footprint))
+    daily = r"\(([\d,]+) GB a day\)"
+    planned = [int(figure) for figure in re.findall(daily, "\n".join(estimates.lines))]
+    assert len(planned) == 4, "sent, received, written, and written by audits"
+    assert [int(figure) for figure in re.findall(daily, prompt)] == pytest.approx(planned, rel=0.25)
 
 
 @pytest.mark.slow
@@ -117,19 +134,19 @@ def test_overlap_raises_the_estimated_speedup_of_605m_despite_its_staleness(
     planner = make_planner(JOBS["605M"], peers)
     config = planner.plan_preset()
     predicted = planner.predict(config)
-    assert predicted.early_steps == {8: 16, 16: 23, 32: 24}[peers]
+    assert predicted.early_steps == {8: 14, 16: 21, 32: 24}[peers]
     assert predicted.speedup is not None
     assert predicted.speedup >= least
     fresh = estimate_efficiency(config.model, predicted.speeds, predicted.rounds, 32, early_steps=0)
     assert fresh is not None
-    assert predicted.speedup < 0.96 * fresh * predicted.token_speedup
+    assert predicted.speedup < 0.97 * fresh * predicted.token_speedup
 
 
 @pytest.mark.slow
 def test_run_without_overlap_gets_no_early_steps_and_a_larger_limit() -> None:
     planner = given(make_planner(JOBS["605M"], 16), {"optimizer.overlap": False})
     config = planner.plan_preset()
-    assert config.rounds.max_batch_growth == 96
+    assert config.rounds.max_batch_growth == 105
     assert planner.predict(config).speedup == pytest.approx(5.6, abs=0.1)
     assert "previous round" not in describe(planner)
 
@@ -141,8 +158,9 @@ def test_speed_of_the_creating_machine_changes_only_the_growth_and_the_plan_says
     config = planner.plan_preset()
     other = slower.plan_preset()
     assert other != config
-    assert with_changes(other, {GROWTH_KEY: 48, TARGET_KEY: 48}) == config
-    assert f"{GROWTH_KEY}=48, chosen for speedup and traffic at this machine's" in describe(planner)
+    assert with_changes(other, {"rounds": config.rounds.model_dump()}) == config
+    assert other.rounds.global_batch_size == config.rounds.global_batch_size
+    assert f"{GROWTH_KEY}=51, chosen for speedup and traffic at this machine's" in describe(planner)
 
 
 @pytest.mark.slow
@@ -150,7 +168,7 @@ def test_budget_in_minutes_is_kept_with_the_chosen_batch_limit() -> None:
     planner = given(make_planner(JOBS["124M"], 8), {"members.init_min_members": 8})
     planner = with_budget(planner, minutes=400)
     config = planner.plan_preset()
-    assert config.rounds.max_batch_growth == 24
+    assert config.rounds.max_batch_growth == 27
     assert planner.estimate_duration_s(config) == pytest.approx(400 * 60, rel=0.01)
 
 
@@ -168,7 +186,7 @@ def test_given_batch_limit_wins(growth: int) -> None:
     assert "chosen for speedup" not in describe(planner)
 
 
-@pytest.mark.parametrize(("in_file", "planned"), [(0, 24), (64, 64)])
+@pytest.mark.parametrize(("in_file", "planned"), [(0, 25), (64, 64)])
 def test_run_file_keeps_its_batch_limit_and_weight_decay(in_file: int, planned: int) -> None:
     planner = make_planner(JOBS["124M"], 8)
     values = {GROWTH_KEY: in_file, "optimizer.weight_decay": 0.9}

@@ -168,17 +168,18 @@ def test_summary_has_the_time_on_the_chosen_machines() -> None:
     assert "for the same tokens" not in advise(**run)
 
 
-def test_summary_states_heavy_writes_and_warns_of_an_endless_run() -> None:
+def test_summary_states_the_writes_and_warns_of_an_endless_run() -> None:
     def describe_disk(sample_s: float, rounds: int) -> str:
         planner = make_planner(changes=RUN_OF_48, link_mbit=1e6, tokens=rounds * 48 * 1024)
         planner = replace(planner, measured=replace(IDEAL, sample_s=sample_s))
         return "\n".join(summarize(planner.plan_fine_tuning(), planner).lines)
 
-    # A round writes two updates of 70 MB, a 16th of a snapshot of 1.6 GB, and a tenth of 540 MB.
-    assert "writes" not in describe_disk(9.6, 100)
-    assert describe_disk(8, 1000).endswith("GB in total, at 110 GB per day")
-    assert "writes" not in describe_disk(11, 1000)
+    assert "a day" not in describe_disk(1, 100), "the run is shorter"
+    # A round writes two updates of 70 MB, a tenth of one for audits, and a 32nd of a snapshot of
+    # 1.6 GB. Catching up adds a quarter of an update.
+    assert re.search(r"writes about 2\d0 GB \(\d+ GB a day\)", describe_disk(8, 1000))
+    assert "SSD" not in describe_disk(8, 1000)
     endless = describe_disk(11, 200_000)
-    assert re.search(r"warning: each machine writes about \d\d,000 GB in total", endless)
+    assert "warning: so many writes shorten the life of an SSD" in endless
     assert re.search(r"warning: this run takes about \d+ days on 2 machines", endless)
     assert "--minutes" not in endless
