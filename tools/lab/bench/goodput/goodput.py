@@ -44,6 +44,8 @@ from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.runs.creation.efficiency import estimate_efficiency
+from psyche_p2p.runs.creation.plan import Planner
+from psyche_p2p.runs.creation.summary import summarize
 from psyche_p2p.wire import BlobKind
 
 SEEDS = (0, 1, 2)
@@ -57,6 +59,10 @@ _MOST: dict[str, dict[str, float]] = {
     "124M-12": {"audits": 12},
     "605M-16": {
         "waiting": 9,
+        "sent": 147,
+        "written": 150,
+        "the plan's error in bytes sent": 25,
+        "the plan's error in bytes written": 25,
         "length of the end": RegressionBaseline(135.3).most,
         "first update after a return": 40,
     },
@@ -120,7 +126,7 @@ def play(trial: Trial) -> list[Figure]:
                 path.write_text(night.world.merge_logs())
     for mishap in account.mishaps:
         click.echo(f"{trial}: {mishap}", err=True)
-    return list(_list_figures(account, planned))
+    return [*_list_figures(account, planned), *_compare_usage(account, planner, planned)]
 
 
 def estimate_net_percent(account: Account, planned: RunConfig) -> float:
@@ -171,6 +177,21 @@ def _list_usage(account: Account) -> Iterator[Figure]:
     yield Figure("most pinned by the organizer", pinned[0] / 1e9, "GB")
     volunteers = (size_bytes for machine, size_bytes in pinned.items() if machine > 0)
     yield Figure("most pinned by a volunteer", max(volunteers) / 1e9, "GB")
+
+
+def _compare_usage(account: Account, planner: Planner, planned: RunConfig) -> Iterator[Figure]:
+    """Yield the errors of the plan's daily bytes. It is made without token files, as the night."""
+    stated = summarize(planned, planner).usage
+    assert stated.days is not None, "a plan has a duration"
+    pairs = {
+        "sent": (stated.sent_bytes, account.usage.sent_bytes),
+        "written": (stated.written_bytes, account.usage.written_bytes),
+    }
+    for name, (stated_bytes, size_bytes) in pairs.items():
+        daily_gb = stated_bytes / 1e9 / stated.days
+        yield Figure(f"{name} by the plan", daily_gb, "GB a day")
+        error = abs(daily_gb / account.compute_daily_gb(size_bytes) - 1)
+        yield Figure(f"the plan's error in bytes {name}", 100 * error, "%")
 
 
 def _play_all(trials: Sequence[Trial], jobs: int) -> Iterator[list[Figure]]:
