@@ -14,8 +14,9 @@ from numpy.typing import DTypeLike, NDArray
 
 _IN_CACHE = 1 << 15
 """The values that are converted at a time, so that the temporaries stay in the CPU cache."""
-_WIDENED = np.arange(1 << 16, dtype=np.uint16).view(np.float16).astype(np.float32)
-"""The value of each of float16's bit patterns."""
+with np.errstate(invalid="ignore"):  # on ARM, the signaling NaNs would cause a warning
+    _WIDENED = np.arange(1 << 16, dtype=np.uint16).view(np.float16).astype(np.float32)
+    """The value of each of float16's bit patterns."""
 # These are bit patterns of float32.
 _MAGNITUDE = 0x7FFF_FFFF
 _EXPONENT = 0x7F80_0000
