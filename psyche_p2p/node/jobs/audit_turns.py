@@ -120,6 +120,10 @@ class AuditTurns:
         self._is_offered = False
         return _find_hurried_turn_s(self._member.state) if is_hurried else self._allowed_s
 
+    def find_spare_s(self, turn_s: float) -> float:
+        """Return how much longer a turn may take. It then fills half of the longest one."""
+        return max(0.0, find_longest_turn_s(self._member.state) / 2 - turn_s)
+
     def charge(self, seconds: float) -> None:
         """Count time that an audit has spent without hurrying."""
         # The charge is capped: a process that was stopped during its turn must not owe that time.

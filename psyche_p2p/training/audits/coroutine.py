@@ -60,6 +60,11 @@ class Coroutine[ResultT]:
             torch.accelerator.synchronize(self._device)
         return self._clock() >= self._deadline_s
 
+    @property
+    def overdue_s(self) -> float:
+        """The time since the call has become due."""
+        return self._clock() - self._deadline_s
+
     def suspend(self) -> None:
         """From within the call: wait for the next `resume`, or raise CancelledError."""
         self._suspended.release()

@@ -51,7 +51,7 @@ from psyche_p2p.training.arithmetic import adopt, list_unlike, use_threads
 from psyche_p2p.training.audits.coroutine import Coroutine
 from psyche_p2p.training.audits.distance import FAR, measure_distance, measure_projection
 from psyche_p2p.training.audits.past import HeldWeights, PastWeights, read_header, recall_command
-from psyche_p2p.training.audits.spill import copy_to_host, has_room
+from psyche_p2p.training.audits.spill import copy_to_host, needs_files
 from psyche_p2p.training.batches import RoundBatch, open_batch_maker, read_batch
 from psyche_p2p.training.devices.memory import (
     choose_audit_device,
@@ -142,6 +142,7 @@ class AuditExecutor:
         self._past: PastWeights | None = None
         """The weights that `rebuild` prepares for the next replay."""
         self._earlier_samples = 0
+        self._spare_s = 0.0
 
     @property
     def samples(self) -> int:
@@ -180,6 +181,7 @@ class AuditExecutor:
         elif not self._call.is_suspended:
             raise LocalError(f"no replay of round {command.work.round} is suspended")
         self._state.working.release()
+        self._spare_s = command.spare_s
         began_s = self._clock()
         result = self._call.resume(command.seconds)
         seconds = self._clock() - began_s
@@ -254,8 +256,12 @@ class AuditExecutor:
         if state.model is not self._state.model:
             self._call.suspend()
             return
-        if not has_room(state.store, count_working_bytes(state.config, state.tier)):
-            return  # the replay goes on, and this peer's own round has to wait
+        size_bytes = count_working_bytes(state.config, state.tier)
+        if needs_files(state.store, size_bytes):
+            # Longer turns spare the disk. Without room on it, this peer's own round has to wait.
+            is_early = self._call.overdue_s < self._spare_s
+            if is_early or not state.store.can_map(size_bytes):
+                return
         gate = state.model.suffix_gate
         # `fit_memory` would retry after a library's out-of-memory error, but part of the replay's
         # tensors may be on the host by then. A ResourceError ends the replay instead.

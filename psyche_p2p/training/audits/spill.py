@@ -16,16 +16,16 @@ from psyche_p2p.training.devices.memory import has_spare_ram
 _ALIGNMENT = 64
 
 
-def has_room(store: BlobStore, size_bytes: int) -> bool:
-    """Return whether `allocate_like` would find room for so many bytes."""
-    return not store.max_bytes or has_spare_ram(size_bytes) or store.can_map(size_bytes)
+def needs_files(store: BlobStore, size_bytes: int) -> bool:
+    """Return whether `allocate_like` would put so many bytes into files."""
+    is_read_only = not store.max_bytes  # as for `run audit`
+    return not (is_read_only or has_spare_ram(size_bytes))
 
 
 def allocate_like(store: BlobStore, like: Tensors) -> dict[str, Tensor]:
     """Return uninitialized tensors on the host. Raises StorageError if there is no room."""
     sizes = [math.ceil(tensor.nbytes / _ALIGNMENT) * _ALIGNMENT for tensor in like.values()]
-    is_read_only = not store.max_bytes  # as for `run audit`
-    if is_read_only or has_spare_ram(sum(sizes)):
+    if not needs_files(store, sum(sizes)):
         return {name: torch.empty(each.shape, dtype=each.dtype) for name, each in like.items()}
     mapped = store.map_temporary(sum(sizes))
     tensors = {}

@@ -79,7 +79,7 @@ class Meter:
         with (
             patch.object(BlobStore, "publish", count_blob),
             patch.object(spill, "has_spare_ram", count_spill),
-            patch.object(replay, "has_room", lambda *_: True),  # it asks, and writes nothing
+            patch.object(replay, "needs_files", lambda *_: False),  # it only asks
         ):
             yield
 
