@@ -19,6 +19,8 @@ from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.node.jobs.auditor import Auditor
 from psyche_p2p.node.jobs.snapshots import read_offers
 from psyche_p2p.node.storage import capacity
+from psyche_p2p.optim.working import WorkingCopy
+from psyche_p2p.training.audits import spill
 from psyche_p2p.wire import BlobKind, Verdict
 from psyche_p2p.wire.messages import OwnerAction
 from psyche_p2p.wire.records import ClosedRound
@@ -169,6 +171,21 @@ def test_a_reducer_releases_the_old_pieces_of_others_but_not_its_own_or_the_sums
             held[key] = max(held.get(key, 0), pieces)
     assert (held[2, True], held[2, False]) == (2, 0)
     assert held[12, False] > 0
+
+
+def test_peers_without_spare_ram_audit_in_few_long_turns_and_miss_no_round(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(spill, "has_spare_ram", lambda size_bytes: not size_bytes)
+    pauses = []
+    parked = WorkingCopy.parked
+    monkeypatch.setattr(WorkingCopy, "parked", lambda *given: pauses.append(1) or parked(*given))
+    machines = [world.add(micro_batch=1) for _ in range(3)]
+    world.start_run(tiny_run(*_LIKE_THE_PRESET, "rounds.global_batch_size=48"))
+    world.until_round(20)
+    assert all(machine.seen(events.Audited, verdict="pass") for machine in machines)
+    assert not any(closed.missed for closed in world.rounds.values())
+    assert 0 < len(pauses) <= len(machines) * 20 / 3
 
 
 def test_a_peer_that_returns_makes_nobody_write_a_snapshot(world: World) -> None:

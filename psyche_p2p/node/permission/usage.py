@@ -11,7 +11,7 @@ from psyche_p2p.config.optimizers import MIN_SUM_BITS
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.coordinator.state.groups import choose_group_size
-from psyche_p2p.model.spec.memory import FLOAT_BYTES, count_state_bytes
+from psyche_p2p.model.spec.memory import FLOAT_BYTES, count_state_bytes, count_weight_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.permission.disk import count_expected_trainers, show_bytes
 from psyche_p2p.node.permission.footprint import Footprint
@@ -24,7 +24,9 @@ _ABSENCE_S = 3600
 _UPDATES_PER_AUDIT = 2
 """An auditor downloads the audited update, and the one by which its trainer looked ahead."""
 _PARKED_COPIES = 2
-"""A replay's weights and momentum leave the device between its turns, so once in a round."""
+"""A replay's weights and momentum leave the device between its turns, in float32."""
+_TURN_ROUNDS = 7 / 16
+"""The length of those turns if they end in files (`node/jobs/audit_turns.py`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,10 +83,12 @@ def estimate_usage(config: RunConfig, footprint: Footprint, pace: Pace) -> Usage
         checkpoints += (
             config.run.total_tokens // config.round_tokens // config.checkpoint.every_rounds
         )
-    # A witness holds no weights, so it neither saves them nor audits.
-    model_bytes = FLOAT_BYTES * count_parameters(config.model) if footprint.weights_bytes else 0
-    own_bytes += checkpoints * model_bytes
-    spilled_bytes = pace.rounds * _PARKED_COPIES * model_bytes if audits else 0
+    spilled_bytes = 0
+    if footprint.weights_bytes:  # a witness holds no weights, so it neither saves them nor audits
+        own_bytes += checkpoints * count_weight_bytes(config)
+        parked_bytes = _PARKED_COPIES * FLOAT_BYTES * count_parameters(config.model)
+        turns = min(pace.rounds, audits / _TURN_ROUNDS)
+        spilled_bytes = round(turns * parked_bytes + audits * footprint.weights_bytes)
     return Usage(
         sent_bytes=shared_bytes,
         received_bytes=received_bytes,

@@ -307,10 +307,7 @@ def test_replay_without_room_to_wait_runs_to_its_end(
     run = AuditedRun(tmp_path, make_config("muloco", 2), (FP32, FP32), samples=4)
     run.play(2)
     state = run.states[0]
-    # Files may take three quarters of a store. The rest of it holds the weights to start from.
-    state.store.max_bytes = (
-        (state.store.measure_bytes() + estimates.count_working_bytes(state.config)) * 4 // 3
-    )
+    monkeypatch.setattr(state.store, "can_map", lambda _: False)
     result = AuditExecutor(state).run(Reexecute(run.describe(1), 0.0, 1), describe_auditor())
     assert not isinstance(result, Suspended)
     assert result.outcome == "pass"

@@ -79,7 +79,7 @@ class Meter:
         with (
             patch.object(BlobStore, "publish", count_blob),
             patch.object(spill, "has_spare_ram", count_spill),
-            patch.object(replay, "needs_files", lambda *_: False),  # it only asks
+            patch.object(replay, "needs_files", lambda *_: True),  # so it pauses less often
         ):
             yield
 
