@@ -105,11 +105,12 @@ def measure_used_bytes(directory: Path) -> int:
 
     It counts allocated blocks and not file sizes, because partly downloaded files are sparse.
     """
-    blocks = 0
+    blocks = {}  # by inode, since a file may have several links
     for path in directory.rglob("*"):
         with suppress(FileNotFoundError):  # the trainer renames the files that it has finished
-            blocks += path.lstat().st_blocks
-    return blocks * _STAT_BLOCK_BYTES
+            status = path.lstat()
+            blocks[status.st_ino] = status.st_blocks
+    return sum(blocks.values()) * _STAT_BLOCK_BYTES
 
 
 def measure_free_bytes(home: Path) -> int:
