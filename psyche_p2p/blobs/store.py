@@ -11,6 +11,7 @@ A crash leaves at most a partial blob, whose download resumes, or a corrupted ma
 next reader cleans up. See `folders.py` for the files.
 """
 
+import fcntl
 import math
 import mmap
 import os
@@ -129,10 +130,11 @@ class BlobStore:
         return blob_hash
 
     def read(self, blob_hash: BlobHash) -> memoryview:
-        """Memory-map a blob; the view stays valid even if the blob is evicted."""
+        """Memory-map a blob. It is not evicted meanwhile, since that would free no disk space."""
         path = self._folders.blob(blob_hash)
         try:
             with _opened(path) as descriptor:
+                fcntl.flock(descriptor, fcntl.LOCK_SH)  # the mapping keeps the lock
                 return memoryview(mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ))
         except FileNotFoundError as error:
             cause = f"blob {blob_hash.hex()} is not in this store"
@@ -345,7 +347,7 @@ def _make_room(
             break
         if _evict(folders, stored):
             held_bytes -= stored.size_bytes
-    if held_bytes + wanted > max_bytes:  # another process has just locked a candidate
+    if held_bytes + wanted > max_bytes:  # some candidates are in use
         raise _no_room(wanted, max_bytes)
     return max(held_bytes, reserved_bytes)
 
@@ -380,14 +382,25 @@ def _no_room(wanted: int, max_bytes: int) -> StorageError:
 
 
 def _evict(folders: StoreFolders, stored: _StoredBlob) -> bool:
-    """Delete a blob; return False if it is partial and another process has locked it."""
+    """Delete a blob; return False if it is in use."""
     if stored.is_partial:
         if not try_remove_partial(folders.partial(stored.blob_hash)):
             return False
+    elif _is_mapped(folders.blob(stored.blob_hash)):
+        return False
     else:
         remove_blob(folders, stored.blob_hash)
     _log.debug("blob evicted", blob=short_id(stored.blob_hash), size_bytes=stored.size_bytes)
     return True
+
+
+def _is_mapped(path: Path) -> bool:
+    try:
+        with _opened(path) as descriptor:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
 
 
 def _list_stored(folders: StoreFolders) -> list[_StoredBlob]:

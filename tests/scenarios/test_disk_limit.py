@@ -1,6 +1,7 @@
 """Volunteers with the least disk limit, in a run with the proportions of `fineweb-600m`."""
 
 from collections.abc import Iterable
+from unittest.mock import create_autospec
 
 import pytest
 from lab.attacks.catalogue import Attack
@@ -177,15 +178,14 @@ def test_peers_without_spare_ram_audit_in_few_long_turns_and_miss_no_round(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(spill, "has_spare_ram", lambda size_bytes: not size_bytes)
-    pauses = []
-    parked = WorkingCopy.parked
-    monkeypatch.setattr(WorkingCopy, "parked", lambda *given: pauses.append(1) or parked(*given))
+    parked = create_autospec(WorkingCopy.parked, side_effect=WorkingCopy.parked)
+    monkeypatch.setattr(WorkingCopy, "parked", parked)
     machines = [world.add(micro_batch=1) for _ in range(3)]
     world.start_run(tiny_run(*_LIKE_THE_PRESET, "rounds.global_batch_size=48"))
     world.until_round(20)
     assert all(machine.seen(events.Audited, verdict="pass") for machine in machines)
     assert not any(closed.missed for closed in world.rounds.values())
-    assert 0 < len(pauses) <= len(machines) * 20 / 3
+    assert 0 < parked.call_count <= len(machines) * 20 / 3
 
 
 def test_a_peer_that_returns_makes_nobody_write_a_snapshot(world: World) -> None:

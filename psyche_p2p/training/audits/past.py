@@ -108,6 +108,7 @@ def _rebuild(own: ReplicaState, work: Work, header: BlobHeader) -> Iterator[_Wei
     weights = _Weights(allocate_like(own.store, like), true)
     for names in list_sections(own.config.model, header.tier):
         yield from _fill_section(own, work, header, snapshot, weights, names)
+    del snapshot  # the replay takes many rounds, in which the store may need its room
     yield weights
 
 

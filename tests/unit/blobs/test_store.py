@@ -398,8 +398,20 @@ def begin(store: BlobStore, sealed: SealedBlob) -> PartialBlob:
     return partial
 
 
+def test_mapped_blob_is_not_evicted_since_that_would_free_no_space(store: BlobStore) -> None:
+    oldest, newer = (store.add(make_large(BUDGET // 3, seed)) for seed in range(2))
+    view = store.read(oldest)
+    store.add(make_large(BUDGET // 3, 2))
+    assert (store.has(oldest), store.has(newer)) == (True, False)
+    del view
+    store.add(make_large(BUDGET // 3, 3))
+    assert not store.has(oldest)
+
+
 def test_temporary_file_takes_from_the_budget_while_it_is_mapped(store: BlobStore) -> None:
+    assert store.can_map(BUDGET // 2)
     mapped = store.map_temporary(BUDGET // 2)
+    assert not store.can_map(BUDGET // 4)
     with pytest.raises(StorageError, match="raise --max-disk"):
         store.map_temporary(BUDGET // 4)  # the last quarter is for the open rounds
     assert store.measure_bytes() > len(mapped)

@@ -273,7 +273,7 @@ def test_a_later_order_does_not_bring_back_what_a_rewind_is_undoing(world: World
 def test_lacking_holders_cannot_bring_back_unconfirmed_weights(world: World) -> None:
     world.decide(sign_order(world, OwnerAction.REWIND, 40))
     world.run_until(Phase.COOLDOWN)
-    forged = UnconfirmedRoot(place=0, param_round=RoundIndex(60), signers=1)
+    forged = UnconfirmedRoot(place=0, param_round=RoundIndex(60), signers=(CHEAT,))
     state = replace(world.state, unconfirmed=(forged,))
     rewound = apply_rewind(state, Rewind(state.epoch), verify)
     assert (rewound.unconfirmed, [point.round for point in rewound.rewind_points]) == ((), [0, 32])

@@ -257,8 +257,13 @@ def test_an_auditor_downloads_deleted_files_before_it_takes_the_device(
     hub: FineWebHub, tmp_path: Path
 ) -> None:
     config = pin({**_TINY_MODEL, **_NO_WARMUP})
-    downloads = {"download_dir": str(tmp_path / "own"), "allowed_hosts": (hub.cdn.host,)}
-    run = AuditedRun(tmp_path, config, data_hub=hub.site.address, **downloads)
+    run = AuditedRun(
+        tmp_path,
+        config,
+        data_hub=hub.site.address,
+        download_dir=str(tmp_path / "own"),
+        allowed_hosts=(hub.cdn.host,),
+    )
     run.play(3)
     for number in (2, 3, 4):
         (tmp_path / "own" / name_file(number)).unlink(missing_ok=True)
