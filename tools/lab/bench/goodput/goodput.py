@@ -180,18 +180,31 @@ def _list_usage(account: Account) -> Iterator[Figure]:
 
 
 def _compare_usage(account: Account, planner: Planner, planned: RunConfig) -> Iterator[Figure]:
-    """Yield the errors of the plan's daily bytes. It is made without token files, as the night."""
-    stated = summarize(planned, planner).usage
-    assert stated.days is not None, "a plan has a duration"
-    pairs = {
-        "sent": (stated.sent_bytes, account.usage.sent_bytes),
-        "written": (stated.written_bytes, account.usage.written_bytes),
-    }
-    for name, (stated_bytes, size_bytes) in pairs.items():
-        daily_gb = stated_bytes / 1e9 / stated.days
-        yield Figure(f"{name} by the plan", daily_gb, "GB a day")
-        error = abs(daily_gb / account.compute_daily_gb(size_bytes) - 1)
+    """Yield the plan's daily bytes, which are without token files as the night's are.
+
+    Absent machines slow a run down. So its errors are those for the machines that were online.
+    """
+    speeds = sorted(planner.choices.speeds)
+    count = round(account.online_s / account.night_s)
+    spread = tuple(speeds[(2 * i + 1) * len(speeds) // (2 * count)] for i in range(count))
+    fewer = replace(planner, choices=replace(planner.choices, speeds=spread))
+    yield Figure("machines online", account.online_s / account.night_s)
+    for_all = _estimate_daily_gb(planner, planned)
+    for_online = _estimate_daily_gb(fewer, planned)
+    used = {"sent": account.usage.sent_bytes, "written": account.usage.written_bytes}
+    for name, size_bytes in used.items():
+        yield Figure(f"{name} by the plan for all", for_all[name], "GB a day")
+        error = abs(for_online[name] / account.compute_daily_gb(size_bytes) - 1)
         yield Figure(f"the plan's error in bytes {name}", 100 * error, "%")
+
+
+def _estimate_daily_gb(planner: Planner, planned: RunConfig) -> dict[str, float]:
+    usage = summarize(planned, planner).usage
+    assert usage.days is not None, "a plan has a duration"
+    return {
+        "sent": usage.sent_bytes / 1e9 / usage.days,
+        "written": usage.written_bytes / 1e9 / usage.days,
+    }
 
 
 def _play_all(trials: Sequence[Trial], jobs: int) -> Iterator[list[Figure]]:
