@@ -30,7 +30,7 @@ def test_a_snapshot_is_downloaded_only_if_it_saves_bytes(
 async def test_rounds_are_replayed_after_all_if_no_peer_serves_a_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def refuse(_min_round: int) -> ParameterOffer:
+    async def refuse(_min_round: int, **_: bool) -> ParameterOffer:
         raise Unavailable("no peer has one")
 
     harness = Harness(tmp_path, closed=20)

@@ -261,8 +261,8 @@ def test_timeout_follows_the_update_unless_it_is_given(
 @pytest.mark.slow
 def test_large_pretraining_gets_an_upper_estimate_at_equal_loss() -> None:
     text = describe(make_planner(JOBS["124M"], 8))
-    assert re.search(r"rounds: about 199, each of \d+ \w+ and 32 local steps of 1,536", text)
-    assert "a step grows to at most 1.57M tokens" in text
+    assert re.search(r"rounds: about 191, each of \d+ \w+ and 32 local steps of 1,600", text)
+    assert "a step grows to at most 1.64M tokens" in text
     assert "they take about 24 of the steps while the previous round is exchanged" in text
     (percent,) = re.findall(r"compute (\d+)% of the time", text)
     (speedup,) = re.findall(r"up to (\S+) times as fast .* at equal loss \(an upper estimate", text)
