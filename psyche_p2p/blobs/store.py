@@ -3,8 +3,8 @@
 Complete blobs are immutable. They appear by a rename once every chunk is verified.
 
 A round *pins* the blobs that it needs. Blobs are evicted only when space is needed: first the
-unpinned ones, oldest first, and then the blobs of the earliest rounds, which can then no longer be
-audited. The snapshots that are pinned for `ALWAYS` stay, and so do the blobs of the latest rounds
+unpinned ones, oldest first, and then the blobs of the earliest rounds, which an audit must then
+fetch again. The snapshots that are pinned for `ALWAYS` stay, as do the blobs of the latest rounds
 that no such snapshot includes. If eviction cannot free enough space, nothing is evicted.
 
 A crash leaves at most a partial blob, whose download resumes, or a corrupted manifest, which the

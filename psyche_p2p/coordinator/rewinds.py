@@ -6,8 +6,8 @@ So round numbers go on, each has one root, and a peer without the snapshot resyn
 does. The epoch closes once a quorum has reached that root.
 
 Peers keep the newest points that they have room for. So if most holders cannot get a snapshot from
-any peer, another `Rewind` replaces the last, and goes to the next *later* point. That is why the
-later points are only dropped when the epoch closes.
+any peer, another `Rewind` replaces the last, and goes to the next *later* point, or back from the
+newest. That is why the later points are only dropped when the epoch closes.
 
 A tier's *holders* are the trainers of that tier's model or a larger one (`final_roots.py`).
 """

@@ -17,8 +17,8 @@ from psyche_p2p.node.permission.footprint import Footprint, count_least_disk_byt
 from psyche_p2p.node.storage.capacity import (
     count_least_store_bytes,
     count_spare_bytes,
+    estimate_round_bytes,
     estimate_update_bytes,
-    estimate_written_bytes,
     limit_to_disk,
 )
 from psyche_p2p.node.storage.home import Home, RunFolder
@@ -60,7 +60,10 @@ def fit_to_disk(
 def estimate_stored_bytes(config: RunConfig, footprint: Footprint) -> int:
     """Estimate what the whole run would leave in a store that deletes nothing."""
     rounds = math.ceil(config.run.total_tokens / config.round_tokens)
-    round_bytes = estimate_written_bytes(config, count_expected_trainers(config), bits=0)
+    round_bytes = estimate_update_bytes(config)
+    round_bytes += estimate_round_bytes(config, count_expected_trainers(config))
+    # Joiners may ask for a snapshot between any two rewind points.
+    round_bytes += footprint.weights_bytes // rules_of(config).intervals.short_rounds
     return footprint.weights_bytes + rounds * round_bytes
 
 

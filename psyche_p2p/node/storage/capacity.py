@@ -16,7 +16,7 @@ from psyche_p2p.config.optimizers import MIN_SUM_BITS, estimate_encoded_bits
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.coordinator.state.groups import choose_group_size
-from psyche_p2p.model.spec.memory import FLOAT_BYTES, count_spilled_bytes, count_state_bytes
+from psyche_p2p.model.spec.memory import count_spilled_bytes, count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 
@@ -63,20 +63,6 @@ def estimate_round_bytes(config: RunConfig, members: int, bits: float = 0) -> in
     # A peer sends no piece to itself, and a group's own reducers need no copy of its sum.
     pieces_bytes = group_size * update_bytes * (members - 1) // members
     return pieces_bytes + sum_bytes * (members - group_size) // members
-
-
-def estimate_written_bytes(config: RunConfig, members: int, bits: float) -> int:
-    """Estimate the bytes that each of `members` trainers writes to its disk in a mean round.
-
-    This is an upper bound where rounds are so short that every other snapshot is skipped.
-    """
-    updates_bytes = estimate_update_bytes(config, bits) + estimate_round_bytes(
-        config, members, bits
-    )
-    snapshots_bytes = count_state_bytes(config) // rules_of(config).intervals.short_rounds
-    every = config.checkpoint.every_rounds
-    checkpoints_bytes = FLOAT_BYTES * count_parameters(config.model) // every if every else 0
-    return updates_bytes + snapshots_bytes + checkpoints_bytes
 
 
 def choose_store_bytes(
