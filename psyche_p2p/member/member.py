@@ -500,8 +500,10 @@ class MemberCore:
         """Snapshot the weights at an epoch boundary, where joining peers may need them."""
         if before.phase is Phase.COOLDOWN:
             is_last = after.phase is Phase.FINISHED
-            # Members may have missed the end, and then download the result.
-            self._store_for(after.applicants if is_last else _list_new(after.applicants, before))
+            # Members may have missed the end, and then download the result. And without audits, the
+            # log may be pruned to this epoch's end, so a restart cannot begin any earlier.
+            is_for_all = is_last or not after.rules.audit_permille
+            self._store_for(after.applicants if is_for_all else _list_new(after.applicants, before))
             self._actions.do(Evaluate(is_last=is_last))
         elif after.phase is Phase.WARMUP:
             self._store_for(_list_new(after.entrants, before))

@@ -89,6 +89,7 @@ def test_a_cheater_from_the_first_round_is_judged_late_and_rolled_back_in_full(
     assert all(min(list_snapshots(volunteer)) >= 20 for volunteer in volunteers)
     assert all(volunteer.seen(events.Audited, verdict="pass") for volunteer in volunteers)
 
+    world.patience_s = 30  # about seventy rounds
     with pytest.raises(Rejected, match="ejected"):
         world.until_exit(cheater)
     rewound = until_rewound(world, founder)
@@ -160,16 +161,14 @@ def test_a_reducer_releases_the_old_pieces_of_others_but_not_its_own_or_the_sums
     world.until_round(16)
     store = open_store(founder)
     pinned = store.folders.pinned()
-    audited = {(audit.round, audit.peer) for audit in founder.seen(events.Audited)}
     held: dict[tuple[int, bool], int] = {}
     for blob in filter(store.has, pinned):
         view = read_layout(store.read(blob))
         header = view.header
-        is_audited = {(header.round + ahead, header.producer) for ahead in (0, 1)} & audited
-        if header.kind is BlobKind.UPDATE and header.shard_count and not is_audited:
+        if header.kind is BlobKind.UPDATE and header.shard_count:
             key = header.round, header.producer == founder.id
             pieces = sum(entry.blob_hash in pinned for entry in read_index(view))
-            held[key] = max(held.get(key, 0), pieces)
+            held[key] = min(held.get(key, pieces), pieces)  # an audited update stays whole
     assert (held[2, True], held[2, False]) == (2, 0)
     assert held[12, False] > 0
 

@@ -95,7 +95,7 @@ def test_fast_returner_trains_in_the_round_of_a_slow_machine(
     world.expect_one_root()
 
 
-@pytest.mark.parametrize(("rounds", "takes_snapshot"), [(4, False), (20, True)])
+@pytest.mark.parametrize(("rounds", "takes_snapshot"), [(4, False), (34, True)])
 def test_sleeper_takes_the_smaller_download(
     world: World, rounds: int, takes_snapshot: bool
 ) -> None:

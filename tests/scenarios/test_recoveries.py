@@ -142,14 +142,15 @@ def test_nobody_waits_for_a_trainer_whose_early_steps_were_lost_with_its_update(
 ) -> None:
     *_, unlucky = run.start(5)
     world = run.world
-    world.until_round(3)
-    usual_s = run.list_durations_s()[-1]
     world.until(lambda: unlucky.seen(events.Trained, round=4))
     world.partition(unlucky)
     world.until_round(4)
     world.partition()
     world.until_round(6)
-    assert max(run.list_durations_s()[4:]) <= 1.25 * usual_s
+    # The rounds differ in size, so their times per token are compared.
+    tokens = [later.tokens - earlier.tokens for earlier, later in pairwise(world.rounds.values())]
+    paces = [each_s / count for each_s, count in zip(run.list_durations_s(), tokens, strict=True)]
+    assert max(paces[4:]) <= 1.25 * paces[2]
     assert run.list_missed() == [unlucky]
     assert not list_dropped(world)
 

@@ -123,7 +123,7 @@ def count_lasting_snapshots(config: RunConfig, tier: Tier, store_bytes: int) -> 
 
     They take the same share of any store. The founder's is twice as large, so it keeps all points.
     """
-    return max(1, round(_NEEDED_SNAPSHOTS * store_bytes / _count_needed_bytes(config, tier)))
+    return max(1, _NEEDED_SNAPSHOTS * store_bytes // _count_needed_bytes(config, tier))
 
 
 def limit_to_disk(store_bytes: int, folder: Path, reserved_bytes: int = 0) -> int:

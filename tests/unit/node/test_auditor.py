@@ -414,6 +414,12 @@ async def test_a_judge_downloads_the_snapshot_that_it_has_deleted() -> None:
     assert harness.fetched[0] == ("snapshot", 3)
 
 
+async def test_a_judge_that_cannot_replay_old_work_audits_the_newest_instead() -> None:
+    harness = Harness(closed=24)
+    harness.first_snapshot = 20
+    assert await harness.judge(work_of(THIRD)) == [None, work_of(THIRD, 23)]
+
+
 async def test_a_routine_audit_draws_again_instead_of_downloading_a_snapshot() -> None:
     harness = Harness(closed=0)
     harness.is_snapshot_served = True

@@ -22,11 +22,11 @@ _PRESET = load_run_config(Path("fineweb-600m"))
 _FULL = Tier(0)
 
 
-def test_a_volunteer_keeps_five_snapshots_or_at_least_two_and_the_founder_every_point() -> None:
+def test_a_volunteer_keeps_five_snapshots_or_at_least_one_and_the_founder_every_point() -> None:
     def count_lasting(store_bytes: int) -> int:
         return count_lasting_snapshots(_PRESET, _FULL, store_bytes)
 
-    assert count_lasting(count_least_store_bytes(_PRESET)) == 2
+    assert count_lasting(count_least_store_bytes(_PRESET)) == 1
     assert count_lasting(choose_store_bytes(_PRESET)) == 5
     assert count_lasting(choose_store_bytes(_PRESET, is_founder=True)) > MAX_REWIND_POINTS
 
