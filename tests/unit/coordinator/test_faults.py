@@ -238,7 +238,7 @@ CALLERS = {
         "assignment._bound_faulty_trainers",
         "tally.check_close_round",
     ),
-    "snapshot offers": ("parameters.fetch", "parameters.poll"),
+    "snapshot offers": ("parameters.fetch", "parameters.has_honest_offer", "parameters.poll"),
     "passes": (
         "audits.count_needed_passes",
         "audits.count_colluders",
