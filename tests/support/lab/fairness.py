@@ -75,7 +75,7 @@ def measure_slowdown(world: World) -> float:
     return max(list_durations_ms(world)[10:], default=math.inf) / calm_ms
 
 
-def is_fair(world: World) -> bool:
+def is_fair(world: World, most_slowdown: float = _MAX_SLOWDOWN) -> bool:
     """Return True if honest peers stayed active and a quorum, and no round was very slow."""
     state = world.peers[0].state
     honest = {peer.keys.peer for peer in world.peers if peer.is_honest}
@@ -83,5 +83,5 @@ def is_fair(world: World) -> bool:
     return (
         honest <= {member.peer for member in state.active_members}
         and len(honest.intersection(voters)) >= compute_quorum(len(voters))
-        and measure_slowdown(world) < _MAX_SLOWDOWN
+        and measure_slowdown(world) < most_slowdown
     )

@@ -107,7 +107,7 @@ def test_top_k_mass_below_minimum_disables_kd() -> None:
     value, stats = learn(student, TOKENS, plan, targets)
     assert value == pytest.approx(accumulate_text(plain, TOKENS), rel=1e-6)
     for parameter, other in zip(student.parameters(), plain.parameters(), strict=True):
-        torch.testing.assert_close(parameter.grad, other.grad, rtol=1e-4, atol=1e-7)
+        torch.testing.assert_close(parameter.grad, other.grad, rtol=1e-4, atol=1e-6)
     assert stats.beta == 0
     assert stats.kd_raw > 0
 

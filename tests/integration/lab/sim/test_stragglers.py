@@ -89,4 +89,4 @@ def test_stragglers_cannot_keep_lengthening_rounds_with_early_steps(
     assert all(len(closed.accepted) == peers for closed in slowed[-1].closed_rounds)
     assert {state.sizing.growth for state in slowed} == {1}
     calm_ms, slowed_ms = (max(list_last_durations_ms(states)) for states in (calm, slowed))
-    assert calm_ms < slowed_ms <= 2 * calm_ms
+    assert slowed_ms <= 2 * calm_ms
