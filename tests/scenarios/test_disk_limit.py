@@ -42,12 +42,20 @@ _LIKE_THE_PRESET = (
 )
 
 
-def start_limited(world: World, count: int, *changes: str) -> tuple[RunConfig, list[Machine]]:
-    """Start a founder and volunteers with the least limit, of which the last can attack."""
+def start_limited(
+    world: World, count: int, *changes: str, points: int = 1
+) -> tuple[RunConfig, list[Machine]]:
+    """Start a founder and volunteers with the least limit, of which the last can attack.
+
+    The limit is raised until they are sure to keep so many rewind points.
+    """
     config = tiny_run(*_LIKE_THE_PRESET, *changes)
+    store_bytes = capacity.count_least_store_bytes(config)
+    while capacity.count_lasting_snapshots(config, Tier(0), store_bytes) < points:
+        store_bytes += 1000
     machines = [world.add() for _ in range(count)]
     for volunteer in machines[1:]:
-        limit_store(volunteer, config)
+        limit_store(volunteer, config, store_bytes)
     machines[-1].turn_byzantine()
     world.patience_s += config.rounds.max_round_train_s  # peers wait that long for a snapshot
     world.start_run(config)
@@ -117,7 +125,7 @@ def test_a_full_store_stays_within_the_limit_and_restarts_without_a_download(wor
 
 
 def test_without_the_founder_a_rollback_takes_the_best_point_and_says_so(world: World) -> None:
-    _, (founder, *volunteers) = start_limited(world, 4)
+    _, (founder, *volunteers) = start_limited(world, 4, points=2)
     world.until_round(33)
     founder.interrupt()
     world.until_exit(founder)
@@ -140,7 +148,7 @@ def test_without_the_founder_a_rollback_takes_the_best_point_and_says_so(world: 
 @pytest.mark.nightly
 def test_verify_follows_a_shortened_rollback(world: World) -> None:
     world.archive = world.folder / "archive"
-    _, (founder, *volunteers) = start_limited(world, 3, f"run.total_tokens={36 * 12 * 8}")
+    _, (founder, *volunteers) = start_limited(world, 3, f"run.total_tokens={36 * 12 * 8}", points=2)
     world.until_round(33)
     for machine in world.machines:
         own = machine.open_home().newest_run()
