@@ -111,7 +111,6 @@ def test_nap_of_a_quorum_is_no_slow_round(world: World, pauses_uptime: bool) -> 
 @pytest.mark.ci_cases("offline-2")
 @pytest.mark.parametrize(("scene", "friends"), [("two off", 3), ("offline", 2), ("ctrl-c", 2)])
 def test_deciding_owner_needs_no_quorum(world: World, scene: str, friends: int) -> None:
-    """`tools/bench home absences` plays all scenes and sizes."""
     assert play_absence(world, "owner decides", scene, [1] * friends) <= MOST_LOST_S
 
 

@@ -1,15 +1,11 @@
 """Audits from the draw to the conviction. The world fails if an honest machine is accused."""
 
+from itertools import pairwise
 from pathlib import Path
+from statistics import median
 
 import pytest
 from lab.attacks.catalogue import Attack
-from lab.bench.audits.attacks import (
-    MOST_CLOSING_ROUNDS,
-    MOST_ROUNDS_WITHOUT_JUDGE,
-    time_ejection_without_judge,
-    time_last_audits,
-)
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import (
     ADAMW,
@@ -262,8 +258,24 @@ def test_an_auditor_passes_an_earlier_round_to_shorten_the_rollback(
 # Ways past the audits
 
 
+def seed_run(world: World) -> tuple[str, ...]:
+    return f"run.seed={world.seed}", f"data.shuffle_seed={world.seed}"
+
+
 def test_a_sleeping_judge_does_not_save_a_saboteur(world: World) -> None:
-    assert time_ejection_without_judge(world) <= MOST_ROUNDS_WITHOUT_JUDGE
+    founder, judge, saboteur = start_with_attacker(world, (0, 0, 0), *ADAMW, *seed_run(world))
+    first = world.last_round
+    saboteur.attack(Attack.NEGATED)
+
+    def is_alarmed(machine: Machine) -> bool:
+        has_failed = bool(machine.seen(events.Audited, verdict="fail"))
+        return has_failed or machine.has_logged("auditing an unusual update")
+
+    # This is the worst moment: the judge still has its vote when the founder accuses.
+    world.until(lambda: is_alarmed(founder) or is_alarmed(judge))
+    judge.close_lid()
+    expect_ejection(world, saboteur)
+    assert world.last_round - first <= 20
 
 
 @pytest.mark.ci_cases("and leaves")
@@ -287,8 +299,13 @@ def test_a_trainer_that_cheats_after_its_pass_is_convicted(world: World, leaves:
 @pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("count", [2, 6])
 def test_last_audits_are_shared_and_leave_nobody_out(world: World, count: int) -> None:
-    assert time_last_audits(world, count) <= MOST_CLOSING_ROUNDS
-    result = world.until_exit(world.machines[0])
+    founder, *_ = start_run(world, (0,) * count, lasting(8), *seed_run(world))
+    world.until(lambda: founder.seen(events.PhaseEntered, phase="FINISHED"))
+    own = ((at_s, event) for at_s, machine, event in world.trace if machine is founder)
+    closed_s = [at_s for at_s, event in own if isinstance(event, events.RoundClosed)]
+    round_s = median(after - before for before, after in pairwise(closed_s))
+    assert world.now_s - closed_s[-1] <= 4 * round_s
+    result = world.until_exit(founder)
     assert result.history.review == events.WorkReviewed("complete")
     assert len(result.other_trainers) == count - 1
     assert 0 < len(result.history.audits) <= 3

@@ -288,6 +288,6 @@ def _require_consecutive_rounds(machine: Machine) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("home", range(3))
 def test_random_home_keeps_its_promises(world: World, kind: str, home: int) -> None:
-    """`tools/bench home random` plays 500."""
+    """`tools/bench home random` plays 300."""
     world.rng.seed(f"{world.seed} {kind} {home}")
     play_home(world, kind)

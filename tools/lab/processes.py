@@ -1,6 +1,5 @@
 """Resource usage of a peer's processes, read from /proc."""
 
-import os
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -8,7 +7,6 @@ from pathlib import Path
 from typing import Literal
 
 _PROC = Path("/proc")
-_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _KIB = 1024
 Role = Literal["trainer", "node", "daemon"]
 
@@ -22,16 +20,6 @@ class Sample:
     """RSS, open files and threads are those of the node process only."""
     files: int
     threads: int
-
-
-@dataclass(frozen=True, slots=True)
-class Holdings:
-    """One process's memory that no file backs, its open files, and its CPU seconds so far."""
-
-    pid: int
-    private_bytes: int
-    files: int
-    cpu_s: float
 
 
 def list_descendants(pid: int) -> dict[int, Role]:
@@ -98,18 +86,8 @@ def count_private_bytes(pid: int) -> int:
         below = _list_children(folder)
     except OSError:  # it has exited
         return 0
-    return _private_bytes(status) + sum(map(count_private_bytes, below))
-
-
-def inspect_process(pid: int) -> Holdings:
-    """Return what one process holds and has used. Raises OSError if it has exited."""
-    folder = _PROC / str(pid)
-    private_bytes = _private_bytes((folder / "status").read_text())
-    return Holdings(pid, private_bytes, len(list((folder / "fd").iterdir())), _cpu_s(pid))
-
-
-def _private_bytes(status: str) -> int:
-    return sum(_field(status, name) for name in ("RssAnon", "RssShmem", "VmSwap")) * _KIB
+    own_kib = sum(_field(status, name) for name in ("RssAnon", "RssShmem", "VmSwap"))
+    return own_kib * _KIB + sum(map(count_private_bytes, below))
 
 
 def _list_children(folder: Path) -> list[int]:
@@ -118,11 +96,6 @@ def _list_children(folder: Path) -> list[int]:
         with suppress(OSError):  # only this thread has ended, as each audit's does
             below += map(int, (thread / "children").read_text().split())
     return below
-
-
-def _cpu_s(pid: int) -> float:
-    fields = (_PROC / f"{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / _TICKS_PER_S
 
 
 def _field(status: str, name: str) -> int:

@@ -21,7 +21,8 @@ from lab.dense import make_optimizer, take_step
 from psyche_p2p.annotators.targets import make_targets
 from psyche_p2p.codec import BLOCK
 from psyche_p2p.common.ids import BatchInterval, Helper, Tier
-from psyche_p2p.config import RunConfig
+from psyche_p2p.config import ModelConfig, RunConfig
+from psyche_p2p.config.load import apply_changes, check_run_config
 from psyche_p2p.coordinator.state.schedule import (
     compute_distillation_beta,
     compute_learning_rate,
@@ -59,6 +60,20 @@ DEFAULT_BITS = {"adamw": 4, "muloco": 2}
 _TOKENS_AT_ONCE = 1024
 
 
+def make_config(
+    model: ModelConfig, length: int, samples: int, seed: int, changes: dict[str, Any]
+) -> RunConfig:
+    """Return a run of so many samples, of which a sixteenth warm up; `changes` override it."""
+    values = {
+        "run": {"name": "simulated", "total_tokens": samples * length, "seed": seed},
+        "model": model.model_dump(),
+        "data": {"provider": "tokens", "files": ("text",), "sequence_length": length},
+        "schedule": {"warmup_tokens": samples * length // 16},
+    }
+    changed = apply_changes(values, {"data.shuffle_seed": seed} | changes)
+    return check_run_config(changed, "the simulated run")
+
+
 @dataclass(frozen=True, slots=True)
 class Setting:
     """One simulated run, which ends with the last round that fits `run.total_tokens`."""
@@ -75,8 +90,6 @@ class Setting:
     """The percentage of each FFN that each peer of tier 0 trains as a helper; 0 for no helper."""
     pretrained: Mapping[str, Tensor] | None = None
     """The initial weights at tier 0, or with LoRA those of the base model."""
-    later_batches: tuple[int, ...] = ()
-    """If peers leave halfway: each remaining peer's samples from then on, with the same sum."""
     momentum_permille: int | None = None
     """A constant outer momentum, in place of the protocol's."""
     early_steps: int = 0
@@ -96,10 +109,8 @@ class Setting:
         tokens = range(index * size, (index + 1) * size)
         return float(compute_learning_rate(config.schedule, config.run.total_tokens, tokens))
 
-    def list_batches(self, index: int) -> tuple[int, ...]:
-        """Return each peer's number of samples in a round."""
-        if self.later_batches and index >= self.rounds // 2:
-            return self.later_batches
+    def list_batches(self, index: int) -> tuple[int, ...]:  # noqa: ARG002
+        """Return each peer's number of samples in a round. A subclass may vary them."""
         return self.batches
 
     def count_early_steps(self, samples: int) -> int:
@@ -331,10 +342,10 @@ class Simulation:
         return model
 
 
-def train_dense(setting: Setting, kind: str = "muon") -> Transformer:
+def train_dense(setting: Setting) -> Transformer:
     """Train the baseline: one model, with a step on all samples of each round."""
     model = setting.make_model()
-    optimizer = make_optimizer(kind, model, setting.samples)
+    optimizer = make_optimizer("muon", model, setting.samples)
     for index in range(setting.rounds):
         tokens_bt = torch.cat(setting.load_batches(index))
         take_step(model, optimizer, tokens_bt, setting.compute_rate(index))

@@ -5,7 +5,7 @@ others it agrees with its round, and by how much more it repeats the previous ro
 trainer's previous update. A CUSUM test (E. S. Page, 1954) adds up each trainer's deviations, so a
 gross forgery raises the alarm at once, and a subtle one after some rounds.
 
-The thresholds are calibrated on honest runs (`tools/bench audits clipping`).
+The thresholds are calibrated on honest runs (docs/internals/decisions.md, "Audits").
 
 Shape suffixes: p and q update, n value, s signal, b block, k value in a block.
 """

@@ -11,11 +11,10 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from lab.bench.speedup.contest import make_config
 from lab.compare.entry import Entry
 from lab.compare.rule import HOOKS, replaces
 from lab.compare.trial import Trial
-from lab.simulate_training import Setting, Simulation
+from lab.simulate_training import Setting, Simulation, make_config
 from lab.text import make_samples
 
 from psyche_p2p.common.errors import ConfigError

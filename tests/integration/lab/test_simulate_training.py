@@ -6,10 +6,8 @@ from pathlib import Path
 import pytest
 import torch
 from lab.bench.recipe.rounds import PlannedRounds
-from lab.bench.speedup.contest import make_config
 from lab.bench.training.synergy import (
     DISTILLED,
-    FULL,
     HALVES,
     HELPERS,
     MAJORITY,
@@ -17,7 +15,7 @@ from lab.bench.training.synergy import (
     Arm,
     Experiment,
 )
-from lab.simulate_training import Setting, Simulation
+from lab.simulate_training import Setting, Simulation, make_config
 from lab.text import DICTIONARY, make_samples
 from lab.trainer import audited_run
 
@@ -32,18 +30,6 @@ def experiment(tmp_path_factory: pytest.TempPathFactory) -> Experiment:
     if not DICTIONARY.exists():
         pytest.skip("needs Debian's package dict-gcide")
     return Experiment(tmp_path_factory.mktemp("synergy"), seed=0)
-
-
-@pytest.mark.nightly
-def test_equal_flops_give_slices_more_samples_than_helpers(experiment: Experiment) -> None:
-    full, helpers, slices = (
-        experiment.make_setting(HALVES, replace(arm, has_equal_flops=True)).batches
-        for arm in (FULL, HELPERS, SLICES)
-    )
-    # Half of the FFN is 30% of the weights, and a frozen weight saves a third of its FLOPs.
-    assert full == (128, 128, 128, 128)
-    assert helpers == (128, 142, 142, 142)
-    assert slices == (128, 183, 183, 183)
 
 
 @pytest.mark.nightly

@@ -1,4 +1,4 @@
-"""A state in float16 costs the toy of `tools/bench overlap` no loss.
+"""A state in float16 costs a Llama of 29k parameters no loss.
 
 Eight peers are played in one process, with shards, early steps and a rate that decays to zero.
 """
@@ -7,11 +7,23 @@ from pathlib import Path
 from statistics import fmean
 
 import pytest
-from lab.bench.speedup.contest import make_config
-from lab.bench.training.overlap import _LENGTH, _MODEL
-from lab.simulate_training import Setting, Simulation
+from lab.simulate_training import Setting, Simulation, make_config
 from lab.text import make_samples, tokenize_speeches
 
+from psyche_p2p.config import ModelConfig
+
+_LENGTH = 32
+_MODEL = ModelConfig(
+    vocab_size=256,
+    hidden_size=32,
+    intermediate_size=64,
+    num_layers=2,
+    num_attention_heads=2,
+    num_key_value_heads=2,
+    max_seq_len=_LENGTH,
+    tie_word_embeddings=True,
+    max_tier=0,
+)
 _MAX_LOST_NATS = 0.01
 _SEEDS = range(3)
 _ROUNDS = 128

@@ -1,21 +1,23 @@
-"""Eight real peers on home connections, with a quarter of the updates of `tools/bench links`."""
+"""Eight real peers on home connections, with updates a quarter as large as `fineweb-124m`'s."""
 
 from pathlib import Path
 
 import pytest
-from lab.bench.links import CASES
-from lab.nat.exchanges import PEERS, open_home_run
+from lab.nat.exchanges import PEERS, Troubles, open_home_run
 from lab.nat.routers import why_unavailable
 
 REASON = why_unavailable()
 pytestmark = pytest.mark.skipif(bool(REASON), reason=REASON)
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize(
+    "troubles",
+    [Troubles(), Troubles(relayed=(6, 7)), Troubles(slow=(5,))],
+    ids=["calm", "relayed", "slow"],
+)
 def test_no_update_is_lost_and_only_badly_connected_peers_stop_reducing(
-    case: str, tmp_path: Path
+    troubles: Troubles, tmp_path: Path
 ) -> None:
-    troubles = CASES[case].troubles
     with open_home_run(troubles, size=0.25, folder=tmp_path, seed=0) as run:
         run.start()
         exchanges = [run.wait_for_round(index) for index in range(3)]

@@ -19,24 +19,12 @@ def test_both_sides_learn_the_format_and_train_on_pairs() -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     lines = {line["figure"]: line for line in map(json.loads, done.stdout.splitlines())}
-    for side in ("default", "trl-0.001"):
+    for side in ("two-machines", "trl-0.001"):
         # The base model's loss is several nats.
         assert lines[f"recipe.quick-sorted-2000.{side}.seed1"]["loss"] < 1
-    for side in ("default", "trl-0.0002"):
+    for side in ("two-machines", "trl-0.0002"):
         # An adapter that has not been trained ties on every pair, and scores 0.
         assert lines[f"recipe.dpo-2000.{side}"]["value"] > 30
-
-
-def test_the_plan_for_a_gpu_takes_local_steps_that_learn_as_much_as_adamw(tmp_path: Path) -> None:
-    from lab.bench.recipe.tasks import Data, Ours, Task
-    from lab.bench.recipe.trainings import train_and_evaluate
-
-    task = Task("chats", Data.CHATS, 2000)
-    local = train_and_evaluate(task, Ours(), 1, tmp_path)
-    adamw = train_and_evaluate(task, Ours(settings={"optimizer.name": "adamw"}), 1, tmp_path)
-    assert local["steps"] == adamw["steps"]
-    assert local["local_steps"] > 16
-    assert local["score"] < adamw["score"] + 0.02
 
 
 def test_cached_trunk_gives_the_logits_of_the_whole_model(tmp_path: Path) -> None:

@@ -11,7 +11,6 @@ import psutil
 import pytest
 import torch
 from lab.bench.network import last_round
-from lab.bench.training.ram import _CHANGES
 from lab.localnet.network import LocalNetwork
 from lab.localnet.peer import end_all
 from lab.localnet.plan import Plan, make_run_config
@@ -43,6 +42,13 @@ from tests.unit.node.test_trainer_client import BITS, result_of
 _TOLERANCE = 0.1
 _ROUNDS = 3
 _PLAN = Plan(tiers=(0, 0), helper_fractions=(0.0, 0.5), device="cuda")
+_CHANGES = (
+    *("data.provider=builtin", "data.files=[]", "data.sequence_length=8"),
+    *("rounds.global_batch_size=4", "rounds.equal_batches=true", "rounds.max_batch_growth=1"),
+    *("optimizer.local_steps=2", "committee.audit_fraction=0.5"),
+    *("checkpoint.every_rounds=3", "checkpoint.eval_samples=2"),
+    "checkpoint.final_eval_samples=2",
+)
 _LIKE_FINEWEB = (
     "optimizer.state_dtype=float16",
     *("model.vocab_size=8192", "model.hidden_size=512", "model.intermediate_size=2048"),
@@ -62,9 +68,9 @@ def count_library_bytes(pid: int) -> int:
 
 @needs_simulated_gpu
 def test_gpu_peer_trains_and_audits_within_the_stated_ram(tmp_path: Path) -> None:
-    """As in `tools/bench ram`, the audit pauses often, and replays in both precisions."""
+    """The audit pauses often, and replays in both precisions."""
     stated = [estimate_gpu_peer_bytes(_CONFIG, UNIVERSAL, each) for each in (None, Helper(50))]
-    trainer = shlex.join(module_command("lab.bench.training.ram_trainer"))
+    trainer = shlex.join(module_command("lab.gpu.ram_trainer"))
     arguments = {
         number: ("--trainer-command", trainer, "--no-compile", "--max-memory", str(limit / 1e9))
         for number, limit in enumerate(stated)

@@ -6,7 +6,7 @@ from statistics import fmean
 import numpy as np
 import pytest
 import torch
-from lab.bench.speedup import contest
+from lab import simulate_training
 from lab.simulate_training import Setting, Simulation
 from lab.text import make_samples, read_speeches
 from lab.trainer.audited_run import SMALLEST_BF16, AuditedRun, Participant, make_config
@@ -32,7 +32,9 @@ def train(seed: int) -> float:
         "schedule.final_ratio": 0.0,
         "data.heldout_fraction": 0.05,
     }
-    config = contest.make_config(model, model.max_seq_len, ROUNDS * sum(BATCHES), seed, changes)
+    config = simulate_training.make_config(
+        model, model.max_seq_len, ROUNDS * sum(BATCHES), seed, changes
+    )
     text = np.frombuffer(read_speeches(range(1990, 2010)), np.uint8)
     setting = Setting(config, make_samples(text, config.data), BATCHES)
     return setting.measure(Simulation(setting).run())[0]

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 from lab.bench import report
 from lab.bench.__main__ import BENCHMARKS, bench
-from lab.bench.figures import Figure, RegressionBaseline, print_figures
+from lab.bench.figures import Figure, RegressionBaseline, print_figures, remember
 from lab.bench.report import check_bounds
 from lab.experiments.__main__ import experiments
 from lab.sim.__main__ import simulate
@@ -35,6 +35,13 @@ def test_an_unknown_benchmark_is_refused() -> None:
     result = CliRunner().invoke(bench, ["luck"])
     assert result.exit_code == 2
     assert "No such command 'luck'" in result.output
+
+
+def test_laboratory_stays_small() -> None:
+    """A new benchmark replaces an old one, whose result goes to docs/internals/decisions.md."""
+    assert len(bench.list_commands(click.Context(bench))) <= 16
+    modules = (ROOT / "tools").rglob("*.py")
+    assert sum(path.read_text().count("\n") for path in modules) <= 26_500
 
 
 def test_no_benchmark_is_left_out() -> None:
@@ -107,9 +114,6 @@ def test_table_of_regression_baselines_has_exactly_those_of_the_code() -> None:
         assert float(bound) == pytest.approx(expected, abs=0.0051)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("page", ["README.md", "docs/tutorials/fine-tune.md"])
-def test_first_run_is_measured_with_the_command_that_users_read(page: str) -> None:
-    from lab.bench.speedup.first import CREATE
-
-    assert f"    psyche-peer {CREATE}\n" in (ROOT / page).read_text()
+def test_finished_part_is_not_run_again(tmp_path: Path) -> None:
+    assert remember(tmp_path, "part", lambda: {"loss": 1.0}) == {"loss": 1.0}
+    assert remember(tmp_path, "part", lambda: {"loss": 2.0}) == {"loss": 1.0}

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 from lab.bench.competitors import fp8
-from lab.bench.competitors.competitors import RECIPES, Score, compare, describe, save
+from lab.bench.competitors.competitors import RECIPES, Score, compare, describe, find_length, save
 from lab.bench.competitors.job import BASE, HIVEMIND, OURS, POINTS, TIGHT, TORCHFT, Job
 from lab.bench.competitors.race import Outcome, find_longest_pause
 from lab.bench.competitors.recorder import Recorder, Span
@@ -63,11 +63,6 @@ def test_run_on_a_busy_machine_is_not_saved(tmp_path: Path) -> None:
     assert not Results("runs", tmp_path).lines
 
 
-def test_no_competitor_has_fewer_tuning_runs_than_we_do() -> None:
-    for (case, _), recipes in RECIPES.items():
-        assert len(set(recipes)) >= len(RECIPES[case, OURS])
-
-
 def test_fp8_keeps_blocks_of_any_scale_within_four_percent() -> None:
     values = torch.linspace(-1, 1, 128) * torch.tensor([[1e-6], [0.0], [1e3]])
     errors = fp8.decode(fp8.encode(values)) - values
@@ -75,7 +70,7 @@ def test_fp8_keeps_blocks_of_any_scale_within_four_percent() -> None:
 
 
 def test_job_reaches_a_peer_unchanged(tmp_path: Path) -> None:
-    job = Job(TORCHFT, RECIPES[TIGHT, TORCHFT][0], 1, 8, tmp_path, TIGHT)
+    job = Job(TORCHFT, RECIPES[TIGHT, TORCHFT], 1, 8, tmp_path, TIGHT)
     assert Job.decode(job.encode()) == job
 
 
@@ -85,7 +80,7 @@ def test_pause_counts_only_from_the_kill_on() -> None:
 
 
 def test_point_keeps_the_first_weights_that_reach_it(tmp_path: Path) -> None:
-    job = Job(OURS, RECIPES[BASE, OURS][0], seed=1, samples=10 * POINTS, cache=tmp_path)
+    job = Job(OURS, RECIPES[BASE, OURS], seed=1, samples=10 * POINTS, cache=tmp_path)
     job.folder.mkdir()
     writer = Recorder(Job.decode(job.encode()), peer=0)
     for samples in (9, 10, 19, 35):
@@ -93,3 +88,8 @@ def test_point_keeps_the_first_weights_that_reach_it(tmp_path: Path) -> None:
     reader = Recorder(job, peer=0)
     assert [int(reader.read_point(point)[1]["weight"]) for point in (1, 2, 3)] == [10, 35, 35]
     assert not reader.has_point(4)
+
+
+@pytest.mark.parametrize(("loss", "length"), [(5, 1), (4.5, 2), (3.75, 8), (3.25, 32), (5.5, 0.5)])
+def test_length_for_a_loss_is_interpolated_in_its_logarithm(loss: float, length: float) -> None:
+    assert find_length({1: 5.0, 4: 4.0, 16: 3.5}, loss) == pytest.approx(length)

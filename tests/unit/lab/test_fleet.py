@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from lab.bench.scaling.fleet import SCENES, judge, list_changes
+from lab.bench.scaling.fleet import SCENES, list_changes
 from lab.localnet.plan import Plan, make_run_config
 
 from psyche_p2p.config import load_run_config
@@ -17,11 +17,3 @@ def test_scene_at_its_full_size_is_a_valid_run(name: str) -> None:
     assert config.members.init_min_members == config.rounds.global_batch_size == scene.peers
     assert config.committee == base.committee
     assert config.network == base.network
-
-
-@pytest.mark.parametrize(
-    ("messages", "calls", "misses"), [(200, 100, 0), (201, 99, 1), (201, 101, 2)]
-)
-def test_costs_have_bars(messages: int, calls: int, misses: int) -> None:
-    figures = {"accepted": 1, "messages": messages, "calls": calls}
-    assert len(list(judge(SCENES["costs"], figures))) == misses

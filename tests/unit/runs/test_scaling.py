@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lab.bench.scaling.utilization import JOBS, Cell, Variant, list_figures, make_planner
+from lab.bench.scaling.utilization import JOBS, Cell, list_figures, make_planner
 
 from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import shipped_names, with_changes
@@ -333,15 +333,6 @@ def test_plan_offers_groups_of_two_only_where_they_help() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "cell",
-    [
-        Cell("124M", 8),
-        Cell("605M", 3),
-        Cell("124M", 8, Variant.MIXED),
-        Cell("124M", 3, Variant.WITNESS),
-    ],
-    ids=str,
-)
+@pytest.mark.parametrize("cell", [Cell("124M", 8), Cell("605M", 3)], ids=str)
 def test_simulated_gpus_reach_the_planned_speedup(cell: Cell) -> None:
     assert [figure for figure in list_figures(cell) if not figure.is_met] == []

@@ -1,4 +1,4 @@
-"""Starting and following the local networks of benchmarks."""
+"""Following the local networks of benchmarks."""
 
 import shutil
 import tempfile
@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from lab.localnet.network import LocalNetwork
-from lab.localnet.peer import Peer, end_all
+from lab.localnet.peer import Peer
 from psyche_p2p.common.errors import LocalError
 
 _TICK_S = 0.1
@@ -25,23 +24,6 @@ def bench_folder(keep: Path | None) -> Iterator[Path]:
     finally:
         if keep is None:
             shutil.rmtree(folder, ignore_errors=True)
-
-
-@contextmanager
-def training(network: LocalNetwork, rounds: int, stall_s: float = _STALL_S) -> Iterator[list[Peer]]:
-    """Assemble and start a network, and yield its peers once round `rounds` has closed."""
-    peers = network.assemble()
-    try:
-        network.start(peers[0])
-        follow(peers[:1], lambda: bool(peers[0].tally.addresses))
-        for peer in peers[1:]:
-            network.start(peer)
-        follow(peers, lambda: last_round(peers) >= rounds, stall_s)
-        yield peers
-    finally:
-        end_all(peers, grace_s=0.0)
-        for peer in peers:
-            peer.close()
 
 
 def follow(peers: Sequence[Peer], condition: Callable[[], bool], stall_s: float = _STALL_S) -> None:

@@ -33,7 +33,6 @@ MODELS = ("124M", "605M")
 PEERS = (3, 8, 16, 32)
 SYNERGY_CASES = {
     "halves.{}": "1 full, 3 half",
-    "halves.{}_equal_flops": "the same, equal FLOPs (one seed)",
     "quarters.{}": "2 full, 3 half, 3 quarter",
     "pretrained.{}": "1 full, 3 half, pretrained",
 }
@@ -141,7 +140,7 @@ def _plot_scaling(results: Results) -> LineChart:
 def _plot_synergy(results: Results) -> BarChart:
     chart = BarChart(
         "What peers with little memory give the full model",
-        "Measured on a model of 41k parameters, mean of three seeds. Equal tokens unless noted.",
+        "Measured on a model of 41k parameters, mean of three seeds.",
         Axis(
             "Gain in held-out loss, as a share of the gain from full peers",
             (0, 0.25, 0.5, 0.75, 1, 1.25),

@@ -59,7 +59,6 @@ _QWEN3 = {"model_type": "qwen3", "vocab_size": 151_936, "num_key_value_heads": 8
 _MODELS: dict[str, tuple[tuple[int, ...], dict[str, Any]]] = {
     "135M": ((576, 1536, 30, 9), {"vocab_size": 49_152, "num_key_value_heads": 3}),
     "1B": ((2048, 8192, 16, 32), _LLAMA3),
-    "4B": ((2560, 9728, 36, 32), _QWEN3),
     "8B": ((4096, 14_336, 32, 32), _LLAMA3 | {"tie_word_embeddings": False}),
     "32B": ((5120, 25_600, 64, 64), _QWEN3 | {"tie_word_embeddings": False}),
     "70B": ((8192, 28_672, 80, 64), _LLAMA3 | {"tie_word_embeddings": False}),
@@ -151,7 +150,7 @@ def _load_without_values(
     return adapted_model(model, adapters, read, form, device, mapped), None
 
 
-def count_nf4_kernels(meter: Meter) -> AbstractContextManager[object]:
+def _count_nf4_kernels(meter: Meter) -> AbstractContextManager[object]:
     """Return the context in which an NF4 base can run without values."""
     return patch.object(quantized, "choose_nf4_backend", lambda *_: partial(_dequantize_nf4, meter))
 
@@ -206,7 +205,7 @@ def trace_round(
     began_s = meter.host_s
     make_batch = partial(BatchMaker(state, gradients).make, command)
     # A helper would widen its update in the host's real memory, and quantize it there.
-    with count_nf4_kernels(meter), patch.object(HelperCopy, "complete", WorkingCopy.complete):
+    with _count_nf4_kernels(meter), patch.object(HelperCopy, "complete", WorkingCopy.complete):
         _, update = step.compute_update(state, command, gradients, make_batch)
     update = step.clip(state, update, steps)
     if state.helper is None:

@@ -1,1 +1,1 @@
-"""Homes behind real NAT routers, and the scenes that `tools/bench nat` plays in them."""
+"""Homes behind real NAT routers, in network namespaces, for the tests of connectivity."""

@@ -7,7 +7,6 @@ sleep, and publish noise.
 
 import random
 import shutil
-import statistics
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -62,8 +61,6 @@ class Troubles:
 class Exchange:
     """The outcome of one round. Peers are named by their sites."""
 
-    seconds: float
-    """The time from the median peer's finished update until the median peer has applied all."""
     accepted: int
     suspected: list[int]
     """The peers that any other has declared gone so far, although all are alive."""
@@ -96,10 +93,6 @@ class HomeRun:
             lambda: all((tally.param_round or 0) > index for tally in tallies),
             _ROUND_LIMIT_S,
         )
-        began_ms = [tally.trained_ms[index] for tally in tallies if index in tally.trained_ms]
-        ended_ms = [
-            tally.applied_ms[index + 1] for tally in tallies if index + 1 in tally.applied_ms
-        ]
         suspected = {
             suspect
             for peer in peers
@@ -107,7 +100,6 @@ class HomeRun:
             for suspect in event.peers
         }
         return Exchange(
-            seconds=round((statistics.median(ended_ms) - statistics.median(began_ms)) / 1000, 1),
             accepted=len(tallies[0].accepted[index]),
             suspected=[peer.number for peer in peers if peer.tally.peer in suspected],
             reducers=[

@@ -162,12 +162,6 @@ class Internet:
         )
         self.forget_mappings(site)
 
-    def count_sent_bytes(self, site: int) -> int:
-        """Return the bytes that a site has sent to the internet, headers included."""
-        table = _run(self._wan.command(site, ()), "cat /proc/self/net/dev")
-        (row,) = (line.split() for line in table.splitlines() if f"{DEVICE_NAME}:" in line)
-        return int(row[9])
-
     def _build(self, site: int, kind: Nat) -> list[str]:
         outer, routers = self._wan.command(site, ()), _ROUTERS[kind]
         _run(outer, f"ip route add default dev {DEVICE_NAME}")

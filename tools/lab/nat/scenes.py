@@ -22,7 +22,6 @@ _PACE = TrainerOptions(step_s=1.0)
 _BOOTSTRAP_PORT = 4001
 _GIVE_UP_S = 300.0
 _POLL_S = 0.1
-Figures = dict[str, float]
 
 
 class Homes:
@@ -103,10 +102,6 @@ class Homes:
             for first, second in combinations(self.trainers, 2)
         )
 
-    def count_drops(self) -> int:
-        changes = list_events(self.peers[0], events.MemberChanged)
-        return sum(change.what == "dropped" for change in changes)
-
     def count_forks(self) -> int:
         """Return the number of rounds after which two trainers had different roots."""
         rounds = {index for peer in self.trainers for index in peer.tally.roots}
@@ -164,55 +159,3 @@ def open_homes(
         Homes(internet, trainers, folder, seed, config, pace) as homes,
     ):
         yield homes
-
-
-def play_three_homes(folder: Path, seed: int) -> Figures:
-    """A founder behind UPnP and two joiners; then lost mappings, a new address and a restart."""
-    with open_homes((Nat.UPNP, Nat.PRESERVING, Nat.CGNAT), 3, folder, seed) as homes:
-        internet, code = homes.internet, homes.found()
-        figures = {"join_s": homes.join(code)}
-        homes.wait("all pairs are direct", homes.is_direct)
-        before = [internet.count_sent_bytes(site) for site in range(3)]
-        homes.wait_for_rounds(15)
-        founder, *others = (internet.count_sent_bytes(site) - before[site] for site in range(3))
-        figures["founder_traffic_ratio"] = round(2 * founder / sum(others), 2)
-
-        drops = homes.count_drops()
-        internet.forget_mappings(1)
-        homes.wait_for_rounds(12)
-        figures["drops_after_lost_mappings"] = homes.count_drops() - drops
-
-        internet.renumber(2)
-        figures["counts_again_s"] = homes.wait_for_rounds(3)
-        direct_s = homes.wait("all pairs are direct again", homes.is_direct)
-        figures["direct_again_s"] = figures["counts_again_s"] + direct_s
-
-        address = homes.trainers[0].tally.addresses[0]
-        homes.trainers[2].kill()
-        homes.restart(homes.trainers[0])
-        homes.restart(homes.trainers[2])
-        figures["old_code_works_s"] = homes.wait_for_rounds(3)
-        figures["address_changes"] = int(address != homes.trainers[0].tally.addresses[0])
-        return figures | {"forks": homes.count_forks()}
-
-
-def play_two_friends(folder: Path, seed: int) -> Figures:
-    """Two friends that cannot connect directly, and a bootstrap peer with one port."""
-    with open_homes((Nat.PRESERVING, Nat.SYMMETRIC, Nat.PUBLIC), 2, folder, seed) as homes:
-        code = homes.found("--bootstrap", homes.start_bootstrap())
-        return {"join_s": homes.join(code), "forks": homes.count_forks()}
-
-
-def play_hub_dies(folder: Path, seed: int) -> Figures:
-    """Two homes that need a hub lose each of their two hubs in turn."""
-    kinds = (Nat.SYMMETRIC, Nat.SYMMETRIC_CGNAT, Nat.PUBLIC, Nat.PUBLIC)
-    with open_homes(kinds, 3, folder, seed) as homes:
-        figures = {"join_s": homes.join(homes.found("--bootstrap", homes.start_bootstrap()))}
-        *hidden, member, bootstrap = homes.peers
-        bootstrap.kill()
-        figures["without_bootstrap_s"] = homes.wait_for_rounds(3)
-        homes.restart(bootstrap)
-        homes.wait_for_rounds(15)
-        member.kill()
-        figures["without_member_s"] = homes.wait_for_rounds(3, hidden)
-        return figures | {"forks": homes.count_forks()}

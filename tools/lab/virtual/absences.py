@@ -54,15 +54,11 @@ def _switch_two_off(world: World) -> None:
         friend.kill()
 
 
-def _sleep_in_turn(world: World, machines: Sequence[Machine], gap_s: float) -> None:
-    machines[0].close_lid()
-    for machine in machines[1:]:
+def _wake_first(world: World, gap_s: float, night_s: float) -> None:
+    world.machines[0].close_lid()
+    for machine in world.machines[1:]:
         world.wait(gap_s)
         machine.close_lid()
-
-
-def _wake_first(world: World, gap_s: float, night_s: float) -> None:
-    _sleep_in_turn(world, world.machines, gap_s)
     world.wait(night_s)
     world.machines[0].open_lid()
 
@@ -75,21 +71,9 @@ def _restart_first(world: World) -> None:
     world.machines[0].start()
 
 
-def _sleep_on_slow_link(world: World) -> None:
-    friend = world.machines[1]
-    friend.link.mbit = 0.04  # an update takes about 3 s, as 8 MB do at 20 Mbit/s
-    world.pass_rounds(6)
-    friend.close_lid()
-
-
 SCENES: dict[str, Callable[[World], None]] = {
-    "one sleeps": lambda world: world.machines[1].close_lid(),
-    "one is killed": lambda world: world.machines[1].kill(),
-    "one leaves": lambda world: world.machines[1].interrupt(),
-    "slow link": _sleep_on_slow_link,
     "two off": _switch_two_off,
     "offline": lambda world: world.partition(world.machines[0]),
-    "one by one": lambda world: _sleep_in_turn(world, world.machines[1:], gap_s=75),
     "nap": partial(_wake_first, gap_s=15, night_s=200),
     "night": partial(_wake_first, gap_s=75, night_s=600),
     "ctrl-c": _restart_first,

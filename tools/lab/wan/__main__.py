@@ -1,9 +1,7 @@
-"""`tools/bench wan`: run commands behind slow links, measure the links, or proxy a TCP port."""
+"""`tools/bench wan`: run commands behind slow links, or measure the links."""
 
-import asyncio
 import contextlib
 import json
-import os
 import signal
 import subprocess
 import time
@@ -16,10 +14,9 @@ import click
 from lab.wan import probe
 from lab.wan.links import DEFAULT_QUEUE_MS, PathProfile, parse_loss, parse_profile
 from lab.wan.network import DEFAULT_MTU, Wan, why_unavailable
-from lab.wan.proxy import TcpProxy
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import with_options
-from psyche_p2p.common.errors import ExitCode, ResourceError
+from psyche_p2p.common.errors import ExitCode
 
 _GRACE_S = 5.0
 
@@ -30,7 +27,7 @@ _GRACE_S = 5.0
 def wan() -> None:
     """A wide-area network on this machine: delay, jitter, loss, rate and queues.
 
-    `run`, `check` and `measure` need root and /dev/net/tun; `proxy` needs nothing.
+    This needs root on Linux, and /dev/net/tun.
     """
 
 
@@ -105,53 +102,6 @@ def measure(datagrams: int, mebibytes: int, **path: Any) -> None:
     with Wan([profile] * 2, mtu=path["mtu"], seed=path["seed"]) as network:
         measured = probe.measure(network, datagrams, mebibytes)
     click.echo(json.dumps({"requested": asdict(profile), "measured": asdict(measured)}))
-
-
-@wan.command(epilog="Example: tools/bench wan proxy --to 127.0.0.1:4001 --rate-mbit 20")
-@click.option("--to", "target", required=True, metavar="HOST:PORT", help="Address to forward to.")
-@click.option("--listen-port", type=click.IntRange(0, 65535), default=0, help="0: any free one.")
-@click.option("--delay-ms", type=float, default=25.0, show_default=True, help="One way.")
-@click.option("--rate-mbit", type=float, help="Each way, of each connection.")
-@click.option("--cut-after-bytes", type=click.IntRange(0), help="Reset everything after so many.")
-@click.option("--stall-after-s", type=click.FloatRange(0), help="Then deliver nothing more.")
-def proxy(target: str, delay_ms: float, rate_mbit: float | None, **options: Any) -> None:
-    """Forward a loopback port to HOST:PORT, late and slowly, until interrupted. Needs no root.
-
-    It prints the port it listens on. TCP hides loss from it, so it cannot emulate any.
-    """
-    host, _, port = target.rpartition(":")
-    if not host or not port.isdigit() or not 0 < int(port) < 65536:
-        raise click.BadParameter(f"{target!r} is not HOST:PORT", param_hint="--to")
-    try:
-        profile = PathProfile(delay_ms=delay_ms, up_mbit=rate_mbit, down_mbit=rate_mbit)
-    except ValueError as error:
-        raise click.UsageError(str(error)) from None
-    asyncio.run(_forward(host, int(port), profile, **options))
-
-
-async def _forward(
-    host: str,
-    port: int,
-    profile: PathProfile,
-    *,
-    listen_port: int,
-    cut_after_bytes: int | None,
-    stall_after_s: float | None,
-) -> None:
-    forwarder = TcpProxy(
-        host, port, profile, cut_after_bytes=cut_after_bytes, listen_port=listen_port
-    )
-    try:
-        await forwarder.__aenter__()
-    except OSError as error:
-        cause = f"cannot listen on port {listen_port}: {os.strerror(error.errno or 0)}"
-        raise ResourceError(cause, "choose another --listen-port, or 0 for any") from error
-    async with contextlib.AsyncExitStack() as stack:
-        stack.push_async_exit(forwarder)
-        click.echo(forwarder.port)
-        if stall_after_s is not None:
-            asyncio.get_running_loop().call_later(stall_after_s, forwarder.stall)
-        await asyncio.Event().wait()
 
 
 def _profile(

@@ -66,7 +66,7 @@ class Wan:
     def __enter__(self) -> Self:
         reason = why_unavailable()
         if reason:
-            raise ResourceError(f"cannot emulate a network: {reason}", "try: tools/bench wan proxy")
+            raise ResourceError(f"cannot emulate a network: {reason}", "run it as root on Linux")
         self._switch = subprocess.Popen(
             [*module_command("lab.wan.switch"), json.dumps(self._request)],
             stdin=subprocess.PIPE,

@@ -1,4 +1,4 @@
-"""A TCP proxy that delays, slows, stalls and cuts: for machines without namespaces.
+"""A TCP proxy that delays and slows connections, for tests that need no root.
 
 It shapes each direction of each connection on its own and cannot lose packets, because TCP never
 shows it any. Its memory is bounded: it stops reading while as much is on its way as the link holds.
@@ -25,36 +25,23 @@ _UNLIMITED_QUEUE_MS = 1e9
 class TcpProxy:
     """A proxy on a loopback port that forwards each connection with delay and a rate limit."""
 
-    def __init__(
-        self,
-        target_host: str,
-        target_port: int,
-        profile: PathProfile,
-        *,
-        cut_after_bytes: int | None = None,
-        listen_port: int = 0,
-    ) -> None:
+    def __init__(self, target_host: str, target_port: int, profile: PathProfile) -> None:
         self._target = (target_host, target_port)
         self._profile = profile
-        self._cut_after_bytes = cut_after_bytes
-        self._listen_port = listen_port
-        self._moving = asyncio.Event()
-        self._moving.set()
         self._server: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
         self.forwarded_bytes = 0
         """In both directions, over all connections."""
 
     async def __aenter__(self) -> Self:
-        self._server = await asyncio.start_server(
-            self._serve, "127.0.0.1", self._listen_port, limit=_READ_BYTES
-        )
+        self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0, limit=_READ_BYTES)
         return self
 
     async def __aexit__(self, *_: object) -> None:
         if self._server is not None:
             self._server.close()
-        self.cut()
+        for connection in self._connections:
+            connection.cancel()
         await asyncio.gather(*self._connections, return_exceptions=True)
 
     @property
@@ -63,19 +50,6 @@ class TcpProxy:
         assert self._server is not None, "the proxy has not been started"
         port: int = self._server.sockets[0].getsockname()[1]
         return port
-
-    def stall(self) -> None:
-        """Deliver nothing more, but keep every connection open."""
-        self._moving.clear()
-
-    def resume(self) -> None:
-        """Deliver again."""
-        self._moving.set()
-
-    def cut(self) -> None:
-        """Reset every open connection, but keep accepting new ones."""
-        for connection in self._connections:
-            connection.cancel()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
@@ -129,19 +103,11 @@ class TcpProxy:
 
     async def _deliver(self, way: _Direction, writer: asyncio.StreamWriter) -> None:
         while data := await way.get():
-            await self._moving.wait()
-            self._count(len(data))
+            self.forwarded_bytes += len(data)
             writer.write(data)
             await writer.drain()
-        await self._moving.wait()
         if writer.can_write_eof():
             writer.write_eof()
-
-    def _count(self, size_bytes: int) -> None:
-        self.forwarded_bytes += size_bytes
-        if self._cut_after_bytes is not None and self.forwarded_bytes > self._cut_after_bytes:
-            self.cut()
-            raise ConnectionResetError("cut on purpose")
 
 
 def _reset(writer: asyncio.StreamWriter) -> None:

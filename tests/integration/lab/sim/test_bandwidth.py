@@ -5,11 +5,11 @@ from functools import cache
 
 import pytest
 from lab.attacks.catalogue import Attack
-from lab.bench.scaling import grid
 from lab.sim.network import LinkModel
 from lab.sim.schedule import Fault, FaultKind, Schedule
 from lab.sim.world import SEQUENCE_LENGTH, World
 
+from psyche_p2p.node.status.slowdown import explain_slowdown
 from psyche_p2p.wire.records import MemberStatus
 
 MBITS = (20, 100, 1000)
@@ -161,18 +161,51 @@ def test_stragglers_and_false_reports_do_not_change_the_size(optimizer: str, ste
     assert {bits for bits, _, _ in attacked.sizes} == {4}
 
 
+SETTLED_ROUNDS = 32
+
+
+class SteadyWorld(World):
+    """A world that stops after 16 steady rounds, long before its budget is spent."""
+
+    def _is_done(self) -> bool:
+        return self.peers[0].state.closed_count >= SETTLED_ROUNDS + 16 or super()._is_done()
+
+
 @pytest.mark.parametrize(
-    ("cell", "is_slower"),
+    ("optimizer", "speeds", "mbit", "is_slower"),
     [
-        (grid.Cell("muloco", "1B, 0.4 s", (5, 1), 1000), False),
-        (grid.Cell("muloco", "1B, 0.4 s", (16, 4, 1), 1000), False),
-        (grid.Cell("adamw", "1B, 0.4 s", (16, 4, 1), 1000), False),
-        (grid.Cell("adamw", "1B, 0.4 s", (5, 1), 20), True),
+        ("muloco", (5, 1), 1000, False),
+        ("muloco", (16, 4, 1), 1000, False),
+        ("adamw", (16, 4, 1), 1000, False),
+        ("adamw", (5, 1), 20, True),
     ],
     ids=str,
 )
-def test_run_keeps_up_with_its_fastest_machine_or_says_so(cell: grid.Cell, is_slower: bool) -> None:
-    """`tools/bench grid` plays all cells."""
-    outcome = grid.play(cell)
-    assert (outcome.ratio > 1, outcome.says_so) == (is_slower, is_slower)
-    assert outcome.bits == (2 if is_slower else 4)
+def test_run_keeps_up_with_its_fastest_machine_or_says_so(
+    optimizer: str, speeds: tuple[int, ...], mbit: int, is_slower: bool
+) -> None:
+    """The adapter is that of a 1B model, and an optimizer step takes as long as half a sample."""
+    samples_s = [0.025 * max(speeds) / speed for speed in speeds]
+    schedule = replace(
+        make_run(len(speeds), 5_500_000, 16, 0.4, 1024),
+        links=LinkModel(latency_ms=10, jitter_ms=2, bandwidth_bytes_per_ms=125 * mbit),
+        uplinks=(125 * mbit,) * len(speeds),
+        speeds=tuple(round(SEQUENCE_LENGTH / sample_s) for sample_s in samples_s),
+        steps_ms=tuple(round(500 * sample_s) for sample_s in samples_s),
+        optimizer=optimizer,
+        max_batch_growth=0 if optimizer == "muloco" else 1,
+        apply_ms=165,
+    )
+    world = SteadyWorld(schedule)
+    # A machine without samples may be dropped, if its link cannot carry the others' updates.
+    world.monitor.is_calm = not is_slower
+    assert not world.run(limit_ms=100_000_000).violations
+    states = world.peers[0].disk.states
+    first = next(state for state in states if state.closed_count >= SETTLED_ROUNDS)
+    last = states[-1]
+    batch_ms = 1000 * 16 * SEQUENCE_LENGTH / schedule.speeds[0]
+    batch_ms += last.rules.local_steps * schedule.steps_ms[0]
+    single_ms = (last.trained_samples - first.trained_samples) / 16 * batch_ms
+    assert (last.head_since_ms - first.head_since_ms > single_ms) == is_slower
+    assert (explain_slowdown(last) is not None) == is_slower
+    assert last.sizing.bits == (2 if is_slower else 4)

@@ -1,4 +1,4 @@
-"""The TCP proxy: bytes arrive whole and late, stall and resume, are cut, and memory is bounded."""
+"""The TCP proxy: bytes arrive whole and late, and memory is bounded."""
 
 import asyncio
 import random
@@ -15,12 +15,10 @@ Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]
 
 
 @asynccontextmanager
-async def proxied(
-    profile: PathProfile, handler: Handler = echo, cut_after_bytes: int | None = None
-) -> AsyncIterator[TcpProxy]:
+async def proxied(profile: PathProfile, handler: Handler = echo) -> AsyncIterator[TcpProxy]:
     server = await asyncio.start_server(handler, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
-    async with TcpProxy("127.0.0.1", port, profile, cut_after_bytes=cut_after_bytes) as proxy:
+    async with TcpProxy("127.0.0.1", port, profile) as proxy:
         yield proxy
     server.close()
 
@@ -48,36 +46,6 @@ async def test_the_rate_is_a_ceiling() -> None:
     async with proxied(PathProfile(up_mbit=8)) as proxy:
         _, took_s = await round_trip(proxy, bytes(300_000))
         assert took_s >= 0.29
-
-
-async def test_a_stall_delivers_nothing_until_it_ends() -> None:
-    async with proxied(PathProfile()) as proxy:
-        reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
-        proxy.stall()
-        writer.write(b"hello")
-        with pytest.raises(asyncio.TimeoutError):
-            await asyncio.wait_for(reader.read(1), 0.1)
-        proxy.resume()
-        assert await reader.readexactly(5) == b"hello"
-        writer.close()
-
-
-async def test_cut_resets_open_connections_and_accepts_new_ones() -> None:
-    async with proxied(PathProfile()) as proxy:
-        reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
-        writer.write(b"x")
-        assert await reader.readexactly(1) == b"x"
-        proxy.cut()
-        with pytest.raises(ConnectionError):
-            await reader.read(1)
-        writer.close()
-        assert (await round_trip(proxy, b"again"))[0] == b"again"
-
-
-async def test_proxy_cuts_after_the_byte_limit() -> None:
-    async with proxied(PathProfile(), cut_after_bytes=100_000) as proxy:
-        with pytest.raises(ConnectionError):
-            await round_trip(proxy, bytes(1_000_000))
 
 
 @pytest.mark.slow

@@ -124,7 +124,7 @@ def test_nothing_is_left_when_the_switch_is_killed() -> None:
 def test_missing_root_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("platform.system", lambda: "Linux")
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    with pytest.raises(ResourceError, match=r"need root; try: tools/bench wan proxy"):
+    with pytest.raises(ResourceError, match=r"need root; run it as root"):
         Wan([PathProfile()]).__enter__()
 
 
@@ -158,7 +158,6 @@ def test_the_tool_fills_in_addresses_and_passes_the_exit_code_on() -> None:
         (["run", "--peer", "2:5", "--", "true"], "N below 2"),
         (["run", "--peer", "1:5,oops", "--", "true"], "'oops' is not a loss"),
         (["run"], "Missing argument"),
-        (["proxy", "--to", "nowhere"], "is not HOST:PORT"),
         (["measure", "--delay-ms", "-1"], "a delay of -1.0 ms"),
     ],
 )

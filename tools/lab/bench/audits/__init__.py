@@ -1,1 +1,1 @@
-"""`tools/bench audits`: how sharp audits are, how soon they eject, and what attacks cost."""
+"""`tools/bench audits`: how sharp audits are, and how soon they eject."""

@@ -17,9 +17,9 @@ import click
 import torch
 from tokenizers import Tokenizer
 
+from lab import simulate_training
 from lab.bench.figures import Figure, Result, print_figures, remember, seed_option, shared_options
 from lab.bench.network import bench_folder
-from lab.bench.speedup import contest
 from lab.text import make_samples, read_speeches
 from lab.trainer.audited_run import (
     SAMPLES,
@@ -88,7 +88,7 @@ def open_pretrained(folder: Path, name: str, seed: int, *, has_lora: bool) -> Tr
     base = find_model(name)
     model = _add_lora(base) if has_lora else open_checkpoint(base).config
     model = model.model_copy(update={"max_tier": 0})
-    config = contest.make_config(model, _LENGTH, 64, seed, {"optimizer.name": "adamw"})
+    config = simulate_training.make_config(model, _LENGTH, 64, seed, {"optimizer.name": "adamw"})
     text = read_speeches(range(2009, 2013)).decode()
     tokens = Tokenizer.from_file(str(base / "tokenizer.json")).encode(text).ids
     given = {"base": str(base)} if has_lora else {"checkpoint": base}

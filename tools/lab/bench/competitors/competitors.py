@@ -13,12 +13,11 @@ seed, the first case and a quarter of the samples, which are too few for the bou
 """
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import product
+from itertools import pairwise, product
 from pathlib import Path
 from statistics import fmean
-from typing import Any
 
 import click
 import torch
@@ -26,13 +25,14 @@ import torch
 from lab.bench.competitors.job import (
     BASE,
     HIVEMIND,
+    MODEL,
     OURS,
+    SAMPLES,
     SINGLE,
     TIGHT,
     TORCHFT,
     Job,
     Recipe,
-    Streaming,
 )
 from lab.bench.competitors.race import Outcome, recall_or_run
 from lab.bench.figures import (
@@ -46,7 +46,6 @@ from lab.bench.figures import (
 from lab.bench.network import bench_folder
 from lab.bench.plots import SEEDS, Line, Results, redraw
 from lab.bench.report import report
-from lab.bench.speedup.contest import MODEL, SAMPLES, find_length
 from lab.localnet.options import stop_on_signals
 from lab.simulate_training import train_dense
 from lab.text import tokenize_speeches
@@ -54,38 +53,15 @@ from psyche_p2p.common.errors import ExitCode, LocalError
 
 SYSTEMS = (OURS, TORCHFT, HIVEMIND)
 CASES = (BASE, TIGHT)
-TUNING_SEED = 100
-SINGLE_RECIPES = (Recipe(0.012, 4), Recipe(0.008, 4), Recipe(0.014, 8))
-
-
-def _retune(local_steps: int, delay_steps: int, **changes: Any) -> Recipe:
-    """Return torchft's better settings, with this schedule of exchanges."""
-    streaming = Streaming(
-        delay_steps, outer_momentum=0.4, local_share=0.25, table_scale=1.75, norm_scale=0.5
-    )
-    return Recipe(0.017, 4, local_steps, warmup=1 / 8, streaming=replace(streaming, **changes))
-
-
+_SINGLE_RECIPE = Recipe(0.012, 4)
 RECIPES = {
-    (BASE, OURS): (Recipe(0.013, 4, 8), Recipe(0.013, 4, 12), Recipe(0.015, 4, 6)),
-    (BASE, TORCHFT): (
-        _retune(6, 2, bits=8),
-        _retune(8, 3),
-        Recipe(0.017, 4, 8, streaming=Streaming(3)),
-        Recipe(0.012, 4, 8, streaming=Streaming(3)),
-        Recipe(0.012, 4, 16, streaming=Streaming(3)),
-    ),
-    (BASE, HIVEMIND): (Recipe(0.02, 4, 16), Recipe(0.02, 4, 8), Recipe(0.028, 4, 16)),
-    (TIGHT, OURS): (Recipe(0.015, 4, 8), Recipe(0.015, 4, 12), Recipe(0.013, 4, 16)),
-    (TIGHT, TORCHFT): (
-        _retune(12, 5, bits=8),
-        _retune(10, 4, bits=8),
-        _retune(16, 7),
-        _retune(16, 7, local_share=0.0),
-        _retune(12, 5),
-    ),
+    (BASE, OURS): Recipe(0.013, 4, 8),
+    (BASE, TORCHFT): Recipe(0.017, 4, 6, warmup=1 / 8, delay_steps=2),
+    (BASE, HIVEMIND): Recipe(0.02, 4, 16),
+    (TIGHT, OURS): Recipe(0.015, 4, 8),
+    (TIGHT, TORCHFT): Recipe(0.017, 4, 12, warmup=1 / 8, delay_steps=5),
 }
-"""The tuning runs. The first had the highest speedup, and is the one that other seeds use."""
+"""Each was the best of three tuning runs on seed 100 with version 0.7, or of five for torchft."""
 _MIN_SPEEDUP = 2.05
 _MAX_PAUSE_S = 4.0
 """The bounds on our peers in the first case."""
@@ -96,6 +72,16 @@ _BASELINE_LENGTHS = (3 / 8, 5 / 8, 1.0)
 """The single machine's runs, as fractions of the peers' samples. Each has a whole schedule."""
 _MAX_OVERRUN_PERCENT = 3.0
 """With more, the machine was too busy for the times to be trusted."""
+
+
+def find_length(losses: Mapping[float, float], loss: float) -> float:
+    """Return the length at which a falling curve has this loss, linear in the length's logarithm.
+
+    Beyond its ends the nearest segment is extended, which understates the length of a convex curve.
+    """
+    segments = list(pairwise(sorted(losses.items())))
+    (short, high), (long, low) = next((s for s in segments if s[1][1] <= loss), segments[-1])
+    return short * math.pow(long / short, (high - loss) / (high - low))
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,9 +100,9 @@ class Contest:
     samples: int
     seed: int
 
-    def train_single(self, recipe: Recipe, length: float) -> Result:
+    def train_single(self, length: float) -> Result:
         """Return a single machine's measured `loss`, and the `seconds` of its simulated compute."""
-        job = Job(SINGLE, recipe, self.seed, round(length * self.samples), self.cache)
+        job = Job(SINGLE, _SINGLE_RECIPE, self.seed, round(length * self.samples), self.cache)
 
         def train() -> Result:
             loss = job.setting.measure(train_dense(job.setting))[0]
@@ -126,15 +112,14 @@ class Contest:
 
     def measure_baseline(self) -> dict[float, float]:
         """Return the tuned single machine's final loss by the seconds of its run."""
-        results = (self.train_single(SINGLE_RECIPES[0], length) for length in _BASELINE_LENGTHS)
+        results = map(self.train_single, _BASELINE_LENGTHS)
         return {result["seconds"]: result["loss"] for result in results}
 
-    def compute_speedup(self, loss: float, seconds: float) -> float:
-        return find_length(self.measure_baseline(), loss) / seconds
-
-    def score(self, case: str, system: str, recipe: Recipe) -> Score:
-        outcome = recall_or_run(Job(system, recipe, self.seed, self.samples, self.cache, case))
-        return Score(outcome, self.compute_speedup(outcome.losses[-1], outcome.seconds[-1]))
+    def score(self, case: str, system: str) -> Score:
+        job = Job(system, RECIPES[case, system], self.seed, self.samples, self.cache, case)
+        outcome = recall_or_run(job)
+        single_s = find_length(self.measure_baseline(), outcome.losses[-1])
+        return Score(outcome, single_s / outcome.seconds[-1])
 
 
 def describe(name: str, score: Score) -> Iterator[Figure]:
@@ -182,16 +167,6 @@ def compare(values: Mapping[str, float], case: str) -> Iterator[Figure]:
             yield Figure(f"{case}.bytes_over_{system}", sent[OURS] / sent[system], most=1.0)
 
 
-def _tune(contest: Contest, entries: Sequence[tuple[str, str]]) -> Iterator[Figure]:
-    for recipe in SINGLE_RECIPES:
-        result = contest.train_single(recipe, _BASELINE_LENGTHS[1])
-        yield Figure(f"{SINGLE}.{recipe}.loss", result["loss"], "nats")
-        yield Figure(f"{SINGLE}.{recipe}.speedup", contest.compute_speedup(**result))
-    for case, system in entries:
-        for recipe in RECIPES[case, system]:
-            yield from describe(f"{case}.{system}.{recipe}", contest.score(case, system, recipe))
-
-
 def _measure(
     contests: Sequence[Contest], entries: Sequence[tuple[str, str]]
 ) -> tuple[list[Figure], list[Line]]:
@@ -202,7 +177,7 @@ def _measure(
         curves.append(_to_curve(f"seed{contest.seed}.{SINGLE}", contest.measure_baseline()))
         for case, system in entries:
             name = f"{case}.seed{contest.seed}.{system}"
-            score = contest.score(case, system, RECIPES[case, system][0])
+            score = contest.score(case, system)
             figures += describe(name, score)
             curve = dict(zip(score.outcome.seconds, score.outcome.losses, strict=True))
             curves.append(_to_curve(name, curve, score.outcome.killed_s))
@@ -276,7 +251,6 @@ def _compete(
     type=click.Choice(CASES),
     help="A bandwidth; hivemind runs only with the first. Repeatable.  [default: both]",
 )
-@click.option("--tune", is_flag=True, help=f"Repeat the tuning runs, on seed {TUNING_SEED}.")
 @click.option(
     "--save",
     is_flag=True,
@@ -291,9 +265,7 @@ def bench(
     **flags: bool,
 ) -> ExitCode:
     is_quick = flags["quick"]
-    if flags["tune"] and seeds:
-        raise click.UsageError("--tune has its own seed; leave out --seed")
-    if flags["save"] and (is_quick or flags["tune"] or not set(seeds) <= set(SEEDS)):
+    if flags["save"] and (is_quick or not set(seeds) <= set(SEEDS)):
         raise click.UsageError("--save takes only full runs of seeds 1 and 2")
     cases = cases or ((BASE,) if is_quick else CASES)
     entries = [entry for entry in product(cases, systems) if entry in RECIPES]
@@ -306,9 +278,5 @@ def bench(
     with bench_folder(keep) as folder:
         cache = folder.absolute()
         tokenize_speeches(MODEL.vocab_size, cache)
-        figures: Iterable[Figure]
-        if flags["tune"]:
-            figures = _tune(Contest(cache, samples, TUNING_SEED), entries)
-        else:
-            figures = _compete([Contest(cache, samples, seed) for seed in seeds], entries, flags)
+        figures = _compete([Contest(cache, samples, seed) for seed in seeds], entries, flags)
         return print_figures(_PART, figures, flags["as_json"], flags["check"])

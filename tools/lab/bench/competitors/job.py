@@ -1,15 +1,27 @@
 """The training job that all systems share: model, samples, schedule and simulated compute."""
 
 import json
-from dataclasses import asdict, astuple, dataclass
+from dataclasses import asdict, dataclass
 from functools import cached_property
 from pathlib import Path
 
-from lab.bench.speedup.contest import LENGTH, MODEL, make_config
-from lab.simulate_training import Setting
-from psyche_p2p.config import RunConfig
+from lab.simulate_training import Setting, make_config
+from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.data.load import load_samples
 
+SAMPLES = 3072
+LENGTH = 64
+MODEL = ModelConfig(
+    vocab_size=2048,
+    hidden_size=64,
+    intermediate_size=256,
+    num_layers=2,
+    num_attention_heads=2,
+    num_key_value_heads=2,
+    max_seq_len=LENGTH,
+    tie_word_embeddings=True,
+    max_tier=1,
+)
 OURS = "psyche-p2p"
 TORCHFT = "torchft"
 HIVEMIND = "hivemind"
@@ -33,25 +45,8 @@ POINTS = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Streaming:
-    """The further hyperparameters of torchft's Streaming DiLoCo."""
-
-    delay_steps: int
-    """The steps that a peer takes during a fragment's all-reduce."""
-    outer_momentum: float = 0.5
-    """DiLoCo's usual 0.9 is meant for hundreds of outer steps, and this job has at most 30."""
-    local_share: float = 0.5
-    """The weight of the local parameters when a fragment is merged. The paper has a half."""
-    table_scale: float = 1.0
-    norm_scale: float = 1.0
-    """Factors on Muon's steps in the embedding table, and in the norms' weights."""
-    bits: int = 16
-    """The width of the floats in the all-reduce: 16 or 8."""
-
-
-@dataclass(frozen=True, slots=True)
 class Recipe:
-    """The hyperparameters that tuning may change."""
+    """The hyperparameters that were tuned for each system and case."""
 
     learning_rate: float
     batch: int
@@ -60,13 +55,8 @@ class Recipe:
     """One machine's steps between two exchanges of a parameter."""
     warmup: float = 1 / 16
     """The fraction of the samples during which the learning rate rises."""
-    streaming: Streaming | None = None
-
-    def __str__(self) -> str:
-        name = f"lr{self.learning_rate:g}-b{self.batch}-h{self.local_steps}-w{self.warmup:g}"
-        if self.streaming is None:
-            return name
-        return name + "-d{}-m{:g}-s{:g}-t{:g}-n{:g}-fp{}".format(*astuple(self.streaming))
+    delay_steps: int = 0
+    """The steps that a peer of torchft takes during a fragment's all-reduce."""
 
 
 @dataclass(frozen=True)
@@ -83,7 +73,7 @@ class Job:
 
     @property
     def name(self) -> str:
-        return f"{self.case}-{self.system}-{self.recipe}-{self.samples}-seed{self.seed}"
+        return f"{self.case}-{self.system}-{self.samples}-seed{self.seed}"
 
     @property
     def folder(self) -> Path:
@@ -124,9 +114,6 @@ class Job:
     @classmethod
     def decode(cls, text: str) -> Job:
         values = json.loads(text)
-        recipe = values["recipe"]
-        if recipe["streaming"] is not None:
-            recipe["streaming"] = Streaming(**recipe["streaming"])
-        values["recipe"] = Recipe(**recipe)
+        values["recipe"] = Recipe(**values["recipe"])
         values["cache"] = Path(values["cache"])
         return cls(**values)

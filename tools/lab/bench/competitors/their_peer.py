@@ -11,20 +11,18 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
 
 import torch
-from torch import Tensor
 
 from lab.bench.competitors.fp8 import Fp8AllReduce
-from lab.bench.competitors.job import PEERS, SURVIVORS, TORCHFT, Job, Streaming
+from lab.bench.competitors.job import PEERS, SURVIVORS, TORCHFT, Job
 from lab.bench.competitors.recorder import Recorder
 from lab.dense import compute_gradients, make_optimizer
-from lab.trainer.patch import Wrapper, wrap
+from lab.trainer.patch import wrap
 from lab.wan.star import DEVICE, find_address
 from psyche_p2p.common.files import write_atomically
 from psyche_p2p.model.nn.transformer import Transformer
@@ -37,6 +35,14 @@ _TIMEOUT_S = 20.0
 _HEARTBEAT_S = 0.5
 _DEAD_AFTER_S = 3.0
 _MATCHMAKING_S = 4.0
+# These settings of torchft's Streaming DiLoCo were tuned together with its recipes.
+_OUTER_MOMENTUM = 0.4
+"""DiLoCo's usual 0.9 is meant for hundreds of outer steps, and this job has at most 30."""
+_LOCAL_SHARE = 0.25
+"""The weight of the local parameters when a fragment is merged. The paper has a half."""
+_TABLE_SCALE = 1.75
+_NORM_SCALE = 0.5
+"""Factors on Muon's steps in the embedding table, and in the norms' weights."""
 _STORE_PORT = 29500
 _LIGHTHOUSE_PORT = 29510
 
@@ -81,9 +87,7 @@ def open_torchft(
     from torchft.local_sgd import DiLoCo
 
     setattr(sys.modules["torchft.manager"], "ManagerClient", _ManagerClient)  # noqa: B010
-    streaming = job.recipe.streaming
-    assert streaming is not None, "each of torchft's recipes has these settings"
-    _scale_steps(model, inner, streaming)
+    _scale_steps(model, inner)
     logging.basicConfig(level=logging.INFO)
     os.environ["GLOO_SOCKET_IFNAME"] = DEVICE
     host = find_address(peer)
@@ -116,16 +120,13 @@ def open_torchft(
         heartbeat_interval=timedelta(seconds=_HEARTBEAT_S),
         init_sync=False,  # all begin with the same weights
     )
-    if streaming.bits == 8:
-        wrap(manager, "allreduce", Fp8AllReduce(manager, group))
-    else:
-        wrap(manager, "allreduce", _all_reduce_in_fp16)
+    wrap(manager, "allreduce", Fp8AllReduce(manager, group))
     embedding = torch.nn.ParameterList()
     layers = torch.nn.ParameterList()
     for name, parameter in model.named_parameters():
         (embedding if is_token_table(name) else layers).append(parameter)
     outer = [
-        torch.optim.SGD(fragment, lr=1.0, momentum=streaming.outer_momentum, nesterov=True)
+        torch.optim.SGD(fragment, lr=1.0, momentum=_OUTER_MOMENTUM, nesterov=True)
         for fragment in (embedding, layers)
     ]
     with DiLoCo(
@@ -134,20 +135,20 @@ def open_torchft(
         inner,
         outer,
         sync_every=job.recipe.local_steps,
-        fragment_sync_delay=streaming.delay_steps,
-        fragment_update_alpha=streaming.local_share,
+        fragment_sync_delay=job.recipe.delay_steps,
+        fragment_update_alpha=_LOCAL_SHARE,
     ):
         yield inner.step  # DiLoCo runs in the inner optimizer's hooks
 
 
-def _scale_steps(model: Transformer, inner: Any, streaming: Streaming) -> None:
+def _scale_steps(model: Transformer, inner: Any) -> None:
     """Scale the steps of the table and the norms. DiLoCo's hooks must be registered afterwards."""
     scales = {}
     for name, parameter in model.named_parameters():
         if is_token_table(name):
-            scales[parameter] = streaming.table_scale
+            scales[parameter] = _TABLE_SCALE
         elif parameter.dim() == 1:
-            scales[parameter] = streaming.norm_scale
+            scales[parameter] = _NORM_SCALE
     before = {}
 
     def save(*_: Any) -> None:
@@ -160,25 +161,6 @@ def _scale_steps(model: Transformer, inner: Any, streaming: Streaming) -> None:
 
     inner.register_step_pre_hook(save)
     inner.register_step_post_hook(scale)
-
-
-@dataclass(frozen=True, slots=True)
-class _HalfWork:
-    """An all-reduce in flight, of a tensor's copy in fp16."""
-
-    work: Any
-    half: Tensor
-    tensor: Tensor
-
-    def wait(self) -> None:
-        self.work.wait()
-        self.tensor.copy_(self.half)
-
-
-def _all_reduce_in_fp16(original: Wrapper, tensor: Tensor, **options: Any) -> _HalfWork:
-    """Halve torchft's traffic, without a second rounding."""
-    half = tensor.half()
-    return _HalfWork(original(half, **options), half, tensor)
 
 
 @contextmanager

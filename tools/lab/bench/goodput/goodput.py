@@ -2,9 +2,9 @@
 
 Goodput is the accepted samples in the final model, divided by what the online GPUs could compute
 from the start to the export. The net speed also deducts the estimated quality cost of large batches
-and of early steps. The runs are those that `run create` plans: fineweb-124m on 8 and on 12 equal
-GPUs, and the first 11.5 hours of fineweb-600m on 16 GPUs with relative speeds of 1 to 0.25. The
-latter's budget is cut so that it ends soon after, which gives the length of its end.
+and of early steps. The runs are those that `run create` plans: fineweb-124m on 8 equal GPUs, and
+the first 11.5 hours of fineweb-600m on 16 GPUs with relative speeds of 1 to 0.25. The latter's
+budget is cut so that it ends soon after, which gives the length of its end.
 
 Virtual peers run the complete node code on a tiny model. Compute is a delay with the estimated
 speed of a compiled RTX 4090, a replay takes 1.6 times as long, and connections have 20 Mbit/s up
@@ -51,12 +51,10 @@ from psyche_p2p.wire import BlobKind
 SEEDS = (0, 1, 2)
 _LEAST = {
     "124M-8": {"goodput": 75, "net speed": 55},
-    "124M-12": {"goodput": 69},
     "605M-16": {"goodput": 66},
 }
 _MOST: dict[str, dict[str, float]] = {
     "124M-8": {"audits": 12, "end": 5},
-    "124M-12": {"audits": 12},
     "605M-16": {
         "waiting": 9,
         "sent": 147,

@@ -16,8 +16,7 @@ from unittest.mock import patch
 from lab.bench.goodput.account import Account, Accountant
 from lab.bench.goodput.churn import HOUR_S, TRACE_S, Act
 from lab.bench.goodput.usage import Meter
-from lab.bench.scaling.utilization import JOBS, make_planner
-from lab.bench.scaling.whole_nodes import fit_device
+from lab.bench.scaling.utilization import JOBS, PREDICT_NS, make_planner
 from lab.virtual.machine import Machine
 from lab.virtual.scaled import (
     ENTROPY_RATIO,
@@ -28,6 +27,7 @@ from lab.virtual.scaled import (
     simplify_transfers,
 )
 from lab.virtual.scenes import tiny_run
+from lab.virtual.trainer import Device
 from lab.virtual.world import World, open_world
 from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.config import RunConfig
@@ -37,8 +37,11 @@ from psyche_p2p.data import samples
 from psyche_p2p.member import voting
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.driver import Driver
+from psyche_p2p.runs.creation.measure import Measurement
 from psyche_p2p.runs.creation.plan import Planner
 
+_REPLAY_FACTOR = 1.6
+"""A replay is not compiled."""
 SAMPLE_SCALE = 64
 _MICRO_BATCH = 256
 _POLLS_S = {"anti-entropy": 2.0, "directory": 30.0, "successor": 300.0}
@@ -78,7 +81,6 @@ class Case:
 _UNEQUAL = (1, 1, 0.75, 0.75, 0.5, 0.5, 0.25, 0.25) * 2
 CASES = {
     "124M-8": Case("124M", (1,) * 8, tokens_per_s=13, chunk_mib=10, poll_s=5),
-    "124M-12": Case("124M", (1,) * 12, tokens_per_s=13, chunk_mib=10, poll_s=5),
     "605M-16": Case(
         "605M", _UNEQUAL, tokens_per_s=4, chunk_mib=40, poll_s=20, night_s=11.5 * HOUR_S
     ),
@@ -131,7 +133,7 @@ class Night:
             machine = scaled.add(tokens_per_s=speed * case.tokens_per_s, micro_batch=_MICRO_BATCH)
             assert machine.stretch is not None, "a scaled machine"
             machine.stretch = partial(self._stretch, machine.stretch)
-            fit_device(machine.device, real.config, real.measured, SAMPLE_SCALE)
+            _fit_device(machine.device, real.config, real.measured)
             machine.device.step_s /= speed
             machine.device.pauses_anywhere = True
         self.world.machines[0].driver_type = Organizer
@@ -262,3 +264,12 @@ def open_night(
             world.machines[cheater].turn_byzantine()
         world.start_run(config)
         yield night
+
+
+def _fit_device(device: Device, config: RunConfig, measured: Measurement) -> None:
+    """Give a virtual GPU the times of a measured one."""
+    device.step_s = measured.step_s
+    device.replay_factor = _REPLAY_FACTOR
+    device.weights_s = measured.apply_s
+    device.predict_s = PREDICT_NS * count_parameters(config.model) / 1e9
+    device.evaluation_share /= SAMPLE_SCALE  # the held-out set does not shrink with the batch

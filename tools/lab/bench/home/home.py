@@ -13,13 +13,13 @@ from psyche_p2p.common.errors import ExitCode
 
 
 @click.command(epilog="Example: tools/bench home random --quick --check")
-@click.argument("part", type=click.Choice(("random", "absences", "flood")))
+@click.argument("part", type=click.Choice(("random", "flood")))
 @click.option("--quick", is_flag=True, help="Run a smaller size, which takes at most five minutes.")
 @click.option(
     "--homes",
     type=click.IntRange(1),
     help="With random: the number of scenarios. A single scenario also prints its logs.  "
-    "[default: 500, or 50 with --quick]",
+    "[default: 300, or 50 with --quick]",
 )
 @click.option(
     "--jobs",
@@ -44,8 +44,6 @@ def bench(
     random    Run random fault scenarios on two to seven virtual peers, starting
               at --seed. Seeds that end in 9 have rounds that last minutes,
               and those that end in 2, 5 or 8 have colluding attackers.
-    absences  Simulate how much time a run's owner loses when other machines
-              are suspended, switch off or leave.
     flood     Measure two real peers' throughput while an uninvited peer floods
               one of them with messages.
     """
@@ -55,11 +53,9 @@ def bench(
             from lab.bench.home.real import measure_floods
 
             return measure_floods(folder, 30 if quick else 90)
-        from lab.bench.home.virtual import measure_absences, play_homes
+        from lab.bench.home.virtual import play_homes
 
-        if part == "absences":
-            return measure_absences(seed)
-        return play_homes(seed, homes or (50 if quick else 500), jobs or os.cpu_count() or 1)
+        return play_homes(seed, homes or (50 if quick else 300), jobs or os.cpu_count() or 1)
 
     with TemporaryDirectory() as temporary:
         return print_figures(part, measure(Path(temporary)), as_json, check)

@@ -1,7 +1,6 @@
-"""Random homes and absent friends, on virtual peers with a model of 27,000 parameters."""
+"""Random fault scenarios, on virtual peers with a model of 27,000 parameters."""
 
 import gc
-import math
 import multiprocessing
 import traceback
 from collections import Counter
@@ -12,7 +11,6 @@ from functools import partial
 import click
 
 from lab.bench.figures import Figure
-from lab.virtual.absences import MOST_LOST_S, play_absence
 from lab.virtual.collusions import play_collusion
 from lab.virtual.homes import play_home
 from lab.virtual.world import World, open_world
@@ -20,36 +18,6 @@ from lab.virtual.world import World, open_world
 _COLLUDING_DIGITS = (2, 5, 8)
 """The last digits of the seeds that have attackers."""
 _FAILED = "failed"
-
-
-def measure_absences(seed: int) -> Iterator[Figure]:
-    """Yield the seconds that the owner loses in each scene, against training alone."""
-    for kind, scene, speeds in _list_absences():
-        with open_world(seed) as world:
-            try:
-                lost_s = play_absence(world, kind, scene, speeds)
-            except TimeoutError:
-                lost_s = math.inf
-        ratio = ":".join(f"{speed:g}" for speed in (1, *speeds))
-        yield Figure(f"{kind}, speeds {ratio}, {scene}: s lost", lost_s, most=MOST_LOST_S)
-
-
-def _list_absences() -> Iterator[tuple[str, str, list[float]]]:
-    """Yield the kind of run, the scene and the friends' speeds."""
-    for scene in ("one sleeps", "slow link", "offline", "nap", "night", "ctrl-c"):
-        yield "owner decides", scene, [1]
-    for scene in ("slow link", "two off", "offline", "one by one", "night", "ctrl-c"):
-        yield "owner decides", scene, [1, 1]
-    for scene in ("one sleeps", "one is killed", "one leaves"):
-        yield "owner decides", scene, [10]
-    yield "owner decides", "one sleeps", [5]
-    for kind in ("owner decides", "built-in"):
-        yield kind, "one sleeps", [20, 1]
-    for scene in ("nap", "night"):
-        yield "built-in", scene, [1]
-    for scene in ("two off", "offline"):
-        for machines in range(4, 7):
-            yield "owner decides", scene, [1] * (machines - 1)
 
 
 def play_homes(first_seed: int, count: int, jobs: int) -> Iterator[Figure]:

@@ -1,9 +1,7 @@
 """What describes one training of `tools/bench recipe`: a task, and the side that trains it."""
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any
 
 EPOCHS = 2
 
@@ -17,16 +15,13 @@ class Data(Enum):
     """The same, with the file sorted by subject."""
     PAIRS = auto()
     """The same, with a wrong subject as the rejected reply."""
-    WORDS = auto()
-    """A shorter definition, and its subject as one word. These rows train SmolLM2, not Pythia."""
     CHATS = auto()
     MIXED_CHATS = auto()
     """Short chats, and too many long ones to truncate."""
-    TEXT = auto()
 
     @property
     def has_classes(self) -> bool:
-        return self in (Data.JSON, Data.SORTED_JSON, Data.PAIRS, Data.WORDS)
+        return self in (Data.JSON, Data.SORTED_JSON, Data.PAIRS)
 
     @property
     def unit(self) -> str:
@@ -41,13 +36,7 @@ class Task:
     name: str
     data: Data
     rows: int
-    is_full: bool = False
-    """True for full fine-tuning instead of LoRA."""
     unseen_rows: int = 1000
-    tokens: int | None = None
-    """The budget of psyche-p2p, in place of `EPOCHS`."""
-    sft_rows: int = 0
-    """Before DPO, the base model is fine-tuned on the chosen replies of so many pairs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,13 +52,9 @@ class TRL:
 
 @dataclass(frozen=True, slots=True)
 class Ours:
-    """A training by psyche-p2p."""
+    """A training by psyche-p2p, on two equal machines. The plan is made without knowing them."""
 
-    name: str = "default"
-    settings: Mapping[str, Any] = field(default_factory=dict)
-    """Configuration keys that replace the planned values, as with `run create --set`."""
-    speeds: tuple[int, ...] = (1,)
-    """The relative speeds of the machines that train. The plan is made without knowing them."""
+    name: str = "two-machines"
 
 
 Side = TRL | Ours

@@ -8,7 +8,7 @@ Shape suffixes: b row, t position, v vocabulary.
 import json
 import sys
 import time
-from contextlib import AbstractContextManager, nullcontext, redirect_stdout
+from contextlib import redirect_stdout
 from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory
@@ -26,8 +26,7 @@ from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 from lab.bench.figures import Result
 from lab.bench.recipe.corpora import Row, draw_rows, open_corpus
 from lab.bench.recipe.rounds import PlannedRounds
-from lab.bench.recipe.smollm import open_smollm
-from lab.bench.recipe.tasks import EPOCHS, TRL, Data, Ours, Side, Task
+from lab.bench.recipe.tasks import EPOCHS, TRL, Data, Side, Task
 from lab.simulate_training import Simulation
 from psyche_p2p import create_run
 from psyche_p2p.config.load import with_changes
@@ -41,7 +40,6 @@ from psyche_p2p.runs.creation.plan import count_steps
 
 _ALPHA = 2 * DEFAULT_RANK
 _EVALUATION_BATCH = 32
-_SFT_RATE = 1e-3
 _FIRST_BITS = 4
 """A real run begins with so many bits per value, and takes fewer only on a slow connection."""
 _GPU = Measurement(
@@ -85,21 +83,14 @@ def train_and_evaluate(task: Task, side: Side, seed: int, folder: Path) -> Resul
     """Return one training's `score` on unseen rows, and its plan. `folder` caches the models."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # Pythia's sharp softmaxes yield many, and they are slow
-    trunk: AbstractContextManager[None] = nullcontext()
-    if task.data is Data.WORDS:
-        corpus, base = open_smollm(folder)
-    else:
-        corpus, pythia = open_corpus(folder, has_classes=task.data.has_classes)
-        base = pythia.whole if task.is_full else pythia.top
-        trunk = pythia.attach_trunk()
+    corpus, pythia = open_corpus(folder, has_classes=task.data.has_classes)
+    base = pythia.top
     rows, unseen = draw_rows(task, corpus, seed)
     began_s = time.process_time()
     # TRL prints its logs, and stdout is for the figures.
-    with TemporaryDirectory(dir=folder) as work, redirect_stdout(sys.stderr), trunk:
+    with TemporaryDirectory(dir=folder) as work, redirect_stdout(sys.stderr), pythia.attach_trunk():
         trial = _Trial(task, base, rows, seed, Path(work))
-        if task.sft_rows:
-            trial = trial._replace(base=_fine_tune_base(trial))
-        model, plan = _train_trl(trial, side) if isinstance(side, TRL) else _train_ours(trial, side)
+        model, plan = _train_trl(trial, side) if isinstance(side, TRL) else _train_ours(trial)
         scores = _evaluate(model.eval(), AutoTokenizer.from_pretrained(base), task.data, unseen)
     rounded = {name: round(value, 4) for name, value in scores.items()}
     return rounded | plan | {"cpu_s": round(time.process_time() - began_s, 1)}
@@ -108,8 +99,6 @@ def train_and_evaluate(task: Task, side: Side, seed: int, folder: Path) -> Resul
 def _load_model(trial: _Trial) -> Any:
     set_seed(trial.seed)
     model = AutoModelForCausalLM.from_pretrained(trial.base, dtype=torch.float32)
-    if trial.task.is_full:
-        return model
     adapters = LoraConfig(
         r=DEFAULT_RANK,
         lora_alpha=_ALPHA,
@@ -117,17 +106,6 @@ def _load_model(trial: _Trial) -> Any:
         task_type="CAUSAL_LM",
     )
     return get_peft_model(model, adapters)
-
-
-def _fine_tune_base(trial: _Trial) -> Path:
-    """Write a base model that can already give the replies, as DPO's usually can."""
-    rows = [Row(row.prompt, row.reply) for row in trial.rows[: trial.task.sft_rows]]
-    supervised = trial._replace(task=Task("sft", Data.JSON, len(rows)), rows=rows)
-    model, _ = _train_trl(supervised, TRL(_SFT_RATE))
-    base = trial.work / "base"
-    model.merge_and_unload().save_pretrained(base)
-    AutoTokenizer.from_pretrained(trial.base).save_pretrained(base)
-    return base
 
 
 def _train_trl(trial: _Trial, side: TRL) -> tuple[Any, Result]:
@@ -156,34 +134,25 @@ def _train_trl(trial: _Trial, side: TRL) -> tuple[Any, Result]:
     return model, {"steps": trainer.train().global_step, "learning_rate": side.learning_rate}
 
 
-def _train_ours(trial: _Trial, side: Ours) -> tuple[Any, Result]:
+def _train_ours(trial: _Trial) -> tuple[Any, Result]:
     """Create a run as a user does, and train its rounds in this process, without a network."""
     data = trial.work / "rows.jsonl"
     data.write_text("".join(json.dumps(row.to_record()) + "\n" for row in trial.rows))
     out = trial.work / "run"
-    settings = {"run.seed": trial.seed, "data.shuffle_seed": trial.seed, **side.settings}
-    is_full = trial.task.is_full
-    tokens = trial.task.tokens
+    settings = {"run.seed": trial.seed, "data.shuffle_seed": trial.seed}
     with patch("psyche_p2p.runs.creation.create.measure_model", return_value=_GPU):
-        config = create_run(
-            out,
-            model=trial.base,
-            data=data,
-            epochs=None if tokens else EPOCHS,
-            tokens=tokens,
-            full=is_full,
-            settings=settings,
-        ).created.config
+        run = create_run(out, model=trial.base, data=data, epochs=EPOCHS, settings=settings)
+    config = run.created.config
     setting = PlannedRounds(
         with_changes(config, {"optimizer.bits": config.optimizer.bits or _FIRST_BITS}),
         load_samples(config, out / TOKENS_FOLDER),
-        batches=side.speeds,
+        batches=(1, 1),
         pretrained=open_checkpoint(trial.base).read_state(),
     )
     trained = dict(Simulation(setting).run().named_parameters())
-    assert is_full or config.model.lora.alpha == _ALPHA, "both sides scale their adapters alike"
+    assert config.model.lora.alpha == _ALPHA, "both sides scale their adapters alike"
     model = _load_model(trial)
-    naming = find_naming(model if is_full else model.get_base_model())
+    naming = find_naming(model.get_base_model())
     _copy_weights({naming.to_native(name): trained[name] for name in trained}, model)
     return model, {
         "steps": count_steps(config),
@@ -195,7 +164,7 @@ def _train_ours(trial: _Trial, side: Ours) -> tuple[Any, Result]:
 
 
 def _copy_weights(trained: dict[str, Any], model: Any) -> None:
-    """Overwrite the trainable parameters of a transformers or peft model."""
+    """Overwrite the trainable parameters of a peft model."""
     trainable = {
         name.removeprefix("base_model.model.").replace(".default.", "."): parameter
         for name, parameter in model.named_parameters()
@@ -212,9 +181,8 @@ def _evaluate(model: Any, tokenizer: Any, data: Data, rows: list[Row]) -> Result
     loss = sum(reply.nats for reply in replies) / sum(reply.tokens for reply in replies)
     if not data.has_classes:
         return {"score": loss}
-    greedy = 100 * fmean(reply.is_greedy for reply in replies)
     if data is not Data.PAIRS:
-        return {"score": greedy, "loss": loss}
+        return {"score": 100 * fmean(reply.is_greedy for reply in replies), "loss": loss}
     # As in TRL's `rewards/accuracies`, a pair is ranked right if the chosen reply has gained more
     # log-probability over the base model than the rejected one.
     wrong = [Row(row.prompt, row.rejected) for row in rows if row.rejected is not None]
@@ -224,16 +192,13 @@ def _evaluate(model: Any, tokenizer: Any, data: Data, rows: list[Row]) -> Result
     gains = [old.nats - new.nats for old, new in zip(before, after, strict=True)]
     pairs = zip(gains[: len(rows)], gains[len(rows) :], strict=True)
     ranked = 100 * fmean(chosen > rejected for chosen, rejected in pairs)
-    return {"score": ranked, "loss": loss, "greedy": greedy}
+    return {"score": ranked, "loss": loss}
 
 
 @torch.no_grad()
 def _score_replies(model: Any, tokenizer: Any, rows: list[Row]) -> list[_Reply]:
     end = tokenizer.eos_token
-    # Plain text follows the end of the previous document.
-    prompts = tokenizer(
-        [end if row.prompt is None else f"{row.prompt}\n" for row in rows]
-    ).input_ids
+    prompts = tokenizer([f"{row.prompt}\n" for row in rows]).input_ids
     replies = tokenizer([row.reply + end for row in rows]).input_ids
     ids = [torch.tensor(prompt + reply) for prompt, reply in zip(prompts, replies, strict=True)]
     by_length = sorted(range(len(rows)), key=lambda index: len(ids[index]))

@@ -4,8 +4,6 @@
 nano   32 peers train the nano model for 20 sharded rounds. It needs about 13 GB.
        Three are killed while the others fetch their update, and the first of them restarts.
 100m   3 peers train 100M parameters for 20 rounds, on English in 32,000 BPE tokens.
-costs  16 peers publish noise in place of nano's updates, without torch. It reports the gossip
-       messages, calls and CPU time of a peer in a round, over 4 rounds after the first.
 
 Each peer trains one sample per round, in one local step. If the peers disagree on the parameters,
 the command fails even without --check.
@@ -15,7 +13,6 @@ import resource
 import signal
 import sys
 from bisect import bisect_right
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
@@ -24,17 +21,15 @@ from statistics import fmean
 
 import click
 
-from lab.bench.network import bench_folder, follow, training
+from lab.bench.network import bench_folder
 from lab.bench.report import check_option, report
-from lab.bench.scaling.counted_peer import read_totals
 from lab.localnet.display import Lines
 from lab.localnet.network import LocalNetwork, Supervisor
 from lab.localnet.options import stop_on_signals
-from lab.localnet.outcome import MAX_LEAP, Outcome, find_differences
+from lab.localnet.outcome import MAX_LEAP, Outcome
 from lab.localnet.peer import Peer
 from lab.localnet.plan import Plan, make_run_config
 from lab.text import prepare_speeches
-from lab.trainer.options import TrainerOptions
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.common.errors import LocalError
 from psyche_p2p.common.events import RoundClosed, Traffic
@@ -42,10 +37,6 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.observe.event_log import read_events
 
 MIN_ACCEPTED = 0.9
-MAX_COSTS = {"messages": 200, "calls": 100}
-"""The bars for one of sixteen peers in a round, which needs 137 messages and 45 calls at least."""
-_ENDLESS_ROUNDS = 100_000
-_COUNTED_PEER = (sys.executable, "-m", "lab.bench.scaling.counted_peer")
 _FEWEST_SURVIVORS = 2
 _REMEDY = "run it with --keep, and read the peers' logs"
 _PATIENCE_S = 300
@@ -79,13 +70,11 @@ class Scene:
     changes: tuple[str, ...] = ()
     kills: int = 0
     is_sharded: bool = False
-    counts_costs: bool = False
 
 
 SCENES = {
     "nano": Scene("nano", peers=32, kills=3, is_sharded=True),
     "100m": Scene("llama-100m", peers=3, changes=_100M_CHANGES),
-    "costs": Scene("nano", peers=16, rounds=4, counts_costs=True),
 }
 
 
@@ -126,35 +115,6 @@ def train(scene: Scene, seed: int, folder: Path) -> tuple[list[Peer], Outcome]:
     network = LocalNetwork(plan, config, folder, None)
     peers = network.assemble()
     return peers, _Killer(network, scene).run(config.run.total_tokens)
-
-
-def count_costs(scene: Scene, seed: int, folder: Path) -> Figures:
-    """Run a scene with stand-in trainers, and return a peer's mean costs in a round.
-
-    Round 0 is left out, since it opens the connections.
-    """
-    plan = Plan((0,) * scene.peers, seed=seed, program=_COUNTED_PEER)
-    base = load_run_config(Path(scene.config))
-    config = make_run_config(base, plan, _ENDLESS_ROUNDS, list_changes(scene))
-    arguments = dict.fromkeys(range(scene.peers), TrainerOptions(stand_in=True).peer_arguments())
-    network = LocalNetwork(plan, config, folder, None, arguments=arguments)
-    with training(network, scene.rounds, _STALL_S) as peers:
-        follow(peers, lambda: all(scene.rounds in peer.tally.accepted for peer in peers))
-    if differences := find_differences([peer.tally for peer in peers]):
-        raise LocalError(differences[0], _REMEDY)
-    costs = Counter[str]()
-    for peer in peers:
-        totals = read_totals(peer.home)
-        costs += totals[scene.rounds] - totals[0]
-    first = peers[0].tally
-    peer_rounds = scene.peers * scene.rounds
-    accepted = sum(len(first.accepted[index]) for index in range(1, scene.rounds + 1))
-    round_ms = (first.closed_ms[scene.rounds] - first.closed_ms[0]) / scene.rounds
-    return {
-        "round": (round_ms / 1000, "s"),
-        "accepted": (accepted / peer_rounds, ""),
-        **{name: (costs[name] / peer_rounds, "per round") for name in sorted(costs)},
-    }
 
 
 def list_sent_mb(peer: Peer) -> list[float]:
@@ -208,11 +168,6 @@ def judge(scene: Scene, figures: Mapping[str, float]) -> Iterator[str]:
     """Yield the bars that a run's figures miss."""
     if figures["accepted"] < MIN_ACCEPTED:
         yield f"only {figures['accepted']:.0%} of the updates were accepted"
-    if scene.counts_costs:
-        for name, most in MAX_COSTS.items():
-            if figures[name] > most:
-                yield f"a round takes {figures[name]:.0f} {name} for each peer, more than {most}"
-        return
     if scene.is_sharded and figures["sharded_rounds"] < figures["rounds"]:
         yield f"only {figures['sharded_rounds']} of {figures['rounds']} rounds were sharded"
     if figures["killed"] < scene.kills:
@@ -255,10 +210,7 @@ def bench(
     if scene.peers < scene.kills + _FEWEST_SURVIVORS:
         raise click.BadParameter(f"too few to survive {scene.kills} kills", param_hint="--peers")
     with bench_folder(keep) as folder:
-        if scene.counts_costs:
-            figures = count_costs(scene, seed, folder)
-        else:
-            figures = measure(*train(scene, seed, folder))
+        figures = measure(*train(scene, seed, folder))
     for figure, (value, unit) in figures.items():
         report(f"fleet.{figure}", round(value, 3), unit, scene=name, peers=scene.peers)
     misses = list(judge(scene, {figure: value for figure, (value, _) in figures.items()}))

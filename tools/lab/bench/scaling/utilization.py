@@ -4,23 +4,18 @@ Utilization is the fraction of a GPU's time that goes into the forward and backw
 accepted updates, in steady state. The bounds are on the estimated speedup at equal loss, which is
 peers * utilization * sample efficiency. The planner and the protocol are the real code. Compute is
 a delay with the estimated times of a compiled RTX 4090, the connections of 20 Mbit/s up and 100
-down are ideal, and no machine fails. Further cases have mixed uplinks of 5 to 50 Mbit/s, a witness
-with a gigabit uplink, or committee.group_size = 2. As a cross-check, virtual peers with the
-complete node code repeat three of the cases.
+down are ideal, and no machine fails.
 """
 
 import math
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from enum import Enum
-from itertools import cycle, islice
 from pathlib import Path
 
 import click
 
 from lab.bench.figures import Figure, RegressionBaseline, print_figures, seed_option
 from lab.bench.report import check_option
-from lab.bench.scaling.whole_nodes import PREDICT_NS, TINY_MODELS, measure_whole_nodes
 from lab.no_samples import NoSamples
 from lab.sim.network import LinkModel
 from lab.sim.peer import SimPeer
@@ -29,7 +24,6 @@ from lab.sim.world import World, make_config
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.config.optimizers import COARSE_BITS
 from psyche_p2p.coordinator import State, rules_of
 from psyche_p2p.coordinator.state.faults import max_faulty
 from psyche_p2p.coordinator.state.groups import choose_group_size
@@ -45,8 +39,6 @@ from psyche_p2p.runs.creation.request import Choices
 UPLINK_MBIT = 20
 DOWNLINK_MBIT = 100
 PEERS = (3, 8, 16, 32)
-_MIXED_MBIT = (20, 5, 50, 10, 20, 40, 20, 30)
-_WITNESS_MBIT = 1000
 _LATENCY_MS = 30
 _SETTLING_ROUNDS = 10
 _STEADY_ROUNDS = 4
@@ -56,7 +48,6 @@ _REQUIRED_SHARE = 0.9
 """A cell must reach this share of its speedup in `CELLS`."""
 _MAX_SETTLING_PERCENT = RegressionBaseline(5.02).most
 _MAX_PREDICTION_ERROR = 0.15
-_CONFIRMED_GAP_PERCENT = 4
 # The host's nanoseconds per parameter, measured on one core. More threads get no credit here.
 _CLIP_NS = 1.6
 _STORE_NS = 2.0
@@ -65,6 +56,12 @@ _DECODE_NS = 4.3
 _OUTER_STEP_NS = 9.8
 _REDUCE_NS = 22.0
 _SAVE_NS = 14.0
+PREDICT_NS = 4.5 + 16 / 12
+"""The GPU's idle time for each parameter in a round with early steps.
+
+One core predicts the weights, as measured. Loading them, and moving the early steps to the host and
+back, takes 16 bytes at an estimated 12 GB/s.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,32 +86,15 @@ JOBS = {
 }
 
 
-class Variant(Enum):
-    """How a cell differs from equal connections and default settings."""
-
-    MIXED = "mixed uplinks"
-    WITNESS = "gigabit witness"
-    PAIRS = "groups of two"
-
-
 @dataclass(frozen=True, slots=True)
 class Cell:
     """One simulated run."""
 
     model: str
     peers: int
-    """The number of trainers."""
-    variant: Variant | None = None
 
     def __str__(self) -> str:
-        name = f"{self.model}, {self.peers} peers"
-        return name if self.variant is None else f"{name}, {self.variant.value}"
-
-    def list_uplinks_mbit(self) -> list[int]:
-        """Return the trainers' uplinks, and then the witness's if there is one."""
-        pattern = _MIXED_MBIT if self.variant is Variant.MIXED else (UPLINK_MBIT,)
-        uplinks = list(islice(cycle(pattern), self.peers))
-        return [*uplinks, _WITNESS_MBIT] if self.variant is Variant.WITNESS else uplinks
+        return f"{self.model}, {self.peers} peers"
 
 
 CELLS = {
@@ -126,22 +106,10 @@ CELLS = {
     Cell("605M", 8): 5.4,
     Cell("605M", 16): 7.8,
     Cell("605M", 32): 8.8,
-    Cell("124M", 8, Variant.MIXED): 3.9,
-    Cell("124M", 16, Variant.MIXED): 4.6,
-    Cell("124M", 32, Variant.MIXED): 3.5,
-    Cell("124M", 3, Variant.WITNESS): 2.2,
-    Cell("605M", 16, Variant.PAIRS): 7.8,
-    Cell("605M", 32, Variant.PAIRS): 8.8,
 }
 """The benchmark's cells, each with the estimated speedup at equal loss at which it aims."""
 _LEAST_PERCENT = {Cell("605M", peers): 86 for peers in (8, 16, 32)}
 """The utilization that the recommended run must reach."""
-_MISSED_GAPS_PERCENT = {
-    Cell("124M", 16): RegressionBaseline(4.1).most,
-    Cell("124M", 32): RegressionBaseline(5.5).most,
-}
-"""The cells in which whole nodes are further from the simulator than `_CONFIRMED_GAP_PERCENT`."""
-_CONFIRMED_CELLS = (*(Cell("124M", peers) for peers in TINY_MODELS), Cell("605M", 16))
 
 
 def make_planner(job: Job, peers: int, link_mbit: float = UPLINK_MBIT) -> Planner:
@@ -199,20 +167,19 @@ class _World(World):
 def _simulate(cell: Cell, config: RunConfig, seed: int) -> list[State]:
     """Return the states of a planned run's first rounds."""
     job = JOBS[cell.model]
-    uplinks_mbit = cell.list_uplinks_mbit()
-    peers = len(uplinks_mbit)
+    peers = cell.peers
     parameters = count_parameters(config.model)
     rules = rules_of(config)
     is_sharded = choose_group_size(rules, peers, max_faulty(peers)) is not None
-    decoded = 1 if is_sharded else cell.peers
+    decoded = 1 if is_sharded else peers
     apply_ns = (_OUTER_STEP_NS + decoded * _DECODE_NS) * parameters
     schedule = Schedule(
         seed=seed,
         peers=peers,
         rounds=1,
         links=LinkModel(_LATENCY_MS, jitter_ms=1, bandwidth_bytes_per_ms=125 * DOWNLINK_MBIT),
-        uplinks=tuple(125 * mbit for mbit in uplinks_mbit),
-        tiers=tuple(0 if index < cell.peers else None for index in range(peers)),
+        uplinks=(125 * UPLINK_MBIT,) * peers,
+        tiers=(0,) * peers,
         speeds=(job.tokens_per_s,) * peers,
         steps_ms=(round(1000 * job.step_s),) * peers,
         optimizer=config.optimizer.name,
@@ -268,8 +235,6 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     job = JOBS[cell.model]
     peers = cell.peers
     planner = make_planner(job, peers)
-    if cell.variant is Variant.PAIRS:
-        planner = replace(planner, config=with_changes(planner.config, {"committee.group_size": 2}))
     config = planner.plan_preset()
     states = _simulate(cell, config, seed)
     first = next(state for state in states if state.closed_count >= _SETTLING_ROUNDS)
@@ -304,43 +269,13 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     return [replace(each, name=f"{cell}: {each.name}") for each in figures]
 
 
-def plan_settled(planner: Planner) -> RunConfig:
-    """Return a run that starts at its final round size, which takes much CPU time to find."""
-    config = planner.plan_preset()
-    predicted = planner.predict(config)
-    samples = config.rounds.global_batch_size * predicted.growth
-    settled = {
-        "optimizer.bits": predicted.bits,
-        "optimizer.local_steps": rules_of(config).count_local_steps(samples),
-        "rounds.global_batch_size": samples,
-        "rounds.max_batch_growth": 1,
-        "checkpoint.every_rounds": math.ceil(config.checkpoint.every_rounds / predicted.growth),
-    }
-    return with_changes(config, settled)
-
-
-def _confirm(cell: Cell, percent: float, seed: int) -> Iterator[Figure]:
-    """Compare the simulator's utilization in one cell with that of whole virtual nodes."""
-    name = cell.model
-    peers = cell.peers
-    planner = make_planner(JOBS[name], peers)
-    config = plan_settled(planner)
-    result = measure_whole_nodes(config, planner.measured, peers, seed)
-    label = f"{name}, {peers} whole nodes"
-    gap = _MISSED_GAPS_PERCENT.get(cell, _CONFIRMED_GAP_PERCENT)
-    least = percent - gap
-    most = percent + gap
-    yield Figure(f"{label}: utilization", 100 * result["utilization"], "%", least, most)
-    yield Figure(f"{label}: bits", config.optimizer.bits, most=COARSE_BITS)
-    yield Figure(f"{label}: upload", result["upload"], "bits per parameter and round")
-
-
 @click.command(help=__doc__, epilog="Example: tools/bench utilization --check")
 @click.option(
     "--model",
     "models",
     type=click.Choice(tuple(JOBS)),
     multiple=True,
+    default=tuple(JOBS),
     help="Simulate only this model. Repeatable.",
 )
 @click.option(
@@ -348,6 +283,7 @@ def _confirm(cell: Cell, percent: float, seed: int) -> Iterator[Figure]:
     "counts",
     type=click.Choice(PEERS),
     multiple=True,
+    default=PEERS,
     help="Simulate only this number of peers. Repeatable.",
 )
 @seed_option
@@ -356,13 +292,6 @@ def _confirm(cell: Cell, percent: float, seed: int) -> Iterator[Figure]:
 def bench(
     models: tuple[str, ...], counts: tuple[int, ...], seed: int, as_json: bool, check: bool
 ) -> ExitCode:
-    def list_all() -> Iterator[Figure]:
-        for cell in CELLS:
-            if cell.model not in (models or JOBS) or cell.peers not in (counts or PEERS):
-                continue
-            figures = list_figures(cell, seed)
-            yield from figures
-            if cell in _CONFIRMED_CELLS:
-                yield from _confirm(cell, figures[0].value, seed)
-
-    return print_figures("utilization", list_all(), as_json, check)
+    cells = [each for each in CELLS if each.model in models and each.peers in counts]
+    figures = (figure for cell in cells for figure in list_figures(cell, seed))
+    return print_figures("utilization", figures, as_json, check)

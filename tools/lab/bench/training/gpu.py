@@ -5,7 +5,6 @@ memory    a trainer's planned memory on 24 GB, against its tensors' peak
 muloco    pre-training of a 1B model on small GPUs, as a full peer and as a helper
 offload   LoRA in NF4, and an audit, on GPUs that cannot hold the model
 passes    the forward and backward times that `tools/bench pace` simulates
-sampling  128 GRPO rollouts of 512 tokens with a 4B model
 
 The real trainer runs on a simulated GPU, with samples of 1,024 tokens. Each eager kernel's time
 follows from its FLOPs or its memory traffic, at an assumed speed (`lab/gpu/meter.py`). A GPU's free
@@ -38,7 +37,6 @@ _PLANNED = (
 )
 _PACED = {"1B": (5, 16), "8B": (16,)}
 """By model: the numbers of samples whose passes are timed."""
-_ROLLOUTS, _NEW_TOKENS, _MAX_SAMPLING_S = 128, 512, 25.0
 _OFFLOADED = (
     ("8B", 6, 16, None),
     ("32B", 12, 32, None),
@@ -57,7 +55,7 @@ _MULOCO = (
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench gpu memory --check")
-@click.argument("part", type=click.Choice(("memory", "muloco", "offload", "passes", "sampling")))
+@click.argument("part", type=click.Choice(("memory", "muloco", "offload", "passes")))
 @click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON.")
 @check_option
 def bench(part: str, as_json: bool, check: bool) -> ExitCode:
@@ -66,7 +64,6 @@ def bench(part: str, as_json: bool, check: bool) -> ExitCode:
         "muloco": _fit_muloco,
         "offload": _offload,
         "passes": _time_passes,
-        "sampling": _sample,
     }
     with TemporaryDirectory() as name:
         figures = parts[part](_plug_in(), Path(name))
@@ -146,24 +143,6 @@ def _offload(meter: Meter, folder: Path) -> Iterator[Figure]:
         waiting_s = state.micro_batch * estimate_transfer_s(config, placement)
         ratio = (traced.passes_s + waiting_s) / traced.seconds
         yield Figure(f"{case}.planned_time", ratio, "times the traced", 0.85, 1.15)
-        del state
-        gc.collect()
-
-
-def _sample(meter: Meter, folder: Path) -> Iterator[Figure]:
-    from lab.gpu import trace
-    from lab.gpu.sampling import trace_sampling
-    from psyche_p2p.runs.creation.lora_defaults import with_quantization
-
-    for quantization in Quantization:
-        config = with_quantization(trace.make_run("4B", "adamw", _RANK), quantization)
-        with trace.count_nf4_kernels(meter):
-            state = trace.open_traced(config, folder)
-            traced = trace_sampling(state, meter, _ROLLOUTS, _NEW_TOKENS)
-        case = f"4B.{quantization.value}"
-        yield Figure(f"{case}.time", traced.seconds, "s (estimated)", most=_MAX_SAMPLING_S)
-        yield Figure(f"{case}.batches", traced.batches)
-        yield Figure(f"{case}.peak", traced.peak_bytes / 1e9, "GB (estimated)")
         del state
         gc.collect()
 

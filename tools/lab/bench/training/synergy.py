@@ -5,8 +5,7 @@ package's model, optimizer and codec. It sees 51 tokens per parameter, so its wi
 `pretrained` continues such a model on the State of the Union addresses.
 
 A share is the part of the gain in held-out loss that the same peers would give as full peers.
-Figures are the mean of three seeds, except that equal FLOPs get only the first. Learning rates were
-chosen on seed 0.
+Figures are the mean of three seeds. Learning rates were chosen on seed 0.
 
 The mixes `majority` and `minority`, named after their full peers, train on half as many tokens.
 They measure what the suffix gate and distillation between tiers give to each tier.
@@ -29,13 +28,11 @@ from torch import Tensor
 
 from lab.bench.figures import Figure, Result, print_figures, remember, shared_options
 from lab.bench.network import bench_folder
-from lab.bench.speedup.contest import make_config
-from lab.simulate_training import Setting, Simulation, train_dense
+from lab.simulate_training import Setting, Simulation, make_config, train_dense
 from lab.text import make_samples, tokenize_like_dictionary
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.model.checkpoint.pretrained import sort_ffn_by_importance
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.tiers import UNIVERSAL
@@ -65,8 +62,6 @@ class Arm:
 
     name: str
     work: Literal["nothing", "full", "slice", "helper"]
-    has_equal_flops: bool = False
-    """Whether they spend the FLOPs that they save on more samples."""
     beta: float = 0.0
     """The weight of distillation between tiers."""
     has_gate: bool = False
@@ -79,10 +74,6 @@ SLICES = Arm("slices", "slice")
 HELPERS = Arm("helpers", "helper")
 GATED = Arm("gated", "slice", beta=0.2, has_gate=True)
 DISTILLED = Arm("distilled", "slice", beta=1.0)
-_FURTHER_ARMS = (
-    Arm("slices_equal_flops", "slice", has_equal_flops=True),
-    Arm("helpers_equal_flops", "helper", has_equal_flops=True),
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +87,6 @@ class Mix:
     """Each peer's samples in a round."""
     least_share: float = 0.0
     """The aim for helpers."""
-    arms: tuple[Arm, ...] = (SLICES, HELPERS)
     rounds: int = 128
     learning_rate: float = 0.045
     alone_rate: float = 0.025
@@ -104,7 +94,7 @@ class Mix:
     is_pretrained: bool = False
 
 
-HALVES = Mix("halves", (0, 1, 1, 1), 128, 0.8, arms=(SLICES, HELPERS, *_FURTHER_ARMS))
+HALVES = Mix("halves", (0, 1, 1, 1), 128, 0.8)
 QUARTERS = Mix("quarters", (0, 0, 1, 1, 1, 2, 2, 2), 64, 0.75)
 PRETRAINED = Mix(
     "pretrained",
@@ -142,10 +132,6 @@ class Experiment:
     def make_setting(self, mix: Mix, arm: Arm) -> Setting:
         peers = _list_peers(mix, arm)
         batches = [mix.batch] * len(peers)
-        if arm.has_equal_flops:
-            rules = rules_of(self.make_setting(mix, FULL).config)
-            flops = mix.batch * rules.count_flops(UNIVERSAL)
-            batches = [round(flops / rules.count_flops(*peer)) for peer in peers]
         changes: dict[str, Any] = {
             "schedule.learning_rate": mix.alone_rate if arm is ALONE else mix.learning_rate
         }
@@ -237,20 +223,16 @@ def compare_arms(experiments: Sequence[Experiment], mix: Mix) -> Iterator[Figure
         yield from compare_teaching(experiments, mix)
         return
 
-    def average(arm: Arm, seeds: Sequence[Experiment]) -> float:
-        return fmean(each.train(mix, arm)["loss"] for each in seeds)
+    def average(arm: Arm, key: str = "loss") -> float:
+        return fmean(each.train(mix, arm)[key] for each in experiments)
 
-    for arm in (ALONE, FULL):
-        yield Figure(f"{mix.name}.{arm.name}.loss", average(arm, experiments), "nats")
-    for arm in mix.arms:
-        seeds = experiments[:1] if arm in _FURTHER_ARMS else experiments
-        alone, full, loss = (average(each, seeds) for each in (ALONE, FULL, arm))
-        yield Figure(f"{mix.name}.{arm.name}.loss", loss, "nats")
-        figure = Figure(f"{mix.name}.{arm.name}.share", (alone - loss) / (alone - full))
-        yield replace(figure, least=mix.least_share) if arm is HELPERS else figure
+    for arm in (ALONE, FULL, SLICES, HELPERS):
+        yield Figure(f"{mix.name}.{arm.name}.loss", average(arm), "nats")
     for arm in (SLICES, HELPERS):
-        loss = fmean(each.train(mix, arm)["tier1_loss"] for each in experiments)
-        yield Figure(f"{mix.name}.{arm.name}.tier1_loss", loss, "nats")
+        share = (average(ALONE) - average(arm)) / (average(ALONE) - average(FULL))
+        least = mix.least_share if arm is HELPERS else -math.inf
+        yield Figure(f"{mix.name}.{arm.name}.share", share, least=least)
+        yield Figure(f"{mix.name}.{arm.name}.tier1_loss", average(arm, "tier1_loss"), "nats")
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench synergy --quick --check")

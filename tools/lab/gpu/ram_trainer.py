@@ -1,4 +1,4 @@
-"""The trainer process of `tools/bench ram`, whose simulated GPU has no values, and so takes no RAM.
+"""A trainer process for measuring RAM, whose simulated GPU has no values, and so takes none.
 
 All that is on the host is real. Only what would depend on the GPU's values is replaced, by the case
 that needs the most memory.

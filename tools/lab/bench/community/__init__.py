@@ -1,1 +1,0 @@
-"""`tools/bench community`: sixteen unequal virtual peers pre-train on home connections."""

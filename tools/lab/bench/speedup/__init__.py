@@ -1,1 +1,0 @@
-"""`tools/bench speedup`: time to equal held-out loss, against a tuned single machine."""
