@@ -53,7 +53,7 @@ PROBE_TOKENS = 65
 """The length of the sequence whose scores identify a teacher."""
 _log = get_logger(__name__)
 _QUOTED_CHARACTERS = 200
-_API_HINT = "name the server's kind with --teacher-api, or --api in `data score` and `distill`"
+_API_HINT = "name the server's kind with --teacher-api"
 _SERVER_HINT = "the server must score the given token ids, at temperature 1, without top-k or top-p"
 
 

@@ -8,7 +8,6 @@ from typing import Any, NoReturn
 import click
 
 from psyche_p2p.common.errors import ExitCode, PsycheError
-from psyche_p2p.common.log import get_logger, is_json
 
 
 def run_command(
@@ -42,10 +41,7 @@ def _exit_code(
             help_option_names=["-h", "--help"],
         )
     except PsycheError as error:
-        if is_json():
-            get_logger(__name__).error(str(error), exit_code=int(error.exit_code))
-        else:
-            click.echo(f"error: {error}", err=True)
+        click.echo(f"error: {error}", err=True)
         return error.exit_code
     except click.exceptions.Exit as stop:
         return stop.exit_code

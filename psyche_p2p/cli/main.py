@@ -82,7 +82,6 @@ _COMMANDS = {
 @click.version_option(
     f"{__version__} (protocol version {PROTOCOL_VERSION})", prog_name="psyche-peer"
 )
-@click.option("--log-json", is_flag=True, help="Write log lines as JSON.")
 @click.option(
     "--log-level",
     type=click.Choice(["debug", "info", "warning", "error"]),
@@ -90,13 +89,13 @@ _COMMANDS = {
     show_default=True,
     help="The minimum level of the log lines on standard error.",
 )
-def cli(log_json: bool, log_level: str) -> None:
+def cli(log_level: str) -> None:
     """Train a transformer on a peer-to-peer network of ordinary machines, with no server.
 
     A run is one training job, and a peer is a machine that takes part in it. Create a run with `run
     create`, train it with `start`, and add machines with `join`.
     """
-    configure_logging(level=getattr(logging, log_level.upper()), as_json=log_json)
+    configure_logging(level=getattr(logging, log_level.upper()))
 
 
 def main(arguments: list[str] | None = None) -> None:

@@ -36,7 +36,6 @@ from psyche_p2p.common.log import (
     HumanFormatter,
     current_activity,
     get_logger,
-    is_json,
 )
 from psyche_p2p.common.text import make_printable, show_duration
 from psyche_p2p.observe.dashboard import Watcher
@@ -96,7 +95,7 @@ class PeerView(logging.Handler):
         self._logger = logging.getLogger(ROOT_LOGGER)
         self._stream = sys.stderr  # which the live panel replaces with a proxy
         console = Console(file=self._stream, highlight=False)
-        is_wanted = self._logger.isEnabledFor(logging.INFO) and not is_json()
+        is_wanted = self._logger.isEnabledFor(logging.INFO)
         self._is_live = is_wanted and is_foreground(self._stream) and console.is_interactive
         self._console = console
         self._panel = ExitStack()

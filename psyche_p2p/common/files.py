@@ -109,7 +109,7 @@ def new_folder(target: Path, *, replace: bool = False) -> Iterator[Path]:
     """Yield a directory to fill, which atomically becomes `target` unless the block raises."""
     restore_folder(target)
     if target.exists() and not replace:
-        raise StorageError(f"{str(target)!r} exists already", "choose another name, or --replace")
+        raise StorageError(f"{str(target)!r} exists already", "choose another name, or delete it")
     partial = _name_partial(target)
     with translate_os_errors("cannot write", target), _claim(target):
         is_placed = False

@@ -1,8 +1,8 @@
 """Structured logging: an event and its fields.
 
-Modules call `get_logger(__name__)` and log an event with fields; where lines go and whether they
-are JSON or for people is decided once, by the command line, with `configure_logging`. Slow work
-runs inside `activity`, so that a terminal view can say what the process is doing between lines.
+Modules call `get_logger(__name__)` and log an event with fields; where lines go is decided once,
+by the command line, with `configure_logging`. Slow work runs inside `activity`, so that a terminal
+view can say what the process is doing between lines.
 """
 
 import json
@@ -13,7 +13,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from typing import Any, TextIO
 
 from psyche_p2p.common.text import is_printable
@@ -126,27 +125,11 @@ def choose_activity(activities: Sequence[Activity]) -> Activity | None:
     return newest_first[0] if newest_first else None
 
 
-class JsonFormatter(logging.Formatter):
-    """Formats a record as one JSON object."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        entry: dict[str, Any] = {
-            "time": _timestamp(record).isoformat(timespec="milliseconds"),
-            "level": _level_name(record).lower(),
-            "logger": record.name,
-            "event": record.getMessage(),
-            **getattr(record, "fields", {}),
-        }
-        if record.exc_info:
-            entry["traceback"] = self.formatException(record.exc_info)
-        return json.dumps(entry, default=_plain)
-
-
 class HumanFormatter(logging.Formatter):
     """Formats a record as one readable line: time, level if notable, message and fields."""
 
     def format(self, record: logging.LogRecord) -> str:
-        parts = [_timestamp(record).astimezone().strftime("%H:%M:%S")]
+        parts = [time.strftime("%H:%M:%S", time.localtime(record.created))]
         if record.levelno >= logging.WARNING:
             parts.append(_level_name(record))
         line = " ".join([*parts, format_event(record)])
@@ -160,29 +143,17 @@ def format_event(record: logging.LogRecord) -> str:
     return " ".join([record.getMessage(), *pairs])
 
 
-def configure_logging(
-    *, level: int = logging.INFO, as_json: bool = False, stream: TextIO | None = None
-) -> None:
+def configure_logging(*, level: int = logging.INFO, stream: TextIO | None = None) -> None:
     """Send this package's log lines to a stream (standard error if none).
 
     Only the main function of a process calls this.
     """
     handler = logging.StreamHandler(stream if stream is not None else sys.stderr)
-    handler.setFormatter(JsonFormatter() if as_json else HumanFormatter())
+    handler.setFormatter(HumanFormatter())
     root = logging.getLogger(ROOT_LOGGER)
     root.handlers[:] = [handler]
     root.setLevel(level)
     root.propagate = False
-
-
-def is_json() -> bool:
-    """Return True if log lines are written as JSON."""
-    handlers = logging.getLogger(ROOT_LOGGER).handlers
-    return any(isinstance(handler.formatter, JsonFormatter) for handler in handlers)
-
-
-def _timestamp(record: logging.LogRecord) -> datetime:
-    return datetime.fromtimestamp(record.created, tz=UTC)
 
 
 def _level_name(record: logging.LogRecord) -> str:
@@ -190,13 +161,9 @@ def _level_name(record: logging.LogRecord) -> str:
     return _LEVEL_NAMES.get(record.levelno, record.levelname)
 
 
-def _plain(value: Any) -> str:
-    return value.hex() if isinstance(value, bytes) else str(value)
-
-
 def _one_line(value: Any) -> str:
     """Quote a value that has spaces, and escape one that could forge a line or steer a terminal."""
-    text = _plain(value)
+    text = value.hex() if isinstance(value, bytes) else str(value)
     if not is_printable(text):
         return json.dumps(text)
     return json.dumps(text, ensure_ascii=False) if " " in text else text

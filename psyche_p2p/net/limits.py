@@ -102,15 +102,14 @@ class CallerBuckets:
 class SyncLimiter:
     """Limits the uploads with which other peers catch up, for all callers and ports together.
 
-    Snapshots have a bandwidth limit. They also *yield*, as does any blob for a peer that the run
-    does not wait for: while this peer sends updates to members, those callers get only enough
-    chunks not to give up. They yield for at most half of a round's usual duration, since an
-    exchange that overlaps training may never pause. A round that has outlasted that duration is
-    about to lose updates, so they yield again until it has lasted twice as long.
+    Snapshots *yield*, as does any blob for a peer that the run does not wait for: while this peer
+    sends updates to members, those callers get only enough chunks not to give up. They yield for at
+    most half of a round's usual duration, since an exchange that overlaps training may never pause.
+    A round that has outlasted that duration is about to lose updates, so they yield again until it
+    has lasted twice as long.
     """
 
-    def __init__(self, bytes_per_s: float, is_snapshot: Callable[[BlobHash], bool]) -> None:
-        self._bucket = TokenBucket(bytes_per_s, MIB)
+    def __init__(self, is_snapshot: Callable[[BlobHash], bool]) -> None:
         self._is_snapshot = is_snapshot
         self._yielding = CallerBuckets(1 / YIELDED_CHUNK_S, capacity=1)
         self._members: Container[PeerId] = ()
@@ -170,10 +169,6 @@ class SyncLimiter:
         self._yield_left_s -= until - max(now, self._yielded_until)
         self._yielded_until = until
         return _EXCHANGE_GAP_S
-
-    def wait_s(self, blob_hash: BlobHash, size_bytes: int, now: float) -> float:
-        """Account for bytes of a blob, and return the delay before they may be sent."""
-        return self._bucket.spend(size_bytes, now) if self._is_snapshot(blob_hash) else 0.0
 
 
 class CallLimiter:

@@ -51,6 +51,8 @@ _ANCHOR_EVERY = 7
 _SURVEYED = 1000
 """The conversations by whose lengths the limit on a rollout is chosen."""
 _MOST_HELDOUT = 256
+_SCORED_PERCENT = 65
+"""The share of weighted samples in the second stage."""
 _WARMUP_ROUNDS = 100
 _BATCH = 64
 _DEFAULTS = {
@@ -83,8 +85,6 @@ class StagedPlan:
     tokens: Mapping[str, int]
     """The budget of each stage, in tokens."""
     scores: Scores | None = None
-    scored_share: float = 0.65
-    """The fraction of weighted samples in the second stage."""
     changes: Mapping[str, Any] = field(default_factory=dict)
     """Overrides by dotted key. Keys of `objective` apply only to the last stage, and all other
     keys to every stage.
@@ -143,7 +143,7 @@ def configure_stage(plan: StagedPlan, stage: str, student: str) -> RunConfig:
         "checkpoint.every_rounds": math.ceil(rounds / CHECKPOINTS),
     }
     if stage == RESCORED:
-        planned |= _mix(plan.scored_share, dataset.heldout_tail)
+        planned |= _mix(dataset.heldout_tail)
     if stage == ON_POLICY:
         planned |= _teach(plan, config.data.sequence_length, rounds * config.round_tokens)
         # These are valid only together with that objective.
@@ -203,18 +203,17 @@ def _require_tokenizer_of(data: Path, student: Checkpoint) -> None:
         raise ModelError(error.cause, remedy) from error
 
 
-def _mix(scored_share: float, heldout_tail: int) -> dict[str, Any]:
+def _mix(heldout_tail: int) -> dict[str, Any]:
     """Return the keys that mix the plain tokens with their weighted copy."""
     part = {"provider": "tokens", "token_bytes": 4, "heldout_tail": heldout_tail}
-    scored = min(99, round(100 * scored_share))  # the plain part supplies the held-out samples
     weighted = {"files": (_WEIGHTED,), "heldout": False, "has_token_weights": True}
     return {
         "data.provider": "mixture",
         "data.files": (),
         "data.heldout_tail": 0,
         "data.parts": (
-            part | {"name": "plain", "weight": 100 - scored, "files": (_TOKEN_FILES,)},
-            part | {"name": "scored", "weight": scored} | weighted,
+            part | {"name": "plain", "weight": 100 - _SCORED_PERCENT, "files": (_TOKEN_FILES,)},
+            part | {"name": "scored", "weight": _SCORED_PERCENT} | weighted,
         ),
     }
 

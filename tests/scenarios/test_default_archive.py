@@ -1,6 +1,5 @@
 """The archive that a small run keeps by default, and the `verify` command that a peer prints."""
 
-import json
 import shutil
 from pathlib import Path
 from unittest.mock import patch
@@ -119,8 +118,7 @@ def test_run_above_a_gigabyte_keeps_none_and_says_so(world: World) -> None:
     owner = found(world, lasting(count_rounds_in_a_gigabyte() + 1))
     assert owner.machine.has_logged("archive:  none, since it could take 1")
     owner.machine.interrupt()
-    with patch("psyche_p2p.cli.result.is_json", return_value=True):
-        assert json.loads(owner.finish())["verify"] is None
+    assert _NONE in owner.finish()
     assert not _ARCHIVE.exists()
 
 
@@ -133,10 +131,7 @@ def test_archive_goes_on_once_an_amendment_exceeds_the_estimate(world: World) ->
     owner.enter(f"{START} {owner.home}")
     until_trained(world, owner)
     owner.machine.interrupt()
-    with patch("psyche_p2p.cli.result.is_json", return_value=True):
-        printed = json.loads(owner.finish())["verify"]
-    assert printed["gap"] is None
-    owner.enter(printed["command"])
+    verify_as_printed(owner, owner.finish())
 
 
 def test_summary_names_the_rounds_and_the_run_that_an_archive_lacks(world: World) -> None:

@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from itertools import islice
-from pathlib import Path
 from typing import Any
 
 from psyche_p2p.blobs import (
@@ -39,15 +38,12 @@ from psyche_p2p.cli.inspection.acceptance import UpdateHistory
 from psyche_p2p.cli.terminal import Sheet, name_peer
 from psyche_p2p.codec import BLOCK, Quantized, VectorLayout, cut_stripes
 from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex, short_id
-from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.model.spec.tiers import matformer_prefix_dim
-from psyche_p2p.optim.replica import STATE_PREFIX
 from psyche_p2p.wire import BlobHeader, BlobKind
 
 _UPDATE_COLUMNS = ("tensor", "shape", "slice", ">nonzero", ">density", ">positive", ">norm")
 _DENSE_COLUMNS = ("tensor", ">shape", "dtype", ">bytes", ">min", ">max", ">norm")
 _OVERLAP_COLUMNS = ("tensor", ">in both", ">only A", ">only B", ">overlap", ">agreement")
-_FITS = "fits"
 _MOST_BLOCKS = 1 << 15
 """The most codec blocks in a stripe that is decoded. This bounds memory, since a stripe is decoded
 at once. Only a tensor row of millions of parameters exceeds it.
@@ -176,32 +172,6 @@ def describe_difference(first: Strips, second: Strips) -> Report:
     }
 
 
-def describe_fit(header: BlobHeader, folder: Path) -> Report:
-    """Compare a blob's tensor shapes with those of a checkpoint's model at the blob's tier."""
-    from psyche_p2p.model.checkpoint.reader import open_checkpoint  # slow: loads torch
-
-    checkpoint = open_checkpoint(folder, verify_hashes=False)
-    config = checkpoint.config
-    expected = parameter_shapes(config, header.tier)
-    tensors = [
-        {"name": entry.name, "fits": _fit(entry.shape, expected.get(entry.name))}
-        for entry in header.tensors
-        if not entry.name.startswith(STATE_PREFIX)
-    ]
-    lacking = sorted(set(expected) - {entry.name for entry in header.tensors})
-    same_schema = header.schema_hash == schema_hash(model_schema(config))
-    is_partial = header.kind is BlobKind.CHECKPOINT_SHARD
-    shapes_fit = all(tensor["fits"] == _FITS for tensor in tensors)
-    return {
-        "checkpoint": str(folder),
-        "checkpoint_tier": checkpoint.held_tier,
-        "same_schema": same_schema,
-        "fits": shapes_fit and same_schema and (is_partial or not lacking),
-        "tensors": tensors,
-        "not_in_blob": lacking,
-    }
-
-
 def blob_sheets(report: Report) -> Iterator[Sheet]:
     """Format the result of `describe_blob` as tables."""
     verdict = [("valid", "yes" if report["valid"] else "NO")]
@@ -254,24 +224,6 @@ def difference_sheets(report: Report) -> Iterator[Sheet]:
     rows = [_overlap_row(tensor["name"], tensor) for tensor in report["tensors"]]
     total = _overlap_row("total", report["total"])
     yield Sheet("difference of A and B", _OVERLAP_COLUMNS, (*rows, total))
-
-
-def fit_sheets(report: Report) -> Iterator[Sheet]:
-    """Format the result of `describe_fit` as tables."""
-    verdict = "fits" if report["fits"] else "DOES NOT FIT"
-    schema = "the same" if report["same_schema"] else "ANOTHER MODEL'S"
-    about = (
-        ("checkpoint", report["checkpoint"]),
-        ("holds tier", str(report["checkpoint_tier"])),
-        ("schema", schema),
-        ("verdict", verdict),
-    )
-    yield Sheet("against a checkpoint", ("", ""), about)
-    rows = tuple((tensor["name"], tensor["fits"]) for tensor in report["tensors"])
-    yield Sheet("tensors against the model", ("tensor", "fit"), rows)
-    if report["not_in_blob"]:
-        names = tuple((name,) for name in report["not_in_blob"])
-        yield Sheet("only in the model", ("tensor",), names)
 
 
 def describe_slice(name: str, shape: tuple[int, ...], tier: int) -> str:
@@ -343,14 +295,6 @@ def _describe_overlap(overlap: Overlap) -> Report:
         "overlap": overlap.common / union if union else 0.0,
         "agreement": overlap.same / overlap.common if overlap.common else 0.0,
     }
-
-
-def _fit(shape: tuple[int, ...], expected: tuple[int, ...] | None) -> str:
-    if expected is None:
-        return "not in the model"
-    if shape != expected:
-        return f"{_shape(shape)}, the model has {_shape(expected)} at this tier"
-    return _FITS
 
 
 def _update_row(tensor: Report) -> tuple[str, ...]:

@@ -24,7 +24,6 @@ from psyche_p2p.common.errors import ExitCode, ResourceError, WireError
 from psyche_p2p.common.ids import PeerId, RunId, short_id
 from psyche_p2p.config import load_run_config
 from psyche_p2p.config import run_id as id_of_run
-from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.net.libp2p.multiaddr import EXAMPLE, Multiaddr, require_peer_address
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home_version import open_newest_run
@@ -38,28 +37,11 @@ _INSTALL = (
 )
 
 
-def _parse_run_id(
-    _context: click.Context, _option: click.Parameter, value: str | None
-) -> RunId | None:
-    if value is None:
-        return None
-    try:
-        raw = bytes.fromhex(value)
-    except ValueError:
-        raw = b""
-    if len(raw) != DIGEST_BYTES:
-        raise click.BadParameter("needs 64 hexadecimal digits (psyche-peer inspect run FILE)")
-    return RunId(raw)
-
-
 @click.command(
     epilog=f"Example: psyche-peer inspect gossip --config my-run/run.toml --peer {EXAMPLE}"
 )
 @click.option("--config", "config_path", type=PATH, metavar="FILE", help="The run's configuration.")
-@click.option(
-    "--run-id", callback=_parse_run_id, metavar="HEX", help="The run id, in place of --config."
-)
-@home_option("Without --config and --run-id: the state directory whose newest run is observed.")
+@home_option("Without --config: the state directory whose newest run is observed.")
 @click.option(
     "--peer",
     "peers",
@@ -72,7 +54,6 @@ def _parse_run_id(
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per message.")
 def observe(
     config_path: Path | None,
-    run_id: RunId | None,
     home: Path,
     peers: tuple[str, ...],
     count: int | None,
@@ -85,11 +66,9 @@ def observe(
 
     Exit codes: 3: invalid address or configuration. 10: the extra is not installed.
     """
-    if config_path is not None and run_id is not None:
-        raise click.UsageError("give only one of --config and --run-id")
     if config_path is not None:
         run_id = id_of_run(load_run_config(config_path))
-    elif run_id is None:
+    else:
         run_id = id_of_run(read_log_head(open_newest_run(home).log).config)
     addresses = [require_peer_address(text) for text in peers]
     if importlib.util.find_spec("libp2p") is None:

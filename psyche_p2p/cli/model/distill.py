@@ -11,7 +11,7 @@ from psyche_p2p.annotators.teachers import Api
 from psyche_p2p.api.stages import train_stages
 from psyche_p2p.cli.command import Command
 from psyche_p2p.cli.model.teacher import TEACHER_HELP
-from psyche_p2p.cli.options import PATH, changes_option, make_options
+from psyche_p2p.cli.options import PATH, changes_option, make_options, teacher_api_option
 from psyche_p2p.cli.terminal import show_reading
 from psyche_p2p.config.load import parse_changes
 from psyche_p2p.data.prepare.conversations import open_conversations
@@ -37,13 +37,7 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
     help="The teacher's log-probabilities for stage 2, from `psyche-peer data score`.",
 )
 @click.option("--teacher", metavar="PLACE", help=f"The teacher for stage 3. {TEACHER_HELP}")
-@click.option(
-    "--api",
-    type=click.Choice(["vllm", "sglang"]),
-    default="vllm",
-    show_default=True,
-    help="The teacher server's API.",
-)
+@teacher_api_option
 @click.option(
     "--tokens",
     type=click.FloatRange(0, 1e15),
@@ -51,13 +45,6 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
     default=(1e9, 2e9, 8e9),
     metavar="N N N",
     help="The total budget of each stage in tokens; 0 skips a stage.  [default: 1e9 2e9 8e9]",
-)
-@click.option(
-    "--scored-share",
-    type=click.FloatRange(0.01, 0.99),
-    default=StagedPlan.scored_share,
-    show_default=True,
-    help="The fraction of stage 2's samples that are weighted by the teacher's scores.",
 )
 @changes_option
 @click.option(
@@ -86,9 +73,8 @@ def distill(
     student: str,
     scores: Path | None,
     teacher: str | None,
-    api: Api,
+    teacher_api: Api,
     tokens: tuple[float, float, float],
-    scored_share: float,
     changes: tuple[str, ...],
     canary: Path | None,
     has_replies: bool,
@@ -115,10 +101,9 @@ def distill(
         out=out,
         tokens=dict(zip(STAGES, map(round, tokens), strict=True)),
         scores=open_scores(scores, conversations) if scores else None,
-        scored_share=scored_share,
         changes=parse_changes(changes),
         teacher=teacher,
-        teacher_api=api,
+        teacher_api=teacher_api,
     )
     options = PeerOptions(
         device=device, canary=canary, has_replies=has_replies, listen=parse_listen(listen)

@@ -6,7 +6,7 @@ import click
 
 from psyche_p2p.annotators.scores import EXAMPLES, Scores, Scoring, score_conversations
 from psyche_p2p.annotators.teachers import Api
-from psyche_p2p.cli.options import PATH
+from psyche_p2p.cli.options import PATH, teacher_api_option
 from psyche_p2p.cli.terminal import show_progress, show_reading
 from psyche_p2p.common.text import redact_url
 from psyche_p2p.data.prepare.conversations import open_conversations
@@ -25,13 +25,7 @@ _SCORE_BYTES = 4  # one float32 per token
 )
 @click.argument("data", metavar="DATA", type=PATH)
 @click.option("--teacher", "place", required=True, metavar="PLACE", help=TEACHER_HELP)
-@click.option(
-    "--api",
-    type=click.Choice(["vllm", "sglang"]),
-    default="vllm",
-    show_default=True,
-    help="The server's API.",
-)
+@teacher_api_option
 @click.option(
     "--share",
     type=click.FloatRange(0, 1, min_open=True),
@@ -62,7 +56,7 @@ _SCORE_BYTES = 4  # one float32 per token
 def score(
     data: Path,
     place: str,
-    api: Api,
+    teacher_api: Api,
     share: float,
     longest: int,
     device: str,
@@ -87,8 +81,8 @@ def score(
         conversations=max(1, round(share * len(conversations))),
         longest=longest,
     )
-    require_teacher_of(data, place, api)
-    scorer = open_teacher(place, api, device, read_dataset_info(data).vocab_size)
+    require_teacher_of(data, place, teacher_api)
+    scorer = open_teacher(place, teacher_api, device, read_dataset_info(data).vocab_size)
     size_bytes = _SCORE_BYTES * int(conversations.starts[scoring.conversations])
     with show_progress("scoring", size_bytes) as on_done:
         scores = score_conversations(conversations, scorer, scoring, out, on_done)

@@ -18,19 +18,17 @@ from psyche_p2p.model.spec.tiers import tier_width
 
 @dataclass(frozen=True, slots=True)
 class Sampling:
-    """Sampling settings. Temperature 0 is greedy decoding; top_k 0 and top_p 1 are off."""
+    """Sampling settings. Temperature 0 is greedy decoding; top_p 1 is off."""
 
     temperature: float = 0.8
-    top_k: int = 0
     top_p: float = 1.0
     seed: int = 0
 
     def __post_init__(self) -> None:
-        if not (0 <= self.temperature <= 100 and self.top_k >= 0 and 0 < self.top_p <= 1):
+        if not (0 <= self.temperature <= 100 and 0 < self.top_p <= 1):
             raise ModelError(
-                f"cannot sample with temperature {self.temperature}, top-k {self.top_k}, "
-                f"top-p {self.top_p}",
-                "use a temperature from 0 to 100, top-k from 0, top-p above 0 and at most 1",
+                f"cannot sample with temperature {self.temperature} and top-p {self.top_p}",
+                "use a temperature from 0 to 100, and a top-p above 0 and at most 1",
             )
 
 
@@ -55,7 +53,7 @@ def generate_tokens(
     settings: dict[str, Any] = {"eos_token_id": sorted(eos_ids) or None, "pad_token_id": 0}
     if sampling.temperature:
         settings |= {"do_sample": True, "temperature": float(sampling.temperature)}
-        settings |= {"top_k": sampling.top_k, "top_p": sampling.top_p}
+        settings |= {"top_k": 0, "top_p": sampling.top_p}  # the default top_k is 50
     tokens = list(prompt)
     end = len(prompt) + max_new_tokens
     with torch.random.fork_rng(devices=[]):

@@ -1,7 +1,6 @@
 """RPC methods of the bulk plane: blobs, the block log, run descriptions and anti-entropy."""
 
 import asyncio
-import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -119,7 +118,7 @@ class BlobMethods:
         self._reader = reader
         self._is_shown = is_shown
         self._cache = cache or ChunkCache()
-        self._pace = pace or SyncLimiter(math.inf, is_snapshot=lambda _: False)
+        self._pace = pace or SyncLimiter(is_snapshot=lambda _: False)
 
     async def have(self, _: Call, request: bytes) -> bytes:
         hashes = decode(HaveRequest, request).blob_hashes
@@ -163,7 +162,6 @@ class BlobMethods:
         while delay_s := self._pace.yield_s(blob_hash, call.caller.peer, call.now):
             await call.pause(delay_s)
         chunk = await self._read(blob_hash, blob, index)
-        await call.pause(self._pace.wait_s(blob_hash, len(chunk), call.now))
         if call.caller.peer is not None:
             self._reader.note_served(call.caller.peer, call.now)
         await call.send(chunk)

@@ -5,7 +5,6 @@ answers anyone with what is public: the run's description, its log and the time.
 offered snapshots and a teacher's scores only against a pass (`joining/admission.py`).
 """
 
-import math
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
@@ -71,18 +70,12 @@ JOINER_STREAMS = CallLimits(calls_per_s=50.0, burst_s=5.0, concurrent_calls=128,
 class ServedRun:
     """The data that this peer serves about its run; most fields are filled in as it syncs."""
 
-    def __init__(
-        self,
-        config: RunConfig,
-        store: BlobStore,
-        statements: StatementPool,
-        parameters_bytes_per_s: float = math.inf,
-    ) -> None:
+    def __init__(self, config: RunConfig, store: BlobStore, statements: StatementPool) -> None:
         self.config = config
         self.store = store
         self.statements = statements
         self.offers = ParameterOffers()
-        self.sync_limiter = SyncLimiter(parameters_bytes_per_s, self.offers.is_snapshot)
+        self.sync_limiter = SyncLimiter(self.offers.is_snapshot)
         self.head: LogHead | None = None
         self.log: Log | None = None
         self.height = Height(0)

@@ -114,7 +114,7 @@ class ParameterSource:
             download.done = progress.chunks_here
             download.total = progress.chunks_total
             reporter.on_progress(progress)
-            # The operator's upload limit also covers the chunks that other joiners get from here.
+            # The chunks that other joiners get from here must also yield to updates.
             self._offers.note_snapshot(progress.blob_hash)
 
         with activity("downloading the weights", unit="MiB") as download:

@@ -181,7 +181,7 @@ def make_run(request: Request, progress: Progress = SILENT) -> CreatedRun:
             config = config.model_copy(update={"teacher": teacher.section})
         config, samples, summary = _plan(request, origin, config, samples, base, teacher, progress)
         checkpoint = None
-        if request.with_checkpoint and request.lora_rank is None:
+        if request.lora_rank is None:
             state = _make_initial_weights(config, base, samples, progress)
             checkpoint = _InitialCheckpoint(state, origin.find_tokenizer(config))
         if not tokenizes:
@@ -299,7 +299,7 @@ def _settle(
     if request.full and model.lora.rank:
         raise ConfigError(f"--full: {origin.label} trains LoRA", "name its model with --from")
     is_fine_tuning = bool(model.pretrained.config and config.resume.param_root)
-    if is_fine_tuning and base is None and request.with_checkpoint and not model.lora.rank:
+    if is_fine_tuning and base is None and not model.lora.rank:
         cause = f"{origin.label} fine-tunes a model, whose weights would become random"
         raise ConfigError(cause, "name that model with --from")
     if request.lora_rank is None:

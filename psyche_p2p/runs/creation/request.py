@@ -131,8 +131,6 @@ class Request:
     """Train all weights."""
     trainers: int | None = None
     """The number of trainers that the first round waits for."""
-    with_checkpoint: bool = True
-    """Write the initial weights even if every peer can compute them."""
     choices: Choices = field(default_factory=Choices)
     reward_source: bytes = b""
     """The creator's own reward file, if the run has one."""
@@ -154,8 +152,6 @@ class Request:
             raise ConfigError("LoRA needs a base model", "pass `model`")
         if self.pretrained is None and isinstance(self.source, Dataset):
             raise ConfigError("a dataset needs a model to fine-tune", "pass `model`")
-        if self.pretrained is not None and not self.with_checkpoint:
-            raise ConfigError("peers cannot compute pretrained weights", "omit `with_checkpoint`")
 
     @property
     def asks_for_lora(self) -> bool:

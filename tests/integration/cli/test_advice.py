@@ -80,7 +80,6 @@ _TABLE = {
         r"\1 --data-dir tokens && !!",
         "RUN_FILE=tokens.toml FILE=b.txt",
     ),
-    "export exists": Advice("checkpoint export tiny base", "or (--replace)"),
     "upcycled exists": Advice(
         "checkpoint upcycle --experts 2 tiny base",
         "move the old directory away",

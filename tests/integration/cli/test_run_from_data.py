@@ -278,17 +278,13 @@ def test_directory_with_other_files_is_not_reused(tmp_path: Path, model: Path) -
     assert (tmp_path / "checkpoint" / "config.json").read_text() == "{}"
 
 
-def test_run_created_from_a_run_file_keeps_its_model(tmp_path: Path, model: Path) -> None:
+def test_run_file_of_a_fine_tuning_needs_its_model(tmp_path: Path, model: Path) -> None:
     (tmp_path / "a.txt").write_text(TEXT * 400)
     first, second = tmp_path / "first", tmp_path / "second"
     assert create(model, tmp_path / "a.txt", first, "--full").exit_code == 0
     arguments = ["create", str(first / "run.toml"), "--data-dir", str(first / "tokens")]
     refused = CliRunner().invoke(run, [*arguments, "--out", str(second)])
     assert "would become random" in str(refused.exception)
-    result = CliRunner().invoke(run, [*arguments, "--no-checkpoint", "--out", str(second)])
-    assert result.exit_code == 0, result.output + repr(result.exception)
-    before, after = (load_run_config(folder / "run.toml") for folder in (first, second))
-    assert after.model == before.model
 
 
 def test_chat_data_gets_a_completion_only_loss_mask(tmp_path: Path, model: Path) -> None:

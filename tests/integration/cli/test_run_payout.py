@@ -15,7 +15,6 @@ from psyche_p2p.config import run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.crypto.identity import save_key
 from psyche_p2p.node.founding import copy_founding
-from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.succession import successor
 from psyche_p2p.runs.resume import find_predecessor
 from psyche_p2p.wire import Phase, open_envelope, seal
@@ -26,16 +25,16 @@ from tests.support.coordinator.world import identity, param_roots
 
 @pytest.fixture
 def finished(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StoppedRun:
-    """A finished run, with its statement in statement.json and its log in copy.log."""
+    """A finished run, with its statement in statement.json and a copy of its home in elsewhere/."""
     monkeypatch.chdir(tmp_path)
     run = StoppedRun.create(tmp_path, Phase.FINISHED, 6)
     assert run.call("payout", "--amount", "100.01", "--out", "statement.json") == ExitCode.OK
-    shutil.copy(Home(run.home).locate_run(run_id(CONFIG)).log, "copy.log")
+    shutil.copytree(run.home, "elsewhere")
     return run
 
 
 def verify_elsewhere(name: str = "statement.json") -> int:
-    return shell.run("run", "payout", "--statement", name, "--log", "copy.log", "--home", "none")
+    return shell.run("run", "payout", "--statement", name, "--home", "elsewhere")
 
 
 def edit(change: Callable[[dict[str, Any]], object]) -> None:

@@ -96,11 +96,10 @@ def test_each_token_is_one_step_of_the_kv_cache() -> None:
     assert lengths == [3, 1, 1, 1]
 
 
-@pytest.mark.parametrize("sampling", [Sampling(50, top_k=1), Sampling(50, top_p=0.001)])
-def test_narrowest_filter_is_greedy(sampling: Sampling) -> None:
+def test_narrowest_filter_is_greedy() -> None:
     model = make_model()
     greedy = generate_tokens(model, PROMPT, GREEDY, 8)
-    assert generate_tokens(model, PROMPT, sampling, 8) == greedy
+    assert generate_tokens(model, PROMPT, Sampling(50, top_p=0.001), 8) == greedy
     assert generate_tokens(model, PROMPT, Sampling(50), 8) != greedy
 
 

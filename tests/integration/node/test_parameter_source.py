@@ -97,7 +97,7 @@ class Joiner:
         """Fetch the verified snapshot."""
         assert await self.source.fetch() == OFFER
         assert self.store.has(SEALED.blob_hash)
-        assert self.offers.is_snapshot(SEALED.blob_hash), "so the upload limit covers its chunks"
+        assert self.offers.is_snapshot(SEALED.blob_hash), "so its chunks yield to updates"
 
     def _emit(self, event: Event) -> None:
         self.events.append(event)

@@ -14,18 +14,20 @@ import pytest
 
 from psyche_p2p import wire
 from psyche_p2p.common.errors import ExitCode
-from psyche_p2p.common.ids import BlockHash, Height, RunId, View
+from psyche_p2p.common.ids import BlockHash, Height, View
+from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.wire import encode_frame
 from tests.support.net.gossip import SigningGossip, gossip_of
 from tests.support.net.real import daemons, kill, until
+from tests.support.node.builders import NANO
 
 pytestmark = [
     pytest.mark.skipif(
         importlib.util.find_spec("libp2p") is None, reason="the observer extra is not installed"
     ),
 ]
-RUN = RunId(b"r" * 32)
+RUN = run_id(load_run_config(NANO))
 
 
 def precommit(height: int) -> wire.Vote:
@@ -39,7 +41,7 @@ async def observer(daemons: Sequence[Daemon], *arguments: str) -> AsyncIterator[
     peers = [f"--peer={daemon.listen[0]}/p2p/{daemon.peer_id}" for daemon in daemons]
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-W", "ignore", "-c", code, "inspect", "gossip", "--json"),
-        *(f"--run-id={RUN.hex()}", *peers, *arguments),
+        *(f"--config={NANO}", *peers, *arguments),
         stdin=DEVNULL,
         stdout=PIPE,
         stderr=PIPE,

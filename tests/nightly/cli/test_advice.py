@@ -102,18 +102,6 @@ def test_founded_directory_on_another_machine(world: World, way: str) -> None:
     until_trained(world, other)
 
 
-def test_amendment_for_a_later_period_is_repeated(world: World) -> None:
-    owner = found(world, "rounds.epoch_s=20", "rounds.warmup_s=10", "rounds.max_round_train_s=10")
-    amend = f"run amend --learning-rate 0.0001 --period 3 {owner.home}"
-    owner.enter(amend)
-    owner.enter(f"run continue {owner.home}")
-    assert any(machine.has_logged("repeat `run amend`") for machine in world.machines)
-    until_trained(world, owner)
-    assert owner.machine.seen(events.PhaseEntered)[-1].epoch == 0
-    owner.enter(amend)
-    world.until(lambda: owner.machine.seen(events.Amended))
-
-
 def test_ban_and_pardon(world: World) -> None:
     owner = found(world, "committee.audit_fraction=0.5")
     friend = add(world)

@@ -14,7 +14,7 @@ from psyche_p2p.common.errors import ConfigError
     [
         ({"run_file": "nano", "private_data": True}, "private_data"),
         ({"model": "a/b", "data": "c", "data_dir": Path()}, "data_dir"),
-        ({"model": "a/b", "data": "c", "with_checkpoint": False}, "with_checkpoint"),
+        ({"model": "a/b", "data": "c", "data_dir": Path("d")}, "data_dir"),
     ],
 )
 def test_argument_of_the_other_kind_of_run_is_refused(

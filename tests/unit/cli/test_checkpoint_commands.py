@@ -131,14 +131,11 @@ def test_invalid_request_is_refused_and_writes_nothing(
 
 
 @pytest.mark.slow
-def test_an_existing_checkpoint_is_only_replaced_on_request(
-    shell: Shell, nano: Path, tmp_path: Path
-) -> None:
+def test_an_existing_checkpoint_is_not_replaced(shell: Shell, nano: Path, tmp_path: Path) -> None:
     arguments = ["checkpoint", "export", "--slice", nano, tmp_path / "c", "--tier"]
     shell(*arguments, 1)
     shell(*arguments, 2, code=5)
-    assert "exists already; choose another name, or --replace" in shell.error
-    assert "weights hash" in shell(*arguments, 2, "--replace")
+    assert "exists already; choose another name, or delete it" in shell.error
 
 
 def test_the_schema_hash_is_the_same_for_every_tier(shell: Shell, nano: Path) -> None:

@@ -14,7 +14,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch
 
 from psyche_p2p.blobs import BlobStore, SealedBlob, list_tensors, seal_dense
 from psyche_p2p.blobs.layout import draft_header, seal_blob
@@ -24,10 +23,8 @@ from psyche_p2p.cli.terminal import Sheet, print_sheets
 from psyche_p2p.codec import BLOCK, Quantized, VectorLayout, cut_stripes
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import Tier
-from psyche_p2p.config import ModelConfig, OptimizerConfig
-from psyche_p2p.model.checkpoint.writer import write_checkpoint
-from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
-from psyche_p2p.optim.replica import Replica
+from psyche_p2p.config import ModelConfig
+from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.wire import BlobKind
 from tests.support.blobs.builders import (
     BITS,
@@ -236,7 +233,7 @@ def test_what_was_not_checked_is_listed(tmp_path: Path, capsys: Output) -> None:
     assert re.search("not checked.*header is undamaged", capsys.readouterr().out)
     _, report = inspect_json(capsys, save(tmp_path, sealed.blob_hash.hex(), sealed))
     (unchecked,) = report["not_checked"]
-    assert "--against" in unchecked
+    assert "fits the model" in unchecked
     _, report = inspect_json(capsys, save(tmp_path, "index", make_small_blob("index")))
     assert "pieces" in report["not_checked"][-1]
 
@@ -285,80 +282,16 @@ def test_two_updates_are_compared(tmp_path: Path, capsys: Output) -> None:
     assert inspect("--diff", a, bad) == ExitCode.INVALID
 
 
-@pytest.fixture(scope="module")
-def model() -> ModelConfig:
-    return ModelConfig(
-        vocab_size=64,
-        hidden_size=16,
-        intermediate_size=64,
-        num_layers=2,
-        num_attention_heads=2,
-        num_key_value_heads=2,
-        max_seq_len=16,
-        max_tier=2,
-    )
-
-
-@pytest.fixture(scope="module")
-def checkpoint(model: ModelConfig, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("checkpoint") / "model"
-    state = {name: torch.zeros(shape) for name, shape in parameter_shapes(model).items()}
-    write_checkpoint(folder, model, state)
-    return folder
-
-
 def update_of_model(model: ModelConfig, tier: Tier) -> SealedBlob:
     origin = replace(ORIGIN, tier=tier, schema_hash=schema_hash(model_schema(model)))
     return make_update(origin=origin, model=model)
-
-
-def test_a_snapshot_fits_the_checkpoint_of_its_model(
-    tmp_path: Path, checkpoint: Path, model: ModelConfig
-) -> None:
-    origin = replace(SHARED, schema_hash=schema_hash(model_schema(model)))
-    arrays = Replica(OptimizerConfig(), model, Tier(0), sequence_length=1).to_arrays(Tier(0))
-    path = save(tmp_path, "a", seal_dense(BlobKind.PARAMETERS, origin, arrays))
-    assert inspect(path, "--against", checkpoint) == ExitCode.OK
-
-
-@pytest.mark.parametrize("tier", [0, 1, 2])
-def test_an_update_of_any_tier_fits_the_checkpoint_it_was_made_for(
-    tmp_path: Path, capsys: Output, checkpoint: Path, model: ModelConfig, tier: int
-) -> None:
-    path = save(tmp_path, "a", update_of_model(model, Tier(tier)))
-    assert inspect(path, "--against", checkpoint) == ExitCode.OK
-    assert "verdict     fits" in capsys.readouterr().out
-    code, report = inspect_json(capsys, path, "--against", checkpoint)
-    assert (code, report["fit"]["fits"], report["fit"]["not_in_blob"]) == (0, True, [])
-
-
-def test_an_update_of_another_model_does_not_fit(
-    tmp_path: Path, capsys: Output, checkpoint: Path, model: ModelConfig
-) -> None:
-    wider = model.model_copy(update={"vocab_size": 80})
-    path = save(tmp_path, "a", update_of_model(wider, Tier(1)))
-    assert inspect(path, "--against", checkpoint) == ExitCode.INVALID
-    told = capsys.readouterr().out
-    assert "DOES NOT FIT" in told
-    assert "80x16, the model has 64x16 at this tier" in told
-    shallower = model.model_copy(update={"num_layers": 1})
-    path = save(tmp_path, "b", update_of_model(shallower, Tier(0)))
-    code, report = inspect_json(capsys, path, "--against", checkpoint)
-    assert code == ExitCode.INVALID
-    assert len(report["fit"]["not_in_blob"]) == len(report["fit"]["tensors"]) - 3
-    path = save(tmp_path, "c", make_tiny_update())
-    code, report = inspect_json(capsys, path, "--against", checkpoint)
-    assert {tensor["fits"] for tensor in report["fit"]["tensors"]} == {"not in the model"}
-    assert inspect(path, "--against", tmp_path) == ExitCode.MODEL
 
 
 def test_invalid_arguments_are_usage_errors(tmp_path: Path, capsys: Output) -> None:
     path = save(tmp_path, "a", make_update())
     parameters = save(tmp_path, "p", make_parameters())
     for arguments in (
-        ["--against", tmp_path],
         [path, "--diff", path, path],
-        ["--diff", path, path, "--against", tmp_path],
         ["--diff", path, parameters],
         ["--diff", path, save(tmp_path, "other", update_of_model(MODEL, Tier(0)))],
     ):

@@ -81,14 +81,6 @@ def test_bad_keys_are_one_line_and_exit_code_4(tmp_path: Path) -> None:
     assert "cut short: 67 of 68 bytes" in refused("inspect", "key", path)[1]
 
 
-@pytest.mark.slow
-def test_log_json_also_formats_errors(tmp_path: Path) -> None:
-    result = peer_process("--log-json", "inspect", "key", tmp_path / "peer.key")
-    record = json.loads(result.stderr)
-    assert (record["level"], record["exit_code"]) == ("error", ExitCode.IDENTITY)
-    assert "peer.key' does not exist" in record["event"]
-
-
 def test_a_key_is_never_overwritten_and_never_half_written(tmp_path: Path) -> None:
     path = tmp_path / "peer.key"
     peer("inspect", "key", "--new", path)

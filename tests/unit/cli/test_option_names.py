@@ -1,4 +1,4 @@
-"""An option has one meaning in all commands."""
+"""An option has one meaning in all commands, and a guide teaches it."""
 
 import re
 from collections import defaultdict
@@ -8,15 +8,14 @@ import click
 import pytest
 
 from psyche_p2p.cli.main import cli
+from tests.support.paths import ROOT
 from tests.unit.cli.test_main import peer
 
 pytestmark = pytest.mark.slow  # some commands import transformers
 
 _MEANINGS = {
-    "--against": "this checkpoint",
     "--allow-host": "Allow downloads",
     "--announce": "public (address|multiaddr)",
-    "--api": "server's API",
     "--archive": "archive of|run's log",
     "--base": "base model",
     "--canary": "Out-of-domain text",
@@ -81,6 +80,21 @@ def test_option_has_one_meaning_in_all_commands() -> None:
             assert [text for text in helps if not re.search(_MEANINGS[name], text)] == [], name
 
 
+def test_every_option_is_in_a_guide() -> None:
+    pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
+    guides = " ".join(page.read_text() for page in pages if page.parent.name != "reference")
+    taught = set(re.findall(r"--[\w-]+", guides))
+    # One form of a switch is enough, such as --no-merge for --merge.
+    untaught = {
+        name
+        for _, options in walk()
+        for option in options
+        for name in option.opts
+        if taught.isdisjoint([name, *option.secondary_opts])
+    }
+    assert untaught == set(), "teach each option that a user needs, and delete the others"
+
+
 def test_help_leads_with_a_few_options_and_omits_none() -> None:
     for command, options in walk():
         text = peer(*command.split(), "--help").stdout.partition("\nOptions:\n")[2]
@@ -108,7 +122,3 @@ def test_every_inspect_command_takes_a_home() -> None:
     for command, options in walk():
         if command.startswith("inspect "):
             assert ["--home"] in [option.opts for option in options], command
-
-
-def test_model_is_another_name_for_from() -> None:
-    assert ["--from", "--model"] in [option.opts for option in dict(walk())["run create"]]

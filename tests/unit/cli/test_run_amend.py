@@ -142,24 +142,14 @@ def test_passes_and_minutes_become_tokens(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("options", "code", "message"),
-    [
-        (("--tokens", ROUND), ExitCode.REJECTED, "the budget is the run's total: choose at least"),
-        (("--tokens", 9 * ROUND, "--period", 0), ExitCode.REJECTED, "choose period 1"),
-    ],
-)
 def test_bad_amendment_is_one_line(
     stopped: StoppedRun,
     logged: list[Amendment],
     capsys: pytest.CaptureFixture[str],
-    options: tuple[object, ...],
-    code: int,
-    message: str,
 ) -> None:
-    assert stopped.call("amend", *options) == code
+    assert stopped.call("amend", "--tokens", ROUND) == ExitCode.REJECTED
     (line,) = capsys.readouterr().err.splitlines()
-    assert message in line
+    assert "the budget is the run's total: choose at least" in line
     assert not logged
 
 

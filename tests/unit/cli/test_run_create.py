@@ -46,22 +46,10 @@ def test_run_file_pins_the_data_and_checkpoint_holds_the_initial_weights(tmp_pat
 
 
 @pytest.mark.slow
-def test_no_checkpoint_gives_the_same_param_root(tmp_path: Path) -> None:
-    whole = json.loads(create("--out", str(tmp_path / "a"), "--json", *SMALL).stdout)
-    light = json.loads(
-        create("--out", str(tmp_path / "b"), "--json", "--no-checkpoint", *SMALL).stdout
-    )
-    assert light["param_root"] == whole["param_root"]
-    first, second = (load_run_config(Path(made["run_file"])) for made in (light, whole))
-    assert first == second
-    assert not (tmp_path / "b" / "checkpoint").exists()
-
-
-@pytest.mark.slow
 def test_create_reports_the_traffic_and_the_disk_requirement(tmp_path: Path) -> None:
     """1.1 million parameters at 2.15 bits, to two other machines."""
     named = ("--machines", "2", "--predict-for", "4:1:1", "--link-mbit", "0.01")
-    output = create("--out", str(tmp_path / "run"), "--no-checkpoint", *named).stdout
+    output = create("--out", str(tmp_path / "run"), *named).stdout
     assert "training begins once 2 machines have joined\n" in output
     assert "with 3 machines of speeds 4:1:1 at 0.01 Mbit/s" in output
     assert "each machine sends and receives 0.6 MB per round (2-bit updates)" in output
@@ -80,15 +68,9 @@ def test_existing_directory_is_left_untouched(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_pretrained_model_requires_a_checkpoint(tmp_path: Path) -> None:
-    result = create("--out", str(tmp_path / "run"), "--from", "x", "--no-checkpoint")
-    assert result.exit_code == 2
-    assert "--no-checkpoint cannot be combined with --from" in result.output
-
-
 @pytest.mark.slow
 def test_deciding_owner_is_told_the_price(tmp_path: Path) -> None:
-    options = ("--no-checkpoint", *SMALL, "--owner-decides")
+    options = (*SMALL, "--owner-decides")
     assert (
         "they wait while that machine is offline"
         in create("--out", str(tmp_path / "run"), *options).output
@@ -113,9 +95,7 @@ def test_model_too_large_to_transfer_is_refused(tmp_path: Path) -> None:
 def test_run_has_an_owner_and_waits_for_its_machines(
     tmp_path: Path, options: tuple[str, ...], trainers: int
 ) -> None:
-    assert (
-        create("--out", str(tmp_path / "run"), "--no-checkpoint", *SMALL, *options).exit_code == 0
-    )
+    assert create("--out", str(tmp_path / "run"), *SMALL, *options).exit_code == 0
     config = load_run_config(tmp_path / "run" / "run.toml")
     assert config.members.init_min_members == trainers
     founded = found_run(config, None, Home(tmp_path), Random(0), 0)
@@ -126,9 +106,7 @@ def test_run_has_an_owner_and_waits_for_its_machines(
 @pytest.mark.slow
 def test_budget_and_overrides_apply_to_a_run_file(tmp_path: Path) -> None:
     options = ["--tokens", "312", "--learning-rate", "0.003", "--set", "run.seed=7"]
-    assert (
-        create("--out", str(tmp_path / "run"), "--no-checkpoint", *SMALL, *options).exit_code == 0
-    )
+    assert create("--out", str(tmp_path / "run"), *SMALL, *options).exit_code == 0
     config = load_run_config(tmp_path / "run" / "run.toml")
     assert config.run.total_tokens == 3 * config.round_tokens
     assert (config.schedule.learning_rate, config.run.seed) == (0.003, 7)
@@ -137,7 +115,7 @@ def test_budget_and_overrides_apply_to_a_run_file(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_another_optimizer_brings_its_own_learning_rate(tmp_path: Path) -> None:
-    options = ("--no-checkpoint", "--set", "optimizer.name=adamw")
+    options = ("--set", "optimizer.name=adamw")
     assert create("--out", str(tmp_path / "run"), *SMALL, *options).exit_code == 0
     assert load_run_config(tmp_path / "run" / "run.toml").schedule.learning_rate == 3e-3
 
@@ -146,7 +124,7 @@ def test_another_optimizer_brings_its_own_learning_rate(tmp_path: Path) -> None:
 def test_blob_limit_leaves_room_for_an_update(tmp_path: Path) -> None:
     path = tmp_path / "tight.toml"
     path.write_text(f"{Path(NANO).read_text()}[network]\nmax_blob_bytes = 65536\n")
-    options = [str(path), "--out", str(tmp_path / "run"), "--no-checkpoint", "--json", *SMALL]
+    options = [str(path), "--out", str(tmp_path / "run"), "--json", *SMALL]
     made = json.loads(CliRunner().invoke(run, ["create", *options]).stdout)
     limit_bytes = load_run_config(Path(made["run_file"])).network.max_blob_bytes
     assert limit_bytes > made["update_bytes"] > 65536
@@ -154,7 +132,7 @@ def test_blob_limit_leaves_room_for_an_update(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_run_file_explains_its_keys_and_omits_defaults(tmp_path: Path) -> None:
-    assert create("--out", str(tmp_path / "run"), "--no-checkpoint", *SMALL).exit_code == 0
+    assert create("--out", str(tmp_path / "run"), *SMALL).exit_code == 0
     text = (tmp_path / "run" / "run.toml").read_text()
     assert "# The number of tokens per training sample.\nsequence_length = 8\n" in text
     assert "\nprotocol_version = " in text

@@ -1,21 +1,11 @@
-"""Log lines: events with fields, for machines and for people."""
+"""Log lines: events with fields."""
 
 import io
-import json
 import logging
 
 from psyche_p2p.common.log import configure_logging, get_logger
 
 log = get_logger("psyche_p2p.test")
-
-
-def test_json_lines_carry_fields() -> None:
-    stream = io.StringIO()
-    configure_logging(as_json=True, stream=stream)
-    log.info("round closed", accepted=2, root=b"\x01\x02")
-    entry = json.loads(stream.getvalue())
-    assert (entry["event"], entry["level"]) == ("round closed", "info")
-    assert (entry["accepted"], entry["root"]) == (2, "0102")
 
 
 def test_a_library_that_renames_levels_does_not_rename_ours() -> None:
@@ -49,11 +39,11 @@ def test_records_below_the_level_are_dropped() -> None:
 
 def test_an_exception_brings_its_traceback() -> None:
     stream = io.StringIO()
-    configure_logging(as_json=True, stream=stream)
+    configure_logging(stream=stream)
     try:
         int("the cause")
     except ValueError:
         log.exception("task failed", task="gossip")
-    entry = json.loads(stream.getvalue())
-    assert "ValueError: invalid literal" in entry["traceback"]
-    assert entry["task"] == "gossip"
+    line, *traceback = stream.getvalue().splitlines()
+    assert line.endswith("task failed task=gossip")
+    assert traceback[-1].startswith("ValueError: invalid literal")

@@ -1,7 +1,5 @@
 """Token buckets and call limiters, in virtual time."""
 
-import math
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -134,7 +132,7 @@ def list_sent_s(limiter: SyncLimiter, callers: list[PeerId | None], until_s: int
 
 @pytest.mark.parametrize("caller", [MEMBER, None])
 def test_snapshots_yield_to_updates_however_many_calls_ask(caller: PeerId | None) -> None:
-    limiter = SyncLimiter(math.inf, lambda blob: blob == SNAPSHOT)
+    limiter = SyncLimiter(lambda blob: blob == SNAPSHOT)
     limiter.follow({MEMBER}, 0, round_s=60, now=0)
     with limiter.serve(UPDATE, MEMBER, lambda: 20.0):
         assert list_sent_s(limiter, [caller] * 16, until_s=20) == [0, 8, 16]
@@ -143,7 +141,7 @@ def test_snapshots_yield_to_updates_however_many_calls_ask(caller: PeerId | None
 
 
 def test_updates_for_a_joiner_yield_too_and_are_no_exchange() -> None:
-    limiter = SyncLimiter(math.inf, lambda blob: blob == SNAPSHOT)
+    limiter = SyncLimiter(lambda blob: blob == SNAPSHOT)
     limiter.follow({MEMBER}, 0, round_s=60, now=0)
     with limiter.serve(UPDATE, JOINER, lambda: 0.0):
         assert len(list_sent_s(limiter, [None], until_s=2)) == 4
@@ -152,7 +150,7 @@ def test_updates_for_a_joiner_yield_too_and_are_no_exchange() -> None:
 
 
 def test_snapshots_yield_for_half_of_each_round_if_the_exchange_never_pauses() -> None:
-    limiter = SyncLimiter(math.inf, lambda blob: blob == SNAPSHOT)
+    limiter = SyncLimiter(lambda blob: blob == SNAPSHOT)
     limiter.follow({MEMBER}, 0, round_s=10, now=0)
     with limiter.serve(UPDATE, MEMBER, lambda: 20.0):
         assert list_sent_s(limiter, [None], until_s=7) == [0, 5.5, 6, 6.5]
@@ -161,7 +159,7 @@ def test_snapshots_yield_for_half_of_each_round_if_the_exchange_never_pauses() -
 
 
 def test_snapshots_yield_again_while_a_round_is_late_but_not_through_a_halt() -> None:
-    limiter = SyncLimiter(math.inf, lambda blob: blob == SNAPSHOT)
+    limiter = SyncLimiter(lambda blob: blob == SNAPSHOT)
     limiter.follow({MEMBER}, 0, round_s=10, now=0)
     with limiter.serve(UPDATE, MEMBER, lambda: 30.0):
         sent_s = list_sent_s(limiter, [None], until_s=21)
@@ -169,7 +167,7 @@ def test_snapshots_yield_again_while_a_round_is_late_but_not_through_a_halt() ->
 
 
 def test_all_downloads_of_a_joiner_count_as_one_while_a_round_is_late() -> None:
-    limiter = SyncLimiter(math.inf, lambda blob: blob == SNAPSHOT)
+    limiter = SyncLimiter(lambda blob: blob == SNAPSHOT)
     limiter.follow({MEMBER}, 0, round_s=10, now=0)
     blobs = [BlobHash(bytes([number]) * 32) for number in range(8)]
     with limiter.serve(UPDATE, MEMBER, lambda: 30.0):

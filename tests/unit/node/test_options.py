@@ -79,8 +79,8 @@ def test_flags_and_variables_become_values_in_the_units_of_their_fields(
     monkeypatch.setenv("PSYCHE_UPNP", "0")
     monkeypatch.setenv("PSYCHE_TRAINER_COMMAND", "python 'my model.py'")
     assert parse(
-        "--yes --no-lan --listen 10.0.0.1:7 --max-disk 0.5 --max-memory 2 --keep-blocks 0 "
-        "--name pc --max-sync-upload-mbit 16 --allow-host A --allow-host b:1 --no-compile"
+        "--yes --no-lan --listen 10.0.0.1:7 --max-disk 0.5 --max-memory 2 "
+        "--name pc --allow-host A --allow-host b:1 --no-compile"
     ) == PeerOptions(
         name="pc",
         assume_yes=True,
@@ -88,8 +88,6 @@ def test_flags_and_variables_become_values_in_the_units_of_their_fields(
         listen=Listen("10.0.0.1", 7),
         max_disk_bytes=500_000_000,
         max_memory_bytes=2_000_000_000,
-        kept_blocks=0,
-        parameters_bytes_per_s=2e6,
         allowed_hosts=("a", "b:1"),
         compile=False,
         uses_upnp=False,

@@ -1,6 +1,5 @@
 """The model that a stopping peer leaves, and its closing lines."""
 
-import json
 import os
 import shlex
 import shutil
@@ -242,21 +241,6 @@ def test_result_lists_own_audits_and_the_unchecked_work(
     printed = " ".join(capsys.readouterr().out.split())
     audits = "anna: 1 passed, 2 abstained Audited here ben: no audit by this machine"
     assert f"{audits} Not checked the weights include the work of anna (50.0%" in printed
-
-
-def test_json_result_has_the_unchecked_work(
-    trained: TrainedModel,
-    tmp_path: Path,
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("psyche_p2p.cli.result.is_json", lambda: True)
-    review = WorkReviewed("complete", (ME,), ("anna",), (0.25,), ("failed",), ("ban it",))
-    trained.history.on_event(0, review, ME)
-    conclude(trained, tmp_path / "events", tmp_path / "out")
-    printed = json.loads(capsys.readouterr().out)
-    assert (printed["unchecked"]["peers"], printed["unchecked"]["shares"]) == ([ME], [0.25])
-    assert printed["caveats"][0].startswith("anna (25.0% of the samples) failed an audit")
 
 
 def test_result_from_before_a_failed_audit_says_so(

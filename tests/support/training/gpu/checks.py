@@ -504,7 +504,7 @@ def generate_from_a_checkpoint(stage: Stage) -> None:
             stage.folder / "model", device="auto", precision=precision
         ).model
         assert model.output_weight.device.type == stage.kind
-        assert len(generate_tokens(model, [3, 4, 5], Sampling(top_k=5, top_p=0.9), 3)) == 3
+        assert len(generate_tokens(model, [3, 4, 5], Sampling(top_p=0.9), 3)) == 3
     offloading = Placement(BaseForm(BasePrecision.NF4, recomputes=True, resident_layers=1), 1)
     load = partial(infer.load_checkpoint, stage.folder / "model", device="auto")
     resident = load(precision=BasePrecision.NF4)
