@@ -12,6 +12,8 @@ PROTOCOL_VERSION = 16
 MAX_PROTOCOL_VERSION = 999_999_999
 VERSION_PATTERN = r"[1-9][0-9]{0,8}"
 """A regular expression for a version in text: decimal, 1 to MAX_PROTOCOL_VERSION."""
+RELEASES = {9: "0.1", 10: "0.2", 11: "0.3", 12: "0.4", 13: "0.5", 14: "0.6", 15: "0.7", 16: "0.8"}
+"""The release that speaks each protocol version. Users know releases, so errors name both."""
 
 
 def require_protocol_version(stated: int, subject: str, *, if_older: str | None = None) -> None:
@@ -27,11 +29,15 @@ def require_protocol_version(stated: int, subject: str, *, if_older: str | None 
     """
     if stated == PROTOCOL_VERSION:
         return
-    cause = f"{subject} is for protocol version {stated}, this software speaks {PROTOCOL_VERSION}"
+    theirs = _describe(stated)
+    ours = _describe(PROTOCOL_VERSION)
+    cause = f"{subject} is for protocol version {theirs}, this software speaks {ours}"
     if stated > PROTOCOL_VERSION:
         raise VersionError(cause, "update psyche-p2p on this machine")
-    remedy = if_older or (
-        "the run's owner must update psyche-p2p and create the run again (or use a release that "
-        f"speaks {stated} here)"
-    )
-    raise VersionError(cause, remedy)
+    remedy = "use that release here, or have the run's owner update and create the run again"
+    raise VersionError(cause, if_older or remedy)
+
+
+def _describe(version: int) -> str:
+    """Return a protocol version with its release, if this software knows that."""
+    return f"{version} (psyche-p2p {RELEASES[version]})" if version in RELEASES else str(version)

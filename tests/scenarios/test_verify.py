@@ -17,7 +17,6 @@ from lab.virtual.world import open_world
 from psyche_p2p import verify
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import BatchInterval, Signature
-from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.log_format import (
@@ -234,13 +233,6 @@ def test_nothing_is_verified_without_a_fair_sample_that_passes(capsys: Output) -
     passing, abstaining = Reexecuted(0, 0, 0.2), Reexecuted(0, 0.6, 0.7)
     with patch.object(Replay, "check", side_effect=[passing, abstaining]):
         assert run(capsys, "--replay", 2)[0] == _INCOMPLETE
-
-
-@pytest.mark.usefixtures("copy")
-def test_archive_of_another_protocol_version_is_refused(capsys: Output) -> None:
-    with patch("psyche_p2p.common.version.PROTOCOL_VERSION", PROTOCOL_VERSION + 1):
-        assert shell.run("verify", "model", "--archive", "archive") == ExitCode.CONFIG
-    assert f"is for protocol version {PROTOCOL_VERSION}" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("copy")

@@ -18,6 +18,7 @@ from psyche_p2p.common.errors import RemoteError, StorageError
 from psyche_p2p.common.files import map_file, translate_os_errors
 from psyche_p2p.common.ids import BlobHash, ParamRoot, PeerId
 from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.config.canonical import require_config_version
 from psyche_p2p.consensus.certificates import verify_chain
 from psyche_p2p.consensus.run_application import make_follower
 from psyche_p2p.consensus.signing import SignatureChecker
@@ -25,7 +26,7 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import begin_log, decode_log_entries, decode_log_head
 from psyche_p2p.coordinator.rewinds import is_rewinding
 from psyche_p2p.node.storage.archive import Part, RunArchive
-from psyche_p2p.node.storage.block_log import read_frames
+from psyche_p2p.node.storage.block_log import read_config_frame, read_frames
 from psyche_p2p.runs.result import Stamp
 from psyche_p2p.wire import AttestedBlob, DecidedBlock, OpenRound, Slot
 from psyche_p2p.wire.records import ClosedRound
@@ -151,7 +152,9 @@ def _read_run(archive: RunArchive, end: int | None) -> ArchivedRun:
 
 
 def _read_frames(archive: RunArchive) -> Iterator[bytes]:
-    return read_frames(_require_inside(archive.root, archive.log))
+    log = _require_inside(archive.root, archive.log)
+    require_config_version(read_config_frame(log), f"the archive {str(archive.root)!r}")
+    return read_frames(log)
 
 
 def _list_states(archive: RunArchive) -> Iterator[State]:

@@ -23,7 +23,7 @@ from lab.trainer.options import TrainerOptions
 from psyche_p2p.api import run as run_api
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.events import RoundClosed
-from psyche_p2p.common.version import PROTOCOL_VERSION
+from psyche_p2p.common.version import PROTOCOL_VERSION, RELEASES
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.libp2p.ports import can_listen
 from psyche_p2p.node.joining.invite_code import parse_invite_code
@@ -142,7 +142,8 @@ def test_peer_of_another_protocol_version(founder: Founder, tmp_path: Path) -> N
     with running(tmp_path, "witness", "--bootstrap", founder.address, program=NEWER) as newer:
         code, line = end(newer)
     assert code == ExitCode.CONFIG
-    assert f"version {PROTOCOL_VERSION}, this software speaks {PROTOCOL_VERSION + 1}; " in line
+    theirs = f"{PROTOCOL_VERSION} (psyche-p2p {RELEASES[PROTOCOL_VERSION]})"
+    assert f"version {theirs}, this software speaks {PROTOCOL_VERSION + 1}; " in line
 
 
 # Consent

@@ -1,6 +1,10 @@
-"""A run directory or a home of an older protocol version is refused, and stays as it is."""
+"""A run directory, home, invite code or archive of release 0.7 is refused, and stays as it is.
+
+Release 0.7.0 has written the files in `tests/support/cli/release_0_7`, in a run of two rounds.
+"""
 
 import re
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -11,23 +15,23 @@ import psyche_p2p
 from psyche_p2p.api.doctor import examine_machine
 from psyche_p2p.cli.main import cli
 from psyche_p2p.common.errors import ExitCode, VersionError
-from psyche_p2p.common.ids import RunId
-from psyche_p2p.common.version import PROTOCOL_VERSION
-from psyche_p2p.coordinator.log_format import LOG_MAGIC
-from psyche_p2p.crypto.hashing import hash_bytes
-from psyche_p2p.node.storage.home import Home
+from psyche_p2p.common.version import PROTOCOL_VERSION, RELEASES
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.node.storage.home import RunFolder
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.runs.infer import find_checkpoint
-from psyche_p2p.wire import encode_frame
 from tests.support.cli import shell
 from tests.support.coordinator.world import identity
-from tests.support.model.chat_model import write_chat_model
+from tests.support.paths import SUPPORT
 
 HOME = Path(".psyche-p2p")
-OLDER = PROTOCOL_VERSION - 1
-OLDER_CONFIG = f"psyche-p2p run config {OLDER}\nnot even JSON".encode()
-RUN = Home(HOME).locate_run(RunId(hash_bytes(OLDER_CONFIG)))
-MISMATCH = f"is for protocol version {OLDER}, this software speaks {PROTOCOL_VERSION}"
+WRITTEN = SUPPORT / "cli" / "release_0_7"
+ARCHIVED = Path("my-run/archive/a930352520d8948f")
+RUN = RunFolder(HOME / "runs" / ARCHIVED.name)
+MISMATCH = (
+    "is for protocol version 15 (psyche-p2p 0.7), "
+    f"this software speaks {PROTOCOL_VERSION} (psyche-p2p {RELEASES[PROTOCOL_VERSION]})"
+)
 PEER = identity(1).peer_id
 WITH_HOME = (
     "start my-run",
@@ -55,7 +59,9 @@ WITH_HOME = (
     "inspect key",
     f"inspect gossip --peer /ip4/127.0.0.1/tcp/1/p2p/{PEER}",
     "inspect blob",
-    "inspect blob 0123456789abcdef",
+    "inspect blob 279a9a4b",
+    "inspect blob --home .",
+    "inspect blob --home RUN/store",
 )
 WITH_RUN_DIRECTORY = (
     "start my-run --home other",
@@ -70,6 +76,20 @@ WITH_RUN_DIRECTORY = (
     "eval my-run",
     "inspect run my-run/run.toml",
     "inspect model my-run/run.toml",
+    "inspect data my-run/run.toml",
+    "checkpoint export my-run exported",
+)
+WITH_INVITE_CODE = (
+    "join CODE --home other",
+    "start --bootstrap CODE --home other",
+    "witness --bootstrap CODE --home other",
+    "run status --bootstrap CODE --home other",
+)
+WITH_ARCHIVE = (
+    "verify my-run/model --archive my-run/archive",
+    "verify my-run --archive my-run/archive",
+    f"inspect log {ARCHIVED}",
+    f"inspect log --verify {ARCHIVED}/log",
 )
 
 
@@ -78,10 +98,12 @@ def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The user's own directory and the working directory, with my-run and the default home."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
-    RUN.root.mkdir(parents=True)
-    RUN.log.write_bytes(b"".join(map(encode_frame, (LOG_MAGIC, OLDER_CONFIG, b"genesis", b""))))
-    Path("my-run/model").mkdir(parents=True)
-    Path("my-run/run.toml").write_text(f"[run]\nprotocol_version = {OLDER}\nunknown_key = 1\n")
+    shutil.copytree(WRITTEN / "my-run", "my-run")
+    # A home has the same log and updates as the archive.
+    shutil.copytree(ARCHIVED / "updates", RUN.root / "store" / "blobs")
+    shutil.copy(ARCHIVED / "log", RUN.log)
+    (RUN.root / "store" / "partial").mkdir()
+    (RUN.root / "store" / "pins").mkdir()
     return tmp_path
 
 
@@ -103,7 +125,9 @@ def read_refusal(line: str, capsys: pytest.CaptureFixture[str]) -> str:
     said = capsys.readouterr()
     assert said.out == ""
     # Before it, a command may only have said what it is busy with.
-    (error,) = re.sub(r"(?m)^(creating .*|.* \.\.\. \d+ s)\n", "", said.err).splitlines()
+    (error,) = re.sub(
+        r"(?m)^(creating .*|checking the log|.* \.\.\. \d+ s)\n", "", said.err
+    ).splitlines()
     return error
 
 
@@ -118,10 +142,14 @@ def list_commands(group: click.Group, prefix: str = "") -> Iterator[tuple[str, c
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("line", [*WITH_HOME, *WITH_RUN_DIRECTORY])
+@pytest.mark.parametrize(
+    "line", [*WITH_HOME, *WITH_RUN_DIRECTORY, *WITH_INVITE_CODE, *WITH_ARCHIVE]
+)
 @pytest.mark.usefixtures("user")
 def test_every_command_refuses(line: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert MISMATCH in read_refusal(line.replace("RUN", str(RUN.root)), capsys)
+    code = (WRITTEN / "invite-code.txt").read_text().strip()
+    filled = line.replace("RUN", str(RUN.root)).replace("CODE", code)
+    assert MISMATCH in read_refusal(filled, capsys)
 
 
 @pytest.mark.slow
@@ -142,11 +170,12 @@ def test_no_command_with_a_home_is_missing_above() -> None:
         lambda: psyche_p2p.Run(Path("my-run"), home=Path("other")).status(),
         lambda: psyche_p2p.load_model("my-run"),
         lambda: psyche_p2p.load_model(HOME),
+        lambda: psyche_p2p.verify("my-run/model", "my-run/archive"),
     ],
 )
 def test_python_api_refuses(call: Callable[[], object], user: Path) -> None:
     before = read_tree(user)
-    with pytest.raises(VersionError, match=MISMATCH):
+    with pytest.raises(VersionError, match=re.escape(MISMATCH)):
         call()
     assert read_tree(user) == before
 
@@ -166,13 +195,17 @@ def test_renaming_the_home_frees_its_name() -> None:
 
 
 @pytest.mark.slow
-def test_old_home_does_not_keep_a_model_from_being_used(user: Path) -> None:
-    write_chat_model(user / "chat")
-    assert find_checkpoint("chat", home=user / HOME).folder == Path("chat")
+def test_the_model_that_a_refusal_names_can_be_used(user: Path) -> None:
+    with pytest.raises(VersionError) as refusal:
+        find_checkpoint("my-run", home=user / HOME)
+    (named,) = re.findall(r"such as (\S+)", str(refusal.value))
+    found = find_checkpoint(named, home=user / HOME)
+    assert found.folder == Path("my-run/model")
+    assert open_checkpoint(found.folder).tensors
 
 
 @pytest.mark.usefixtures("user")
 def test_a_damaged_version_in_a_log_is_left_for_the_peer_to_repair() -> None:
-    damaged = RUN.log.read_bytes().replace(b"config %d" % OLDER, b"config %d" % (OLDER - 1))
+    damaged = RUN.log.read_bytes().replace(b"config 15", b"config 14")
     RUN.log.write_bytes(damaged)
     assert open_home(HOME).path == HOME

@@ -1,6 +1,7 @@
 """Input of another protocol version is refused in one line, before the rest of it is parsed."""
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -8,7 +9,7 @@ import pytest
 
 from psyche_p2p.common.errors import ExitCode, Rejected, VersionError
 from psyche_p2p.common.ids import Height, RunId
-from psyche_p2p.common.version import PROTOCOL_VERSION, require_protocol_version
+from psyche_p2p.common.version import PROTOCOL_VERSION, RELEASES, require_protocol_version
 from psyche_p2p.config import canonical_bytes, decode_run_config, load_run_config
 from psyche_p2p.config.load import SHIPPED, parse_run_config, toml_lines
 from psyche_p2p.config.rules import InvalidConfigError
@@ -41,8 +42,8 @@ from tests.unit.node.test_invite_code import HOME, RUN, invited
 
 NEXT = PROTOCOL_VERSION + 1
 MUST_UPDATE = (
-    f"is for protocol version {NEXT}, this software speaks {PROTOCOL_VERSION}; "
-    "update psyche-p2p on this machine"
+    f"is for protocol version {NEXT}, this software speaks {PROTOCOL_VERSION} "
+    f"(psyche-p2p {RELEASES[PROTOCOL_VERSION]}); update psyche-p2p on this machine"
 )
 NEWER_CONFIG = f"psyche-p2p run config {NEXT}\nnot even JSON".encode()
 NEWER_RUN = RunId(hash_bytes(NEWER_CONFIG))
@@ -60,9 +61,9 @@ def assert_refused(capsys: pytest.CaptureFixture[str], *arguments: object) -> No
 
 def test_error_names_the_side_that_must_update() -> None:
     require_protocol_version(PROTOCOL_VERSION, "a run")
-    with pytest.raises(VersionError, match=f"^a run {MUST_UPDATE}$"):
+    with pytest.raises(VersionError, match=f"^a run {re.escape(MUST_UPDATE)}$"):
         require_protocol_version(NEXT, "a run")
-    with pytest.raises(VersionError, match="the run's owner must update"):
+    with pytest.raises(VersionError, match="have the run's owner update"):
         require_protocol_version(PROTOCOL_VERSION - 1, "a run")
 
 
@@ -100,7 +101,7 @@ def test_template_takes_this_version_and_is_written_with_it() -> None:
 
 
 def test_canonical_configuration_is_refused_by_its_first_line() -> None:
-    with pytest.raises(VersionError, match=MUST_UPDATE):
+    with pytest.raises(VersionError, match=re.escape(MUST_UPDATE)):
         decode_run_config(NEWER_CONFIG, "a peer's")
 
 
@@ -116,7 +117,7 @@ def test_invite_code_is_refused_by_its_prefix(
 
 
 def test_lan_run_of_another_version_is_reported_but_hides_no_other() -> None:
-    with pytest.raises(VersionError, match=MUST_UPDATE):
+    with pytest.raises(VersionError, match=re.escape(MUST_UPDATE)):
         choose_run(["nonsense", NEWER_CODE])
     assert choose_run([NEWER_CODE, invited(HOME)]).run_id == parse_invite_code(invited(HOME)).run_id
 
@@ -129,7 +130,7 @@ async def test_description_with_unknown_fields_is_refused_by_its_configuration(
 ) -> None:
     changed_fields = b"\x2a\x01\xff" + b"\xa0\x06\x01"  # 5 is no offer any more, and 100 is new
     monkeypatch.setattr(services, "encode", lambda message: encode(message) + changed_fields)
-    with pytest.raises(VersionError, match=MUST_UPDATE):
+    with pytest.raises(VersionError, match=re.escape(MUST_UPDATE)):
         await ask(tmp_path, FixedDescription(NEWER_RUN, NEWER_DESCRIPTION), NEWER_RUN)
 
 
@@ -148,7 +149,7 @@ async def test_mismatch_does_not_wait_for_a_hanging_peer(tmp_path: Path) -> None
         member_client(ALICE, LONG_TIMEOUTS) as client,
     ):
         asking = describe(client, [hanging.contact(), newer.contact()], NEWER_RUN)
-        with pytest.raises(VersionError, match=MUST_UPDATE):
+        with pytest.raises(VersionError, match=re.escape(MUST_UPDATE)):
             await asking
 
 

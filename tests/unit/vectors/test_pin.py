@@ -1,10 +1,11 @@
 """The golden vectors cannot change while the protocol version stays."""
 
 import json
+import re
 from pathlib import Path
 
 from psyche_p2p import __version__
-from psyche_p2p.common.version import PROTOCOL_VERSION
+from psyche_p2p.common.version import PROTOCOL_VERSION, RELEASES
 from tests.support.paths import ROOT
 from tests.support.vectors.pin import (
     COMMAND,
@@ -47,3 +48,11 @@ def test_the_changelog_has_this_release_and_its_protocol_version() -> None:
     assert is_in_development or PROTOCOL_VERSION == RELEASED_VERSION
     status = "unreleased" if is_in_development else f"protocol version {PROTOCOL_VERSION}"
     assert f"## {release} ({status})" in (ROOT / "CHANGELOG.md").read_text()
+
+
+def test_errors_know_the_release_of_every_protocol_version() -> None:
+    changelog = (ROOT / "CHANGELOG.md").read_text()
+    released = re.findall(r"(?m)^## (\d+\.\d+)\.\d+ \(protocol version (\d+)\)", changelog)
+    expected = {int(version): release for release, version in released}
+    expected.setdefault(PROTOCOL_VERSION, ".".join(__version__.split(".")[:2]))
+    assert expected == RELEASES
