@@ -6,7 +6,7 @@ the log counts the signatures. Only a quorum can shrink the voters, so at most o
 partition does.
 
 An absent member keeps its open slots, and gets no new ones. Its next join gives it its vote back
-(`membership.py`), and work (`late_slots.py`).
+(`membership.py`), and work (`assignment.py`).
 """
 
 from collections import defaultdict

@@ -28,14 +28,12 @@ class _Group:
         is_known = start < len(self.accounts) and self.accounts[start].peer == peer
         return start, (start + 1 if is_known else start)
 
-    def updated(self, peer: PeerId, account: Account | None) -> _Group:
-        start, end = self.find_place(peer)
-        new = () if account is None else (account,)
-        new_hash = b"" if account is None else _hash(account)
-        return _Group(
-            self.accounts[:start] + new + self.accounts[end:],
-            self.hashes[: start * DIGEST_BYTES] + new_hash + self.hashes[end * DIGEST_BYTES :],
-        )
+    def updated(self, account: Account) -> _Group:
+        start, end = self.find_place(account.peer)
+        accounts = (*self.accounts[:start], account, *self.accounts[end:])
+        before = self.hashes[: start * DIGEST_BYTES]
+        after = self.hashes[end * DIGEST_BYTES :]
+        return _Group(accounts, before + _hash(account) + after)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +67,12 @@ class Ledger(Collection[Account]):
         start, end = group.find_place(peer)
         return group.accounts[start] if end > start else None
 
-    def updated(self, changed: Mapping[PeerId, Account | None]) -> Ledger:
-        """Return a ledger with these accounts replaced; None deletes an account."""
+    def updated(self, changed: Mapping[PeerId, Account]) -> Ledger:
+        """Return a ledger with these accounts added or replaced."""
         groups = list(self._groups)
         for peer, account in changed.items():
             index = _find_group(peer)
-            groups[index] = groups[index].updated(peer, account)
+            groups[index] = groups[index].updated(account)
         return Ledger(tuple(groups))
 
 

@@ -27,6 +27,7 @@ from psyche_p2p.coordinator.blocks import encode_command
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.proposal import make_close_round
+from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
 from psyche_p2p.coordinator.state.signed import as_signed
 from psyche_p2p.crypto.identity import Identity
@@ -351,7 +352,8 @@ def test_equivocation_before_membership_ejects_once_a_member() -> None:
     slot = head(world).slots[0]
     known = tuple(member for member in world.state.members if member.peer != slot.trainer)
     before = replace(world.state, open_rounds=(), next_round=RoundIndex(0), members=known)
-    before = replace(before, accounts=before.accounts.updated({slot.trainer: None}))
+    others = (account for account in before.accounts if account.peer != slot.trainer)
+    before = replace(before, accounts=Ledger.of(others))
     pool = Mempool(before)
     for salt in (b"", b"x", b"y"):
         commitment = make_commitment(world.state, head(world), slot, salt)
