@@ -96,7 +96,7 @@ def test_hand_written_pages_stay_within_their_word_budget() -> None:
     assert sum(len(text.split()) for text in hand_written) <= 57_500
 
 
-@pytest.mark.parametrize(("name", "budget"), [("protocol.md", 14_500), ("peer-policy.md", 2000)])
+@pytest.mark.parametrize(("name", "budget"), [("protocol.md", 13_000), ("peer-policy.md", 2000)])
 def test_specification_stays_within_its_word_budget(name: str, budget: int) -> None:
     assert len((DOCS / "reference" / name).read_text().split()) <= budget
 
