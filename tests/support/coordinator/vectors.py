@@ -8,20 +8,17 @@ from pathlib import Path
 from typing import Any
 
 from psyche_p2p.common.ids import BlobHash, PeerId, public_key_from_peer_id
-from psyche_p2p.config import canonical_bytes
-from psyche_p2p.coordinator import compute_quorum, encode_state, proposer_order, state_root
+from psyche_p2p.coordinator import compute_quorum, encode_state
 from psyche_p2p.coordinator.assignment import open_rounds
-from psyche_p2p.coordinator.audits import list_judges
 from psyche_p2p.coordinator.shares import Cost, divide
 from psyche_p2p.coordinator.state.committee import score
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
 from psyche_p2p.crypto.hashing import hash_bytes
-from psyche_p2p.wire import Phase, Role, encode
+from psyche_p2p.wire import Role, encode
 from psyche_p2p.wire.records import Slot
-from tests.support.coordinator.audits import make_verdict, record
 from tests.support.coordinator.offers import enter, start_timed
-from tests.support.coordinator.world import World, identity, make_config, make_genesis, make_join
+from tests.support.coordinator.world import World, identity, make_config, make_join
 
 PATH = Path(__file__).with_name("vectors.json")
 CONFIG = make_config(
@@ -52,8 +49,6 @@ def compute_vectors() -> dict[str, Any]:
         "batch_sizes": [_batch_sizes(*case) for case in _SIZES],
         "rounds": [_round(number) for number in range(5)],
         "schedules": [_schedule(**schedule) for schedule in _SCHEDULES],
-        "run": _run(World.start(CONFIG, JOINS)),
-        "run_with_a_rewind": _run(World.start(CONFIG, JOINS), cheat=identity(2).peer_id),
         "joiners": [_joiner(tokens_per_s) for tokens_per_s in (1000, 4000)],
     }
 
@@ -143,35 +138,4 @@ def _schedule(**schedule: Any) -> dict[str, Any]:
         "samples_per_round": 24,
         "learning_rate": 2e-3,
         "bits": bits,
-    }
-
-
-def _run(world: World, cheat: PeerId | None = None) -> dict[str, Any]:
-    """A whole run, block by block: each block's bytes and the state root it must reach."""
-    genesis_state = encode_state(world.state)
-    blocks: list[dict[str, Any]] = []
-    while world.state.phase is not Phase.FINISHED:
-        if cheat and world.state.closed_count == 3:
-            verdict = make_verdict(cheat, 2, tier=2, is_failed=True)
-            record(world, sorted(list_judges(world.state, cheat, verdict))[:3], verdict)
-            cheat = None
-        else:
-            world.step()
-        world.wait(1)
-        if len(blocks) < len(world.blocks):
-            block = world.blocks[-1]
-            blocks.append(
-                {
-                    "block": encode(block).hex(),
-                    "state_root": state_root(world.state).hex(),
-                    "phase": world.state.phase.name,
-                    "proposers": [_key(peer) for peer in proposer_order(world.state)],
-                }
-            )
-    return {
-        "config": canonical_bytes(CONFIG).hex(),
-        "genesis": encode(make_genesis(CONFIG, JOINS)).hex(),
-        "genesis_state": genesis_state.hex(),
-        "blocks": blocks,
-        "final_state": encode_state(world.state).hex(),
     }

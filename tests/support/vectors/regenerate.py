@@ -5,6 +5,8 @@
 Run it after raising PROTOCOL_VERSION, or with --amend to redefine an unreleased version.
 Without a higher version or --amend, changed vectors are written but not pinned, and the exit code
 is 1: their diff shows what changed, and tests/unit/vectors/test_pin.py fails.
+
+A log in tests/support/logs is recorded again only if it is missing or no longer replays.
 """
 
 import argparse
@@ -13,9 +15,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from psyche_p2p.common.errors import WireError
+from psyche_p2p.common.errors import PsycheError, WireError
 from tests.support.blobs import generate_vectors as blobs
 from tests.support.coordinator import vectors as coordinator
+from tests.support.logs import record, replay
 from tests.support.model import vectors as model
 from tests.support.optim import vectors as optim
 from tests.support.vectors import generate as wire
@@ -30,6 +33,10 @@ def main() -> str | None:
     _write(wire.FILE, wire.vectors())
     _write(blobs.FILE, blobs.vectors())
     _write(coordinator.PATH, coordinator.compute_vectors())
+    for name, run in record.RUNS.items():
+        if not _is_log_valid(name):
+            replay.locate_log(name).write_bytes(record.Stage(run).record())
+    _write(replay.FILE, {name: replay.compute_vectors(name) for name in record.RUNS})
     _write(model.FILE, model.compute_vectors(_read(model.FILE)))
     if not _is_training_unchanged():
         _write(optim.FILE, optim.compute_vectors())
@@ -37,6 +44,15 @@ def main() -> str | None:
     if violation is None:
         _write(PIN_FILE, compute_pin())
     return violation
+
+
+def _is_log_valid(name: str) -> bool:
+    """Replay a stored log: a change of peer policy or of the simulator must not replace it."""
+    try:
+        replay.replay(name)
+    except PsycheError:  # missing, or of other rules
+        return False
+    return True
 
 
 def _is_training_unchanged() -> bool:

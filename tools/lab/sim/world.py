@@ -28,6 +28,7 @@ from psyche_p2p.coordinator import (
     compute_quorum,
     genesis_state,
 )
+from psyche_p2p.coordinator.log_format import sign_genesis
 from psyche_p2p.coordinator.state.committee import committee_at
 from psyche_p2p.coordinator.state.invitations import make_ticket, sign_invitation
 from psyche_p2p.crypto.hashing import hash_bytes
@@ -132,7 +133,9 @@ class World:
             schedule.make_join(index, START_MS, self.make_ticket(index))
             for index in range(len(founders))
         ]
-        self.genesis = make_genesis_state(self.config, founders, joins, self.notary)
+        genesis = make_genesis(self.config, founders, joins)
+        self.log_head = sign_genesis(self.config, genesis, make_identity(0))
+        self.genesis = genesis_state(self.config, genesis, self.notary.verify)
 
     def run(self, limit_ms: int) -> Result:
         """Simulate until all honest peers finish or `limit_ms` of virtual time has passed."""
@@ -421,15 +424,13 @@ def make_config(schedule: Schedule) -> RunConfig:
     return check_run_config(values, "simulation")
 
 
-def make_genesis_state(
-    config: RunConfig, keys: list[Keys], joins: list[Join], notary: Notary
-) -> State:
-    """Build the genesis state with these first voters."""
+def make_genesis(config: RunConfig, keys: list[Keys], joins: list[Join]) -> Genesis:
+    """Build the genesis with these first voters."""
     founders = [
         Admit(peer_keys.peer, join, peer_keys.seal(join).signature)
         for peer_keys, join in zip(keys, joins, strict=True)
     ]
-    genesis = Genesis(
+    return Genesis(
         run_id=run_id(config),
         time_ms=START_MS,
         schema_hash=duties.SCHEMA,
@@ -437,4 +438,3 @@ def make_genesis_state(
         data_manifest=BlobHash(hash_bytes(b"data")),
         members=tuple(sorted(founders, key=lambda founder: founder.peer)),
     )
-    return genesis_state(config, genesis, notary.verify)
