@@ -14,6 +14,7 @@ from typing import Any
 import grpc
 
 from psyche_p2p.common.errors import PsycheError, RemoteError, StorageError, Unavailable, WireError
+from psyche_p2p.common.text import make_printable
 from psyche_p2p.wire import ChunkManifest, max_encoded_bytes
 
 MEMBER_SERVICE = "psyche.v1.Member"
@@ -95,7 +96,7 @@ class NotTrusted(Unavailable):
 def from_rpc_error(peer: str, error: grpc.aio.AioRpcError) -> PsycheError:
     """Translate a failed gRPC call into one of this package's errors."""
     code = error.code()
-    details = (error.details() or "")[:200]  # the other peer chooses this text
+    details = make_printable((error.details() or "")[:200])  # the other peer chooses this text
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
         # gRPC uses this code both for a refusal and for an oversized response, and only its text
         # tells them apart.
