@@ -5,10 +5,10 @@ from pathlib import Path
 import click
 
 from psyche_p2p.annotators.scores import EXAMPLES, Scores, Scoring, score_conversations
-from psyche_p2p.annotators.teachers import Api
+from psyche_p2p.annotators.teachers import Api, is_server
 from psyche_p2p.cli.options import PATH, teacher_api_option
 from psyche_p2p.cli.terminal import show_progress, show_reading
-from psyche_p2p.common.text import redact_url
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.prepare.conversations import open_conversations
 from psyche_p2p.data.prepare.megatron import write_megatron_scores
 from psyche_p2p.data.prepare.preparation import MEGATRON
@@ -75,7 +75,7 @@ def score(
     with show_reading() as on_progress:
         conversations = open_conversations(data, on_progress)
     scoring = Scoring(
-        teacher=redact_url(place),  # scores get shared
+        teacher=_name_teacher(place),
         mode="medium" if conversations.dialect else None,  # the best signal for its cost
         data=conversations.manifest.digest.hex(),
         conversations=max(1, round(share * len(conversations))),
@@ -93,6 +93,11 @@ def score(
     for span, mean in scoring.means.items():
         deciles = " ".join(f"{decile:.2f}" for decile in scoring.deciles[span])
         click.echo(f"{span}: mean log-probability {mean:.3f}, deciles {deciles}")
+
+
+def _name_teacher(place: str) -> str:
+    """Name a teacher for scores.json, which gets shared. A server's URL is a secret."""
+    return f"server {hash_bytes(place.encode()).hex()[:16]}" if is_server(place) else place
 
 
 def _copy_for_megatron(scores: Scores, folder: Path) -> None:

@@ -37,6 +37,7 @@ def test_megatron_scores_align_with_its_tokens(
         assert _exit_code(cli, [*command, "--teacher", address]) == ExitCode.OK
         assert _exit_code(cli, [*command, "--teacher", address, "--megatron"]) == ExitCode.OK
     assert "GPTDataset ignores the scores" in capsys.readouterr().err
+    assert address not in (scores / "scores.json").read_text(), "a server's URL is a secret"
 
     spans, logprobs = (
         tokens / "megatron/conversations_spans",
