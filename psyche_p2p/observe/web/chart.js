@@ -3,7 +3,7 @@
 const HEIGHT = 260;
 const MARGIN = { top: 10, right: 12, bottom: 24, left: 46 };
 
-export function svg(tag, attributes, ...children) {
+function svg(tag, attributes, ...children) {
   const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
   for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
   element.append(...children);
@@ -16,9 +16,10 @@ function ticks(low, high, wanted, units = []) {
   const power = 10 ** Math.floor(Math.log10(rough));
   const step = units.find((unit) => unit >= rough)
     ?? [1, 2, 5, 10].map((digit) => digit * power).find((size) => size >= rough);
-  const found = [];
-  for (let count = Math.ceil(low / step); count * step <= high + step / 1e6; count++) found.push(count * step);
-  return found;
+  // They are counted first, since adding 1 does not change a huge number, as a peer may claim one.
+  const first = Math.ceil(low / step);
+  const length = Math.floor(high / step + 1e-6) - first + 1;
+  return Array.from({ length }, (_, place) => (first + place) * step);
 }
 
 // Ticks of a logarithmic axis, whose ends are exponents: 1, 2 and 5 times powers of ten, or only those.

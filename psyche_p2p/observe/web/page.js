@@ -24,7 +24,7 @@ function element(tag, properties = {}, ...children) {
 const rounded = (value) => String(Number(value.toPrecision(4)));
 
 function count(value) {
-  const [size, unit] = [[1e12, "T"], [1e9, "G"], [1e6, "M"], [1e3, "k"]].find(([least]) => value >= least) ?? [1, ""];
+  const [size, unit] = [[1e12, "T"], [1e9, "B"], [1e6, "M"], [1e3, "k"]].find(([least]) => value >= least) ?? [1, ""];
   return `${Number((value / size).toPrecision(3))} ${unit}`;
 }
 
@@ -197,7 +197,7 @@ function workCell({ round, seconds, work }, peer) {
 function showNotices(notices) {
   if (!notices.length) return;
   byId("notices").replaceChildren(...notices.toReversed().map(({ time_ms, peer, what, reason }) =>
-    element("li", {}, element("time", { textContent: new Date(time_ms).toLocaleTimeString() }),
+    element("li", {}, element("time", { textContent: new Date(time_ms).toLocaleString() }),
       peer === null ? "The run" : peerName(peer), ` ${what}: ${reason}`)));
 }
 

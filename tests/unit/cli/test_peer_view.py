@@ -37,7 +37,15 @@ from psyche_p2p.common.ids import PeerId
 from psyche_p2p.common.log import PROGRESS_LOGGER, ROOT_LOGGER, Activity, activity, get_logger
 from psyche_p2p.node.permission.consent import confirm
 from psyche_p2p.observe.run_history import PeerHistory
-from tests.support.observe.run_events import GENESIS, ME, grpo_events, resume, run_events, to_lines
+from tests.support.observe.run_events import (
+    GENESIS,
+    ME,
+    grpo_events,
+    resume,
+    round_events,
+    run_events,
+    to_lines,
+)
 
 HANG_S = 60
 HOSTILE = "[red]\x1b]0;x\x07\x1b[2J[/]\u202e"
@@ -92,6 +100,14 @@ def test_panel_shows_progress_speed_losses_and_names() -> None:
     ):
         assert expected in text
     assert "OwnPeer1" not in text
+
+
+def test_panel_survives_a_trainer_that_claims_an_absurd_loss() -> None:
+    lies = []
+    for number in range(20, 60):
+        _, claim, _, closed, _ = round_events(number, loss=1.7e308)
+        lies += [claim, closed]
+    assert "4.810 at round 19" in draw(80, *lies)
 
 
 def test_panel_states_no_speed_before_the_first_round() -> None:

@@ -382,7 +382,10 @@ def test_first_screen_of_a_report_shows_replies_and_contributors(
     model = "HuggingFaceTB/SmolLM2-135M-Instruct, 135 million parameters, LoRA of rank 8"
     command = f"psyche-peer verify MODEL --archive ARCHIVE --base {60 * 'x'}"
     write(events, replace(found, model=model, verify_command=command))
-    write(events, Replied(3 * (EVIL,), 3 * (60 * "noise ",), 3 * (300 * "W",), is_chat=True))
+    # A reply has at most 48 tokens, or 150 bytes. The first of each kind is of the usual sort.
+    before = (40 * "noise ", 60 * "noise ", 48 * "\n.")
+    after = (40 * "words ", 300 * "W", 48 * "\n.")
+    write(events, Replied(3 * (EVIL,), before, after, is_chat=True))
     write(events, Evaluated(20, 0, 3.0, 30720, samples=64, is_extended=True))
     report = tmp_path / "report.html"
     write_report([events], report)
@@ -397,10 +400,26 @@ def test_first_screen_of_a_report_shows_replies_and_contributors(
                 assert 0 < chromium.evaluate(f"{box}.top") < chromium.evaluate(f"{box}.bottom")
                 assert chromium.evaluate(f"{box}.bottom") <= height, (part, width)
             assert chromium.evaluate("document.documentElement.scrollWidth") == width
+            quotes = "[...document.querySelectorAll('blockquote')]"
+            hidden = f"{quotes}.map((quote) => quote.scrollHeight - quote.clientHeight)"
+            assert chromium.evaluate(hidden) == 6 * [0], "no reply is cut off"
         assert chromium.evaluate("document.querySelector('#replies h3').innerText") == EVIL
         assert command in chromium.evaluate(
             "document.querySelector('main > :last-child').innerText"
         )
+        assert chromium.complaints == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(browser.PROGRAM is None, reason="there is no Chromium on this machine")
+def test_page_draws_a_curve_whose_only_point_is_an_absurd_claim(tmp_path: Path) -> None:
+    events = tmp_path / "events.jsonl"
+    write(events, *resume(), *round_events(0, loss=1e20))
+    report = tmp_path / "report.html"
+    write_report([events], report)
+    with Browser(tmp_path / "profile") as chromium:
+        chromium.ask("Page.navigate", url=report.as_uri())
+        chromium.wait_for("document.querySelector('#chart circle')")
         assert chromium.complaints == []
 
 

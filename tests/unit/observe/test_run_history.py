@@ -426,3 +426,22 @@ def test_paths_reach_the_metrics_and_end_with_the_process() -> None:
     assert f'psyche_forwarded_bytes_total{{peer="{ME}"}} 5' in lines
     (again,) = summarize_at(history_of(started, history=history)).peers
     assert again["paths"].text == "0 direct"
+
+
+def test_absurd_claim_of_a_loss_does_not_overflow_a_long_curve() -> None:
+    history = after(1)
+    for number in range(1, 1001):  # enough for the curve to merge its points
+        _, claim, _, closed, _ = round_events(number, loss=1.7e308)
+        history_of(claim, closed, history=history)
+    assert [point.loss for point in history.run_history.loss.measurements()] == [5.0]
+
+
+def test_progress_is_in_tokens_if_the_budget_is_a_sliver_of_an_epoch() -> None:
+    found = RunFound("ab" * 32, "a-run", 100 * ROUND_TOKENS, epoch_tokens=1e9)
+    summary = summarize_at(history_of(found, history=after(20)))
+    assert summary.progress == "round 20, 30.7k of 154k tokens"
+
+
+def test_small_share_of_a_former_contributor_is_not_shown_as_none() -> None:
+    history = history_of(replace(ALONE, points=(9000,)), history=after(1))
+    assert "<b> (<1% of all work)" in summarize_at(history).former
