@@ -70,9 +70,7 @@ class BlobHeld:
 
     signed: Signed
     fetch_s: float = 0.0
-    """The time spent on fetching it. It is only reported, and decides nothing."""
-    check_s: float = 0.0
-    """Likewise for validating it."""
+    """The time spent on fetching it, from which a witness chooses the size of the rounds."""
 
 
 @dataclass(frozen=True, slots=True)

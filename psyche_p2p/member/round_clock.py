@@ -59,8 +59,8 @@ class TrackedRound:
     """The trainers whose updates were invalid."""
     largest_bytes: int = 0
     """The size of the largest update that a trainer has committed to."""
-    spent_s: list[tuple[float, float]] = field(default_factory=list)
-    """Fetch time and validation time of each other trainer's update."""
+    fetch_times_s: list[float] = field(default_factory=list)
+    """The time that it took to fetch each other trainer's update."""
     attested_count: int | None = None
     """The number of updates in our last attestation; None if there is no valid one."""
     is_deserted: bool = False

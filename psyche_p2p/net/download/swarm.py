@@ -80,7 +80,6 @@ class FetchProgress:
     blob_hash: BlobHash
     chunks_here: int
     chunks_total: int
-    sources: int
     source: PeerId
     """The peer that served the latest chunk."""
 
@@ -268,8 +267,7 @@ class Swarm:
                 if wanted.on_progress is not None:
                     peer = found.source.peer
                     for here in range(1, total + 1):
-                        progress = FetchProgress(blob_hash, here, total, sources=1, source=peer)
-                        wanted.on_progress(progress)
+                        wanted.on_progress(FetchProgress(blob_hash, here, total, peer))
         took_s = self._clock.monotonic_s() - begun_at
         _log.debug("blob fetched", blob=short_id(blob_hash), seconds=round(took_s, 3))
 
@@ -663,9 +661,8 @@ class _Download:
         if is_new and self._wanted.on_progress is not None:
             total = len(self._partial.manifest.chunks)
             here = total - len(self._plan.missing)
-            sources = len(self._plan.sources())
             self._wanted.on_progress(
-                FetchProgress(self._wanted.blob_hash, here, total, sources, order.source)
+                FetchProgress(self._wanted.blob_hash, here, total, order.source)
             )
         if useless:
             self._wake.set()

@@ -190,8 +190,7 @@ class Contributions:
             if reasons:
                 self._dispatch(BlobRefused(signed, str(reasons[0])))
             else:
-                check_s = clock() - fetched_s
-                self._dispatch(BlobHeld(signed, fetch_s=fetched_s - began_s, check_s=check_s))
+                self._dispatch(BlobHeld(signed, fetch_s=fetched_s - began_s))
             if received is not None:
                 self._dispatch(received)
 

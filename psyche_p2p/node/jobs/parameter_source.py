@@ -1,16 +1,14 @@
 """Download of weight snapshots from several members in parallel, verified against the log."""
 
-import asyncio
 import math
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import Unavailable
-from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex, Tier
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.member.history import RoundHistory
@@ -29,7 +27,6 @@ from psyche_p2p.node.joining.find_run import STRAGGLER_S, describe
 from psyche_p2p.training.ipc.formats import expect_parameters
 from psyche_p2p.wire.requests import ParameterOffer
 
-REPORT_INTERVAL_S = 1.0
 _log = get_logger(__name__)
 
 
@@ -88,7 +85,6 @@ class ParameterSource:
     ) -> FetchedParameters:
         if not self._directory.members():
             raise Unavailable("no member of the run has been found yet", "wait a moment")
-        rounds: dict[BlobHash, RoundIndex] = {}  # as their peers claim; for progress events only
         find_wanted = partial(self._find_wanted, min_round, max_round)
         requested: Tier | None = None
 
@@ -99,7 +95,6 @@ class ParameterSource:
             descriptions = await describe(
                 self._client, contacts, run, requested, straggler_s=STRAGGLER_S
             )
-            rounds.update(rounds_offered(descriptions))
             # A request makes every member write a snapshot.
             is_served = self._fetcher.has_honest_offer(find_wanted, descriptions)
             if may_request and requested is None and not is_served:
@@ -107,13 +102,10 @@ class ParameterSource:
                 return await ask()
             return descriptions
 
-        reporter = ProgressReporter(rounds, self._emit)
-
         def on_progress(progress: FetchProgress) -> None:
             # `download` is bound by the `with` below, before the first call. A chunk is 1 MiB.
             download.done = progress.chunks_here
             download.total = progress.chunks_total
-            reporter.on_progress(progress)
             # The chunks that other joiners get from here must also yield to updates.
             self._offers.note_snapshot(progress.blob_hash)
 
@@ -147,45 +139,3 @@ class ParameterSource:
         """Verify a stored snapshot against the log; return the fault or None."""
         roots = self._history.agreed_roots
         return find_parameters_fault(self._store, self._config, offer, roots)
-
-
-class ProgressReporter:
-    """Rate-limited reporter of one download attempt's progress."""
-
-    def __init__(
-        self,
-        rounds: Mapping[BlobHash, RoundIndex],
-        emit: Callable[[events.Event], None],
-    ) -> None:
-        self._rounds = rounds
-        self._emit = emit
-        self._chunks_by_source: dict[BlobHash, Counter[PeerId]] = {}
-        self._next_at = 0.0
-
-    def on_progress(self, progress: FetchProgress) -> None:
-        """Count a chunk, and emit an event for the first, the last, and once a second."""
-        is_first = progress.blob_hash not in self._chunks_by_source
-        chunks = self._chunks_by_source.setdefault(progress.blob_hash, Counter())
-        chunks[progress.source] += 1
-        now = asyncio.get_running_loop().time()
-        is_last = progress.chunks_here == progress.chunks_total
-        if is_first or is_last or now >= self._next_at:
-            self._next_at = now + REPORT_INTERVAL_S
-            self._emit(
-                events.WeightsDownloadProgressed(
-                    self._rounds[progress.blob_hash],
-                    progress.chunks_here,
-                    progress.chunks_total,
-                    tuple(sorted(chunks)),
-                    tuple(chunks[peer] for peer in sorted(chunks)),
-                )
-            )
-
-
-def rounds_offered(descriptions: Iterable[Description]) -> dict[BlobHash, RoundIndex]:
-    """Map each offered blob to the round that its peer claims for it."""
-    return {
-        offer.blob_hash: offer.param_round
-        for description in descriptions
-        for offer in description.offers
-    }

@@ -1,7 +1,8 @@
 """Snapshot download from four members, some of them faulty, with the node's real components."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -11,7 +12,7 @@ import pytest
 
 from psyche_p2p.blobs import Origin, SealedBlob, seal_dense
 from psyche_p2p.common.clock import SystemClock
-from psyche_p2p.common.events import Event, Resynced, WeightsDownloadProgressed
+from psyche_p2p.common.events import Event, Resynced
 from psyche_p2p.common.ids import Height, PeerId, RoundIndex, Tier
 from psyche_p2p.config import canonical_bytes, run_id
 from psyche_p2p.coordinator import genesis_state
@@ -83,14 +84,16 @@ class Joiner:
         self.client = client
         self.hosts = hosts
         self.events: list[Event] = []
-        self.on_event: Callable[[Event], None] = lambda _: None
+        self.given = Counter[PeerId]()
+        """The number of chunks from each source."""
         self.store = open_store(folder / "joiner")
         reader, limits = ChunkReader(self.store), SwarmLimits(1 << 30)
         self.swarm = Swarm(self.store, reader, self.client, SystemClock(), limits)
+        self.swarm.book.on_chunk = lambda peer: self.given.update([peer])
         self.offers = ParameterOffers()
         known = Known({host.person.peer: host.contact() for host in self.hosts})
         self.source = ParameterSource(
-            CONFIG, Tier(0), self.store, self, known, agreed(), self._emit
+            CONFIG, Tier(0), self.store, self, known, agreed(), self.events.append
         )
 
     async def fetch(self) -> None:
@@ -98,19 +101,6 @@ class Joiner:
         assert await self.source.fetch() == OFFER
         assert self.store.has(SEALED.blob_hash)
         assert self.offers.is_snapshot(SEALED.blob_hash), "so its chunks yield to updates"
-
-    def _emit(self, event: Event) -> None:
-        self.events.append(event)
-        self.on_event(event)
-
-    @property
-    def arriving(self) -> list[WeightsDownloadProgressed]:
-        return [event for event in self.events if isinstance(event, WeightsDownloadProgressed)]
-
-    @property
-    def given(self) -> dict[PeerId, int]:
-        last = self.arriving[-1]
-        return dict(zip(last.sources, last.chunks_given, strict=True))
 
 
 def agreed() -> RoundHistory:
@@ -154,12 +144,10 @@ async def meeting(folder: Path, *given: tricks.Trick | None) -> AsyncIterator[Jo
 async def test_download_is_spread_over_all_sources_and_reported(tmp_path: Path) -> None:
     async with meeting(tmp_path) as joiner:
         await joiner.fetch()
-        given, last = joiner.given, joiner.arriving[-1]
+        given = joiner.given
         assert set(given) == {person.peer for person in DONORS}
         assert max(given.values()) <= CHUNKS // 2, "the upload is spread"
-        assert (last.param_round, last.chunks_here, last.chunks_total) == (0, CHUNKS, CHUNKS)
         assert sum(given.values()) == CHUNKS
-        assert joiner.arriving[0].chunks_here == 1
         resynced = [event for event in joiner.events if isinstance(event, Resynced)]
         assert [set(event.sources) for event in resynced] == [set(given)]
 
@@ -193,7 +181,7 @@ async def test_faulty_source_is_replaced_before_its_call_times_out(
 async def test_interrupted_download_resumes(tmp_path: Path) -> None:
     async with meeting(tmp_path) as first:
         reached = asyncio.Event()
-        first.on_event = lambda _: reached.set()
+        first.swarm.book.on_chunk = lambda _: reached.set()
         fetching = asyncio.create_task(first.fetch())
         await reached.wait()
         fetching.cancel()
@@ -201,7 +189,4 @@ async def test_interrupted_download_resumes(tmp_path: Path) -> None:
         await first.swarm.close()
         second = Joiner(tmp_path, first.client, first.hosts)
         await second.fetch()
-        kept = second.arriving[0].chunks_here - 1
-        assert kept > 0
-        assert sum(second.given.values()) == CHUNKS - kept
-        assert second.arriving[-1].chunks_here == CHUNKS
+        assert 0 < second.given.total() < CHUNKS

@@ -341,7 +341,7 @@ def test_a_witness_attests_once_it_holds_everything() -> None:
         slot.trainer for slot in bench.opened.slots
     }
     assert (attestation.param_round, attestation.param_roots) == (0, bench.world.roots_of(bench.me))
-    assert of_kind(Report, effects) == [Report(events.Attested(0, 4, 4, 0.0, 0.0))]
+    assert of_kind(Report, effects) == [Report(events.Attested(0, 4, 4))]
     assert published(Attestation, bench.member.wait(3 * ATTEST_TIMEOUT_MS)) == []
 
 

@@ -86,7 +86,7 @@ def test_event_names_are_stable() -> None:
         "round_closed", "round_resized", "run_found", "sampled", "slowdown",
         "slowdown_ended",
         "speeds_capped", "stalled", "started", "stopped", "suspected",
-        "traffic", "trained", "waiting", "weights_download_progress",
+        "traffic", "trained", "waiting",
         "work_kept", "work_reviewed",
     ]  # fmt: skip
 

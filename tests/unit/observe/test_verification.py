@@ -16,7 +16,7 @@ def fold(*later: events.Event) -> PeerHistory:
 
 def test_repeated_events_count_once() -> None:
     checks = [
-        events.Attested(0, 3, 3, 0.0, 0.0),
+        events.Attested(0, 3, 3),
         events.PeerFaulted(OTHER, "an invalid piece", rejected_round=1),
         events.PeerFaulted(ME, "two votes"),
         *round_events(0),
