@@ -25,6 +25,7 @@ from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.memory import FLOAT_BYTES
+from psyche_p2p.model.spec.pinned import sum_sizes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.net.bulk.client import Contact
@@ -259,7 +260,7 @@ class Archiver:
 def _count_model_bytes(model: ModelConfig) -> int:
     """Return the size of an exported model. A merged adapter is as large as its base model."""
     if model.lora.rank:
-        return sum(int(line.split()[1]) for line in model.lora.files)
+        return sum_sizes(model.lora.files)
     return FLOAT_BYTES * count_parameters(model)
 
 

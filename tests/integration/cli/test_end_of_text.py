@@ -56,8 +56,10 @@ def test_transformers_and_generate_stop_at_the_separator() -> None:
     model = AutoModelForCausalLM.from_pretrained("model")
     assert model.generate(torch.tensor([[5, 6]]), max_new_tokens=9).tolist() == [[5, 6, eos_token]]
     greedy = Sampling(temperature=0)
-    generated = infer.generate(infer.load_checkpoint(Path("model")), "a", sampling=greedy)
-    assert len(generated.token_ids) == 1, "only the prompt"
+    streamed: list[str] = []
+    loaded = infer.load_checkpoint(Path("model"))
+    infer.generate(loaded, "a", sampling=greedy, on_text=streamed.append)
+    assert streamed == ["a"], "only the prompt"
 
 
 def test_any_token_of_the_vocabulary_can_be_the_separator() -> None:

@@ -29,9 +29,10 @@ def test_created_run_can_be_evaluated_and_sampled(
     assert [result.tier for result in losses] == [0, 1, 2]
     assert losses[0].loss == pytest.approx(math.log(256), abs=0.3)
 
-    sample = generate(model, "def ", max_new_tokens=5)
-    assert sample.text.startswith("def ")
-    assert len(sample.token_ids) == len("def ") + 5
+    streamed: list[str] = []
+    sample = generate(model, "def ", max_new_tokens=5, on_text=streamed.append)
+    assert sample.startswith("def ")
+    assert len(streamed) == 5 + 1, "each token, and what is left at the end"
     assert capsys.readouterr() == ("", "")
 
 
