@@ -20,6 +20,7 @@ from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.epochs import is_cooldown_held
 from psyche_p2p.coordinator.log_format import encode_log_entry, encode_log_head
 from psyche_p2p.coordinator.state.payouts import VestingHistory, get_paid_epoch
 from psyche_p2p.wire import Phase
@@ -114,6 +115,12 @@ def _join_late(stage: Stage) -> Script:
     stage.peers[-1].start()
 
 
+def _cheat_later(stage: Stage) -> Script:
+    """Let a joiner pass some audits, and then cheat."""
+    yield from _join_late(stage)
+    stage.false_work.update((stage.peer_id(-1), index) for index in range(5, 100))
+
+
 def _sleep_and_return(stage: Stage) -> Script:
     """Let one voter vanish until it is absent, and another withdraw. Both come back."""
     yield _after_rounds(1)
@@ -127,9 +134,12 @@ def _sleep_and_return(stage: Stage) -> Script:
 
 
 def _give_every_order(stage: Stage) -> Script:
-    """Give each order of an owner. The last one follows a crash of the full model's holder."""
+    """Give each order of an owner, while the only holder of the full model crashes three times."""
+    holder = stage.peers[0]
     stranger = make_identity(9).peer_id
     yield _after_rounds(2)
+    yield stage.order(OwnerAction.PAUSE)
+    yield stage.order(OwnerAction.RESUME)  # before the pause has begun
     yield stage.order(OwnerAction.PAUSE)
     yield _in_phase(Phase.PAUSED)
     yield stage.order(OwnerAction.BAN, peer=stranger)
@@ -137,17 +147,26 @@ def _give_every_order(stage: Stage) -> Script:
     yield stage.order(OwnerAction.MARK_PAID, payout=stage.make_payout())
     stage.send_as_owner(Revocation(stage.make_ticket(8).signed))
     yield lambda state: any(record.is_revoked for record in state.invitations)
+    holder.stop()
     yield stage.order(OwnerAction.RESUME)
+    yield _in_phase(Phase.WARMUP)
+    yield _in_phase(Phase.WAITING_FOR_MEMBERS)  # the epoch cannot begin without the holder
+    holder.start()
     yield _after_rounds(5)
     tokens = stage.state.rules.total_tokens + stage.config.round_tokens
-    yield stage.order(OwnerAction.AMEND, amendment=Amendment(None, tokens, learning_rate=1e-3))
+    amendment = Amendment(None, tokens, learning_rate=1e-3, max_speed_ratio=2)
+    yield stage.order(OwnerAction.AMEND, amendment=amendment)
     yield _after_rounds(9)
     yield stage.order(OwnerAction.REWIND, round=RoundIndex(8))
     yield lambda state: state.rewinds and state.phase is Phase.TRAIN
-    stage.peers[0].stop()
-    yield lambda state: state.awaits_full_model and state.phase is Phase.COOLDOWN
+    holder.stop()
+    yield is_cooldown_held
+    holder.start()
+    yield _in_phase(Phase.TRAIN)
+    holder.stop()
+    yield is_cooldown_held
     yield stage.order(OwnerAction.DROP_FULL_MODEL)
-    stage.peers[0].start()
+    holder.start()
 
 
 def _crash_for_long(stage: Stage) -> Script:
@@ -181,6 +200,7 @@ RUNS = {
             newcomers=1,
             rounds=5,
             group_size=4,
+            uplinks=(12_500,) * 5 + (2500, 12_500, 12_500),
             tiers=(0, 0, 0, 1, 1, 2, None, 1),
             byzantine=((3, (Attack.FALSE_SUM,)), (4, (Attack.EQUIVOCATING_TRAINER,))),
         ),
@@ -191,16 +211,16 @@ RUNS = {
         _make_schedule(
             peers=5,
             newcomers=1,
-            rounds=10,
+            rounds=12,
             optimizer="muloco",
             samples=40,
             speeds=(4000, 4000, 2000, 4000, 4000),
             helper_percents=(0, 0, 0, 0, 50),
             audit_fraction=0.5,
-            byzantine=((4, (Attack.FALSE_WORK,)),),
+            byzantine=((4, (Attack.FALSE_PASS,)),),
         ),
         changes=_CLOSE_POINTS | {"schedule.kind": "cosine", "schedule.warmup_tokens": 10_000},
-        script=_join_late,
+        script=_cheat_later,
     ),
     "absence": Run(
         _make_schedule(
@@ -217,7 +237,8 @@ RUNS = {
     ),
     "orders": Run(
         _make_schedule(peers=3, rounds=16, tiers=(0, 1, 2), vesting_epochs=0, audit_fraction=0.5),
-        changes=_CLOSE_POINTS,
+        changes=_CLOSE_POINTS
+        | {"schedule.kind": "warmup_stable_decay", "schedule.decay_tokens": 6000},
         script=_give_every_order,
     ),
     "recount": Run(
