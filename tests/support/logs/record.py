@@ -122,15 +122,15 @@ def _cheat_later(stage: Stage) -> Script:
 
 
 def _sleep_and_return(stage: Stage) -> Script:
-    """Let one voter vanish until it is absent, and another withdraw. Both come back."""
+    """Let one voter vanish until it is absent, and the founder withdraw. Both come back."""
     yield _after_rounds(1)
     stage.peers[1].stop()
     yield lambda state: state.is_absent(stage.peer_id(1))
     stage.peers[1].start()
     yield lambda state: state.is_voter(stage.peer_id(1))
-    stage.peers[2].leave()
-    yield lambda _: not stage.peers[2].is_online
-    stage.peers[2].start()
+    stage.peers[0].leave()
+    yield _after_rounds(4)  # meanwhile, the only other holder of the full model settles no root
+    stage.peers[0].start()
 
 
 def _give_every_order(stage: Stage) -> Script:

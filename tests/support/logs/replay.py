@@ -155,7 +155,7 @@ def _alter(value: Any) -> Iterator[Any]:
             yield tuple(others)
             yield (first, first, *others)
             yield from ((altered, *others) for altered in _alter(first))
-        case _ if is_dataclass(value):
+        case _ if is_dataclass(value) and not isinstance(value, type):
             parts = {field.name: getattr(value, field.name) for field in fields(value)}
             for name, part in parts.items():
                 # In a proof of equivocation, one statement can also take the other's place.
