@@ -125,21 +125,22 @@ def test_a_full_store_stays_within_the_limit_and_restarts_without_a_download(wor
 
 
 def test_without_the_founder_a_rollback_takes_the_best_point_and_says_so(world: World) -> None:
-    _, (founder, *volunteers) = start_limited(world, 4, points=2)
+    _, (founder, *volunteers) = start_limited(world, 4)
     world.until_round(33)
     founder.interrupt()
     world.until_exit(founder)
     order(world, OwnerAction.REWIND, round=15)
     world.until(lambda: volunteers[0].seen(events.Rewound, lacked_round=10))
-    rewound = until_rewound(world, *volunteers)
-    assert rewound.to_round == 20
+    # The snapshot at the epoch's end has displaced the point of round 20 as well.
+    world.until(lambda: volunteers[0].seen(events.Rewound, lacked_round=20))
+    assert until_rewound(world, *volunteers).to_round == 30
     assert volunteers[0].has_logged("start the founder's peer, and run: psyche-peer run rewind 10")
     founder.start()
     world.until_training(founder, *volunteers)
     world.expect_one_root()
 
     order(world, OwnerAction.REWIND, round=10)
-    world.until(lambda: len(volunteers[0].seen(events.Rewound)) == 3)
+    world.until(lambda: len(volunteers[0].seen(events.Rewound)) == 4)
     assert volunteers[0].seen(events.Rewound)[-1].to_round == 10
     world.until_training(founder, *volunteers)
     world.expect_one_root()
