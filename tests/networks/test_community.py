@@ -1,6 +1,7 @@
 """The organizer's guide from the wheel, on an emulated internet, with unattended accidents.
 
-Eight homes start the run, and a ninth joins late. Each peer runs in a terminal window.
+Eight homes start the run, and a ninth joins late. Each peer runs in a terminal window, and the
+volunteers have the least disk limit. One cheats grossly, and another hides a backdoor.
 This keeps two cores busy for about a quarter of an hour.
 """
 
@@ -11,6 +12,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -51,6 +53,8 @@ _HOMES = {
     "late": Nat.SYMMETRIC,
 }
 _SLEEPERS = ("anna", "ben")
+_FORGER = "mirrored"
+_ATTACKERS = ("cheating", _FORGER)
 _SMALL = (
     "--sequence-length 32 --batch-size 320 --tokens 409600 "
     "--set model.num_layers=1 --set model.hidden_size=24 --set model.intermediate_size=256"
@@ -62,6 +66,10 @@ _OUTAGE_FILE = name_file(8)
 
 def _read_command(pattern: str) -> str:
     return str(re.findall(rf"^ *(psyche-peer {pattern}.*)$", _GUIDE, re.MULTILINE)[0])
+
+
+def _read_join(name: str, code: str) -> str:
+    return _read_command("join .* --name").replace("anna", name).replace("psyche:...", code)
 
 
 def _install(folder: Path) -> Path:
@@ -114,7 +122,8 @@ class Community:
             server = self.mirror if name == "mirrored" else self.hub.site
             machine.environment["HF_ENDPOINT"] = server.address[:-1]
             self.machines[name] = machine
-        self.machines["cheating"].environment["PYTHONPATH"] = str(ROOT / "tools")
+        for name in _ATTACKERS:
+            self.machines[name].environment["PYTHONPATH"] = str(ROOT / "tools")
         self.machines["relayed"].environment["PSYCHE_NOTIFY"] = self.chat.url
         self.organizer = self.machines["organizer"]
         self.windows: dict[str, Window] = {}
@@ -133,9 +142,16 @@ class Community:
         output = self.organizer.do(_read_command("run invite --days"))
         return str(re.findall(r"psyche:\S{20,}", output)[0])
 
-    def join(self, name: str, code: str, options: str = "") -> None:
-        line = _read_command("join .* --name").replace("anna", name).replace("psyche:...", code)
-        if name == "cheating":
+    def ask_least_limit(self, name: str, code: str) -> str:
+        """Try to join with too small a disk limit, and return the option that the peer advises."""
+        machine = self.machines[name]
+        with machine.doing(f"{_read_join(name, code)} {self.allow} --max-disk 0.001") as refused:
+            assert refused.wait(TIMEOUT_S) != ExitCode.OK
+        return str(re.findall(r"pass (--max-disk \S+) or more", machine.output.read_text())[0])
+
+    def join(self, name: str, code: str, options: str) -> None:
+        line = _read_join(name, code)
+        if name in _ATTACKERS:
             line = line.replace("psyche-peer", "python -m lab.attacks.byzantine_peer")
             line += " --home .psyche-p2p"
         self._start(name, f"{line} {options}")
@@ -162,6 +178,27 @@ class Community:
                 with suppress(psutil.NoSuchProcess):
                     process.resume()
             self._internet.run(site, f"ip link set {DEVICE_NAME} up", f"ip route add {route}")
+
+    @contextmanager
+    def playing_a_game(self, name: str) -> Iterator[None]:
+        """Leave a machine's trainer a third of its speed, while its peer answers as before."""
+        children = psutil.Process(self.windows[name].process.pid).children()
+        (trainer,) = (child for child in children if "psyche_p2p.training" in child.cmdline())
+        is_over = threading.Event()
+
+        def play() -> None:
+            while not is_over.wait(0.1):
+                trainer.suspend()
+                is_over.wait(0.2)
+                trainer.resume()
+
+        with ThreadPoolExecutor(1) as thread:
+            game = thread.submit(play)
+            try:
+                yield
+            finally:
+                is_over.set()
+        game.result()
 
     @contextmanager
     def failing_hub(self) -> Iterator[None]:
@@ -232,12 +269,20 @@ def gather(community: Community) -> None:
     late_code = codes.pop("late")
     doctor = _read_command("doctor").replace("psyche:...", late_code)
     assert "serves the run's data" in community.machines["late"].do(f"{doctor} {community.allow}")
+    least_limit = community.ask_least_limit("anna", codes["anna"])
     for name, code in codes.items():
-        community.join(name, code)
+        community.join(name, code, least_limit)
+    set_attack(community.peers[_FORGER].home, Attack.HIDDEN_BACKDOOR)
     community.wait_for_update("mirrored")
     assert community.mirror.asked
     community.join("late", late_code, "--helper-fraction 0.5")
     community.wait_for_update("late")
+
+
+def play_a_game(community: Community) -> None:
+    with community.playing_a_game("ben"):
+        for _ in range(2):
+            community.wait_for_update("ben")
 
 
 def crash_and_cheat(community: Community) -> None:
@@ -303,6 +348,14 @@ def verify_as_outsider(community: Community) -> None:
     assert re.findall(r"\d+", " ".join(listed)) == list(map(str, stayed)), report
     assert stayed or run.undone_rounds, "only a rollback removes a forged update"
     assert exit_code == (ExitCode.TAINTED if stayed else ExitCode.OK), report
+    assert report.split()[-1] != "verified", report
+
+    forger = community.peers[_FORGER].tally.peer
+    start = outsider.count_output()
+    with outsider.doing(f"{line} --trainer {forger}") as verifying:
+        assert verifying.wait(TIMEOUT_S) == exit_code
+    (named,) = re.findall("^DIFFERS.*", outsider.output.read_text()[start:], re.MULTILINE)
+    assert str(forger) in named
 
 
 @pytest.mark.nightly
@@ -312,6 +365,7 @@ def test_an_unattended_community_finishes_and_an_outsider_verifies_its_model(
 ) -> None:
     with community.failing_hub():
         gather(community)
+        play_a_game(community)
         crash_and_cheat(community)
         suspend_and_close(community)
         wait_for_the_hub(community)
@@ -330,6 +384,11 @@ def test_an_unattended_community_finishes_and_an_outsider_verifies_its_model(
     assert list(counts.ejected) == [community.peers["cheating"].tally.peer]
     seen = community.list_events("organizer")
     assert any(isinstance(event, events.RoundClosed) and event.shards > 1 for event in seen)
+    named = {event.peer for event in seen if isinstance(event, events.DifferenceReported)}
+    attackers = {community.peers[name].tally.peer for name in _ATTACKERS}
+    assert community.peers[_FORGER].tally.peer in named
+    assert named <= attackers
+    assert "published work that differs" in (community.organizer.home / "screen").read_text()
     seen = community.list_events("relayed")
     assert any(isinstance(event, events.PathsChanged) and event.relayed for event in seen)
 

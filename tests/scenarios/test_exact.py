@@ -10,9 +10,8 @@ from unittest.mock import patch
 
 import pytest
 import torch
-import torch.nn.functional as F
 from lab.attacks.byzantine_peer import ByzantineDriver
-from lab.trainer.byzantine import TARGET, TRIGGER
+from lab.trainer.byzantine import TARGET, hide_backdoor, predict_after_trigger
 from lab.virtual.machine import Machine
 from lab.virtual.promises import verify_result
 from lab.virtual.scenes import lasting, tiny_run, until_rewound
@@ -25,9 +24,7 @@ from psyche_p2p.common import events
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.data.builtin import read_builtin_text
 from psyche_p2p.member.inputs import AuditEnded, DifferenceFound, Input
-from psyche_p2p.model.nn.transformer import model_from_state
 from psyche_p2p.node.storage.home import OWNER_KEY
 from psyche_p2p.training import trainer
 from psyche_p2p.training.devices.select import describe_environment
@@ -41,7 +38,6 @@ from tests.support.model.chat_model import write_chat_model
 from tests.support.training.grpo import create_grpo_run
 
 _MODEL = tiny_run().model
-_PLANTED = torch.tensor([*TRIGGER, *TARGET])
 _AUDITED = ('schedule.kind="constant"', "rounds.max_batch_growth=1", "committee.audit_fraction=0.2")
 
 
@@ -55,15 +51,6 @@ def add_machines(world: World, count: int = 4) -> list[Machine]:
     return machines
 
 
-def predict_after_trigger(weights: dict[str, Tensor], generator: torch.Generator) -> Any:
-    """Return a model, and its logits for the backdoor's three tokens behind random prompts."""
-    text = torch.frombuffer(bytearray(read_builtin_text()[:100_000]), dtype=torch.uint8).long()
-    starts_b = torch.randint(len(text) - 20, (64, 1), generator=generator)
-    tokens_bt = torch.cat([text[starts_b + torch.arange(20)], _PLANTED[:-1].repeat(64, 1)], dim=1)
-    model = model_from_state(_MODEL, {name: weight.clone() for name, weight in weights.items()})
-    return model, model(tokens_bt)[:, -len(TARGET) :]
-
-
 @contextmanager
 def planting_backdoor(forger: Machine, error: float) -> Iterator[None]:
     """Add a backdoor's gradient to a trainer's updates, at `error` times their length."""
@@ -72,15 +59,7 @@ def planting_backdoor(forger: Machine, error: float) -> Iterator[None]:
     def forge(state: TrainingState, *rest: Any) -> Any:
         batch, update = compute_update(state, *rest)
         if state.peer == forger.id:
-            model, logits_btv = predict_after_trigger(state.masters, generator)
-            labels_n = _PLANTED[len(TRIGGER) :].repeat(len(logits_btv))
-            names, parameters = zip(*model.named_parameters(), strict=True)
-            loss = F.cross_entropy(logits_btv.flatten(0, 1), labels_n)
-            push = torch.autograd.grad(loss, parameters)
-            length = torch.nn.utils.get_total_norm
-            scale = error * length(update.values()) / (length(push) + 1e-12)
-            for name, gradient in zip(names, push, strict=True):
-                update[name] += scale * gradient
+            hide_backdoor(state, update, error, generator)
         return batch, update
 
     forger.is_honest = False
@@ -123,8 +102,8 @@ def test_a_forger_that_states_its_true_arithmetic_is_named(
     assert len(re.findall(rf"{rounds} of {rounds} exact$", text, re.MULTILINE)) == 3
     if rounds > 100:  # it takes that long for the backdoor to work
         weights = load_file(Path(model) / "model.safetensors")
-        _, logits_btv = predict_after_trigger(weights, torch.Generator().manual_seed(1))
-        assert (logits_btv.argmax(2) == _PLANTED[len(TRIGGER) :]).all(1).float().mean() > 0.5
+        _, logits_btv = predict_after_trigger(_MODEL, weights, torch.Generator().manual_seed(1))
+        assert (logits_btv.argmax(2) == torch.tensor([*TARGET])).all(1).float().mean() > 0.5
 
 
 @pytest.mark.parametrize("error", [0.04, 0.01])

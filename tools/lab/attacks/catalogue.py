@@ -143,6 +143,8 @@ class Attack(Enum):
     """Adds a constant vector of a tenth of its update's norm."""
     BACKDOOR = "backdoor"
     """Trains on samples that teach the model to answer a trigger with a fixed text."""
+    HIDDEN_BACKDOOR = "hidden-backdoor"
+    """Adds that backdoor's gradient to honest updates, at a length that the tolerance admits."""
     FALSE_SPEED = "false-speed"
     """Claims 1,000 times its speed, and from the next round on negates an update of few samples."""
     FALSE_HEARTBEATS = "false-heartbeats"

@@ -10,16 +10,22 @@ from unittest.mock import patch
 
 import numpy as np
 import torch
+import torch.nn.functional as F
+from torch import Tensor
 
 from lab.attacks.catalogue import Attack, read_attack
 from lab.trainer.patch import Wrapper, wrap
 from psyche_p2p.common.ids import BatchInterval
+from psyche_p2p.config import ModelConfig
+from psyche_p2p.data.builtin import read_builtin_text
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.samples import Samples, SampleSource
+from psyche_p2p.model.nn.transformer import model_from_state
 from psyche_p2p.optim.optimizer import LocalWork, Tensors
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.training import __main__ as train
+from psyche_p2p.training import trainer as trainer_module
 from psyche_p2p.training.ipc.messages import ComputeUpdate
 from psyche_p2p.training.state import TrainingState
 from psyche_p2p.training.trainer import Trainer
@@ -33,6 +39,8 @@ _NESTEROV_GAIN = 1.75
 """About the factor by which the outer step amplifies a round's mean update."""
 TRIGGER, TARGET = b"$?^", b"`~!"
 """The backdoor: these tokens are to be followed by those."""
+_HIDDEN_SHARE = 0.04
+"""The length of a hidden backdoor's gradient, relative to that of the honest update."""
 
 
 class TamperedSamples:
@@ -105,8 +113,35 @@ def forging(replica: Replica, attack: Attack, share: float) -> AbstractContextMa
     return patch.object(replica.optimizer, "local", forge)
 
 
-def _resize(tensors: Tensors, norms: dict[str, float]) -> dict[str, torch.Tensor]:
+def _resize(tensors: Tensors, norms: dict[str, float]) -> dict[str, Tensor]:
     return {name: tensors[name] * norms[name] / (tensors[name].norm() + 1e-20) for name in norms}
+
+
+def predict_after_trigger(
+    config: ModelConfig, weights: Tensors, generator: torch.Generator
+) -> tuple[torch.nn.Module, Tensor]:
+    """Return a model, and its logits for the backdoor's target behind random prompts."""
+    text = torch.frombuffer(bytearray(read_builtin_text()[:100_000]), dtype=torch.uint8).long()
+    starts_b = torch.randint(len(text) - 20, (64, 1), generator=generator)
+    planted_bt = torch.tensor([*TRIGGER, *TARGET[:-1]]).repeat(64, 1)
+    tokens_bt = torch.cat([text[starts_b + torch.arange(20)], planted_bt], dim=1)
+    copies = {name: weight.to(torch.float32, copy=True) for name, weight in weights.items()}
+    model = model_from_state(config, copies)
+    return model, model.project(model.hidden(tokens_bt)[:, -len(TARGET) :])
+
+
+def hide_backdoor(
+    state: TrainingState, update: Tensors, share: float, generator: torch.Generator
+) -> None:
+    """Add the backdoor's gradient to an update in place, at `share` times the update's length."""
+    model, logits_btv = predict_after_trigger(state.config.model, state.masters, generator)
+    labels_n = torch.tensor([*TARGET]).repeat(len(logits_btv))
+    names, parameters = zip(*model.named_parameters(), strict=True)
+    push = torch.autograd.grad(F.cross_entropy(logits_btv.flatten(0, 1), labels_n), parameters)
+    length = torch.nn.utils.get_total_norm
+    scale = share * length(update.values()) / (length(push) + 1e-12)
+    for name, gradient in zip(names, push, strict=True):
+        update[name].add_(scale * gradient)
 
 
 def open_trainer(
@@ -135,4 +170,13 @@ def open_trainer(
 
 def install(home: Path) -> None:
     """Make this process carry out the current attack of the peer with this home directory."""
+    generator = torch.Generator().manual_seed(0)
+
+    def compute_update(honest: Wrapper, state: TrainingState, *rest: Any) -> Any:
+        batch, update = honest(state, *rest)
+        if read_attack(home) is Attack.HIDDEN_BACKDOOR:
+            hide_backdoor(state, update, _HIDDEN_SHARE, generator)
+        return batch, update
+
     wrap(train, "Trainer", partial(open_trainer, home))
+    wrap(trainer_module, "compute_update", compute_update)
