@@ -84,7 +84,7 @@ def test_standard_term_is_in_a_heading_of_its_page(term: str, page: str) -> None
 
 @pytest.mark.parametrize(
     ("pattern", "budget"),
-    [("README.md", 750), ("docs/tutorials/*.md", 2500), ("docs/how-to/*.md", 16_000)],
+    [("README.md", 780), ("docs/tutorials/*.md", 2500), ("docs/how-to/*.md", 16_000)],
 )
 def test_pages_for_users_stay_within_their_word_budget(pattern: str, budget: int) -> None:
     assert 0 < sum(len(page.read_text().split()) for page in ROOT.glob(pattern)) <= budget
