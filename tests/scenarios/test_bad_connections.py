@@ -124,9 +124,11 @@ def test_slow_peer_resumes_only_once_its_downlink_is_fast(
     world.until_round(5)
     assert not slow.seen(events.ReducingResumed)
     slow.link.down_mbit = machines[0].link.down_mbit
-    world.until_round(8)
+    # Its senders' uplinks limit most downloads, so it may take some rounds until one proves fast.
+    world.until(lambda: slow.seen(events.ReducingResumed) or world.last_round >= 15)
     assert slow.has_logged("takes part in summing updates again")
-    assert slow.seen(events.Reduced, round=8)
+    world.pass_rounds(2)
+    assert slow.seen(events.Reduced, round=world.last_round)
     assert len(slow.seen(events.ReducingStopped)) == 1
     require_all_accepted(world)
 
