@@ -74,7 +74,7 @@ def check_dense_layout(header: BlobHeader) -> Iterator[str]:
         needed = math.prod(entry.shape) * _DTYPES[entry.dtype].itemsize
         if section.size_bytes != needed or not needed:
             yield (
-                f"tensor {entry.name} of {show_shape(entry.shape)} {entry.dtype} needs {needed} "
+                f"tensor {entry.name} of {_show_shape(entry.shape)} {entry.dtype} needs {needed} "
                 f"bytes, its section has {section.size_bytes}"
             )
 
@@ -97,5 +97,5 @@ def _require_dtype(name: str, array: Tensor) -> str:
     raise ValueError(f"tensor {name}: {array.dtype} is none of {', '.join(_DTYPES)}")
 
 
-def show_shape(shape: tuple[int, ...]) -> str:
+def _show_shape(shape: tuple[int, ...]) -> str:
     return "x".join(map(str, shape)) or "scalar"

@@ -1,17 +1,20 @@
-"""Per-tensor statistics of a blob.
+"""Per-tensor statistics of a blob, and the overlap of two updates.
 
 For display and for `--json`. All functions expect blobs that passed `validate_blob`.
 """
 
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from psyche_p2p.blobs.dense import Tensor, read_dense
 from psyche_p2p.blobs.layout import BlobView
 from psyche_p2p.blobs.teacher_targets import read_teacher_targets
+from psyche_p2p.codec import take_corner
 
 _BITS_PER_BYTE = 8
 _STEP_ELEMENTS = 1 << 20
@@ -28,6 +31,21 @@ class UpdateSummary:
     nonzero: int
     positive: int
     norm: float
+
+
+@dataclass(frozen=True, slots=True)
+class Overlap:
+    """The overlap of two updates."""
+
+    common: int = 0
+    """The number of parameters that are nonzero in both updates."""
+    same: int = 0
+    """The number of those common parameters that have the same sign in both updates."""
+    only_first: int = 0
+    only_second: int = 0
+
+    def __add__(self, other: Overlap) -> Overlap:
+        return Overlap(*map(sum, zip(astuple(self), astuple(other), strict=True)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +117,27 @@ def summarise_update(shapes: Mapping[str, tuple[int, ...]], strips: Strips) -> l
 def summarise_dense(view: BlobView) -> list[DenseSummary]:
     """Summarise each dense tensor, scanning in chunks."""
     return [_summarise_dense(name, array) for name, array in read_dense(view).items()]
+
+
+def compare_updates(first: Strips, second: Strips) -> dict[str, Overlap]:
+    """Return the overlap of two updates of one model, on the parameters that both tiers hold."""
+    overlaps: dict[str, Overlap] = {}
+    for (name, own), (other_name, other) in zip(first, second, strict=False):
+        if (name, own.ndim) == (other_name, other.ndim):
+            found = _compare_signs(take_corner(own, other.shape), take_corner(other, own.shape))
+            overlaps[name] = overlaps.get(name, Overlap()) + found
+    return overlaps
+
+
+def _compare_signs(first: NDArray[Any], second: NDArray[Any]) -> Overlap:
+    products = np.sign(first) * np.sign(second)  # 0 unless both are nonzero; 1 if the signs agree
+    common = int(np.count_nonzero(products))
+    return Overlap(
+        common=common,
+        same=int(np.count_nonzero(products > 0)),
+        only_first=int(np.count_nonzero(first)) - common,
+        only_second=int(np.count_nonzero(second)) - common,
+    )
 
 
 def _summarise_dense(name: str, array: Tensor) -> DenseSummary:

@@ -117,6 +117,21 @@ def read_rows(mapped: memoryview, name: str) -> Iterator[Row]:
                     yield Row(tokens, *(extra.get(column) for column in _OTHER_NAMES))
 
 
+def describe_parquet(path: Path) -> dict[str, Any]:
+    """Summarize a parquet file for display; only its footer is read."""
+    with parquet_errors(path.name):
+        from pyarrow import parquet
+
+        with parquet.ParquetFile(path) as file:
+            columns = {column.name: str(column.type) for column in file.schema_arrow}
+            return {
+                "rows": file.metadata.num_rows,
+                "row_groups": file.num_row_groups,
+                "size_bytes": path.stat().st_size,
+                "columns": columns,
+            }
+
+
 @contextmanager
 def parquet_errors(name: str) -> Iterator[None]:
     """Translate pyarrow's errors into a DataError that names the file."""

@@ -306,10 +306,10 @@ def find_packing(folder: Path, patterns: Sequence[str]) -> DatasetInfo | None:
     return None
 
 
-def find_bad_files(folder: Path, manifest: Manifest) -> Iterator[str]:
+def find_bad_files(folder: Path, manifest: Manifest, on_progress: Progress) -> Iterator[str]:
     """Yield a one-line description of each token file that does not match the manifest."""
     for entry in manifest.entries:
-        problem = _problem_of(folder / entry.name, entry)
+        problem = _problem_of(folder / entry.name, entry, on_progress)
         if problem:
             yield f"{entry.name} {problem}"
 
@@ -388,7 +388,7 @@ def _check(name: str, tokens: Tokens, vocab_size: int, on_progress: Progress) ->
     return digest_of_blocks(hasher.finish())
 
 
-def _problem_of(path: Path, entry: ManifestEntry) -> str | None:
+def _problem_of(path: Path, entry: ManifestEntry, on_progress: Progress) -> str | None:
     """Return what is wrong with a file, worded to follow its name; None if it is intact."""
     hashes_path = path.with_name(path.name + BLOCKS_SUFFIX)
     try:
@@ -398,7 +398,7 @@ def _problem_of(path: Path, entry: ManifestEntry) -> str | None:
             return f"has {size_bytes} bytes, the manifest says {entry.size_bytes}"
         if not are_hashes_of(hashes, entry):
             return f"cannot be verified: {hashes_path.name} is missing or damaged"
-        bad = list(_bad_blocks(path, hashes))
+        bad = list(_bad_blocks(path, hashes, on_progress))
     except FileNotFoundError:
         return "is missing"
     except OSError as error:
@@ -409,8 +409,10 @@ def _problem_of(path: Path, entry: ManifestEntry) -> str | None:
     return f"is damaged: {len(bad)} of {count_blocks(size_bytes)} blocks, the first {where}"
 
 
-def _bad_blocks(path: Path, hashes: bytes) -> Iterator[int]:
+def _bad_blocks(path: Path, hashes: bytes, on_progress: Progress) -> Iterator[int]:
     with path.open("rb") as file:
         for number in range(len(hashes) // DIGEST_BYTES):
-            if not is_block(hashes, number, file.read(BLOCK_BYTES)):
+            data = file.read(BLOCK_BYTES)
+            on_progress(len(data))
+            if not is_block(hashes, number, data):
                 yield number

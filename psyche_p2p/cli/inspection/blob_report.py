@@ -22,12 +22,13 @@ from psyche_p2p.blobs import (
     read_layout,
     validate_blob,
 )
-from psyche_p2p.blobs.dense import show_shape
 from psyche_p2p.blobs.layout import STRIPED
 from psyche_p2p.blobs.manifest import BlobError, count_chunks
 from psyche_p2p.blobs.shards import as_blob_error, read_index, split_stripes
 from psyche_p2p.blobs.summary import (
+    Overlap,
     Strips,
+    compare_updates,
     summarise_dense,
     summarise_targets,
     summarise_update,
@@ -42,6 +43,7 @@ from psyche_p2p.wire import BlobHeader, BlobKind
 
 _UPDATE_COLUMNS = ("tensor", "shape", "slice", ">nonzero", ">density", ">positive", ">norm")
 _DENSE_COLUMNS = ("tensor", ">shape", "dtype", ">bytes", ">min", ">max", ">norm")
+_OVERLAP_COLUMNS = ("tensor", ">in both", ">only A", ">only B", ">overlap", ">agreement")
 _MOST_BLOCKS = 1 << 15
 """The most codec blocks in a stripe that is decoded. This bounds memory, since a stripe is decoded
 at once. Only a tensor row of millions of parameters exceeds it.
@@ -159,6 +161,17 @@ def describe_acceptance(history: UpdateHistory, index: RoundIndex, update: BlobH
     return report
 
 
+def describe_difference(first: Strips, second: Strips) -> Report:
+    """Report the overlap and sign agreement of two updates, per tensor and in total."""
+    overlaps = compare_updates(first, second)
+    return {
+        "tensors": [
+            {"name": name, **_describe_overlap(overlap)} for name, overlap in overlaps.items()
+        ],
+        "total": _describe_overlap(sum(overlaps.values(), Overlap())),
+    }
+
+
 def blob_sheets(report: Report) -> Iterator[Sheet]:
     """Format the result of `describe_blob` as tables."""
     verdict = [("valid", "yes" if report["valid"] else "NO")]
@@ -204,6 +217,13 @@ def acceptance_sheet(report: Report | None) -> Sheet:
         rows.append(("attested by", f"{count}, in that block"))
         rows += [("", name_peer(**attester)) for attester in attesters]
     return Sheet("acceptance", ("", ""), tuple(rows))
+
+
+def difference_sheets(report: Report) -> Iterator[Sheet]:
+    """Format the result of `describe_difference` as tables."""
+    rows = [_overlap_row(tensor["name"], tensor) for tensor in report["tensors"]]
+    total = _overlap_row("total", report["total"])
+    yield Sheet("difference of A and B", _OVERLAP_COLUMNS, (*rows, total))
 
 
 def describe_slice(name: str, shape: tuple[int, ...], tier: int) -> str:
@@ -268,8 +288,17 @@ def _describe_dense(view: BlobView) -> Report:
     return {"tensors": [asdict(summary) for summary in summarise_dense(view)]}
 
 
+def _describe_overlap(overlap: Overlap) -> Report:
+    union = overlap.common + overlap.only_first + overlap.only_second
+    return {
+        **asdict(overlap),
+        "overlap": overlap.common / union if union else 0.0,
+        "agreement": overlap.same / overlap.common if overlap.common else 0.0,
+    }
+
+
 def _update_row(tensor: Report) -> tuple[str, ...]:
-    return (tensor["name"], show_shape(tensor["shape"]), tensor["slice"], *_counts(tensor))
+    return (tensor["name"], _shape(tensor["shape"]), tensor["slice"], *_counts(tensor))
 
 
 def _counts(numbers: Report) -> tuple[str, ...]:
@@ -284,13 +313,18 @@ def _counts(numbers: Report) -> tuple[str, ...]:
 
 def _dense_row(tensor: Report) -> tuple[str, ...]:
     numbers = (tensor["least"], tensor["greatest"], tensor["norm"])
-    about = (
-        tensor["name"],
-        show_shape(tensor["shape"]),
-        tensor["dtype"],
-        str(tensor["size_bytes"]),
-    )
+    about = (tensor["name"], _shape(tensor["shape"]), tensor["dtype"], str(tensor["size_bytes"]))
     return (*about, *(f"{number:.4g}" for number in numbers))
+
+
+def _overlap_row(name: str, overlap: Report) -> tuple[str, ...]:
+    counts = (overlap["common"], overlap["only_first"], overlap["only_second"])
+    shares = (overlap["overlap"], overlap["agreement"])
+    return (name, *map(str, counts), *(f"{share:.1%}" for share in shares))
+
+
+def _shape(shape: Any) -> str:
+    return "x".join(map(str, shape)) or "scalar"
 
 
 def _show(value: Any) -> str:

@@ -23,7 +23,7 @@ _LAZY = {
         is_slow=True,
     ),
     "data": LazyCommand(
-        "psyche_p2p.cli.data:inspect_data", "Describe tokens, or compare manifests."
+        "psyche_p2p.cli.data:inspect_data", "Describe or verify tokens, or compare manifests."
     ),
     "blob": LazyCommand(
         "psyche_p2p.cli.inspection.blob:inspect_blob",

@@ -709,7 +709,7 @@ def _read_checkpoint(folder: Path, fingerprint: str) -> PrepareCheckpoint:
 
 
 def _require_intact(folder: Path, manifest: Manifest) -> None:
-    for line in find_bad_files(folder, manifest):
+    for line in find_bad_files(folder, manifest, lambda _: None):
         raise DataError(line, AGAIN)
 
 

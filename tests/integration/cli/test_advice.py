@@ -89,6 +89,9 @@ _TABLE = {
         "checkpoint upcycle --experts 2 --active-experts 3 tiny moe", r"(--\S+) up to", r"!! \1 2"
     ),
     "slice": Advice("checkpoint export --slice tiny half", "needs (--tier)", r"!! \1 1"),
+    "two models": Advice(
+        "checkpoint merge tiny 'a deep one' out", _COMMAND, r"\1 | grep num_layers"
+    ),
     "foreign adapter": Advice(
         "checkpoint export adapter out",
         _COMMAND,

@@ -50,8 +50,9 @@ def write_inputs(folder: Path) -> Path:
     write_run_file(tiny_run(), folder / "tiny.toml")
     tokens = tiny_run('data.provider="tokens"', 'data.files=["*.bin"]')
     write_run_file(tokens, folder / "tokens.toml")
-    model = tiny_run("model.num_layers=1").model
-    write_checkpoint(folder / "tiny", model, initial_state(model, 0))
+    for name, layers in (("tiny", 1), ("a deep one", 2)):
+        model = tiny_run(f"model.num_layers={layers}").model
+        write_checkpoint(folder / name, model, initial_state(model, 0))
     _write_peft_adapter(folder / "adapter", folder / "chat")
     return folder
 

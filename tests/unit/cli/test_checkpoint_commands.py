@@ -101,6 +101,11 @@ def test_unmerged_adapter_is_not_exported_as_a_model(shell: Shell, tmp_path: Pat
     assert f"{str(adapter)!r} holds a LoRA adapter; merge it" in shell.error
 
 
+def test_merging_a_slice_back_gives_the_same_root(shell: Shell, nano: Path, tmp_path: Path) -> None:
+    out = shell("checkpoint", "merge", f"{nano}-t1", nano, tmp_path / "merged")
+    assert out.strip().endswith(shell.json("inspect", "model", nano)["weights_hash"])
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -109,7 +114,7 @@ def test_unmerged_adapter_is_not_exported_as_a_model(shell: Shell, tmp_path: Pat
             ["export", "--slice", "--tier", "3", "{nano}", "{out}"],
             "tier 3 is not one of this model's tiers",
         ),
-        (["merge", "{nano}-t1", "{nano}", "{out}"], "is not a LoRA adapter"),
+        (["merge", "{nano}", "{nano}-t1", "{out}"], "is not a slice of"),
         (["export", "--tier", "0", "{nano}-t1", "{out}"], "not the larger tier 0"),
         (["export", "{out}", "{out}"], "is not a checkpoint: it has no config.json"),
     ],

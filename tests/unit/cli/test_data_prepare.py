@@ -10,7 +10,6 @@ from psyche_p2p.cli.exit_codes import _exit_code
 from psyche_p2p.cli.main import cli
 from psyche_p2p.cli.terminal import show_progress
 from psyche_p2p.common.errors import ExitCode
-from psyche_p2p.data.tokens import find_bad_files, read_manifest
 from tests.support.data.synth_rows import write_synth
 from tests.support.data.tokenizers_here import TEXT, write_tokenizer
 
@@ -40,9 +39,9 @@ def test_bytes_are_prepared_and_described(texts: Path) -> None:
     made = json.loads(printed)
     assert (code, made["documents"], made["token_bytes"]) == (0, 1, 2)
     assert made["tokens"] == made["text_bytes"] + 1 == len((TEXT * 9000).encode()) + 1
-    code, printed = run("info", out, "--json")
+    code, printed = run("info", out, "--check", "--json")
     described = json.loads(printed)
-    assert (code, described["manifest"]) == (0, made["manifest"])
+    assert (code, described["manifest"], described["bad"]) == (0, made["manifest"], [])
     code, printed = run("prepare", str(texts / "a.txt"), "--bytes", "--out", out)
     assert f"manifest {made['manifest']}" in printed
 
@@ -107,7 +106,9 @@ def test_rows_of_synth_that_are_skipped_are_counted_and_the_first_is_named(tmp_p
     assert "skipped 3 rows that exceed the sequence length, the first is synth_001.parquet" in said
 
 
-def test_every_corrupted_file_is_listed(texts: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_corrupted_file_is_listed(
+    texts: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("psyche_p2p.data.prepare.preparation.DEFAULT_FILE_BYTES", 1 << 20)
     out = texts / "out"
     run("prepare", str(texts / "a.txt"), "--bytes", "--out", str(out))
@@ -116,9 +117,10 @@ def test_every_corrupted_file_is_listed(texts: Path, monkeypatch: pytest.MonkeyP
     data[200_000] ^= 1
     first.write_bytes(data)
     (out / f"{last.name}.blocks").unlink()
-    damaged, unverified = find_bad_files(out, read_manifest(out))
-    assert damaged == f"{first.name} is damaged: 1 of 16 blocks, the first from byte 196608"
-    assert unverified.startswith(f"{last.name} cannot be verified")
+    assert _exit_code(cli, ["inspect", "data", str(out), "--check"]) == ExitCode.DATA
+    said = capsys.readouterr().err
+    assert f"error: {first.name} is damaged: 1 of 16 blocks, the first from byte 196608" in said
+    assert f"error: {last.name} cannot be verified" in said
 
 
 @pytest.mark.slow

@@ -23,9 +23,12 @@ from psyche_p2p.cli.terminal import Sheet, print_sheets
 from psyche_p2p.codec import BLOCK, Quantized, VectorLayout, cut_stripes
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import Tier
+from psyche_p2p.config import ModelConfig
+from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.wire import BlobKind
 from tests.support.blobs.builders import (
     BITS,
+    MODEL,
     ORIGIN,
     SHARED,
     make_large,
@@ -264,7 +267,35 @@ def test_ambiguous_hash_prefix_is_refused(tmp_path: Path, capsys: Output) -> Non
     assert "2 blobs begin with ababab; give more digits" in capsys.readouterr().err
 
 
-def test_help_has_examples(capsys: Output) -> None:
+def test_two_updates_are_compared(tmp_path: Path, capsys: Output) -> None:
+    a, b = (save(tmp_path, str(seed), make_update(seed)) for seed in (1, 2))
+    assert inspect("--diff", a, b) == ExitCode.OK
+    assert "agreement" in capsys.readouterr().out
+    code, report = inspect_json(capsys, "--diff", a, a)
+    assert code == ExitCode.OK
+    assert (report["total"]["overlap"], report["total"]["agreement"]) == (1, 1)
+    code, report = inspect_json(capsys, "--diff", a, b)
+    assert 0 < report["total"]["overlap"] < 1
+    assert report["total"]["common"] == sum(each["common"] for each in report["tensors"])
+    bad = tmp_path / "bad"
+    bad.write_bytes(b"junk")
+    assert inspect("--diff", a, bad) == ExitCode.INVALID
+
+
+def update_of_model(model: ModelConfig, tier: Tier) -> SealedBlob:
+    origin = replace(ORIGIN, tier=tier, schema_hash=schema_hash(model_schema(model)))
+    return make_update(origin=origin, model=model)
+
+
+def test_invalid_arguments_are_usage_errors(tmp_path: Path, capsys: Output) -> None:
+    path = save(tmp_path, "a", make_update())
+    parameters = save(tmp_path, "p", make_parameters())
+    for arguments in (
+        [path, "--diff", path, path],
+        ["--diff", path, parameters],
+        ["--diff", path, save(tmp_path, "other", update_of_model(MODEL, Tier(0)))],
+    ):
+        assert inspect(*arguments) == ExitCode.USAGE, arguments
     assert inspect("--help") == ExitCode.OK
     shown = capsys.readouterr().out
     assert shown.startswith("Usage: psyche-peer inspect blob ")

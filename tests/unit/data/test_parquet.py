@@ -10,6 +10,7 @@ from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig, RunConfig, load_run_config
 from psyche_p2p.data.load import Downloads, load_samples
+from psyche_p2p.data.parquet import describe_parquet
 from psyche_p2p.data.samples import SampleSource
 from tests.support.paths import ROOT
 
@@ -168,6 +169,15 @@ def test_truncated_file_is_named(tmp_path: Path, position: float) -> None:
     (tmp_path / "a.parquet").write_bytes(data[: int(len(data) * position)])
     with pytest.raises(DataError, match=r"a\.parquet cannot be read"):
         all_rows(tmp_path)
+
+
+def test_file_can_be_described(tmp_path: Path) -> None:
+    write(tmp_path / "a.parquet", {"inputs": [[1, 2], [3]]})
+    described = describe_parquet(tmp_path / "a.parquet")
+    assert described["rows"] == 2
+    assert list(described["columns"]) == ["inputs"]
+    with pytest.raises(DataError, match=r"b\.parquet cannot be read"):
+        describe_parquet(tmp_path / "b.parquet")
 
 
 @pytest.mark.slow

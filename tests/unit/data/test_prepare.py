@@ -120,7 +120,7 @@ def test_interruption_anywhere_changes_nothing(
         assert sorted(path.name for path in out.iterdir()) == sorted(
             path.name for path in (tmp_path / "whole").iterdir()
         )
-        assert list(find_bad_files(out, manifest)) == []
+        assert list(find_bad_files(out, manifest, lambda _: None)) == []
 
 
 @pytest.mark.slow
@@ -174,7 +174,7 @@ def test_resume_after_sigkill_gives_the_same_manifest(tmp_path: Path) -> None:
     assert began_at == sorted(began_at), f"seed {seed}"
     assert began_at[-1] >= BATCH_BYTES  # it resumed rather than restarted
     assert lines[-1].strip() == whole.digest.hex(), f"seed {seed}"
-    assert list(find_bad_files(tmp_path / "out", whole)) == []
+    assert list(find_bad_files(tmp_path / "out", whole, lambda _: None)) == []
 
 
 def interrupted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, Path]:

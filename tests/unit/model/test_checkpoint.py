@@ -55,6 +55,21 @@ def test_universal_checkpoint_is_read_at_any_tier(tmp_path: Path, tier: int) -> 
     assert_same(read, slice_state(state, tier_width(CONFIG, Tier(tier))))
 
 
+def test_merging_a_trained_slice_keeps_the_suffix(tmp_path: Path) -> None:
+    full, trained = initial_state(CONFIG, 1), initial_state(CONFIG, 2)
+    tier = next(t for t in map(Tier, range(3)) if tier_width(CONFIG, t) == 32)
+    write_checkpoint(tmp_path / "full", CONFIG, full)
+    write_checkpoint(tmp_path / "part", CONFIG, slice_state(trained, 32), tier)
+    checkpoint = open_checkpoint(tmp_path / "full")
+    part = open_checkpoint(tmp_path / "part")
+    merged = {name: checkpoint.read_with_slice(name, part) for name in full}
+    assert_same(slice_state(merged, 32), slice_state(trained, 32))
+    gate = "model.layers.1.mlp.gate_proj.weight"
+    down = "model.layers.1.mlp.down_proj.weight"
+    assert torch.equal(merged[gate][32:], full[gate][32:])
+    assert torch.equal(merged[down][:, 32:], full[down][:, 32:])
+
+
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
 def test_round_trip_in_every_stored_dtype(tmp_path: Path, dtype: Any) -> None:
     state = initial_state(CONFIG, 1)
