@@ -16,7 +16,6 @@ from psyche_p2p.common import events
 from psyche_p2p.common.errors import (
     Rejected,
 )
-from psyche_p2p.common.ids import EpochIndex
 from psyche_p2p.node.blocks.light_client import require_begun
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE
 from psyche_p2p.wire.messages import Amendment, OwnerAction
@@ -58,15 +57,6 @@ def test_amended_rate_and_budget_hold_on_every_peer(world: World) -> None:
         assert (result.is_finished, result.tokens) == (True, tokens)
         assert machine.seen(events.Amended, learning_rate=rate, total_tokens=tokens)
     assert 0 < world.rounds[world.last_round].learning_rate <= rate
-
-
-def test_joiner_reports_no_amendment_that_is_not_yet_in_force(world: World) -> None:
-    start_run(world, (0,))
-    world.until_round(0)
-    order(world, OwnerAction.AMEND, amendment=Amendment(EpochIndex(9), learning_rate=2.0**-16))
-    joiner = world.join(world.add())
-    world.until_training(joiner)
-    assert not joiner.has_logged("amended the run")
 
 
 def test_blocked_peer_is_invited_and_then_banned(world: World) -> None:

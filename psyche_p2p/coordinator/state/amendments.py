@@ -9,7 +9,7 @@ from dataclasses import replace
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import EpochIndex
 from psyche_p2p.config.fields import MAX_FLOAT, MAX_INTEGER, MAX_SPEED_RATIO
-from psyche_p2p.coordinator.state.budget import find_position, is_spent, trim_returned
+from psyche_p2p.coordinator.state.budget import find_position, trim_returned
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import amend_rules
 from psyche_p2p.wire.messages import Amendment, Phase
@@ -19,43 +19,30 @@ _CONTINUE = "train on in a new run: psyche-peer run continue RUN --more-tokens N
 
 
 def amend(state: State, amendment: Amendment) -> State:
-    """Record an amendment. One for the next epoch ends the current epoch after its open rounds."""
-    has_begun = state.phase in (Phase.TRAIN, Phase.COOLDOWN)
-    first = EpochIndex(state.epoch + 1) if has_begun else state.epoch
-    epoch = first if amendment.epoch is None else amendment.epoch
+    """Record an amendment for the next epoch, and end the current one after its open rounds."""
     if state.phase is Phase.FINISHED:
         raise Rejected("the run is finished, and its log takes no more blocks", _CONTINUE)
     if len(state.amendments) >= _MAX_AMENDMENTS:
         raise Rejected(f"the run has had {_MAX_AMENDMENTS} amendments", _CONTINUE)
-    if epoch < first:
-        raise Rejected(
-            f"membership period {epoch} has begun already", f"choose period {first} or a later one"
-        )
+    if amendment.epoch is not None:
+        raise Rejected("the log chooses an amendment's epoch")
     _require_possible(state, amendment)
-    amendments = (*state.amendments, replace(amendment, epoch=epoch))
+    has_begun = state.phase in (Phase.TRAIN, Phase.COOLDOWN)
+    epoch = EpochIndex(state.epoch + 1) if has_begun else state.epoch
     noted = replace(
         state,
-        amendments=tuple(sorted(amendments, key=lambda entry: entry.epoch or 0)),
-        is_ending=state.is_ending or (has_begun and epoch == first),
+        amendments=(*state.amendments, replace(amendment, epoch=epoch)),
+        is_ending=state.is_ending or has_begun,
     )
     return noted if has_begun else enact_amendments(noted)
 
 
 def enact_amendments(state: State) -> State:
-    """Between epochs: put the amendments that are due into the rules.
-
-    A spent budget makes all of them due, or the run would end before its extension.
-    """
+    """Between epochs: put the recorded amendments into the rules."""
     if not state.amendments:
         return state
-    enacted = replace(state, rules=amend_rules(state.rules, state.amendments, state.epoch))
-    if is_spent(enacted):
-        due = tuple(
-            replace(entry, epoch=min(entry.epoch or state.epoch, state.epoch))
-            for entry in state.amendments
-        )
-        enacted = replace(state, amendments=due, rules=amend_rules(state.rules, due, state.epoch))
-    return trim_returned(enacted)
+    rules = amend_rules(state.rules, state.amendments, state.epoch)
+    return trim_returned(replace(state, rules=rules))
 
 
 def _require_possible(state: State, amendment: Amendment) -> None:

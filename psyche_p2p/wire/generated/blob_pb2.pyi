@@ -15,14 +15,12 @@ class BlobKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     BLOB_KIND_UPDATE: _ClassVar[BlobKind]
     BLOB_KIND_TEACHER_TARGETS: _ClassVar[BlobKind]
     BLOB_KIND_PARAMETERS: _ClassVar[BlobKind]
-    BLOB_KIND_CHECKPOINT_SHARD: _ClassVar[BlobKind]
     BLOB_KIND_PIECE: _ClassVar[BlobKind]
     BLOB_KIND_SUM: _ClassVar[BlobKind]
 BLOB_KIND_UNSPECIFIED: BlobKind
 BLOB_KIND_UPDATE: BlobKind
 BLOB_KIND_TEACHER_TARGETS: BlobKind
 BLOB_KIND_PARAMETERS: BlobKind
-BLOB_KIND_CHECKPOINT_SHARD: BlobKind
 BLOB_KIND_PIECE: BlobKind
 BLOB_KIND_SUM: BlobKind
 

@@ -124,7 +124,7 @@ def make_parameters(seed: int = 0, rows: int = 40) -> SealedBlob:
 def make_large(size_bytes: int, seed: int = 0) -> SealedBlob:
     """A dense blob of about this size, to be cut into chunks."""
     data = np.random.default_rng(seed).integers(0, 256, size_bytes, np.uint8)
-    return seal_dense(BlobKind.CHECKPOINT_SHARD, SHARED, {"weights": data})
+    return seal_dense(BlobKind.PARAMETERS, SHARED, {"weights": data})
 
 
 def expect(sealed: SealedBlob) -> Expectation:

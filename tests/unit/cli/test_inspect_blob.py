@@ -195,7 +195,7 @@ def make_small_blob(kind: str) -> SealedBlob:
         return make_tiny_update()
     if kind == "teacher_targets":
         return make_targets(tokens=1, k=1)
-    if kind in ("parameters", "checkpoint_shard"):
+    if kind == "parameters":
         return seal_dense(BlobKind[kind.upper()], SHARED, {"norm": np.ones(2, np.float32)})
     if kind == "index":
         return seal_stripes(make_stripes(shards=2), shards=2)[0]

@@ -42,20 +42,12 @@ def start(phase: Phase = Phase.TRAIN, rounds: int = 2) -> World:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("phase", "rounds", "epoch"),
-    [
-        (Phase.WARMUP, 0, None),
-        (Phase.TRAIN, 2, None),
-        (Phase.TRAIN, 5, None),
-        (Phase.COOLDOWN, 6, None),
-        (Phase.TRAIN, 2, 9),
-    ],
+    ("phase", "rounds"),
+    [(Phase.WARMUP, 0), (Phase.TRAIN, 2), (Phase.TRAIN, 5), (Phase.COOLDOWN, 6)],
 )
-def test_run_of_one_epoch_is_extended_at_any_time_before_its_end(
-    phase: Phase, rounds: int, epoch: int | None
-) -> None:
+def test_run_of_one_epoch_is_extended_at_any_time_before_its_end(phase: Phase, rounds: int) -> None:
     world = start(phase, rounds)
-    amend(world, total_tokens=10 * ROUND, epoch=epoch)
+    amend(world, total_tokens=10 * ROUND)
     world.run_until(Phase.FINISHED)
     assert (world.state.closed_count, world.state.trained_tokens) == (10, 10 * ROUND)
     assert decode_state(encode_state(world.state), CONFIG) == world.state
@@ -96,7 +88,7 @@ def test_reduced_budget_is_met_exactly_although_samples_were_returned() -> None:
     ("values", "message"),
     [
         ({"signer": 1, "total_tokens": 10 * ROUND}, "did not sign this OwnerOrder"),
-        ({"epoch": 0, "learning_rate": 0.1}, "period 0 has begun already; choose period 1"),
+        ({"epoch": 9, "learning_rate": 0.1}, "the log chooses"),
         ({"total_tokens": 2 * ROUND}, "are spent or being trained on; the budget is the run's"),
         ({"total_tokens": 1 << 60}, "choose"),
         ({"learning_rate": 1e300}, "choose one above 0"),

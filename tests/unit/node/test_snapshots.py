@@ -183,7 +183,7 @@ def test_other_tensors_are_a_fault_and_never_an_exception(
         (Parameters(origin=replace(ORIGIN, tier=Tier(0))), "tier 0, expected"),
         (Parameters(origin=replace(ORIGIN, run_id=RunId(bytes(32)))), "run_id"),
         (Parameters(origin=replace(ORIGIN, schema_hash=SchemaHash(bytes(32)))), "schema_hash"),
-        (Parameters(kind=BlobKind.CHECKPOINT_SHARD), "kind"),
+        (Parameters(kind=BlobKind.SUM), "kind"),
     ],
 )
 def test_right_tensors_under_a_wrong_header_are_a_fault(
