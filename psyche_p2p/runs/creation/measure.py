@@ -122,6 +122,8 @@ class Measurement:
     """
     server_s: float = 0.0
     """The part of `sample_s` that the teacher's server takes, which all trainers share."""
+    replay_factor: float = 1.0
+    """An audit's time as a multiple of the training's. A replay is not compiled."""
 
     def find_step_s(self, config: RunConfig) -> float:
         """Return the time that a run's optimizer adds to each step on the device."""
@@ -223,7 +225,10 @@ def measure_model(
     # The passes were timed in eager mode, since compiling would take minutes.
     if _is_compiled(config.model, device, placement):
         sample_s = measured.sample_s / _COMPILED_SPEEDUP
-        measured = replace(measured, device=f"{device}, with torch.compile", sample_s=sample_s)
+        name = f"{device}, with torch.compile"
+        measured = replace(
+            measured, device=name, sample_s=sample_s, replay_factor=_COMPILED_SPEEDUP
+        )
     if not config.objective.traits.has_rollouts:
         return measured
     prompt_s = trial.sampling_s + trial.scoring_s

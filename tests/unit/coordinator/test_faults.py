@@ -263,6 +263,7 @@ ESTIMATES = (
     "capacity.estimate_round_bytes",
     "disk.estimate_archive_bytes",
     "speedup.apply_speed_cap",
+    "speedup.count_last_replays",
     "usage._estimate_catch_up_bytes",
 )
 """These predict a run that has no state yet, and are no rules."""

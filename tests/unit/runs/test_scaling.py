@@ -98,7 +98,8 @@ def test_batch_is_the_largest_within_3_percent_of_the_best_speedup(
     assert planner.predict(config).growth == config.rounds.max_batch_growth == growth
 
     def predict_with(other: int) -> float:
-        return predict_speedup(given(planner, {GROWTH_KEY: other, TARGET_KEY: other}))
+        fixed = given(planner, {GROWTH_KEY: other, TARGET_KEY: other})
+        return fixed.predict(fixed.plan_preset()).training_speedup
 
     assert predict_with(fastest // 2) < predict_with(fastest)
     assert predict_with(growth + 1) < 0.97 * predict_with(fastest) <= predict_with(growth)
@@ -115,7 +116,7 @@ def test_sixteen_modest_gpus_move_at_most_80_gb_a_day() -> None:
     assert config.rounds.max_batch_growth == 64, "the default stays for faster machines"
     assert usage.received_bytes > usage.sent_bytes + 60e9, "the tokens count too"
     assert (usage.sent_bytes + usage.received_bytes) / usage.days <= 80e9
-    assert estimates.prediction.speedup == pytest.approx(8.2, abs=0.1)
+    assert estimates.prediction.training_speedup == pytest.approx(8.2, abs=0.1)
 
     # A joiner knows neither the machines nor their speeds, and is told about as much.
     footprint = compute_footprint(config, PeerOptions())
@@ -136,7 +137,7 @@ def test_overlap_raises_the_estimated_speedup_of_605m_despite_its_staleness(
     predicted = planner.predict(config)
     assert predicted.early_steps == {8: 14, 16: 21, 32: 24}[peers]
     assert predicted.speedup is not None
-    assert predicted.speedup >= least
+    assert predicted.training_speedup >= least
     fresh = estimate_efficiency(config.model, predicted.speeds, predicted.rounds, 32, early_steps=0)
     assert fresh is not None
     assert predicted.speedup < 0.97 * fresh * predicted.token_speedup
@@ -147,7 +148,7 @@ def test_run_without_overlap_gets_no_early_steps_and_a_larger_limit() -> None:
     planner = given(make_planner(JOBS["605M"], 16), {"optimizer.overlap": False})
     config = planner.plan_preset()
     assert config.rounds.max_batch_growth == 105
-    assert planner.predict(config).speedup == pytest.approx(5.6, abs=0.1)
+    assert planner.predict(config).training_speedup == pytest.approx(5.6, abs=0.1)
     assert "previous round" not in describe(planner)
 
 
@@ -168,7 +169,7 @@ def test_budget_in_minutes_is_kept_with_the_chosen_batch_limit() -> None:
     planner = given(make_planner(JOBS["124M"], 8), {"members.init_min_members": 8})
     planner = with_budget(planner, minutes=400)
     config = planner.plan_preset()
-    assert config.rounds.max_batch_growth == 27
+    assert config.rounds.max_batch_growth == 26
     assert planner.estimate_duration_s(config) == pytest.approx(400 * 60, rel=0.01)
 
 

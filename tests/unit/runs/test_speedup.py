@@ -1,5 +1,6 @@
 """The predicted speedup, for machines of known speed, and what the summary advises."""
 
+import math
 import re
 from dataclasses import replace
 from typing import Any
@@ -8,10 +9,18 @@ import pytest
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.coordinator.audits import count_colluders
 from psyche_p2p.runs.creation.measure import Measurement
-from psyche_p2p.runs.creation.speedup import Overheads, Prediction, parse_machines, predict_speedup
+from psyche_p2p.runs.creation.speedup import (
+    Overheads,
+    Prediction,
+    count_last_replays,
+    parse_machines,
+    predict_speedup,
+)
 from psyche_p2p.runs.creation.summary import summarize
 from tests.support.config.published import make_run
+from tests.support.coordinator.closing import in_training
 from tests.unit.runs.test_plan import make_planner
 
 IDEAL = Measurement("cuda", is_on_cpu=False, sample_s=1)
@@ -80,9 +89,25 @@ def test_creating_a_run_and_evaluating_it_are_not_charged_to_the_script() -> Non
 
 def test_audits_and_every_received_update_cost_time() -> None:
     audited = predict("2", 1e6, IDEAL, **{"committee.audit_fraction": 0.05})
-    assert audited.speedup == pytest.approx(2 * 0.95)
+    assert audited.round_s == pytest.approx(24 / 0.95)
     on_cpu = replace(IDEAL, is_on_cpu=True, receive_s=4)
     assert predict("3", measured=on_cpu).speedup == pytest.approx(48 / (16 + 12), rel=0.01)
+
+
+@pytest.mark.parametrize("machines", [2, 6, 7, 16])
+def test_each_machine_replays_as_many_rounds_as_a_trainer_needs_passes(machines: int) -> None:
+    assert count_last_replays(machines) == count_colluders(in_training(machines).state) + 1
+
+
+def test_last_audits_replay_grown_rounds_without_compiling() -> None:
+    compiled = replace(IDEAL, replay_factor=1.5)
+    audited = predict("16", 13, compiled, **MULOCO, **{"committee.audit_fraction": 0.05})
+    assert audited.growth > 1
+    share_s = 48 * audited.growth / 16
+    assert audited.last_audits_s == pytest.approx(5 * 1.5 * share_s)
+    rounds_s = audited.duration_s - audited.last_audits_s
+    assert math.ceil(rounds_s / audited.round_s) == audited.rounds
+    assert predict("16", 13, compiled, **MULOCO).last_audits_s == 0
 
 
 @pytest.mark.parametrize(
