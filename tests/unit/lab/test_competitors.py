@@ -18,16 +18,24 @@ from psyche_p2p.common.errors import LocalError
 
 
 def make_run(name: str, speedup: float, **changes: Any) -> list[Figure]:
-    outcome = Outcome([100.0], [4.0], 50.0, 3.0, 40_000, 1.0, 0.0, passed_audits=1)
-    return list(describe(name, Score(replace(outcome, **changes), speedup)))
+    outcome = Outcome([100.0], [4.0], 125.0, 50.0, 3.0, 40_000, 1.0, 0.0, passed_audits=1)
+    return list(describe(name, Score(replace(outcome, **changes), single_s=100 * speedup)))
 
 
 @pytest.mark.parametrize(
     ("speedup", "changes", "missed"),
     [
         (2.05, {"pause_s": 4.0}, set()),
-        (2.04, {}, {"psyche-p2p.speedup"}),
-        (1.39, {}, {"psyche-p2p.speedup", "speedup_over_torchft", "speedup_over_hivemind"}),
+        (2.04, {}, {"psyche-p2p.training_speedup"}),
+        (
+            1.39,
+            {},
+            {
+                "psyche-p2p.training_speedup",
+                "training_speedup_over_torchft",
+                "training_speedup_over_hivemind",
+            },
+        ),
         (2.1, {"pause_s": 4.1}, {"pause"}),
         (2.1, {"sent_bytes": 41_000}, {"bytes_over_torchft"}),
         (2.1, {"passed_audits": 0}, {"passed_audits"}),
@@ -43,6 +51,12 @@ def test_check_needs_speed_a_short_pause_fewer_bytes_and_audits(
     assert {figure.name.removeprefix("base.") for figure in figures if not figure.is_met} == missed
 
 
+def test_published_speedup_is_charged_for_the_last_audits() -> None:
+    runs = {figure.name: figure.value for figure in make_run(f"base.seed1.{OURS}", 2.5)}
+    summary = {figure.name: figure.value for figure in compare(runs, BASE)}
+    assert summary[f"base.{OURS}.speedup"] == 2.0
+
+
 def test_runs_are_saved_one_at_a_time(tmp_path: Path) -> None:
     (tmp_path / "runs.jsonl").touch()
     for name, speedup in (
@@ -53,7 +67,10 @@ def test_runs_are_saved_one_at_a_time(tmp_path: Path) -> None:
         (f"tight.seed1.{OURS}", 1.0),
     ):
         save(Results("runs", tmp_path), make_run(name, speedup), curves=[])
-    assert Results("runs", tmp_path).get_value("competitors.tight.speedup_over_torchft") == 1.5
+    assert (
+        Results("runs", tmp_path).get_value("competitors.tight.training_speedup_over_torchft")
+        == 1.5
+    )
 
 
 def test_run_on_a_busy_machine_is_not_saved(tmp_path: Path) -> None:

@@ -19,8 +19,9 @@ from typing import Any
 import click
 import numpy as np
 
+from lab.bench.report import check_bounds
 from lab.plot import COLOURS, GREY, Axis, BarChart, LineChart
-from psyche_p2p.common.errors import LocalError
+from psyche_p2p.common.errors import ExitCode, LocalError
 
 DOCS = Path(__file__).parents[3] / "docs"
 SYSTEMS = ("psyche-p2p", "torchft", "hivemind")
@@ -33,7 +34,6 @@ MODELS = ("124M", "605M")
 PEERS = (3, 8, 16, 32)
 SYNERGY_CASES = {
     "halves.{}": "1 full, 3 half",
-    "quarters.{}": "2 full, 3 half, 3 quarter",
     "pretrained.{}": "1 full, 3 half, pretrained",
 }
 """The labels of the cases of `synergy`. The braces stand for the narrow peers' kind of work."""
@@ -140,7 +140,7 @@ def _plot_scaling(results: Results) -> LineChart:
 def _plot_synergy(results: Results) -> BarChart:
     chart = BarChart(
         "What peers with little memory give the full model",
-        "Measured on a model of 41k parameters, mean of three seeds.",
+        "Measured on a model of 41k parameters.",
         Axis(
             "Gain in held-out loss, as a share of the gain from full peers",
             (0, 0.25, 0.5, 0.75, 1, 1.25),
@@ -167,17 +167,24 @@ def draw_plots() -> dict[Path, str]:
     return {folder / name: "\n".join(chart.render()) + "\n" for name, chart in charts.items()}
 
 
-def redraw() -> None:
-    """Write the plots, and the rows of the table of competitors."""
+def _draw_all() -> dict[Path, str]:
+    """Return the plots, and the page with the rows of the table of competitors."""
     page = DOCS / "benchmarks.md"
     rows = tabulate_competitors(Results("competitors"))
-    texts = draw_plots()
-    texts[page] = _COMPETITORS_ROWS.sub(rows, page.read_text(), count=1)
-    for path, text in texts.items():
+    return draw_plots() | {page: _COMPETITORS_ROWS.sub(rows, page.read_text(), count=1)}
+
+
+def redraw() -> None:
+    """Write the plots and the page."""
+    for path, text in _draw_all().items():
         path.write_text(text)
         click.echo(f"wrote {path}", err=True)
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench plots")
-def bench() -> None:
-    redraw()
+@click.option("--check", is_flag=True, help="Write nothing, and fail if a file is out of date.")
+def bench(check: bool) -> ExitCode:
+    if not check:
+        redraw()
+    is_current = {path.name: path.read_text() == text for path, text in _draw_all().items()}
+    return check_bounds(is_current, check)

@@ -62,7 +62,7 @@ def _parse_mixes(
     help=f"The peers' tiers in one run. Repeatable. Default: {' '.join(MIXES)}.",
 )
 @click.option(
-    "--rounds", type=click.IntRange(1), default=64, show_default=True, help="Rounds to train."
+    "--rounds", type=click.IntRange(1), default=32, show_default=True, help="Rounds to train."
 )
 @click.option(
     "--seeds", type=click.IntRange(1), default=1, show_default=True, help="Number of seeds."

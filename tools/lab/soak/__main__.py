@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from lab.attacks.catalogue import BYZANTINE_PEER
+from lab.bench.report import check_bounds, check_option
 from lab.localnet.display import Display, laggards, make_display
 from lab.localnet.network import LocalNetwork
 from lab.localnet.options import (
@@ -218,6 +219,7 @@ class Soak:
     help="Make the last peer Byzantine; it cycles through attacks.",
 )
 @click.option("--nat", is_flag=True, help="Put every second peer behind a NAT router. Needs root.")
+@check_option
 def soak(
     minutes: float,
     every_s: float,
@@ -235,12 +237,14 @@ def soak(
     program: tuple[str, ...],
     has_byzantine: bool,
     nat: bool,
+    check: bool,
 ) -> int:
     """Train with real peers on this machine while injecting faults.
 
     At each interval, a random peer's node, trainer or daemon is killed, or the peer is suspended,
     or it leaves and rejoins, or a new peer joins. The number of absent peers never exceeds the
-    fault bound of consensus: a third of the peers, at least one.
+    fault bound of consensus: a third of the peers, at least one. With --check, a run also fails if
+    it has tested nothing: it must have injected faults, and compared parameter roots.
 
     \b
     Exit codes:
@@ -274,7 +278,11 @@ def soak(
         rotation = AttackRotation(network, limits.seconds) if has_byzantine else None
         report = Soak(network, limits, make_display(headless, _ENDLESS), rotation).run()
         work.is_kept = keep is not None or bool(report.problems)
-    return conclude(report, report_lines(report), json_path)
+    is_met = {
+        "faults": any(stats["count"] for stats in report.faults.values()),
+        "compared roots": report.compared > 0,
+    }
+    return conclude(report, report_lines(report), json_path) or check_bounds(is_met, check)
 
 
 if __name__ == "__main__":

@@ -11,9 +11,10 @@ from typing import Any
 
 import click
 
+from lab.bench.report import check_bounds, check_option
 from lab.wan import probe
 from lab.wan.links import DEFAULT_QUEUE_MS, PathProfile, parse_loss, parse_profile
-from lab.wan.network import DEFAULT_MTU, Wan, why_unavailable
+from lab.wan.network import DEFAULT_MTU, Wan
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import with_options
 from psyche_p2p.common.errors import ExitCode
@@ -83,25 +84,26 @@ def run(peers: int, others: tuple[str, ...], command: tuple[str, ...], **path: A
     return code
 
 
-@wan.command(epilog="Example: tools/bench wan check && sudo tools/test tests/unit/lab/wan")
-def check() -> int:
-    """Check that this machine supports namespace emulation. Exit code 0: yes, 10: no."""
-    reason = why_unavailable()
-    click.echo(reason or "this machine can emulate networks")
-    return ExitCode.RESOURCES if reason else ExitCode.OK
-
-
 @wan.command(epilog="Example: tools/bench wan measure --delay-ms 50 --loss 1% --rate-mbit 100")
 @path_options
 @click.option("--datagrams", type=click.IntRange(10), default=1000, show_default=True)
 @click.option("--mebibytes", type=click.IntRange(1), default=16, show_default=True)
-def measure(datagrams: int, mebibytes: int, **path: Any) -> None:
-    """Measure a path with plain sockets; print the requested and measured values as JSON."""
+@check_option
+def measure(datagrams: int, mebibytes: int, check: bool, **path: Any) -> ExitCode:
+    """Measure a path with plain sockets; print the requested and measured values as JSON.
+
+    With --check, the path may have neither less delay nor more bandwidth than was requested.
+    """
     profile = _profile(**path)
     click.echo("measuring, some seconds ...", err=True)
     with Wan([profile] * 2, mtu=path["mtu"], seed=path["seed"]) as network:
         measured = probe.measure(network, datagrams, mebibytes)
     click.echo(json.dumps({"requested": asdict(profile), "measured": asdict(measured)}))
+    is_met = {
+        "delay": measured.rtt_p50_ms >= 2 * (profile.delay_ms - profile.jitter_ms),
+        "bandwidth": profile.up_mbit is None or measured.tcp_mbit <= profile.up_mbit,
+    }
+    return check_bounds(is_met, check)
 
 
 def _profile(

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import product
 from pathlib import Path
 from statistics import median
 
@@ -64,7 +65,9 @@ def _is_ejected(observer: Machine) -> bool:
     "sizes",
     type=click.IntRange(2),
     multiple=True,
-    help="The number of machines.  [default: 3, 8]",
+    default=(3,),
+    show_default=True,
+    help="The number of machines. Repeatable.",
 )
 @seed_option
 @shared_options
@@ -74,8 +77,8 @@ def ejection(
     """Measure how many rounds equal machines need to eject a cheater or a saboteur.
 
     The cheater always trains on other text. The saboteur pushes the weights in one direction, as
-    far as the norm bound allows. Each case runs 20 seeds, starting at --seed. --quick runs 5 seeds,
-    with three machines only.
+    far as the norm bound allows. Each case runs 20 seeds, starting at --seed. That takes about
+    eight CPU minutes for three machines. --quick runs 5 seeds.
     """
     torch.set_num_threads(1)
 
@@ -91,8 +94,6 @@ def ejection(
         yield Figure(f"{name}.escaped", sum(not run["is_ejected"] for run in runs), most=0)
 
     with bench_folder(keep) as folder:
-        cases = [
-            (n, attack) for n in sizes or ((3,) if quick else (3, 8)) for attack in _MOST_ROUNDS
-        ]
+        cases = product(sizes, _MOST_ROUNDS)
         figures = (figure for case in cases for figure in measure(folder, *case))
         return print_figures("audits.ejection", figures, as_json, check)

@@ -4,7 +4,8 @@ All train the same Llama of 262k parameters on the same samples, with the same M
 simulated: gradients are real, and a delay extends each sample to 0.15 s. In the case `base`, each
 peer has 2 Mbit/s up and 10 down, and in `tight` a third of that. One peer gets SIGKILL halfway. Our
 peers audit each other. A speedup is the time that a single machine needs for a run's final held-out
-loss, divided by the run's time.
+loss, divided by the run's time from its first round to the end of any last audits. The bounds are
+on the training speedup, which leaves those audits out.
 
 This needs root on Linux, and an idle machine. It installs torchft into its own directory. A run of
 one system, case and seed takes about three minutes, and all take half an hour. --quick has one
@@ -66,7 +67,7 @@ _MIN_SPEEDUP = 2.05
 _MAX_PAUSE_S = 4.0
 """The bounds on our peers in the first case."""
 _MIN_SPEEDUP_RATIOS = {TORCHFT: RegressionBaseline(0.884).least, HIVEMIND: 1.0}
-"""Our speedup as a fraction of each competitor's."""
+"""Our training speedup as a fraction of each competitor's."""
 _PART = "competitors"
 _BASELINE_LENGTHS = (3 / 8, 5 / 8, 1.0)
 """The single machine's runs, as fractions of the peers' samples. Each has a whole schedule."""
@@ -86,10 +87,10 @@ def find_length(losses: Mapping[float, float], loss: float) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """A run, and its speedup at equal loss."""
+    """A run, and the time that a single machine needs for its loss."""
 
     outcome: Outcome
-    speedup: float
+    single_s: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,16 +119,16 @@ class Contest:
     def score(self, case: str, system: str) -> Score:
         job = Job(system, RECIPES[case, system], self.seed, self.samples, self.cache, case)
         outcome = recall_or_run(job)
-        single_s = find_length(self.measure_baseline(), outcome.losses[-1])
-        return Score(outcome, single_s / outcome.seconds[-1])
+        return Score(outcome, find_length(self.measure_baseline(), outcome.losses[-1]))
 
 
 def describe(name: str, score: Score) -> Iterator[Figure]:
     """Yield the figures of one run."""
     outcome = score.outcome
     yield Figure(f"{name}.loss", outcome.losses[-1], "nats")
-    yield Figure(f"{name}.time", outcome.seconds[-1], "s")
-    yield Figure(f"{name}.speedup", score.speedup)
+    yield Figure(f"{name}.time", outcome.total_s, "s")
+    yield Figure(f"{name}.speedup", score.single_s / outcome.total_s)
+    yield Figure(f"{name}.training_speedup", score.single_s / outcome.seconds[-1])
     yield Figure(f"{name}.utilization", 100 * outcome.utilization, "%")
     yield Figure(f"{name}.sent", outcome.sent_bytes / 1e6, "MB")
     yield Figure(f"{name}.pause", outcome.pause_s, "s")
@@ -149,11 +150,14 @@ def compare(values: Mapping[str, float], case: str) -> Iterator[Figure]:
     speedups = {}
     sent = {}
     for system in SYSTEMS:
-        if found := _select(values, case, system, "speedup"):
+        if found := _select(values, case, system, "training_speedup"):
             speedups[system] = fmean(found)
             sent[system] = fmean(_select(values, case, system, "sent"))
             least = _MIN_SPEEDUP if (case, system) == (BASE, OURS) else -math.inf
-            yield Figure(f"{case}.{system}.speedup", speedups[system], least=least)
+            yield Figure(f"{case}.{system}.training_speedup", speedups[system], least=least)
+            yield Figure(
+                f"{case}.{system}.speedup", fmean(_select(values, case, system, "speedup"))
+            )
     if OURS not in speedups:
         return
     pause_s = max(_select(values, case, OURS, "pause"))
@@ -163,7 +167,7 @@ def compare(values: Mapping[str, float], case: str) -> Iterator[Figure]:
     for system, least in _MIN_SPEEDUP_RATIOS.items():
         if system in speedups:
             relative = speedups[OURS] / speedups[system]
-            yield Figure(f"{case}.speedup_over_{system}", relative, least=least)
+            yield Figure(f"{case}.training_speedup_over_{system}", relative, least=least)
             yield Figure(f"{case}.bytes_over_{system}", sent[OURS] / sent[system], most=1.0)
 
 

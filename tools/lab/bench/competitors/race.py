@@ -47,6 +47,8 @@ class Outcome:
     seconds: list[float]
     losses: list[float]
     """The held-out loss at each of `seconds`, from the initial to the final weights."""
+    total_s: float
+    """The time of the whole run, which for our peers ends with their last audits."""
     killed_s: float
     pause_s: float
     """The longest time after the kill in which a survivor did not train."""
@@ -85,16 +87,20 @@ def _run(job: Job) -> Outcome:
         killed_s = time.time()
         victim.kill()
         _follow_points(survivors, recorders, POINTS)
+        if job.system == OURS:
+            follow(survivors, lambda: all(each.tally.finished_at is not None for each in survivors))
         sent_bytes = star.count_sent_bytes()
 
+    curve = [_evaluate(job, recorders, point) for point in range(1, POINTS + 1)]
+    ended_s, _ = curve[-1]
     if job.system == OURS:
         _require_agreement(job, survivors)
-        began_s = min(map(_find_train_phase_s, survivors))
+        began_s = min(_find_phase_s(peer, "TRAIN") for peer in survivors)
+        finished_s = max(ended_s, *(_find_phase_s(peer, "FINISHED") for peer in survivors))
     else:
         began_s = min(recorder.read_spans()[0].began_s for recorder in recorders)
-    curve = [(began_s, job.setting.measure(job.setting.make_model())[0])]
-    curve += [_evaluate(job, recorders, point) for point in range(1, POINTS + 1)]
-    ended_s, _ = curve[-1]
+        finished_s = ended_s
+    curve.insert(0, (began_s, job.setting.measure(job.setting.make_model())[0]))
     by_peer = [
         [span for span in recorder.read_spans() if began_s < span.ended_s <= ended_s]
         for recorder in recorders
@@ -104,6 +110,7 @@ def _run(job: Job) -> Outcome:
     return Outcome(
         seconds=[round(time_s - began_s, 2) for time_s, _ in curve],
         losses=[loss for _, loss in curve],
+        total_s=round(finished_s - began_s, 2),
         killed_s=round(killed_s - began_s, 2),
         pause_s=max(find_longest_pause(spans, killed_s) for spans in by_peer),
         sent_bytes=sent_bytes,
@@ -195,12 +202,12 @@ def _evaluate(job: Job, recorders: Sequence[Recorder], point: int) -> tuple[floa
     return fmean(time_s for time_s, _ in saved), job.setting.measure(model)[0]
 
 
-def _find_train_phase_s(peer: Peer) -> float:
-    """Return the time at which one of our peers saw round 0 open."""
+def _find_phase_s(peer: Peer, phase: str) -> float:
+    """Return the time at which one of our peers first entered a phase."""
     return next(
         line.time_ms / 1000
         for line in read_events(peer.events_path)
-        if isinstance(line.event, events.PhaseEntered) and line.event.phase.upper() == "TRAIN"
+        if isinstance(line.event, events.PhaseEntered) and line.event.phase.upper() == phase
     )
 
 

@@ -19,8 +19,9 @@ greedy and sampled accuracy. The methods are then compared on the next three see
   fresh   new prompts and answers at each of 300 steps, for sft and the peers
 
 The part `scaling` counts the rollouts of one and of seven students on virtual peers, with simulated
-compute. Seven that hold the teacher must finish 6 times those of one, and with a shared server 2.3
-times. It also runs them with audits and uplinks of 20 Mbit/s.
+compute, in whole runs of 32 rounds. Seven that hold the teacher must finish 6 times those of one,
+and with a shared server 2.3 times. At home, with audits and uplinks of 20 Mbit/s, they must keep
+80% of their speed.
 
 All parts together take about 25 CPU minutes.
 """
@@ -53,6 +54,7 @@ _RATES = {
 _CASES = {case.name: case for case in (SCARCE, FRESH)}
 _SCALING = "scaling"
 _LEAST_SPEEDUPS = {"own-teachers": 6.0, "one-server": 2.3}
+_LEAST_HOME_SHARE = 0.8
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +145,12 @@ def measure_scaling(folder: Path) -> Iterator[Figure]:
         ideal = count(name, 7, has_server=has_server, is_at_home=False)
         yield Figure(f"{_SCALING}.{name}", ideal / alone, "x", least=least)
         at_home = count(f"{name}.at-home", 7, has_server=has_server, is_at_home=True)
-        yield Figure(f"{_SCALING}.{name}.at-home", at_home / alone, "x")
+        yield Figure(
+            f"{_SCALING}.{name}.at-home",
+            at_home / alone,
+            "x",
+            least=_LEAST_HOME_SHARE * ideal / alone,
+        )
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench distill --keep results --check")

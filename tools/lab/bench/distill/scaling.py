@@ -38,9 +38,7 @@ _LENGTH = 8
 _SAMPLES = 1 << 15
 _FAST_MBIT = 1e5
 _HOME_MBIT = 20.0
-_WARM_ROUNDS = 4
-_ROUNDS = 10
-_AUDITED_ROUNDS = 30
+_ROUNDS = 32
 
 
 @dataclass
@@ -74,7 +72,10 @@ class _Costs:
 
 
 def play(students: int, *, has_server: bool, is_at_home: bool) -> Result:
-    """Return a run's accepted rollouts per second. At home: with audits, at 20 Mbit/s."""
+    """Return the accepted rollouts per second, from round 0 to the end of any last audits.
+
+    A run at home has audits, and uplinks of 20 Mbit/s.
+    """
     with open_world(0) as world:
         config = _write_run(world.folder, students)
         if not is_at_home:
@@ -93,18 +94,26 @@ def play(students: int, *, has_server: bool, is_at_home: bool) -> Result:
                 )
                 machine.device.before_round = partial(costs.time_round, machine)
             world.start_run(config)
-            world.until_round(_WARM_ROUNDS)
-            began_s = world.now_s
-            first = world.last_round
-            world.pass_rounds(_AUDITED_ROUNDS if is_at_home else _ROUNDS)
-        rollouts = (world.rounds[world.last_round].tokens - world.rounds[first].tokens) / _LENGTH
+            founder = world.machines[0]
+            world.until(lambda: founder.seen(events.PhaseEntered, phase="FINISHED"))
+        rollouts = world.rounds[world.last_round].tokens / _LENGTH
+        seconds = _find_phase_s(world, "FINISHED") - _find_phase_s(world, "TRAIN")
         audits = sum(len(machine.seen(events.Audited)) for machine in world.machines)
-        return {"rollouts_per_s": rollouts / (world.now_s - began_s), "audits": audits}
+        return {"rollouts_per_s": rollouts / seconds, "audits": audits}
+
+
+def _find_phase_s(world: World, phase: str) -> float:
+    """Return the time at which the first machine entered a phase."""
+    entered = (
+        (at_s, event) for at_s, _, event in world.trace if isinstance(event, events.PhaseEntered)
+    )
+    return next(at_s for at_s, event in entered if event.phase == phase)
 
 
 def _write_run(folder: Path, students: int) -> RunConfig:
     """Write a teacher and prompts of random tokens, and return the run."""
     changes = {
+        "run.total_tokens": _ROUNDS * students * _PROMPTS * _LENGTH,
         "objective.name": "opd",
         "objective.num_generations": 1,
         "objective.max_completion_length": 2,

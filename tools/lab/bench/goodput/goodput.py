@@ -16,7 +16,8 @@ the cases. A machine restarts about every eight hours, and every second voluntee
 hours from the run's first hour on. The organizer's machine stays on, and nobody intervenes.
 
 Each run prints where the rest of the time went, and the bytes that a machine sends and writes in a
-day online. It receives as many as it sends. --check bounds the medians over the seeds.
+day online. It receives as many as it sends. --check bounds the medians over the seeds. One case and
+seed take about 15 CPU minutes.
 """
 
 import gc
@@ -48,7 +49,6 @@ from psyche_p2p.runs.creation.plan import Planner
 from psyche_p2p.runs.creation.summary import summarize
 from psyche_p2p.wire import BlobKind
 
-SEEDS = (0, 1, 2)
 _LEAST = {
     "124M-8": {"goodput": 75, "net speed": 55},
     "605M-16": {"goodput": 66},
@@ -124,7 +124,14 @@ def play(trial: Trial) -> list[Figure]:
                 path.write_text(night.world.merge_logs())
     for mishap in account.mishaps:
         click.echo(f"{trial}: {mishap}", err=True)
-    return [*_list_figures(account, planned), *_compare_usage(account, planner, planned)]
+    planned_end = Figure(
+        "length of the end by the plan", planner.predict(planned).last_audits_s / 60, "min"
+    )
+    return [
+        *_list_figures(account, planned),
+        planned_end,
+        *_compare_usage(account, planner, planned),
+    ]
 
 
 def estimate_net_percent(account: Account, planned: RunConfig) -> float:
@@ -242,7 +249,7 @@ def _list_all(trials: Sequence[Trial], jobs: int) -> Iterator[Figure]:
     "seeds",
     type=click.IntRange(0),
     multiple=True,
-    default=SEEDS,
+    default=(0,),
     show_default=True,
     help="The seed of the churn. Repeatable.",
 )

@@ -40,8 +40,6 @@ from psyche_p2p.node.driver import Driver
 from psyche_p2p.runs.creation.measure import Measurement
 from psyche_p2p.runs.creation.plan import Planner
 
-_REPLAY_FACTOR = 1.6
-"""A replay is not compiled."""
 SAMPLE_SCALE = 64
 _MICRO_BATCH = 256
 _POLLS_S = {"anti-entropy": 2.0, "directory": 30.0, "successor": 300.0}
@@ -269,7 +267,7 @@ def open_night(
 def _fit_device(device: Device, config: RunConfig, measured: Measurement) -> None:
     """Give a virtual GPU the times of a measured one."""
     device.step_s = measured.step_s
-    device.replay_factor = _REPLAY_FACTOR
+    device.replay_factor = measured.replay_factor
     device.weights_s = measured.apply_s
     device.predict_s = PREDICT_NS * count_parameters(config.model) / 1e9
     device.evaluation_share /= SAMPLE_SCALE  # the held-out set does not shrink with the batch

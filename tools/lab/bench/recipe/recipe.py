@@ -7,14 +7,13 @@ following --seeds. To save time, both keep only the corpus's 1,024 commonest tok
 the last two of six layers.
 
 \b
-  json-5000    name a definition's subject as JSON    at most 5 points behind TRL
-  sorted-2000  the same, with the rows sorted         at most 5 points
+  json-500     name a definition's subject as JSON    at most 5 points behind TRL
+  sorted-2000  the same, with more rows, sorted       at most 5 points
   dpo-2000     prefer the right subject               at most 5 points
   chats-2000   short chats                            at most 0.05 nats
-  json-500     a small dataset                        at most 5 points
   mixed-500    short and long chats                   at most 0.05 nats
 
-With the default of one seed, this takes about 25 CPU minutes. The definitions come from Debian's
+With the default of one seed, this takes about 15 CPU minutes. The definitions come from Debian's
 package dict-gcide. --quick takes 100 rows and one learning rate, and has no bounds.
 """
 
@@ -47,11 +46,10 @@ _SFT_RATES = (1e-3, 5e-4, 2e-3)
 _DPO_RATES = (2e-4, 1e-4, 5e-5)
 _QUICK_ROWS = 100
 _MAX_GAPS = {
-    Task("json-5000", Data.JSON, 5000): _MAX_GAP_PERCENT,
+    Task("json-500", Data.JSON, 500): _MAX_GAP_PERCENT,
     Task("sorted-2000", Data.SORTED_JSON, 2000): _MAX_GAP_PERCENT,
     Task("dpo-2000", Data.PAIRS, 2000): _MAX_GAP_PERCENT,
     Task("chats-2000", Data.CHATS, 2000): _MAX_NATS,
-    Task("json-500", Data.JSON, 500): _MAX_GAP_PERCENT,
     Task("mixed-500", Data.MIXED_CHATS, 500): _MAX_NATS,
 }
 """For each task, how far psyche-p2p may be behind."""

@@ -1,12 +1,12 @@
 """Run real peers at scale on loopback, and check their parameters, loss and audits.
 
 \b
-nano   32 peers train the nano model for 20 sharded rounds. It needs about 13 GB.
+nano   32 peers train the nano model for 10 sharded rounds. It needs about 13 GB.
        Three are killed while the others fetch their update, and the first of them restarts.
-100m   3 peers train 100M parameters for 20 rounds, on English in 32,000 BPE tokens.
+100m   3 peers train 100M parameters for 8 rounds, on English in 32,000 BPE tokens.
 
 Each peer trains one sample per round, in one local step. If the peers disagree on the parameters,
-the command fails even without --check.
+the command fails even without --check. A scene takes 15 to 25 CPU minutes.
 """
 
 import resource
@@ -66,15 +66,15 @@ class Scene:
 
     config: str
     peers: int
-    rounds: int = 20
+    rounds: int
     changes: tuple[str, ...] = ()
     kills: int = 0
     is_sharded: bool = False
 
 
 SCENES = {
-    "nano": Scene("nano", peers=32, kills=3, is_sharded=True),
-    "100m": Scene("llama-100m", peers=3, changes=_100M_CHANGES),
+    "nano": Scene("nano", peers=32, rounds=10, kills=3, is_sharded=True),
+    "100m": Scene("llama-100m", peers=3, rounds=8, changes=_100M_CHANGES),
 }
 
 

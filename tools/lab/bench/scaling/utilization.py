@@ -1,10 +1,13 @@
 """Simulate the two FineWeb presets on 3 to 32 GPUs with home connections, and default settings.
 
 Utilization is the fraction of a GPU's time that goes into the forward and backward passes of
-accepted updates, in steady state. The bounds are on the estimated speedup at equal loss, which is
-peers * utilization * sample efficiency. The planner and the protocol are the real code. Compute is
-a delay with the estimated times of a compiled RTX 4090, the connections of 20 Mbit/s up and 100
-down are ideal, and no machine fails.
+accepted updates, in steady state. The planner and the protocol are the real code. Compute is a
+delay with the estimated times of a compiled RTX 4090, the connections of 20 Mbit/s up and 100 down
+are ideal, and no machine fails.
+
+The run time and the estimated speedup at equal loss are those of the whole run: ten simulated
+rounds, the rest at the pace of the next four, and the last audits as `run create` estimates them.
+The steady speedup is peers * utilization * sample efficiency.
 """
 
 import math
@@ -48,6 +51,7 @@ _REQUIRED_SHARE = 0.9
 """A cell must reach this share of its speedup in `CELLS`."""
 _MAX_SETTLING_PERCENT = RegressionBaseline(5.02).most
 _MAX_PREDICTION_ERROR = 0.15
+_REPLAY_FACTOR = 1.6
 # The host's nanoseconds per parameter, measured on one core. More threads get no credit here.
 _CLIP_NS = 1.6
 _STORE_NS = 2.0
@@ -107,7 +111,7 @@ CELLS = {
     Cell("605M", 16): 7.8,
     Cell("605M", 32): 8.8,
 }
-"""The benchmark's cells, each with the estimated speedup at equal loss at which it aims."""
+"""The benchmark's cells, each with the steady speedup at which it aims."""
 _LEAST_PERCENT = {Cell("605M", peers): 86 for peers in (8, 16, 32)}
 """The utilization that the recommended run must reach."""
 
@@ -129,6 +133,7 @@ def make_planner(job: Job, peers: int, link_mbit: float = UPLINK_MBIT) -> Planne
         receive_s=billions * (_VALIDATE_NS + _DECODE_NS),
         evaluate_s=sample_s / 3,
         save_s=billions * _SAVE_NS,
+        replay_factor=_REPLAY_FACTOR,
     )
     choices = Choices(speeds=(1.0,) * peers, link_mbit=link_mbit)
     return Planner(config, NoSamples(), measured, choices)
@@ -231,7 +236,7 @@ def _estimate_early_steps(state: State) -> int:
 
 
 def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
-    """Plan and simulate one cell. The first figure is its utilization."""
+    """Plan and simulate one cell."""
     job = JOBS[cell.model]
     peers = cell.peers
     planner = make_planner(job, peers)
@@ -241,11 +246,17 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     last = states[-1]
     utilization = measure_utilization(first, last, peers * job.tokens_per_s)
     rounds = config.run.total_tokens / config.round_tokens / last.sizing.growth
-    run_s = config.run.total_tokens / (utilization * peers * job.tokens_per_s)
-    predicted = 100 * planner.predict(config).utilization
+    tokens_per_s = utilization * peers * job.tokens_per_s
+    steady_s = config.run.total_tokens / tokens_per_s
+    prediction = planner.predict(config)
+    began_ms = next(state.head_since_ms for state in states if state.open_rounds)
+    start_s = (first.head_since_ms - began_ms) / 1000
+    rest_s = (config.run.total_tokens - first.trained_tokens) / tokens_per_s
+    run_s = start_s + rest_s + prediction.last_audits_s
+    predicted = 100 * prediction.utilization
     percent = 100 * utilization
     error = _MAX_PREDICTION_ERROR * percent
-    settling = 100 * _measure_settling_s(states) / run_s
+    settling = 100 * _measure_settling_s(states) / steady_s
     closed = last.closed_rounds[-1]
     steps = rounds * closed.local_steps
     early_steps = _estimate_early_steps(last)
@@ -259,12 +270,14 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
         Figure("tokens per step", config.run.total_tokens / steps / 1e6, "million"),
         Figure("rounds", round(rounds)),
         Figure("bits", last.closed_rounds[-1].bits),
-        Figure("round time", run_s / rounds, "s"),
+        Figure("round time", steady_s / rounds, "s"),
         Figure("local steps", last.closed_rounds[-1].local_steps, most=MAX_AUDITED_STEPS),
         Figure("early steps", early_steps),
         Figure("time to settle", settling, "%", most=_MAX_SETTLING_PERCENT),
+        Figure("last audits", prediction.last_audits_s / 60, "min"),
         Figure("run time", run_s / 3600, "h"),
-        Figure("estimated speedup", speedup, least=_REQUIRED_SHARE * CELLS[cell]),
+        Figure("steady speedup", speedup, least=_REQUIRED_SHARE * CELLS[cell]),
+        Figure("estimated speedup", speedup * steady_s / run_s),
     )
     return [replace(each, name=f"{cell}: {each.name}") for each in figures]
 

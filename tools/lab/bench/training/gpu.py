@@ -35,8 +35,8 @@ _PLANNED = (
     *((name, "adamw", _RANK) for name in ("135M", "1B", "8B")),
     *((name, optimizer, 0) for name in ("135M", "1B") for optimizer in ("adamw", "muloco")),
 )
-_PACED = {"1B": (5, 16), "8B": (16,)}
-"""By model: the numbers of samples whose passes are timed."""
+_PACED_S = {5: 0.4, 16: 1.3}
+"""What `pace` simulates for a model of 1B, by the number of samples."""
 _OFFLOADED = (
     ("8B", 6, 16, None),
     ("32B", 12, 32, None),
@@ -151,12 +151,9 @@ def _time_passes(meter: Meter, folder: Path) -> Iterator[Figure]:
     from lab.gpu import trace
     from psyche_p2p.runs.creation.lora_defaults import with_quantization
 
-    for name, batches in _PACED.items():
-        config = with_quantization(trace.make_run(name, "adamw", _RANK), Quantization.NONE)
-        state = trace.open_traced(config, folder)
-        size = state.micro_batch
-        sample_s = trace.trace_round(state, meter, size).passes_s / size
-        for samples in batches:
-            yield Figure(f"{name}.{samples}", samples * sample_s, "s (estimated)")
-        del state
-        gc.collect()
+    config = with_quantization(trace.make_run("1B", "adamw", _RANK), Quantization.NONE)
+    state = trace.open_traced(config, folder)
+    sample_s = trace.trace_round(state, meter, state.micro_batch).passes_s / state.micro_batch
+    for samples, paced_s in _PACED_S.items():
+        seconds = samples * sample_s
+        yield Figure(f"1B.{samples}", seconds, "s (estimated)", 0.85 * paced_s, 1.15 * paced_s)

@@ -5,13 +5,13 @@ package's model, optimizer and codec. It sees 51 tokens per parameter, so its wi
 `pretrained` continues such a model on the State of the Union addresses.
 
 A share is the part of the gain in held-out loss that the same peers would give as full peers.
-Figures are the mean of three seeds. Learning rates were chosen on seed 0.
+Figures are the mean of --seeds. Learning rates were chosen on seed 0.
 
 The mixes `majority` and `minority`, named after their full peers, train on half as many tokens.
 They measure what the suffix gate and distillation between tiers give to each tier.
 
-This takes about 75 CPU minutes, and needs Debian's package dict-gcide. --quick runs only the
-pretrained mix, on one seed.
+One seed takes about 20 CPU minutes. This needs Debian's package dict-gcide. --quick runs only the
+pretrained mix.
 """
 
 import math
@@ -51,7 +51,6 @@ _MODEL = ModelConfig(
 )
 _LOCAL_STEPS = 4
 _HELDOUT_SAMPLES = 2048
-_SEEDS = 3
 _PHASE_A_SHARE, _RAMP_SHARE = 0.15, 0.25
 _PRETRAINING_STEPS, _PRETRAINING_BATCH, _PRETRAINING_RATE = 1024, 64, 0.02
 
@@ -95,7 +94,6 @@ class Mix:
 
 
 HALVES = Mix("halves", (0, 1, 1, 1), 128, 0.8)
-QUARTERS = Mix("quarters", (0, 0, 1, 1, 1, 2, 2, 2), 64, 0.75)
 PRETRAINED = Mix(
     "pretrained",
     HALVES.halvings,
@@ -108,7 +106,7 @@ PRETRAINED = Mix(
 )
 MAJORITY = Mix("majority", (0, 0, 0, 1), 64)
 MINORITY = Mix("minority", HALVES.halvings, 64)
-MIXES = {mix.name: mix for mix in (HALVES, QUARTERS, PRETRAINED, MAJORITY, MINORITY)}
+MIXES = {mix.name: mix for mix in (HALVES, PRETRAINED, MAJORITY, MINORITY)}
 
 
 @dataclass(frozen=True)
@@ -237,18 +235,27 @@ def compare_arms(experiments: Sequence[Experiment], mix: Mix) -> Iterator[Figure
 
 @click.command(help=__doc__, epilog="Example: tools/bench synergy --quick --check")
 @click.option(
-    "--seed", type=click.IntRange(0), default=1, show_default=True, help="The first of three seeds."
+    "--seed", type=click.IntRange(0), default=1, show_default=True, help="The first seed."
+)
+@click.option(
+    "--seeds", type=click.IntRange(1), default=1, show_default=True, help="The number of seeds."
 )
 @click.option(
     "--mix", "names", type=click.Choice(MIXES), multiple=True, help="Run only this mix. Repeatable."
 )
 @shared_options
 def bench(
-    seed: int, names: tuple[str, ...], quick: bool, keep: Path | None, as_json: bool, check: bool
+    seed: int,
+    seeds: int,
+    names: tuple[str, ...],
+    quick: bool,
+    keep: Path | None,
+    as_json: bool,
+    check: bool,
 ) -> ExitCode:
     torch.set_num_threads(1)
     with bench_folder(keep) as folder:
-        experiments = [Experiment(folder, seed + each) for each in range(1 if quick else _SEEDS)]
+        experiments = [Experiment(folder, seed + each) for each in range(seeds)]
         if not names:
             names = (PRETRAINED.name,) if quick else tuple(MIXES)
         mixes = [MIXES[name] for name in names]
