@@ -93,7 +93,7 @@ def test_pages_for_users_stay_within_their_word_budget(pattern: str, budget: int
 def test_hand_written_pages_stay_within_their_word_budget() -> None:
     texts = [page.read_text() for page in DOCS.rglob("*.md")]
     hand_written = [text for text in texts if not text.startswith("<!-- Generated")]
-    assert sum(len(text.split()) for text in hand_written) <= 57_500
+    assert sum(len(text.split()) for text in hand_written) <= 54_000
 
 
 @pytest.mark.parametrize(("name", "budget"), [("protocol.md", 13_000), ("peer-policy.md", 2000)])
