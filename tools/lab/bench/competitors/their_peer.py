@@ -6,6 +6,7 @@ That costs them no traffic, and divides the work perfectly after the kill.
 
 import fcntl
 import logging
+import multiprocessing
 import os
 import sys
 import time
@@ -166,6 +167,7 @@ def _scale_steps(model: Transformer, inner: Any) -> None:
 @contextmanager
 def open_hivemind(job: Job, peer: int, inner: Any) -> Iterator[Callable[[], Any]]:
     """Yield the step of `hivemind.Optimizer`, with local updates and averaging of the weights."""
+    multiprocessing.set_start_method("fork")  # its averager cannot be pickled
     # Its import compiles an activation function with TorchScript, which torch no longer has.
     with patch("torch.jit.script", lambda function: function, create=True):
         import hivemind
