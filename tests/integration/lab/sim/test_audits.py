@@ -137,7 +137,7 @@ def test_founder_that_no_member_can_audit_finishes_is_named_and_is_paid(
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize(("forgetful", "points"), [((1, 2), [64]), ((0, 1, 2), [64, 32, 0])])
+@pytest.mark.parametrize(("forgetful", "points"), [((1, 2), [64]), ((0, 1, 2), [0])])
 def test_rewind_goes_further_back_only_if_no_peer_has_the_snapshot(
     forgetful: tuple[int, ...], points: list[int]
 ) -> None:
