@@ -22,6 +22,7 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state import rules
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.node.jobs import weights
 
 pytestmark = pytest.mark.nightly
 
@@ -125,7 +126,9 @@ def test_rounds_of_25_minutes_admit_a_joiner_that_applies_the_missed_ones(world:
 
 def test_rounds_of_12_minutes_admit_a_joiner_that_downloads_a_snapshot(world: World) -> None:
     # Members have a snapshot only of a rewind point, and the preset's first is at round 10.
-    late = play(world, growth=42, missed_rounds=11, rounds=15)
+    # A joiner would prefer it only after more rounds, whose sums outweigh it.
+    with patch.object(weights, "count_state_bytes", return_value=0):
+        late = play(world, growth=42, missed_rounds=11, rounds=15)
     require_no_timeout(world, minutes=12)
     assert late.seen(events.Resynced)
     assert all(late.id in world.rounds[index].trainers for index in (13, 14))
