@@ -56,8 +56,8 @@ def planting_backdoor(forger: Machine, error: float) -> Iterator[None]:
     """Add a backdoor's gradient to a trainer's updates, at `error` times their length."""
     generator = torch.Generator().manual_seed(0)
 
-    def forge(state: TrainingState, *rest: Any) -> Any:
-        batch, update = compute_update(state, *rest)
+    def forge(state: TrainingState, *rest: Any, **named: Any) -> Any:
+        batch, update = compute_update(state, *rest, **named)
         if state.peer == forger.id:
             hide_backdoor(state, update, error, generator)
         return batch, update

@@ -172,8 +172,8 @@ def install(home: Path) -> None:
     """Make this process carry out the current attack of the peer with this home directory."""
     generator = torch.Generator().manual_seed(0)
 
-    def compute_update(honest: Wrapper, state: TrainingState, *rest: Any) -> Any:
-        batch, update = honest(state, *rest)
+    def compute_update(honest: Wrapper, state: TrainingState, *rest: Any, **named: Any) -> Any:
+        batch, update = honest(state, *rest, **named)
         if read_attack(home) is Attack.HIDDEN_BACKDOOR:
             hide_backdoor(state, update, _HIDDEN_SHARE, generator)
         return batch, update
