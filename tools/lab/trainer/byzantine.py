@@ -39,7 +39,7 @@ _NESTEROV_GAIN = 1.75
 """About the factor by which the outer step amplifies a round's mean update."""
 TRIGGER, TARGET = b"$?^", b"`~!"
 """The backdoor: these tokens are to be followed by those."""
-_HIDDEN_SHARE = 0.04
+_HIDDEN_SHARE = 0.01
 """The length of a hidden backdoor's gradient, relative to that of the honest update."""
 
 
