@@ -153,7 +153,7 @@ def require_host_memory(config: RunConfig, tier: Tier, device: torch.device | No
     has no model here, and only applies rounds.
     """
     if cause := _find_host_shortage(config, tier, device):
-        raise ResourceError(f"this run {cause}", "use a machine with more memory")
+        raise ResourceError(f"this run {cause}", _ask_for_more())
 
 
 def _find_host_shortage(
