@@ -353,7 +353,7 @@ def verify_as_outsider(community: Community) -> None:
     forger = community.peers[_FORGER].tally.peer
     start = outsider.count_output()
     with outsider.doing(f"{line} --trainer {forger}") as verifying:
-        assert verifying.wait(TIMEOUT_S) == exit_code
+        assert verifying.wait(TIMEOUT_S) == ExitCode.INCOMPLETE  # no other trainer was checked
     (named,) = re.findall("^DIFFERS.*", outsider.output.read_text()[start:], re.MULTILINE)
     assert str(forger) in named
 
