@@ -9,11 +9,11 @@ from pathlib import Path
 import click
 import pytest
 from click.testing import CliRunner
-from lab.bench import report
+from lab import report
 from lab.bench.__main__ import BENCHMARKS, bench
 from lab.bench.figures import Figure, RegressionBaseline, print_figures, remember
-from lab.bench.report import check_bounds
 from lab.experiments.__main__ import experiments
+from lab.report import check_bounds
 from lab.sim.__main__ import simulate
 
 from psyche_p2p.common.errors import ExitCode

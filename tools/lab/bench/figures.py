@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from lab.bench.report import check_bounds, check_option, report
+from lab.report import check_bounds, check_option, report
 from psyche_p2p.cli.options import PATH, with_options
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.files import write_atomically

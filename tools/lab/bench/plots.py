@@ -19,8 +19,8 @@ from typing import Any
 import click
 import numpy as np
 
-from lab.bench.report import check_bounds
 from lab.plot import COLOURS, GREY, Axis, BarChart, LineChart
+from lab.report import check_bounds
 from psyche_p2p.common.errors import ExitCode, LocalError
 
 DOCS = Path(__file__).parents[3] / "docs"

@@ -8,7 +8,6 @@ from pathlib import Path
 import click
 
 from lab.attacks.catalogue import BYZANTINE_PEER
-from lab.bench.report import check_bounds, check_option
 from lab.localnet.display import Display, laggards, make_display
 from lab.localnet.network import LocalNetwork
 from lab.localnet.options import (
@@ -24,6 +23,7 @@ from lab.localnet.options import (
 from lab.localnet.peer import LEAVE_S, Peer, end_all
 from lab.localnet.plan import Plan, make_run_config, require_tiers
 from lab.nat.routers import Internet, Nat
+from lab.report import check_bounds, check_option
 from lab.soak.attacks import AttackRotation
 from lab.soak.faults import FaultInjector, most_away
 from lab.soak.report import Gauge, Report, make_report, report_lines

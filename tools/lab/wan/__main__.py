@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from lab.bench.report import check_bounds, check_option
+from lab.report import check_bounds, check_option
 from lab.wan import probe
 from lab.wan.links import DEFAULT_QUEUE_MS, PathProfile, parse_loss, parse_profile
 from lab.wan.network import DEFAULT_MTU, Wan

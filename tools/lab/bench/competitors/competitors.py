@@ -46,8 +46,8 @@ from lab.bench.figures import (
 )
 from lab.bench.network import bench_folder
 from lab.bench.plots import SEEDS, Line, Results, redraw
-from lab.bench.report import report
 from lab.localnet.options import stop_on_signals
+from lab.report import report
 from lab.simulate_training import train_dense
 from lab.text import tokenize_speeches
 from psyche_p2p.common.errors import ExitCode, LocalError

@@ -38,8 +38,8 @@ from lab.bench.goodput.account import Account, Use, find_median_wait_s
 from lab.bench.goodput.cheater import CHEATER, CHEATS, catch_cheater
 from lab.bench.goodput.churn import HOUR_S, RESTART_S, draw_churn, sum_online_s
 from lab.bench.goodput.night import CASES, SAMPLE_SCALE, open_night
-from lab.bench.report import check_option
 from lab.bench.scaling.utilization import JOBS
+from lab.report import check_option
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import RunConfig

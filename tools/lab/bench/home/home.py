@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 import click
 
 from lab.bench.figures import Figure, print_figures, seed_option
-from lab.bench.report import check_option
+from lab.report import check_option
 from psyche_p2p.common.errors import ExitCode
 
 

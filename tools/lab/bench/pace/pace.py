@@ -35,8 +35,8 @@ from lab.bench.pace.workloads import (
     require_two_cores,
     split_cores,
 )
-from lab.bench.report import check_option
 from lab.localnet.options import stop_on_signals
+from lab.report import check_option
 from lab.wan.cable import Plug, lay_cable, limit_rate
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import ExitCode, LocalError

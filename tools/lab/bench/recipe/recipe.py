@@ -36,7 +36,7 @@ from lab.bench.figures import (
 )
 from lab.bench.network import bench_folder
 from lab.bench.recipe.tasks import TRL, Data, Ours, Side, Task
-from lab.bench.report import report
+from lab.report import report
 from psyche_p2p.common.errors import ExitCode
 
 _MAX_GAP_PERCENT = 5.0

@@ -22,13 +22,13 @@ from statistics import fmean
 import click
 
 from lab.bench.network import bench_folder
-from lab.bench.report import check_option, report
 from lab.localnet.display import Lines
 from lab.localnet.network import LocalNetwork, Supervisor
 from lab.localnet.options import stop_on_signals
 from lab.localnet.outcome import MAX_LEAP, Outcome
 from lab.localnet.peer import Peer
 from lab.localnet.plan import Plan, make_run_config
+from lab.report import check_option, report
 from lab.text import prepare_speeches
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.common.errors import LocalError

@@ -18,8 +18,8 @@ from pathlib import Path
 import click
 
 from lab.bench.figures import Figure, RegressionBaseline, print_figures, seed_option
-from lab.bench.report import check_option
 from lab.no_samples import NoSamples
+from lab.report import check_option
 from lab.sim.network import LinkModel
 from lab.sim.peer import SimPeer
 from lab.sim.schedule import Schedule

@@ -21,9 +21,9 @@ from tempfile import TemporaryDirectory
 import click
 
 from lab.bench.figures import Figure, RegressionBaseline, print_figures
-from lab.bench.report import check_option
 from lab.gpu.meter import Meter
 from lab.gpu.plug import plug_in, why_unavailable
+from lab.report import check_option
 from psyche_p2p.common.errors import ExitCode, ResourceError
 from psyche_p2p.common.ids import Helper
 from psyche_p2p.config import Quantization

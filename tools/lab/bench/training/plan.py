@@ -27,10 +27,10 @@ import click
 
 from lab.bench.figures import Figure
 from lab.bench.network import bench_folder
-from lab.bench.report import check_bounds, check_option, report
 from lab.localnet.options import stop_on_signals
 from lab.localnet.plan import PSYCHE_PEER
 from lab.processes import take_peaks
+from lab.report import check_bounds, check_option, report
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import ExitCode, LocalError
 
