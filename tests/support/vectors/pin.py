@@ -8,7 +8,7 @@ from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.crypto.hashing import hash_bytes
 from tests.support.paths import SUPPORT
 
-RELEASED_VERSION = 15
+RELEASED_VERSION = 16
 """The protocol version of the latest release, whose vectors cannot be amended."""
 PIN_FILE = Path(__file__).parent / "pin.json"
 COMMAND = "PYTHONPATH=tools python -m tests.support.vectors.regenerate"
