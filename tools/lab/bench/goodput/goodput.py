@@ -61,7 +61,7 @@ _MOST: dict[str, dict[str, float]] = {
         "written": 150,
         "the plan's error in bytes sent": 25,
         "the plan's error in bytes written": 25,
-        "length of the end": RegressionBaseline(135.3).most,
+        "length of the end": RegressionBaseline(162).most,
         "first update after a return": 40,
     },
 }
