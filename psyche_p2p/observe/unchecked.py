@@ -11,6 +11,7 @@ from psyche_p2p.common.events import AuditCoverage, DifferenceReported, Finding,
 from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import find_clean_round
+from psyche_p2p.coordinator.rewinds import is_rewinding
 from psyche_p2p.observe.notices import advise_ban, advise_rollback
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.wire import Phase
@@ -76,11 +77,14 @@ def review_work(
         else:
             continue
         named.append(account)
+    total = state.trained_samples
+    if is_rewinding(state):  # until it is final, the counts and perhaps our weights are the old
+        total = sum(account.samples_since[0] for account in trainers)
     return WorkReviewed(
         coverage,
         peers=tuple(account.peer for account in named),
         names=tuple(account.name for account in named),
-        shares=tuple(account.samples_since[0] / state.trained_samples for account in named),
+        shares=tuple(account.samples_since[0] / total for account in named),
         findings=tuple(findings),
         remedies=tuple(_advise(state, seen, account) for account in named),
     )

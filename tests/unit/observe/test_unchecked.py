@@ -12,7 +12,7 @@ from psyche_p2p.node.status.reporting import summarize_log
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.observe.unchecked import describe_unchecked, review_work
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.records import Account
+from psyche_p2p.wire.records import Account, RewindRound
 from tests.support.coordinator.closing import in_training
 
 ANNA, BEN = (Identity.from_seed(bytes([number]) * 32).peer_id for number in range(2))
@@ -54,6 +54,22 @@ def test_a_convict_is_named_unless_all_its_work_was_rolled_back(
     review = review_work(replace(state, accounts=accounts), RunHistory(), ())
     assert review.peers == named
     assert not any(review.remedies)
+
+
+def test_a_convict_keeps_its_share_until_the_rollback_is_final(state: State) -> None:
+    """A peer that leaves meanwhile may save the weights from before."""
+    convict = replace(make_account(BEN, 25), is_banned=True, failed_round=RoundIndex(3))
+    rewinding = replace(
+        state,
+        phase=Phase.COOLDOWN,
+        accounts=state.accounts.updated({BEN: convict}),
+        open_rounds=(),
+        next_round=RoundIndex(6),
+        rewinds=(RewindRound(RoundIndex(5), RoundIndex(0)),),
+        trained_samples=0,
+    )
+    review = review_work(rewinding, RunHistory(), ())
+    assert (review.peers, review.shares) == ((BEN,), (0.25,))
 
 
 def test_only_a_peer_that_saw_the_end_names_trainers_for_their_last_audit(state: State) -> None:
