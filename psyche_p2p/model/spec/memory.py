@@ -61,8 +61,11 @@ _FSDP_COPIES = 2
 """The further copies of its share of the model that a rank holds: FSDP's weights and gradients."""
 _UPDATE_BYTES = 2
 """The bytes per parameter of this trainer's quantized updates that are not applied yet."""
-_TORCH_BYTES = 380 << 20
+_TORCH_BYTES = 540 << 20
+"""The memory of torch's CUDA build, which pip installs on Linux, without a GPU's driver."""
 _TRANSFORMERS_BYTES = 130 << 20
+_PRETRAINED_BYTES = 110 << 20
+"""The further memory of the libraries in a run with a pretrained model."""
 _CUDA_BYTES = 128 << 20  # workspaces of libraries, and the temporaries of quantizing
 _VOCABULARY_BYTES = 1 << 10
 """The bytes that a tokenizer takes per token of its vocabulary."""
@@ -177,7 +180,8 @@ def estimate_process_bytes(model: ModelConfig) -> int:
     """Estimate the memory of a trainer's libraries and tokenizer."""
     if not model.pretrained.config and count_parameters(model) < _PLAIN_PARAMETERS:
         return _TORCH_BYTES
-    return _TORCH_BYTES + _TRANSFORMERS_BYTES + _VOCABULARY_BYTES * model.vocab_size
+    need = _TORCH_BYTES + _TRANSFORMERS_BYTES + _VOCABULARY_BYTES * model.vocab_size
+    return need + _PRETRAINED_BYTES if model.pretrained.config else need
 
 
 def estimate_bytes(

@@ -49,8 +49,6 @@ from psyche_p2p.node.storage.capacity import (
 
 _NODE_BYTES = 200 << 20
 """The bytes of memory that the node and its libp2p daemon take, apart from updates."""
-_GPU_LIBRARY_BYTES = 160 << 20
-"""What a trainer loads only for a GPU, measured with a simulated one, and so without a driver."""
 _UPDATE_COPIES = 8
 """The number of updates that the node has in memory at one time, to validate and serve them."""
 _FURTHER_COPIES = 2
@@ -304,8 +302,7 @@ def estimate_gpu_peer_bytes(config: RunConfig, tier: Tier, helper: Helper | None
 
     That includes Muon's momentum, for which a small GPU has no room.
     """
-    libraries_bytes = estimate_process_bytes(config.model) + _GPU_LIBRARY_BYTES
-    own_bytes = libraries_bytes + estimate_host_bytes(config, tier)
+    own_bytes = estimate_process_bytes(config.model) + estimate_host_bytes(config, tier)
     momentum_bytes = count_momentum_bytes(config, tier, Device("cuda"), helper)
     audit_bytes = estimate_replay_bytes(config, tier)
     return estimate_node_bytes(config) + own_bytes + momentum_bytes + audit_bytes

@@ -18,6 +18,7 @@ from psyche_p2p.model.checkpoint import offload
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn import quantized
+from psyche_p2p.model.spec.memory import estimate_process_bytes
 from psyche_p2p.model.spec.placement import count_quantized_bytes
 from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerProcess
 from psyche_p2p.runs.creation.lora_defaults import with_quantization
@@ -178,7 +179,8 @@ async def test_truncated_base_file_stops_the_peer_with_one_line_after_sigbus(sta
     """A real trainer process, which offloads because of its --max-memory."""
     sizes = {"hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 6}
     config, options = make_run(stage, "qwen2", Quantization.NONE, torch.bfloat16, **sizes)
-    setup = replace(make_setup(stage.folder, config, 0, **options), max_memory_bytes=740 * 10**6)
+    limit_bytes = estimate_process_bytes(config.model) + 205 * 10**6
+    setup = replace(make_setup(stage.folder, config, 0, **options), max_memory_bytes=limit_bytes)
     path = stage.folder / "model" / "model.safetensors"
     async with TrainerClient(TrainerProcess, setup) as trainer:
         assert (await trainer.started()).offloaded_layers

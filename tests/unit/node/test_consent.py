@@ -257,7 +257,7 @@ def test_memory_shown_is_the_trainers_and_the_nodes(options: PeerOptions) -> Non
 
 @pytest.mark.parametrize(
     ("tier", "expected"),
-    [(0, "needs 12 GB of RAM, including audits"), (None, "1.5 GB, and 4.5 GB while it recomputes")],
+    [(0, "needs 12 GB of RAM, including audits"), (None, "1.5 GB, and 4.7 GB while it recomputes")],
 )
 def test_question_states_the_ram_of_a_gpu_peer_and_of_a_witness(
     options: PeerOptions, tier: Tier | None, expected: str

@@ -151,7 +151,8 @@ def test_trainer_whose_transformers_computes_otherwise_names_the_version(tmp_pat
 def test_run_that_exceeds_host_memory_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sections: dict[str, Any], only_applies: bool
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.training.devices.memory._free_on_machine", lambda: 530 << 20)
+    free_bytes = estimate_process_bytes(make_config().model) + (150 << 20)
+    monkeypatch.setattr("psyche_p2p.training.devices.memory._free_on_machine", lambda: free_bytes)
     setup = make_setup(tmp_path, make_config(**sections), 0, only_applies=only_applies)
     with pytest.raises(ResourceError, match="of host memory, the host has"):
         (open_replica_state if only_applies else open_training_state)(setup)

@@ -43,6 +43,7 @@ from psyche_p2p.config import RunConfig, decode_run_config, run_id
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
 from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.model.spec.memory import _TORCH_BYTES
 from psyche_p2p.model.spec.tokenizer_files import list_shared_files
 from psyche_p2p.node.jobs.local_model import load_model
 from psyche_p2p.node.options import PeerOptions
@@ -69,7 +70,7 @@ from tests.support.node.hostile.internet import PRIVATE_ADDRESS, PRIVATE_HOST, I
 from tests.support.node.hostile.monitor import PEERS, SANDBOX, Monitor, Permissions
 
 FREE_BYTES = 100 << 20
-"""The machine's free disk, and its free memory beside the 300 MiB planned for torch."""
+"""The machine's free disk, and its free memory beside what is planned for torch."""
 _MEMORY_LIMIT_BYTES = 2 * FREE_BYTES  # the model and the overhead are each checked against it
 _CPU_LIMIT_S = 10.0
 _LONGEST_REFUSAL = 4000
@@ -94,12 +95,14 @@ class Machine:
         """Misbehaves in the run's directory, to show that the monitor notices."""
         sandbox = Worker(SANDBOX)
         mirror = SimpleNamespace(address=_PEERS_URL, addresses=(f"{_PEERS_URL}0/",))
+        free_bytes = _TORCH_BYTES + FREE_BYTES
         for target, value in {
             "socket.getaddrinfo": self.internet.getaddrinfo,
             "socket.create_connection": self.internet.create_connection,
             "shutil.disk_usage": lambda _: SimpleNamespace(free=FREE_BYTES),
-            "psyche_p2p.training.devices.memory._free_on_machine": lambda: (380 << 20) + FREE_BYTES,
+            "psyche_p2p.training.devices.memory._free_on_machine": lambda: free_bytes,
             "psyche_p2p.model.spec.memory._TRANSFORMERS_BYTES": 0,  # imported already
+            "psyche_p2p.model.spec.memory._PRETRAINED_BYTES": 0,
             "psyche_p2p.model.hf.sandbox.open_sandbox": lambda: sandbox,
             "httpcore2.ConnectionPool": partial(
                 httpcore2.ConnectionPool, ssl_context=PlainTls(ssl.PROTOCOL_TLS_CLIENT)
