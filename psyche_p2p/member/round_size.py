@@ -155,6 +155,8 @@ def predict_size(
 ) -> tuple[int, int]:
     """Return the growth at which a run of several trainers settles, and its usual early steps.
 
+    A plan counts on at most three quarters of the steps being early, though trainers may take more.
+
     Args:
         estimate_training_ms: Gives the training time of a round of some growth.
     """

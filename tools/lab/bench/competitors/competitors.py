@@ -66,7 +66,7 @@ RECIPES = {
 _MIN_SPEEDUP = 2.05
 _MAX_PAUSE_S = 4.0
 """The bounds on our peers in the first case."""
-_MIN_SPEEDUP_RATIOS = {TORCHFT: RegressionBaseline(0.884).least, HIVEMIND: 1.0}
+_MIN_SPEEDUP_RATIOS = {TORCHFT: RegressionBaseline(0.919).least, HIVEMIND: 1.0}
 """Our training speedup as a fraction of each competitor's."""
 _PART = "competitors"
 _BASELINE_LENGTHS = (3 / 8, 5 / 8, 1.0)

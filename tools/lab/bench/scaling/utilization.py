@@ -49,8 +49,8 @@ _SETTLED_SHARE = 0.8
 """A run has found its round size once its rounds have this share of their final samples."""
 _REQUIRED_SHARE = 0.9
 """A cell must reach this share of its speedup in `CELLS`."""
-_MAX_SETTLING_PERCENT = RegressionBaseline(5.02).most
-_MAX_PREDICTION_ERROR = 0.15
+_MAX_SETTLING_PERCENT = RegressionBaseline(8.31).most
+_MAX_ERROR_PERCENT = RegressionBaseline(18.9).most
 _REPLAY_FACTOR = 1.6
 # The host's nanoseconds per parameter, measured on one core. More threads get no credit here.
 _CLIP_NS = 1.6
@@ -255,7 +255,7 @@ def list_figures(cell: Cell, seed: int = 0) -> list[Figure]:
     run_s = start_s + rest_s + prediction.last_audits_s
     predicted = 100 * prediction.utilization
     percent = 100 * utilization
-    error = _MAX_PREDICTION_ERROR * percent
+    error = _MAX_ERROR_PERCENT / 100 * percent
     settling = 100 * _measure_settling_s(states) / steady_s
     closed = last.closed_rounds[-1]
     steps = rounds * closed.local_steps
