@@ -361,7 +361,7 @@ def test_lora_run_of_a_large_model_reads_only_its_first_layers(
     monkeypatch.setattr(run_create, "available_bytes", lambda _: 500_000)
     monkeypatch.setattr(measure, "_MAX_PARAMETERS", 0)
     whole = create(deep, tmp_path / "a.txt", tmp_path / "whole", "--full")
-    assert "use LoRA: with --lora-rank 8 without --full a trainer needs 0.5" in str(whole.exception)
+    assert "use LoRA: with --lora-rank 8 without --full a trainer needs 0.8" in str(whole.exception)
     assert not read
     result = create(deep, tmp_path / "a.txt", tmp_path / "run")
     assert result.exit_code == 0, result.output + repr(result.exception)
