@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from statistics import fmean
 
 import pytest
 import torch
@@ -21,6 +22,12 @@ MANY_STEPS = "optimizer.local_steps=16", "rounds.global_batch_size=64"
 FORGED_ROUNDS = 4
 
 
+def find_loss(world: World, round_: int) -> float:
+    """Return the loss of a round's whole batch. One trainer's part varies more than it falls."""
+    parts = [part for machine in world.machines for part in machine.seen(Trained, round=round_)]
+    return fmean([part.loss for part in parts], [part.tokens for part in parts])
+
+
 def play_push(world: World, monkeypatch: pytest.MonkeyPatch, shards: int) -> float:
     """Return the loss's highest rise while one of four trainers erases the last norm layer."""
     model = tiny_run().model
@@ -32,13 +39,13 @@ def play_push(world: World, monkeypatch: pytest.MonkeyPatch, shards: int) -> flo
 
     monkeypatch.setattr("lab.attacks.forgery.push", push)
     groups = f"committee.group_size={4 // shards}"
-    founder, *_, cheater = start_with_attacker(world, (0, 0, 1, 0), NO_AUDITS, *MANY_STEPS, groups)
+    *_, cheater = start_with_attacker(world, (0, 0, 1, 0), NO_AUDITS, *MANY_STEPS, groups)
     world.until_round(3)
     cheater.attack(Attack.CONSTANT_PUSH)
     world.pass_rounds(FORGED_ROUNDS)
     assert cheater.id in world.rounds[world.last_round].trainers
     world.expect_one_root()
-    before, *later = (event.loss for event in founder.seen(Trained) if event.round >= 3)
+    before, *later = (find_loss(world, round_) for round_ in range(3, world.last_round + 1))
     return max(later) - before
 
 
