@@ -8,7 +8,7 @@ from typing import Literal
 
 _PROC = Path("/proc")
 _KIB = 1024
-Role = Literal["trainer", "node", "daemon"]
+Role = Literal["trainer", "daemon"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,20 +22,22 @@ class Sample:
     threads: int
 
 
-def list_descendants(pid: int) -> dict[int, Role]:
-    """Return a peer's processes from `pid` down, with their roles."""
+def list_descendants(pid: int) -> dict[int, Role | None]:
+    """Return a peer's processes from `pid` down, with their roles.
+
+    Others than the trainer and the daemon have none, such as Python's resource tracker.
+    """
     folder = _PROC / str(pid)
     try:
         argv = (folder / "cmdline").read_text().split("\0")
         below = _list_children(folder)
     except OSError:  # it has exited
         return {}
-    role: Role = "trainer"
+    found: dict[int, Role | None] = {pid: None}
     if Path(argv[0]).name == "p2pd":
-        role = "daemon"
-    elif "psyche_p2p.cli" in argv:
-        role = "node"
-    found = {pid: role}
+        found[pid] = "daemon"
+    elif "psyche_p2p.training" in argv:
+        found[pid] = "trainer"
     for child in below:
         found |= list_descendants(child)
     return found
@@ -43,12 +45,7 @@ def list_descendants(pid: int) -> dict[int, Role]:
 
 def children(pid: int) -> dict[str, int]:
     """Return the pids of a peer's child processes, keyed "trainer" and "daemon"."""
-    by_role = {}
-    for child in map(int, (_PROC / f"{pid}/task/{pid}/children").read_text().split()):
-        argv = (_PROC / f"{child}/cmdline").read_bytes().split(b"\0")
-        name = Path(argv[0].decode()).name
-        by_role["daemon" if name == "p2pd" else "trainer"] = child
-    return by_role
+    return {role: child for child, role in list_descendants(pid).items() if role}
 
 
 def sample(pid: int) -> Sample | None:

@@ -15,7 +15,7 @@ from lab.localnet.options import config_option, parse_tiers, stop_on_signals
 from lab.localnet.peer import Peer
 from lab.localnet.plan import Plan, make_run_config, require_tiers
 from lab.plot import plot_lines
-from lab.processes import list_descendants, take_peaks
+from lab.processes import children, take_peaks
 from lab.text import prepare_speeches
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import PATH, changes_option
@@ -190,10 +190,8 @@ class _MemoryMeter(Lines):
 
 def _take_trainer_peak(peer: Peer) -> int | None:
     """Return the peak RSS of a peer's trainer process since the last call; None without /proc."""
-    for pid, role in list_descendants(peer.pid).items():
-        if role == "trainer" and (peaks := take_peaks(pid)):
-            return peaks[0]
-    return None
+    pid = children(peer.pid).get("trainer")
+    return next(iter(take_peaks(pid)), None) if pid else None
 
 
 def _run(cell: Cell, plan: Plan, config: RunConfig, work: Path) -> Record:
