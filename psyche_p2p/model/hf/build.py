@@ -5,8 +5,9 @@ Outside the sandbox, a stranger's config may come here only after the sandbox ha
 
 import json
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from importlib.util import find_spec
 from inspect import signature
 from pathlib import Path
 from typing import Any, NoReturn
@@ -19,6 +20,9 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.model.hf.hub import hub_offline
 
+_KERNEL_LOADERS = ("transformers.integrations.hub_kernels.get_kernel_hub", "kernels.get_kernel")
+"""transformers' name for the function, and its own. The import of some models calls the latter."""
+
 
 @contextmanager
 def without_remote_code() -> Iterator[None]:
@@ -27,8 +31,10 @@ def without_remote_code() -> Iterator[None]:
     def refuse(name: str, **_options: Any) -> NoReturn:
         raise ModelError(f"it would load the kernel {name!r}")
 
-    target = "transformers.integrations.hub_kernels.get_kernel_hub"
-    with hub_offline(), patch(target, refuse, create=True):  # it exists only beside `kernels`
+    with hub_offline(), ExitStack() as stack:
+        if find_spec("kernels"):
+            for loader in _KERNEL_LOADERS:
+                stack.enter_context(patch(loader, refuse, create=True))
         yield
 
 
@@ -60,6 +66,8 @@ def load_pretrained(folder: Path, **options: Any) -> Any:
     import transformers as hf
 
     config = hf.AutoConfig.from_pretrained(folder, trust_remote_code=False)
+    with without_remote_code():
+        find_model_class(config)  # imports the model's code
     is_causal = type(config) in hf.MODEL_FOR_CAUSAL_LM_MAPPING
     auto_class: Any = hf.AutoModelForCausalLM if is_causal else hf.AutoModelForImageTextToText
     return auto_class.from_pretrained(folder, trust_remote_code=False, **options)

@@ -161,3 +161,25 @@ def find_refusal(values: dict[str, Any]) -> str | None:
     except ModelError as error:
         return error.cause
     return None
+
+
+@pytest.mark.ci_cases("load")
+@pytest.mark.parametrize("way", ["build", "load"])
+def test_importing_a_models_code_loads_no_kernel(tmp_path: Path, way: str) -> None:
+    """GPT-Neo's module looks for flash attention by downloading and running it."""
+    values = {"model_type": "gpt_neo", "hidden_size": 16, "vocab_size": 16}
+    (tmp_path / "config.json").write_text(json.dumps(values))
+    calls = {
+        "build": f"build_model({values})",
+        "load": "load_pretrained(Path())",
+    }
+    code = (
+        "import contextlib, kernels, sys\n"
+        "from pathlib import Path\n"
+        "from psyche_p2p.model.hf.build import build_model, load_pretrained\n"
+        "kernels.get_kernel = lambda name, **_: sys.exit(f'loaded {name}')\n"
+        "with contextlib.suppress(OSError):\n"  # the directory has no weights
+        f"    {calls[way]}\n"
+        "assert 'transformers.models.gpt_neo.modeling_gpt_neo' in sys.modules\n"
+    )
+    subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)
