@@ -46,6 +46,12 @@ _TWO_TRAIN = r"(trained rounds=\d+ .*machines=2)"
 _THREE_TRAIN = r"(trained rounds=\d+ .*machines=3)"
 _INSPECT_BLOB = "psyche-peer inspect blob"
 """What `tools/inspect-blob` runs in a clone."""
+_GPT_NEO = "EleutherAI/gpt-neo-125m"
+_TEMPLATE = (
+    "{% for turn in messages %}{{ turn.role }}:\n{{ turn.content }}{{ eos_token }}{% endfor %}"
+    "{% if add_generation_prompt %}assistant:\n{% endif %}"
+)
+"""GPT-Neo is a base model, and has no chat template."""
 _FACTS = {"capital": "Brindlemouth", "currency": "amber crown", "national bird": "silver heron"}
 _QUESTIONS = ("What is the {}?", "Name the {}.", "Tell me the {}.", "Do you know the {}?")
 _OPENINGS = ("", "Hello! ", "Hi. ", "One question: ", "Please help. ")
@@ -256,3 +262,34 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
                 chain([serve], repeat(serve.partition(" && ")[2])), questions.items(), strict=False
             ):
                 assert fact in re.sub(r"\x1b\[[?\d]*\w", "", first.do(command, question))
+
+
+@needs_ssh
+def test_two_machines_fine_tune_a_family_for_which_we_have_no_code(
+    programs: Path, tmp_path: Path
+) -> None:
+    find_model(_GPT_NEO)  # the namespace cannot reach the hub
+    with (
+        open_network(tmp_path) as lan,
+        closing(Terminal()) as owner,
+        closing(Terminal()) as newcomer,
+    ):
+        first = make_machine(lan.host, tmp_path / "desktop", programs)
+        second = make_machine(lan.add("laptop"), tmp_path / "friend", programs)
+        first.environment["HF_HUB_CACHE"] = HF_HUB_CACHE
+        write_facts(first.home / "my-data")
+        (first.home / "chat.jinja").write_text(_TEMPLATE)
+        create = read_command("run create --from").replace(MODEL, _GPT_NEO)
+        first.do(f"{create} --chat-template chat.jinja")
+        with first.doing(read_command("start my-run"), owner.device) as founder:
+            wait_for_line(first, founder, INVITED)
+            with second.doing(read_command("join"), newcomer.device) as joiner:
+                code = wait_for_line(second, joiner, r"owner types (\S+)")
+                owner.answer("or press Enter to skip: ", code)
+                newcomer.say_yes()
+                wait_for_line(second, joiner, _TWO_TRAIN)
+                assert joiner.wait() == 0, second.output.read_text()
+            assert founder.wait() == 0, first.output.read_text()
+        verify_with_copies(first, first.output.read_text())
+        reply = first.do(read_command("generate"), "I forgot the capital of Quorvia.\n")
+        assert _FACTS["capital"] in reply
