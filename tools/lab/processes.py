@@ -4,11 +4,9 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
 _PROC = Path("/proc")
 _KIB = 1024
-Role = Literal["trainer", "daemon"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,30 +20,27 @@ class Sample:
     threads: int
 
 
-def list_descendants(pid: int) -> dict[int, Role | None]:
-    """Return a peer's processes from `pid` down, with their roles.
-
-    Others than the trainer and the daemon have none, such as Python's resource tracker.
-    """
-    folder = _PROC / str(pid)
+def list_descendants(pid: int) -> list[int]:
+    """Return a peer's processes from `pid` down."""
     try:
-        argv = (folder / "cmdline").read_text().split("\0")
-        below = _list_children(folder)
+        below = _list_children(_PROC / str(pid))
     except OSError:  # it has exited
-        return {}
-    found: dict[int, Role | None] = {pid: None}
-    if Path(argv[0]).name == "p2pd":
-        found[pid] = "daemon"
-    elif "psyche_p2p.training" in argv:
-        found[pid] = "trainer"
-    for child in below:
-        found |= list_descendants(child)
-    return found
+        return []
+    return [pid, *(each for child in below for each in list_descendants(child))]
 
 
 def children(pid: int) -> dict[str, int]:
-    """Return the pids of a peer's child processes, keyed "trainer" and "daemon"."""
-    return {role: child for child, role in list_descendants(pid).items() if role}
+    """Return the pids of a peer's child processes, keyed "trainer" and "daemon".
+
+    A trainer may be any program. Python's resource tracker is a child too, and is left out.
+    """
+    by_role = {}
+    for child in map(int, (_PROC / f"{pid}/task/{pid}/children").read_text().split()):
+        command = (_PROC / f"{child}/cmdline").read_text()
+        if "multiprocessing.resource_tracker" not in command:
+            name = Path(command.partition("\0")[0]).name
+            by_role["daemon" if name == "p2pd" else "trainer"] = child
+    return by_role
 
 
 def sample(pid: int) -> Sample | None:

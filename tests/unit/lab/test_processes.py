@@ -8,15 +8,15 @@ from contextlib import ExitStack
 from lab.processes import children
 
 
-def test_the_trainer_is_known_by_its_command_and_not_by_its_position() -> None:
+def test_the_trainer_is_not_mistaken_for_the_resource_tracker() -> None:
     with ExitStack() as stack:
-        _, trainer, _ = (
+        trainer, _ = (
             stack.enter_context(
                 subprocess.Popen(
                     [sys.executable, "-c", "import sys; sys.stdin.read()", name],
                     stdin=subprocess.PIPE,
                 )
             )
-            for name in ("resource_tracker", "psyche_p2p.training", "psyche_p2p.training.ranks")
+            for name in ("any.trainer", "multiprocessing.resource_tracker")
         )
         assert children(os.getpid())["trainer"] == trainer.pid

@@ -190,8 +190,10 @@ class _MemoryMeter(Lines):
 
 def _take_trainer_peak(peer: Peer) -> int | None:
     """Return the peak RSS of a peer's trainer process since the last call; None without /proc."""
-    pid = children(peer.pid).get("trainer")
-    return next(iter(take_peaks(pid)), None) if pid else None
+    try:
+        return take_peaks(children(peer.pid)["trainer"])[0]
+    except OSError, LookupError:  # it has exited
+        return None
 
 
 def _run(cell: Cell, plan: Plan, config: RunConfig, work: Path) -> Record:
