@@ -52,6 +52,7 @@ _EXPECTED_SKIPS = (
     "this machine has a GPU",
     "this machine has a CUDA device",
     "this user may write anywhere",
+    "PSYCHE_TEST_VLLM names no vLLM server",
 )
 """With PSYCHE_TEST_SKIPS=fail, only these reasons and the `gpu` marker excuse a skip."""
 
