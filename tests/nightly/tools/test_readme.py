@@ -134,6 +134,12 @@ def make_machine(computer: Computer, home: Path, programs: Path) -> Machine:
     return Machine([*computer.prefix, *rename], home, programs)
 
 
+def admit(owner: Terminal, joiner: Machine, peer: subprocess.Popen[bytes], own: Terminal) -> None:
+    """Type a joining peer's code at the owner's terminal, and then consent at the joiner's own."""
+    owner.answer("or press Enter to skip: ", wait_for_line(joiner, peer, r"owner types (\S+)"))
+    own.say_yes()
+
+
 @needs_ssh
 def test_network_with_tiers_waits_for_its_full_model_and_finishes(
     programs: Path, tmp_path: Path
@@ -153,9 +159,7 @@ def test_network_with_tiers_waits_for_its_full_model_and_finishes(
             terminal = enter(closing(Terminal()))
             line = read_command(command).replace("<addr>", address)
             process = enter(machine.doing(line, terminal.device))
-            code = wait_for_line(machine, process, r"owner types (\S+)")
-            owner.answer("or press Enter to skip: ", code)
-            terminal.say_yes()
+            admit(owner, machine, process, terminal)
             return machine, process
 
         _, full_peer = join("full", "start .* --tier 0")
@@ -217,9 +221,7 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
         with first.doing(read_command("start my-run"), owner.device) as founder:
             wait_for_line(first, founder, INVITED)
             with second.doing(read_command("join"), newcomer.device) as joiner:
-                code = wait_for_line(second, joiner, r"owner types (\S+)")
-                owner.answer("or press Enter to skip: ", code)
-                newcomer.say_yes()
+                admit(owner, second, joiner, newcomer)
                 wait_for_line(second, joiner, _TWO_TRAIN)
                 first.do(read_command("run amend", TUTORIAL))
                 with laptop.sleeping():
@@ -284,9 +286,7 @@ def test_two_machines_fine_tune_a_family_for_which_we_have_no_code(
         with first.doing(read_command("start my-run"), owner.device) as founder:
             wait_for_line(first, founder, INVITED)
             with second.doing(read_command("join"), newcomer.device) as joiner:
-                code = wait_for_line(second, joiner, r"owner types (\S+)")
-                owner.answer("or press Enter to skip: ", code)
-                newcomer.say_yes()
+                admit(owner, second, joiner, newcomer)
                 wait_for_line(second, joiner, _TWO_TRAIN)
                 assert joiner.wait() == 0, second.output.read_text()
             assert founder.wait() == 0, first.output.read_text()
