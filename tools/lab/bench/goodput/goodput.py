@@ -189,7 +189,7 @@ def _compare_usage(account: Account, planner: Planner, planned: RunConfig) -> It
 
     Absent machines slow a run down. So its errors are those for the machines that were online.
     """
-    speeds = sorted(planner.choices.speeds)
+    speeds = sorted(planner.choices.speeds, reverse=True)  # the first is the measured machine
     count = round(account.online_s / account.night_s)
     spread = tuple(speeds[(2 * i + 1) * len(speeds) // (2 * count)] for i in range(count))
     fewer = replace(planner, choices=replace(planner.choices, speeds=spread))
