@@ -57,8 +57,8 @@ class Account:
 
     gpu_s: dict[Use, float] = field(default_factory=lambda: dict.fromkeys(Use, 0.0))
     """The seconds of all online GPUs by their use, each weighted by its relative speed."""
-    online_s: float = 0.0
-    """The seconds that all machines were online."""
+    fleets_s: dict[tuple[float, ...], float] = field(default_factory=lambda: defaultdict(float))
+    """The machines' seconds online, by the speeds of all those online, the organizer's first."""
     usage: Usage = field(default_factory=Usage)
     halts_s: list[float] = field(default_factory=list)
     """The duration of each period in which too few machines were online for the run to continue."""
@@ -82,6 +82,10 @@ class Account:
     """The time that the other figures cover."""
     end_s: float = 0.0
     """The time from the last round to the export."""
+
+    @property
+    def online_s(self) -> float:
+        return sum(self.fleets_s.values())
 
     def compute_percent(self, use: Use) -> float:
         return 100 * self.gpu_s[use] / sum(self.gpu_s.values())
@@ -136,9 +140,10 @@ class Accountant:
         now_s = self._world.now_s
         if now_s < self._counted_s + _SAMPLING_S:
             return
+        fleet = tuple(speed for _, speed in self._uses)
         for use, weight in self._uses:
             self.account.gpu_s[use] += weight * (now_s - self._counted_s)
-            self.account.online_s += now_s - self._counted_s
+            self.account.fleets_s[fleet] += now_s - self._counted_s
         self._counted_s = now_s
         online = list(filter(_is_online, self._world.machines))
         shared = _find_shared_use(state, online)

@@ -28,8 +28,9 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 from typing import Any
+from unittest.mock import patch
 
 import click
 
@@ -44,6 +45,9 @@ from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.coordinator.state.faults import max_faulty
+from psyche_p2p.node.permission import usage as permission_usage
+from psyche_p2p.node.storage import capacity
 from psyche_p2p.runs.creation.efficiency import estimate_efficiency
 from psyche_p2p.runs.creation.plan import Planner
 from psyche_p2p.runs.creation.summary import summarize
@@ -187,19 +191,24 @@ def _list_usage(account: Account) -> Iterator[Figure]:
 def _compare_usage(account: Account, planner: Planner, planned: RunConfig) -> Iterator[Figure]:
     """Yield the plan's daily bytes, which are without token files as the night's are.
 
-    Absent machines slow a run down. So its errors are those for the machines that were online.
+    Absent machines slow a run down, and a few send more than many, which form shards. So its errors
+    are those for the machines that were online at each time.
     """
-    speeds = sorted(planner.choices.speeds, reverse=True)  # the first is the measured machine
-    count = round(account.online_s / account.night_s)
-    spread = tuple(speeds[(2 * i + 1) * len(speeds) // (2 * count)] for i in range(count))
-    fewer = replace(planner, choices=replace(planner.choices, speeds=spread))
     yield Figure("machines online", account.online_s / account.night_s)
     for_all = _estimate_daily_gb(planner, planned)
-    for_online = _estimate_daily_gb(fewer, planned)
+    # The fault bound counts absent machines too, and decides whether six or seven form shards.
+    faulty = max_faulty(len(planner.choices.speeds))
+    with (
+        patch.object(capacity, "max_faulty", lambda _: faulty),
+        patch.object(permission_usage, "max_faulty", lambda _: faulty),
+    ):
+        choices = (replace(planner.choices, speeds=fleet) for fleet in account.fleets_s)
+        for_fleets = [_estimate_daily_gb(replace(planner, choices=c), planned) for c in choices]
     used = {"sent": account.usage.sent_bytes, "written": account.usage.written_bytes}
     for name, size_bytes in used.items():
         yield Figure(f"{name} by the plan for all", for_all[name], "GB a day")
-        error = abs(for_online[name] / account.compute_daily_gb(size_bytes) - 1)
+        for_online = fmean([each[name] for each in for_fleets], list(account.fleets_s.values()))
+        error = abs(for_online / account.compute_daily_gb(size_bytes) - 1)
         yield Figure(f"the plan's error in bytes {name}", 100 * error, "%")
 
 
