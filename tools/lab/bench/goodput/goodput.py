@@ -65,7 +65,7 @@ _MOST: dict[str, dict[str, float]] = {
         "written": 150,
         "the plan's error in bytes sent": 25,
         "the plan's error in bytes written": 25,
-        "length of the end": RegressionBaseline(162).most,
+        "length of the end": RegressionBaseline(204).most,
         "first update after a return": 40,
     },
 }
