@@ -23,7 +23,7 @@ compute, in whole runs of 32 rounds. Seven that hold the teacher must finish 6 t
 and with a shared server 2.3 times. At home, with audits and uplinks of 20 Mbit/s, they must keep
 80% of their speed.
 
-All parts together take about 25 CPU minutes.
+All parts together take about 45 CPU minutes.
 """
 
 from collections.abc import Callable, Iterator
@@ -39,7 +39,7 @@ from lab.bench.distill.months import FRESH, SCARCE, Case
 from lab.bench.figures import Figure, Result, print_figures, remember, result_options, seed_option
 from lab.bench.network import bench_folder
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode, LossDiverged
 
 _LEAST_GAIN = 6.0
 _MOST_GAP = 4.0
@@ -112,9 +112,12 @@ def _train(work: Path, case: Case, method: str, rate: float, seed: int) -> Resul
             model = models.distill_with_trl(case, rate, seed)
         case _:
             start = models.find_warm_start(case, seed)
-            model = load_model(
-                distill_on_peers(work, start, models.find_teacher(), case, rate, seed)
-            )
+            try:
+                result = distill_on_peers(work, start, models.find_teacher(), case, rate, seed)
+            except LossDiverged as error:  # the peers stop a run whose rate is too high
+                click.echo(str(error), err=True)
+                return {"score": 0.0, "sampled": 0.0}
+            model = load_model(result)
     return models.test(model)
 
 

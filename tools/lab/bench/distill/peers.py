@@ -21,7 +21,7 @@ from lab.bench.distill.months import (
 )
 from lab.localnet.peer import Peer, Tally, end_all
 from lab.localnet.plan import PSYCHE_PEER
-from psyche_p2p.common.errors import LocalError
+from psyche_p2p.common.errors import LocalError, LossDiverged
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import load_run_config
 from psyche_p2p.node.options import MODEL_FOLDER, RUN_FILE
@@ -39,7 +39,7 @@ _SAMPLE_TOKENS = PROMPT_TOKENS + MAX_COMPLETION_TOKENS
 def distill_on_peers(
     work: Path, student: Path, teacher: Path, case: Case, rate: float, seed: int
 ) -> Path:
-    """Train in the directory `work`, and return the resulting model's."""
+    """Train in the directory `work`, and return the resulting model's; or raise LossDiverged."""
     shutil.rmtree(work, ignore_errors=True)
     work.mkdir()
     batches = list_batches(case, seed)[case.warm_steps :]
@@ -91,9 +91,10 @@ def _follow_peers(
         time.sleep(_POLL_S)
         for peer in peers:
             if peer.update() and peer.exit_code:
-                raise LocalError(
-                    f"{peer.name} failed: {peer.last_log_line()}", f"see {peer.log_path}"
-                )
+                cause = peer.last_log_line()
+                # Differing parameters have the same exit code, and are no fault of the rate.
+                error = LossDiverged if "training has diverged" in cause else LocalError
+                raise error(f"{peer.name} failed: {cause}", f"see {peer.log_path}")
         if not invitation and (invitation := _INVITATION.search(founder.log_path.read_text())):
             for joiner in joiners:
                 _start_peer(joiner, "join", invitation[1], *joiner_flags)
