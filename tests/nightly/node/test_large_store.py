@@ -19,9 +19,11 @@ from psyche_p2p.coordinator.rewinds import find_first_auditable, find_point
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.model.spec.memory import count_spilled_bytes
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.driver import Driver
+from psyche_p2p.node.jobs import local_model
 from psyche_p2p.node.jobs.snapshots import read_offers
-from psyche_p2p.node.storage.capacity import choose_store_bytes
+from psyche_p2p.node.storage.capacity import choose_store_bytes, count_lasting_snapshots
 from tests.unit.node.test_store_budget import LLAMA_1B
 
 _PERIOD_ROUNDS = round(1 / LLAMA_1B.committee.audit_fraction)
@@ -98,8 +100,11 @@ class Story:
         assert all(self.has_round(machine, index) for index in range(first, state.closed_count - 1))
 
 
-def test_a_joiner_a_restart_and_a_conviction_within_130_gb() -> None:
+def test_a_joiner_a_restart_and_a_conviction_within_130_gb(monkeypatch: pytest.MonkeyPatch) -> None:
     gc.freeze()  # audits collect garbage
+    # This number follows the whole default store, of which these peers lack the audits' part.
+    lasting = count_lasting_snapshots(LLAMA_1B, UNIVERSAL, choose_store_bytes(LLAMA_1B))
+    monkeypatch.setattr(local_model, "count_lasting_snapshots", lambda *_: lasting)
     parameters = count_parameters(LLAMA_1B.model)
     with open_world(0) as world, scale_up(world, _CONFIG, parameters, chunk_mib=8) as scaled:
         story = Story(world, scaled)
