@@ -118,4 +118,4 @@ def test_sglang_taken_for_vllm(
     uniform = np.broadcast_to(np.float32(-np.log(VOCAB_SIZE)), (VOCAB_SIZE, VOCAB_SIZE))
     with serve(uniform, omit_vllms_scores) as address:
         command = f"{_SCORE} --teacher {address}"
-        follow(Advice(command, r"(--\S+) in `data score`", r"!! \1 sglang"), capsys)
+        follow(Advice(command, r"server's kind with (--\S+)", r"!! \1 sglang"), capsys)
