@@ -67,7 +67,8 @@ class Story:
     def add(self) -> Machine:
         # Peers state whole tokens per second, and the audits' turns follow that speed.
         machine = self._scaled.add(tokens_per_s=1, micro_batch=3)
-        limit_store(machine, _CONFIG, self._budget_bytes)
+        is_founder = machine is self.world.machines[0]
+        limit_store(machine, _CONFIG, self._budget_bytes, is_founder=is_founder)
         return machine
 
     def play_until(self, index: int) -> None:
