@@ -14,7 +14,8 @@ from tests.support.real_peers import expect_progress, found_network, wait_until
 def test_collector_gets_the_metrics_and_logs_of_a_peer_which_outlives_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    program = install_apart(tmp_path / "extra", "rotel==0.0.1a15") / "rotel" / "rotel-agent"
+    # Later releases need glibc 2.38, or the library of Python 3.13 or older.
+    program = install_apart(tmp_path / "extra", "rotel==0.0.1a8") / "rotel" / "rotel-agent"
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     with receiving() as sink:
