@@ -17,7 +17,7 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.coordinator.rewinds import find_first_auditable, find_point
 from psyche_p2p.member.member import MemberCore
-from psyche_p2p.model.spec.memory import count_spilled_bytes
+from psyche_p2p.model.spec.memory import count_spilled_bytes, count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.driver import Driver
@@ -50,8 +50,10 @@ class Story:
     def __init__(self, world: World, scaled: Scaled) -> None:
         self.world = world
         self._scaled = scaled
-        # These peers' audits stay in RAM, so they do not get the room for their files.
+        # These peers' audits stay in RAM, so they do not get the room for their files. But an
+        # audit's snapshot may outlast its rewind point.
         blobs_bytes = choose_store_bytes(LLAMA_1B) - count_spilled_bytes(LLAMA_1B)
+        blobs_bytes += count_state_bytes(LLAMA_1B)
         self._budget_bytes = round(blobs_bytes / scaled.factor)
         members: list[MemberCore] = []
         self.members = members
