@@ -45,7 +45,7 @@ _CONFIG = tiny_run(
 
 
 class Story:
-    """Three founding trainers, whose stores are checked after every round."""
+    """Three founding trainers. The stores of the two volunteers are checked after every round."""
 
     def __init__(self, world: World, scaled: Scaled) -> None:
         self.world = world
@@ -69,14 +69,14 @@ class Story:
     def add(self) -> Machine:
         # Peers state whole tokens per second, and the audits' turns follow that speed.
         machine = self._scaled.add(tokens_per_s=1, micro_batch=3)
-        is_founder = machine is self.world.machines[0]
-        limit_store(machine, _CONFIG, self._budget_bytes, is_founder=is_founder)
+        if machine is not self.world.machines[0]:  # the founder keeps all points, for rollbacks
+            limit_store(machine, _CONFIG, self._budget_bytes)
         return machine
 
     def play_until(self, index: int) -> None:
         while self.world.last_round < index:
             self.world.pass_rounds(1)
-            for machine in self.founders:
+            for machine in self.founders[1:]:
                 self._check(machine)
 
     def has_round(self, machine: Machine, index: int) -> bool:
@@ -107,7 +107,11 @@ def test_a_joiner_a_restart_and_a_conviction_within_130_gb(monkeypatch: pytest.M
     gc.freeze()  # audits collect garbage
     # This number follows the whole default store, of which these peers lack the audits' part.
     lasting = count_lasting_snapshots(LLAMA_1B, UNIVERSAL, choose_store_bytes(LLAMA_1B))
-    monkeypatch.setattr(local_model, "count_lasting_snapshots", lambda *_: lasting)
+    monkeypatch.setattr(
+        local_model,
+        "count_lasting_snapshots",
+        lambda *arguments: max(lasting, count_lasting_snapshots(*arguments)),
+    )
     parameters = count_parameters(LLAMA_1B.model)
     with open_world(0) as world, scale_up(world, _CONFIG, parameters, chunk_mib=8) as scaled:
         story = Story(world, scaled)
