@@ -281,8 +281,6 @@ def _estimate_memory(config: RunConfig, options: PeerOptions, tier: Tier) -> int
     need = estimate_peer_bytes(config, tier, options.micro_batch)
     if is_server(options.teacher):
         need -= estimate_teacher_bytes(config)
-    if tokenizer_bytes := sum_sizes(config.model.pretrained.files):
-        need += count_sandbox_bytes(tokenizer_bytes)
     return min(need, options.max_memory_bytes or need)
 
 
@@ -328,4 +326,6 @@ def estimate_peer_bytes(
         need = estimate_adapter_bytes(config, size, form)
     else:
         need = estimate_bytes(config, tier, size, recomputes=recomputes)
+    if tokenizer_bytes := sum_sizes(config.model.pretrained.files):
+        need += count_sandbox_bytes(tokenizer_bytes)
     return estimate_node_bytes(config) + estimate_teacher_bytes(config) + need

@@ -20,7 +20,7 @@ from psyche_p2p.node.founding import sign_run
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.permission.consent import describe_footprint, obtain_consent
 from psyche_p2p.node.permission.disk import require_disk
-from psyche_p2p.node.permission.footprint import compute_footprint
+from psyche_p2p.node.permission.footprint import compute_footprint, estimate_peer_bytes
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.wire.messages import InviteCode
 from tests.support.coordinator.world import identity
@@ -278,6 +278,8 @@ def test_footprint_counts_the_tokenizer_in_every_checkpoint(options: PeerOptions
     footprint = compute_footprint(config, options, is_founder=True)
     assert footprint.disk_bytes - without.disk_bytes > config.checkpoint.keep * 10**8
     assert footprint.memory_bytes - without.memory_bytes == count_sandbox_bytes(10**8)
+    planned_bytes = estimate_peer_bytes(config, Tier(0), options.micro_batch)
+    assert footprint.memory_bytes == planned_bytes, "run create states the same figure"
 
 
 def test_only_the_founder_and_peers_that_ask_have_room_for_several_checkpoints(
