@@ -131,7 +131,7 @@ def test_a_joiner_a_restart_and_a_conviction_within_130_gb(monkeypatch: pytest.M
         world.patience_s *= 3
         with pytest.raises(Rejected, match="ejected"):
             world.until_exit(cheater)
-        rewound = until_rewound(world, founder, restarted)
+        rewound = until_rewound(world, founder)
         account = story.members[0].state.find_account(cheater.id)
 
         assert routine_audits >= 36 // _PERIOD_ROUNDS
@@ -144,4 +144,6 @@ def test_a_joiner_a_restart_and_a_conviction_within_130_gb(monkeypatch: pytest.M
         assert account.failed_round is not None
         assert rewound.to_round <= 45 <= account.failed_round
 
+        # The volunteers have no room for so old a snapshot, and download the founder's.
         world.until_training(founder, restarted, joiner)
+        assert [e.param_round for e in restarted.seen(events.Resynced)] == [rewound.round + 1]
