@@ -121,6 +121,7 @@ def test_a_joiner_a_restart_and_a_conviction_within_130_gb(monkeypatch: pytest.M
         story.play_until(36)
         routine_audits = len(founder.seen(events.Audited, verdict="pass"))
         evaluated = [event.param_round for event in founder.seen(events.Evaluated)]
+        growth = story.members[0].history.growth_of(RoundIndex(35))
         joiner = world.join(story.add())
         story.play_until(40)
         restarted.kill()
@@ -136,7 +137,9 @@ def test_a_joiner_a_restart_and_a_conviction_within_130_gb(monkeypatch: pytest.M
 
         assert routine_audits >= 36 // _PERIOD_ROUNDS
         assert not any(judge.seen(events.Audited, verdict="abstain") for judge in story.founders)
-        assert max(later - earlier for earlier, later in pairwise([*evaluated, 36])) == 4
+        gap = max(later - earlier for earlier, later in pairwise([*evaluated, 36]))
+        assert growth > 1
+        assert gap == round(_CONFIG.checkpoint.every_rounds / growth)
         assert {joiner.id, restarted.id} <= set(world.rounds[44].trainers)
         assert joiner.seen(events.Resynced)[0].param_round >= 30
         assert not any(machine.seen(events.Resynced) for machine in story.founders)

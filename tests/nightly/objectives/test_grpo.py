@@ -69,7 +69,7 @@ def test_three_peers_teach_smollm2_the_larger_number(tmp_path: Path, seed: int) 
         accuracy = {event.param_round: 1 - event.loss for event in founder.seen(events.Evaluated)}
     print(accuracy)  # noqa: T201
     assert accuracy[0] < 0.2
-    assert accuracy[24] >= 0.8
+    assert accuracy[max(accuracy)] >= 0.8
 
 
 def test_three_real_peers_pass_their_audits_and_report_rewards(tmp_path: Path) -> None:
@@ -90,7 +90,7 @@ def test_three_real_peers_pass_their_audits_and_report_rewards(tmp_path: Path) -
     )
     accuracy = {event["param_round"]: 1 - event["loss"] for event in evaluations}
     print(accuracy, [round(audit["distance"], 4) for audit in audits])  # noqa: T201
-    assert accuracy[0] < 0.2 < accuracy[24]
+    assert accuracy[0] < 0.2 < accuracy[max(accuracy)]
     assert {audit["verdict"] for audit in audits} == {"pass"}
     report = (tmp_path / "run" / "report.html").read_text()
     assert all(words in report for words in ("held-out reward", "without signal"))
