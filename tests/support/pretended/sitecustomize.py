@@ -53,6 +53,7 @@ def _refuse_as_a_mac(event: str, arguments: tuple[Any, ...]) -> None:
 def _pretend_mac() -> None:
     for name in _LINUX_FUNCTIONS:
         vars(os).pop(name, None)
+    os.process_cpu_count = os.cpu_count  # as os defines it without sched_getaffinity
     system = platform.system()
     platform.system = lambda: "Darwin" if _is_asked_by_us() else system
     sys.__class__ = _MacSys
