@@ -9,7 +9,7 @@ BENCHMARKS = {
     "audits": "The accuracy of audits, and the time to eject an attacker.",
     "competitors": "Pre-training against torchft and hivemind, with low bandwidth and a crash.",
     "distill": "On-policy distillation on real peers, against fine-tuning and TRL.",
-    "fleet": "Consistency and loss with up to 32 real peers, or 100M parameters.",
+    "fleet": "Consistency and loss with 24 real peers, or 100M parameters.",
     "goodput": "Simulated share of volunteers' GPU time that reaches the model in a night.",
     "gpu": "Estimated GPU memory and time, from a simulated GPU.",
     "home": "Fault tolerance: suspended machines, crashes, full disks and message floods.",

@@ -1,12 +1,12 @@
 """Run real peers at scale on loopback, and check their parameters, loss and audits.
 
 \b
-nano   32 peers train the nano model for 10 sharded rounds. It needs about 13 GB.
+nano   24 peers train the nano model for 10 sharded rounds. It needs about 15 GB.
        Three are killed while the others fetch their update, and the first of them restarts.
 100m   3 peers train 100M parameters for 8 rounds, on English in 32,000 BPE tokens.
 
 Each peer trains one sample per round, in one local step. If the peers disagree on the parameters,
-the command fails even without --check. A scene takes 15 to 25 CPU minutes.
+the command fails even without --check. A scene takes 20 to 40 CPU minutes.
 """
 
 import resource
@@ -52,6 +52,7 @@ _CHANGES = (
     "rounds.max_batch_growth=1",
     "rounds.equal_batches=true",
 )
+_NANO_CHANGES = ("schedule.warmup_tokens=15360",)  # nano's own; with half of it, the loss leaps
 _100M_CHANGES = (
     "data.sequence_length=256",
     "data.heldout_fraction=0.001",  # 64 samples would take a third as long as the training
@@ -73,7 +74,7 @@ class Scene:
 
 
 SCENES = {
-    "nano": Scene("nano", peers=32, rounds=10, kills=3, is_sharded=True),
+    "nano": Scene("nano", peers=24, rounds=10, changes=_NANO_CHANGES, kills=3, is_sharded=True),
     "100m": Scene("llama-100m", peers=3, rounds=8, changes=_100M_CHANGES),
 }
 
