@@ -99,9 +99,13 @@ def measure(datagrams: int, mebibytes: int, check: bool, **path: Any) -> ExitCod
     with Wan([profile] * 2, mtu=path["mtu"], seed=path["seed"]) as network:
         measured = probe.measure(network, datagrams, mebibytes)
     click.echo(json.dumps({"requested": asdict(profile), "measured": asdict(measured)}))
+    # After a loss, TCP holds back a round trip of data, which may then count in the timed half.
+    held_mbit = (profile.up_mbit or 0) * measured.rtt_p50_ms / 1000 if profile.loss else 0
+    timed_mbit = mebibytes * (1 << 20) * 8 / 1e6 / 2
+    least_mbit = measured.tcp_mbit * (1 - held_mbit / timed_mbit)
     is_met = {
         "delay": measured.rtt_p50_ms >= 2 * (profile.delay_ms - profile.jitter_ms),
-        "bandwidth": profile.up_mbit is None or measured.tcp_mbit <= profile.up_mbit,
+        "bandwidth": profile.up_mbit is None or least_mbit <= profile.up_mbit,
     }
     return check_bounds(is_met, check)
 
