@@ -6,7 +6,7 @@ nano   24 peers train the nano model for 10 sharded rounds. It needs about 15 GB
 100m   3 peers train 100M parameters for 8 rounds, on English in 32,000 BPE tokens.
 
 Each peer trains one sample per round, in one local step. If the peers disagree on the parameters,
-the command fails even without --check. A scene takes 20 to 40 CPU minutes.
+the command fails even without --check. A scene takes 15 to 40 CPU minutes.
 """
 
 import resource
